@@ -133,7 +133,7 @@ fn the_addresses_of_a_router_move_together() {
             let status = left.wait_status();
             let mut moves = status.addresses[..2].iter().map(|address| address.moves.last());
             moves.all(|last| {
-                last.is_some_and(|last| last.why.contains("could not serve it any more"))
+                last.is_some_and(|last| ["unable", "unhealthy"].contains(&&*last.reason))
             })
         });
     });

@@ -59,9 +59,9 @@ pub enum Stance {
 /// Why a hold ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reason {
-    /// The holder has disappeared without a word.
+    /// The holder's session has expired: it has crashed, or is cut off.
     Lost,
-    /// There is no time to finish anything: the deadline is near or has passed.
+    /// The holder reaches no quorum, and its deadline is near or has passed.
     NoQuorum,
     Stopped,
     Unable,
@@ -112,7 +112,8 @@ impl Bid {
         matches!(self.stance, Stance::Acquiring | Stance::Holding | Stance::Leaving(_))
     }
 
-    /// Returns true if the candidate holds the VIP, and has no successor that it doesn't know of.
+    /// Returns true if the candidate holds the VIP, unless it is leaving for lack of a quorum: then
+    /// another node may have it already.
     fn has_tenure(&self) -> bool {
         self.is_holding() && self.stance != Stance::Leaving(Reason::NoQuorum)
     }

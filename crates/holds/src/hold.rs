@@ -1,6 +1,6 @@
-//! What a source of holds and the node that uses it say to each other.
+//! The interface between a node and a *source of holds*, which decides when it may have a VIP.
 //!
-//! A [`Candidate`](crate::Candidate) is such a source. Another one can use the same words.
+//! A [`Candidate`](crate::Candidate) is one source, and a Kubernetes Lease is the other.
 
 use crate::{Fitness, Instant, NodeId, Reason};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub enum HoldEvent {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Deadline {
     pub until: Instant,
-    /// The next holder waits so briefly that the kernel fence has to end the VIPs in time.
+    /// The next holder waits only one lease, so the kernel fence has to end the VIPs in time.
     pub is_fenced: bool,
 }
 

@@ -1,6 +1,9 @@
 //! At most one holder for each VIP.
 //!
-//! This is Maekawa's quorum mutual exclusion, with leases. A [`Candidate`] keeps one *session*
+//! This is quorum mutual exclusion (Maekawa, 1985) with leases (Gray and Cheriton, 1989). Raft only
+//! stores the list of voters; its leader needn't be a holder.
+//!
+//! A [`Candidate`] keeps one *session*
 //! with each [`Voter`], and *bids* for VIPs. A voter *grants* each VIP to one session at a
 //! time. The candidate *holds* a VIP while a quorum of the voters grant it.
 //!

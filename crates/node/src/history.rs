@@ -240,12 +240,18 @@ pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> C
                 0 | 1 => String::new(),
                 count => format!(" and {} more", count - 1),
             };
-            let from = arrival.from.as_ref().filter(|(from, _)| from != node);
-            let from = from.map(|(from, _)| format!("{from} ")).unwrap_or_default();
+            let change = match &arrival.from {
+                None => format!("on {node}"),
+                Some((from, _)) if from == node => format!("back on {node}"),
+                Some((from, it)) if it.is_failure() => format!("failover from {from} to {node}"),
+                Some((from, _)) => format!("handover from {from} to {node}"),
+            };
             let outage = arrival.outage_ms.map_or(String::new(), |ms| {
-                format!("; {} without an answer", explanation::format_outage(ms.into()))
+                format!("; no answer for {}", explanation::format_outage(ms.into()))
             });
-            format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
+            let why = arrival.from.as_ref().map(|_| format!(": {}", arrival.describe(node)));
+            let (code, why) = (arrival.code(), why.unwrap_or_default());
+            format!("{first}{others}: {change} ({code}){why}{outage}")
         }
         Event::CordonSet { node: id, is_cordoned } => {
             format!(

@@ -50,6 +50,8 @@ pub struct MachineStatus {
 #[serde(rename_all = "camelCase")]
 pub struct ObstacleStatus {
     pub impact: Impact,
+    /// A fixed name, such as `no-link`.
+    pub code: String,
     pub reason: String,
     /// Time since the first check that has failed, in ms. `None` for other obstacles.
     pub failing_ms: Option<u64>,
@@ -114,8 +116,8 @@ pub enum Health {
 }
 
 impl ObstacleStatus {
-    pub fn new(impact: Impact, reason: impl Into<String>) -> Self {
-        Self { impact, reason: reason.into(), failing_ms: None }
+    pub fn new(impact: Impact, code: &str, reason: impl Into<String>) -> Self {
+        Self { impact, code: code.to_owned(), reason: reason.into(), failing_ms: None }
     }
 
     /// Returns true if the machine doesn't bid for the VIP.
@@ -196,9 +198,10 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
             if let Some(reason) =
                 machine.explain_no_backend(a, None).filter(|_| machine.can_hold(&a.address))
             {
-                machine
-                    .obstacles
-                    .insert(a.address.clone(), ObstacleStatus::new(Impact::Failing, reason));
+                machine.obstacles.insert(
+                    a.address.clone(),
+                    ObstacleStatus::new(Impact::Failing, "no-backend", reason),
+                );
             }
         }
     }

@@ -205,6 +205,9 @@ pub struct MoveStatus {
     pub at: u64,
     pub from: Option<String>,
     pub to: String,
+    /// A fixed code, such as `lease-expired`.
+    pub reason: String,
+    /// The same for people.
     pub why: String,
     /// How long nobody had the VIP, in ms. `None` if the new holder didn't know.
     pub outage_ms: Option<u32>,

@@ -233,7 +233,7 @@ pub(crate) struct CheckKeys {
 
 /// In `hooks`. They run one after another, and without privileges unless `user` is set. Their
 /// environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`.
-/// `gained` also gets `_TEXT`, a sentence about the move.
+/// The reason is a fixed code, such as `lease-expired`. `gained` also gets `_TEXT`, a sentence about the move.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hooks {

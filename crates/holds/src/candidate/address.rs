@@ -113,7 +113,7 @@ impl Address {
         Some(Release { reason, to: None })
     }
 
-    /// Returns a move if the voters that don't ask for one are no quorum.
+    /// Returns a handover once so many voters have recalled their grants that the rest are no quorum.
     fn find_successor(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
         if self.is_granted(quorum, view, |recall| *recall != Recall::Unused) {
             return None;

@@ -176,6 +176,10 @@ impl Candidate {
         }
     }
 
+    /// Handles one event at the time `now` of this machine's monotonic clock, and then acquires,
+    /// renews and releases VIPs as the grants allow.
+    ///
+    /// It can't fail: without a quorum the deadline isn't extended, and the holds end by themselves.
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
         let could_acquire = (self.can_acquire(), self.could_take_alone());
         self.record_input(input, now);
@@ -195,10 +199,12 @@ impl Candidate {
         }
     }
 
+    /// Returns the next action. Call it until it returns `None` after each input.
     pub fn poll_output(&mut self) -> Option<CandidateOutput> {
         self.outputs.pop_front()
     }
 
+    /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Instant {
         if self.sweep.is_running() {
             return Instant::default();
@@ -273,7 +279,8 @@ impl Candidate {
         self.pace = Pace::AtOnce;
     }
 
-    /// Sends `Hello` once per connection. A second `Welcome` could cross a return.
+    /// Sends `Hello` once per connection. A second `Welcome` could arrive after a `Return`, and bring
+    /// back a grant that the voter has given to another node.
     fn greet_voters(&mut self) {
         for (voter, link) in &mut self.links {
             if link.state == LinkState::Unused && self.members.has_vote(voter) {
@@ -341,7 +348,8 @@ impl Candidate {
         }
     }
 
-    /// A session has ended before its time, so this machine was paused together with its clock. No
+    /// A voter has expired a session that is still valid by this machine's clock. So the machine was
+    /// paused together with its clock, as a VM can be. No
     /// deadline can be trusted, and another node may have the VIPs.
     fn on_clock_stopped(&mut self, now: Instant) {
         self.links.values_mut().for_each(|link| link.valid_until = now);
@@ -439,7 +447,8 @@ impl Candidate {
         let keeping = Quorum { members: &self.keeping, tie_broken_by };
         let tie_broken_by = self.may_take_alone(&address, now).then_some(&self.node);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
-        // Others have gone on without this node, and its quorum of returning nodes means nothing.
+        // After `node recover` elsewhere, this node's list of voters is outdated, so a quorum of that
+        // list proves nothing.
         let is_left_behind = self.recoveries > self.members.recoveries();
         if let Some(release) = address.find_release(keeping, &self.view) {
             address.start_release(release.reason);

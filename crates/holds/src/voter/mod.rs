@@ -65,9 +65,9 @@ pub enum VoterOutput {
 #[derive(Clone, Debug, Hash)]
 pub struct Voter {
     members: Members,
-    /// Until then, grants of an earlier process may be in use.
+    /// A restarted voter grants nothing until then, because its earlier grants may still be in use.
     quiet_until: Option<Instant>,
-    /// The nodes that can't have such grants.
+    /// The nodes that have never had a session with this node, and so use no earlier grant.
     newcomers: BTreeSet<NodeId>,
     ledger: Ledger,
     last_session: SessionId,
@@ -108,6 +108,10 @@ impl Voter {
         }
     }
 
+    /// Handles one event at the time `now` of this machine's monotonic clock. Sessions that have
+    /// expired by then end first, so a late heartbeat never revives a grant.
+    ///
+    /// It can't fail: a message from an unknown or outdated session is ignored.
     pub fn handle(&mut self, input: VoterInput, now: Instant) {
         self.handle_time(now);
         match input {
@@ -127,10 +131,12 @@ impl Voter {
         }
     }
 
+    /// Returns the next action. Call it until it returns `None` after each input.
     pub fn poll_output(&mut self) -> Option<VoterOutput> {
         self.outputs.pop_front()
     }
 
+    /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Option<Instant> {
         let expiries = self.sessions.values().filter_map(|session| Some(session.validity?.until));
         let at_once = self.changed.first().map(|_| Instant::default());
@@ -223,7 +229,8 @@ impl Voter {
             return self.end_session(run, now, now);
         }
         let lease = self.ledger.admit(heartbeat.lease);
-        // Such a node may not hear anything, and would then never return its grants.
+        // A standby without a quorum may be unable to receive, and would never return its grants.
+        // Its session isn't renewed, so they expire.
         let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);
@@ -368,7 +375,7 @@ impl Voter {
         Grant { address, previous: self.holders.departure(address, now) }
     }
 
-    /// Without a connection, the next `Welcome` makes up for the message.
+    /// Without a connection the message is dropped, because the next `Welcome` repeats all grants.
     fn send_message(&mut self, run: RunId, message: VoterMessage) {
         if let Some((node, _)) = self.connections.iter().find(|(_, it)| **it == run) {
             self.outputs.push_back(VoterOutput::Message(node.clone(), message));
@@ -378,7 +385,8 @@ impl Voter {
     fn save_longest_lease(&mut self) {
         let leases = self.sessions.values().filter_map(|session| Some(session.validity?.lease));
         if let Some(longest) = leases.max().filter(|_| !self.is_quiet()) {
-            // The others may need a longer lease when they are back, and the disk may be full then.
+            // Don't shorten the saved lease without a quorum: the absent nodes may need the longer one,
+            // and the disk may be full when they return.
             let is_there = |node: &NodeId| self.connections.contains_key(node);
             let is_alone = !self.members.has_quorum(is_there);
             let longest = if is_alone { longest.max(self.ledger.lease()) } else { longest };

@@ -44,7 +44,8 @@ impl Session {
         }
     }
 
-    /// Extends the session, but never shortens it. Returns true if other bids count from now on.
+    /// Extends the session, but never shortens it. Returns true if that changes which of its
+    /// bids are valid.
     pub fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
         let is_news = self.validity.is_none() || self.can_acquire != heartbeat.can_acquire;
         let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };

@@ -55,18 +55,19 @@ pub enum LeaseResponse {
     Written(ResourceVersion),
     /// Somebody else wrote first.
     Conflict,
-    /// No answer in time, or none that helps: it may have been done, or may be done later. The
-    /// server wants to rest for so long.
+    /// A timeout or an error. A write may have taken effect, or may still do so. The value is the
+    /// server's `Retry-After`.
     Unknown(Duration),
 }
 
-/// What the owner of the VIPs would like.
+/// What this node wants from the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePreference {
+    /// Renew the Lease if this node has it.
     pub keep: bool,
-    /// To get it, so much later than others would.
+    /// Take the Lease after this extra delay, which lets a fitter node go first. `None`: never.
     pub take_after: Option<Duration>,
-    /// Nothing is held here, nor on its way out.
+    /// All VIPs are gone from this machine, so the Lease may be released.
     pub has_no_holds: bool,
     /// The kernel silences the VIPs at the end of a hold.
     pub is_fenced: bool,
@@ -90,7 +91,7 @@ struct SeenLease {
     seen_at: Instant,
     /// How long it must stay unchanged before this node may replace it.
     wait: Duration,
-    /// The pauses after which it was unchanged.
+    /// The sum of the pauses between reads that found it unchanged.
     waited: Duration,
 }
 
@@ -99,7 +100,7 @@ struct SeenLease {
 pub struct LastHolder {
     pub node: NodeId,
     pub reason: Reason,
-    /// The end of its time.
+    /// When its hold ends at the latest.
     pub until: Instant,
 }
 
@@ -320,7 +321,7 @@ pub fn node_of(identity: &str) -> Option<NodeId> {
     NodeId::new(identity.rsplit_once('_').map_or(identity, |(name, _)| name)).ok()
 }
 
-/// As Kubernetes writes instants: with microseconds, and never otherwise.
+/// Formats a `MicroTime` of Kubernetes, which must have exactly six decimals.
 fn format_timestamp(since: Duration) -> String {
     humantime::format_rfc3339_micros(std::time::UNIX_EPOCH + since).to_string()
 }

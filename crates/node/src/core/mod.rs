@@ -7,7 +7,8 @@
 //!              └─── offer ◀── obstacles ◀──────┘
 //! ```
 //!
-//! A Kubernetes Lease can take the place of the sessions. It runs outside, and uses the same words.
+//! A Kubernetes Lease can take the place of the sessions. It runs outside of the core, and
+//! exchanges the same [`HoldInput`]s and [`HoldEvent`]s with it.
 
 pub mod address; // the life of one VIP on this node
 pub mod event; // what the log is told
@@ -125,7 +126,7 @@ struct DuplicateNode {
 struct Entry {
     address: Address,
     is_configured: bool,
-    /// Without regard to its group.
+    /// The worst obstacle of this VIP itself. Those of other VIPs in its group aren't included.
     obstacle: Option<Obstacle>,
     offer: Option<Offer>,
     /// Since when a new fault deserves the `unable` hook. `None` during a fault.
@@ -144,7 +145,7 @@ pub struct Core {
     groups: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The VIPs that aren't idle.
     active: BTreeSet<IpAddr>,
-    /// Those that concern all VIPs.
+    /// The obstacles that concern all VIPs, such as a cordon.
     obstacles: Obstacles,
     services: BTreeMap<IpAddr, Obstacles>,
     placements: BTreeMap<IpAddr, Placement>,
@@ -157,7 +158,8 @@ pub struct Core {
     timers: BTreeSet<(Instant, IpAddr)>,
     /// VIPs whose offer may have changed.
     changed: BTreeSet<IpAddr>,
-    /// News for the sources of holds. It waits for the offers.
+    /// Inputs for the sources of holds. They are delivered after all changed offers, so that a source
+    /// never acquires a VIP on the basis of an outdated offer.
     news: VecDeque<(HoldSource, HoldInput)>,
     /// Increases whenever something has changed, but not with each heartbeat.
     pub version: u64,
@@ -198,6 +200,8 @@ impl Core {
         }
     }
 
+    /// Handles one event at the time `now` of this machine's monotonic clock, and everything that
+    /// follows from it. It performs no I/O and can't fail; [`Self::poll_output`] returns what to do.
     pub fn handle(&mut self, input: Input, now: Instant) {
         let before = (self.is_quiet(), self.can_acquire());
         self.record_input(input, now);
@@ -218,10 +222,12 @@ impl Core {
         self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
     }
 
+    /// Returns the next action. Call it until it returns `None` after each input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.urgent_outputs.pop_front().or_else(|| self.outputs.pop_front())
     }
 
+    /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
         let timers =
@@ -294,7 +300,7 @@ impl Core {
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
             .filter(move |obstacle| *obstacle != Obstacle::LastHolder || was_elsewhere)
-            // That program respects a Lease of this one.
+            // The Go program respects our Leases, so it is only an obstacle where the nodes vote.
             .filter(move |obstacle| {
                 *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
             })
@@ -429,7 +435,7 @@ impl Core {
         let is_frozen =
             matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
         let action = match (self.obstacles.contains_key(&Obstacle::FrozenKeeper), is_frozen) {
-            // Otherwise it may have nothing to report when it runs again.
+            // Ask the keeper something, so that its reply shows when it runs again.
             (false, true) => Some(Action::Keeper(KeeperOrder::Probe)),
             (true, false) => Some(Action::Log(LogEvent::KeeperIsBack)),
             _ => None,

@@ -44,7 +44,8 @@ impl LogEvent {
                 )
             }
             Self::Releasing(ref release) => {
-                format!("releasing {name}: {}", describe_release(node, address, release))
+                let why = describe_release(node, address, release);
+                format!("releasing {name} ({}): {why}", release.reason.code())
             }
             Self::HeldBy(ref holder) => format!("{address} is on {holder}"),
             Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),

@@ -79,11 +79,11 @@ pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let (other, obstacle) = core.group_obstacle(local)?;
     let reason = describe_obstacle(node, other, obstacle).reason;
     let reason = format!("it moves together with {other}, and {reason}");
-    Some(ObstacleStatus::new(Impact::LastChoice, reason))
+    Some(ObstacleStatus::new(Impact::LastChoice, Obstacle::Group.code(), reason))
 }
 
 fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> ObstacleStatus {
-    let mut status = ObstacleStatus::new(obstacle.impact(), obstacle.to_string());
+    let mut status = ObstacleStatus::new(obstacle.impact(), obstacle.code(), obstacle.to_string());
     let config = node.config();
     match obstacle {
         Obstacle::NoLink => {

@@ -67,6 +67,7 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
         at: change.unix_secs,
         from: arrival.from.as_ref().map(|(id, _)| id.to_string()),
         to: change.node.to_string(),
+        reason: arrival.code().to_owned(),
         why: arrival.describe(&change.node),
         outage_ms: arrival.outage_ms,
     };
@@ -247,7 +248,8 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
     }
     for vip in &config.vips {
         if report.is_some_and(|it| !it.addresses.contains_key(&vip.address)) {
-            let lack = ObstacleStatus::new(Impact::Unable, "its configuration lacks it");
+            let lack =
+                ObstacleStatus::new(Impact::Unable, "not-configured", "its configuration lacks it");
             row.obstacles.insert(vip.address.to_string(), lack);
         }
     }

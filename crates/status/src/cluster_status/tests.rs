@@ -47,7 +47,7 @@ pub fn row<'a>(s: &'a mut NodeStatus, id: &str) -> &'a mut MachineStatus {
 }
 
 pub fn obstruct(s: &mut NodeStatus, id: &str, impact: Impact, reason: &str) {
-    row(s, id).obstacles.insert(ADDRESS.into(), ObstacleStatus::new(impact, reason));
+    row(s, id).obstacles.insert(ADDRESS.into(), ObstacleStatus::new(impact, "test", reason));
 }
 
 fn disconnect(s: &mut NodeStatus, a: &str, b: &str) {
