@@ -101,8 +101,9 @@ const TELLS: &str = "frontend tells\n mode http\n bind 127.0.0.1:8001 accept-pro
     http-request return status 200 content-type text/plain lf-string \"%[src] %[dst] %[src_port] %[dst_port]\"\n";
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_accepts_the_proxy_header() {
-    isolated("haproxy_accepts_the_proxy_header", || {
+    isolated(|| {
         let Some(program) = find_program("haproxy", "haproxy") else { return };
         lab::sh("ip link set lo up");
         let _haproxy = haproxy(&program, 8001, TELLS);
@@ -122,8 +123,9 @@ fn haproxy_accepts_the_proxy_header() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_accepts_the_proxy_header() {
-    isolated("nginx_accepts_the_proxy_header", || {
+    isolated(|| {
         let Some(program) = nginx_with_stream() else { return };
         lab::sh("ip link set lo up");
         // nginx sends first here: the header must not wait for the client's first byte.

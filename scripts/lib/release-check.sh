@@ -3,7 +3,7 @@
 # systemd in each way, and moves the VIP.
 #   release-check.sh FOLDER IMAGE
 set -euo pipefail
-. "$(dirname "$0")/booted.sh"
+. "$(dirname "$0")/systemd-test.sh"
 home=$here/target/release-check release=$1 image=$2 from=http://192.168.0.200:8000
 
 main() {

@@ -614,7 +614,7 @@ start_dns_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/dn
 # The steps of docs/tutorial.md, in which a is pi1.
 tutorial() {
     move_to a
-    each append "$(block tutorial.md follow:)"
+    each append "$(block tutorial.md healthCheck:)"
     each reload
     on a systemctl stop dnsmasq
     wait_for 'the VIP leaves the dead DNS server' 20 one_holds_other_than a
@@ -630,7 +630,7 @@ tutorial() {
 }
 
 # Checks that each command in an indented block of the pages was typed. Other tests cover the exceptions: those for
-# Kubernetes (scripts/test cluster), for containers (scripts/release --check) and for a witness (tests/net/keys.rs).
+# Kubernetes (scripts/test cluster), for containers (scripts/release --check) and for a witness (tests/net/secrets.rs).
 # .ci/run runs the demo and the tests.
 all_typed() {
     local missing

@@ -62,7 +62,7 @@ fn main() {
         std::process::exit(64);
     }
     let is_chosen = |name: &str| only.is_empty() || only.iter().any(|word| word == name);
-    isolated_program_with_users(secs(7200), "kubernetes", || {
+    isolated_program_with_users(secs(7200), || {
         let lab = Lab::new();
         let Some(cluster) = Kubernetes::start(&lab, 3) else { return };
         let (client, web) = (lab.host("client"), lab.host("web"));

@@ -50,7 +50,7 @@ fn the_sample_passes_check_and_reads_back_as_given() {
     let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--set", "statusPage=8080"]);
     let config = load(&text, &["192.168.0.1"]).expect("sound");
     assert!(
-        config.balancers.is_empty() && config.page.is_some(),
+        config.balancers.is_empty() && config.status_page.is_some(),
         "nobody asked for a load balancer"
     );
 }
@@ -224,7 +224,7 @@ fn the_files_in_configs_are_what_the_program_prints_or_accepts() {
 #[cfg(feature = "kubernetes")]
 #[test]
 fn a_static_pod_with_flags_is_checked() {
-    lab::isolated("a_static_pod_with_flags_is_checked", || {
+    lab::isolated(|| {
         lab::node::use_program_with_kubernetes();
         let flags = [
             "kubeadm",

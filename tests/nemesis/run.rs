@@ -76,7 +76,7 @@ pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
     }
     let mut plan = plan.clone();
     if plan.has_spread && !nix::unistd::geteuid().is_root() {
-        lab::skip("spread (all else is tested): it needs root");
+        lab::skip_part("spread (all else is tested): it needs root");
         plan.has_spread = false;
     }
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("nemesis").join(name);
@@ -103,7 +103,7 @@ pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
 fn play_in(directory: &Path) {
     let plan = read_plan(&directory.join("plan")).expect("`run` has written it");
     let limit = (plan.patience * 4 + secs(120)) * (plan.rounds.len() as u32 + 1);
-    isolated_program_with_users(limit, "nemesis", || {
+    isolated_program_with_users(limit, || {
         // A fault that panics must not leave the others waiting for it.
         std::panic::set_hook(Box::new(|panic| {
             eprintln!("{panic}");

@@ -25,7 +25,7 @@ fn gratuitous(op: u16, mac: [u8; 6]) -> Vec<u8> {
 
 #[test]
 fn the_address_is_added_as_documented() {
-    isolated("the_address_is_added_as_documented", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -41,7 +41,7 @@ fn the_address_is_added_as_documented() {
             "nothing ends the VIP if both processes die: {shown}"
         );
         let status = node.wait_status();
-        assert_eq!((status.role, status.term), (RaftRole::Single, 0));
+        assert_eq!((status.raft_role, status.term), (RaftRole::Single, 0));
         wait_until("status says held", SOON, || node.held());
         assert!(node.stop(Signal::SIGTERM).success());
         assert!(!node.has_vip(), "the VIP stayed behind");
@@ -51,7 +51,7 @@ fn the_address_is_added_as_documented() {
 /// A third host that sends nothing learns the new MAC when the holder changes.
 #[test]
 fn gratuitous_arp_updates_a_silent_hosts_entry() {
-    isolated("gratuitous_arp_updates_a_silent_hosts_entry", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 3);
         let third = lab.host("third");
@@ -72,7 +72,7 @@ fn gratuitous_arp_updates_a_silent_hosts_entry() {
 
 #[test]
 fn neighbour_advertisement_updates_a_silent_hosts_entry() {
-    isolated("neighbour_advertisement_updates_a_silent_hosts_entry", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, true, |_| {});
         let third = lab.host("third");
@@ -108,7 +108,7 @@ fn neighbour_advertisement_updates_a_silent_hosts_entry() {
 
 #[test]
 fn a_vip_added_by_hand_is_reported_and_left_alone() {
-    isolated("a_vip_added_by_hand_is_reported_and_left_alone", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         for prefix in [32, 24] {
@@ -123,7 +123,7 @@ fn a_vip_added_by_hand_is_reported_and_left_alone() {
             wait_until("the log says that somebody else put the VIP there", SOON, mentioned);
             never_within("the foreign address was touched or claimed", secs(2), || {
                 let now = host.show(VIP4);
-                (now != before || node.status().is_some_and(|s| s.addresses[0].held)).then_some(now)
+                (now != before || node.status().is_some_and(|s| s.vips[0].held)).then_some(now)
             });
             node.stop(Signal::SIGTERM);
             host.run(lab::node::kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
@@ -139,7 +139,7 @@ fn a_vip_added_by_hand_is_reported_and_left_alone() {
 
 #[test]
 fn a_removed_vip_is_restored_and_announced() {
-    isolated("a_removed_vip_is_restored_and_announced", || {
+    isolated(|| {
         let lab = Lab::new();
         for (v6, vip) in [(false, IpAddr::V4(VIP4)), (true, IpAddr::V6(VIP6))] {
             let (host, third) =
@@ -175,7 +175,7 @@ fn a_removed_vip_is_restored_and_announced() {
                 }
             }
             assert_eq!(
-                node.wait_status().addresses[0].gains,
+                node.wait_status().vips[0].gains,
                 1,
                 "a removal by a third party is not a loss of the hold"
             );
@@ -187,7 +187,7 @@ fn a_removed_vip_is_restored_and_announced() {
 
 #[test]
 fn an_ipv6_vip_works_end_to_end() {
-    isolated("an_ipv6_vip_works_end_to_end", || {
+    isolated(|| {
         let lab = Lab::new();
         let web = lab.host("web");
         let backend = Backend::start_on(&web, web.ip6().into(), 8080, Kind::Name);
@@ -219,7 +219,7 @@ fn an_ipv6_vip_works_end_to_end() {
 /// again.
 #[test]
 fn leftover_addresses_are_removed_at_start() {
-    isolated("leftover_addresses_are_removed_at_start", || {
+    isolated(|| {
         // A long lease gives the address a lifetime of seconds, so that the cleanup at start removes it
         // and not the kernel.
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "3s".into());
@@ -235,7 +235,7 @@ fn leftover_addresses_are_removed_at_start() {
 
 #[test]
 fn cleanup_removes_only_our_addresses() {
-    isolated("cleanup_removes_only_our_addresses", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node =
@@ -260,7 +260,7 @@ fn cleanup_removes_only_our_addresses() {
 
 #[test]
 fn disable_vip_balances_without_an_address() {
-    isolated("disable_vip_balances_without_an_address", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, web, client) = (lab.host("n1"), lab.host("web"), lab.host("client"));
         let backend = Backend::start(&web, 8080, Kind::Name);
@@ -282,7 +282,7 @@ fn disable_vip_balances_without_an_address() {
 
 #[test]
 fn a_second_node_on_the_machine_leaves_the_vip_alone() {
-    isolated("a_second_node_on_the_machine_leaves_the_vip_alone", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let first = Node::start(&host, &NodeConfig::single(&host));
@@ -302,7 +302,7 @@ fn a_second_node_on_the_machine_leaves_the_vip_alone() {
 /// A network manager that doesn't know the address may remove it whenever it sees it.
 #[test]
 fn an_address_that_keeps_being_removed_goes_to_another_node() {
-    isolated("an_address_that_keeps_being_removed_goes_to_another_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let host = &cluster.nodes[first].host;

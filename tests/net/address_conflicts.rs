@@ -36,7 +36,7 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
             line.contains(&vip.to_string()) && line.contains(&mac_text(router.mac())),
             "{line}"
         );
-        assert_eq!(node.wait_status().addresses[0].gains, 0, "{}", node.log());
+        assert_eq!(node.wait_status().vips[0].gains, 0, "{}", node.log());
     }
     assert!(cluster.holders().is_empty());
     remove(&router, vip);
@@ -47,16 +47,12 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
 
 #[test]
 fn a_new_cluster_leaves_an_address_in_use_alone() {
-    isolated("a_new_cluster_leaves_an_address_in_use_alone", || {
-        a_new_cluster_leaves_it_alone(false)
-    });
+    isolated(|| a_new_cluster_leaves_it_alone(false));
 }
 
 #[test]
 fn a_new_cluster_leaves_an_ipv6_address_in_use_alone() {
-    isolated("a_new_cluster_leaves_an_ipv6_address_in_use_alone", || {
-        a_new_cluster_leaves_it_alone(true)
-    });
+    isolated(|| a_new_cluster_leaves_it_alone(true));
 }
 
 /// Gives the address to another machine while no node has it. After `resume`, the nodes must leave
@@ -69,7 +65,7 @@ fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
     wait_until("a node has found the other machine", secs(30), || {
         assert!(!nodes.iter().any(Node::has_vip), "a node took the address of another machine");
         let status = nodes[0].status();
-        status.is_some_and(|s| !s.addresses[0].held && s.addresses[0].last_conflict == mac)
+        status.is_some_and(|s| !s.vips[0].held && s.vips[0].last_conflict == mac)
     });
     remove(stranger, vip);
     wait_until("a node takes the VIP, now that it is free", secs(40), || {
@@ -81,13 +77,13 @@ fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
 fn wait_unconfirmed(node: &Node) {
     wait_until("the address has had no holder for a while", secs(20), || {
         let status = node.wait_status();
-        status.addresses[0].nobody_since.is_some_and(|since| status.at > since + 5)
+        status.vips[0].nobody_since.is_some_and(|since| status.at > since + 5)
     });
 }
 
 #[test]
 fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
-    isolated("restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 3);
         cluster.wait_settled();
@@ -102,7 +98,7 @@ fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
 
 #[test]
 fn a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
-    isolated("a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, true, |_| {});
         cluster.wait_settled();
@@ -117,7 +113,7 @@ fn a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
 /// What a frozen node says or reads when it continues is old, and doesn't show that the address is free.
 #[test]
 fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
-    isolated("a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 2);
         let stranger = lab.host("stranger");
@@ -132,7 +128,7 @@ fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
 
 #[test]
 fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
-    isolated("a_single_node_that_starts_leaves_an_address_in_use_alone", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let nodes = [Node::start(&host, &NodeConfig::single(&host))];
@@ -145,7 +141,7 @@ fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
 /// Like a sleeping phone or a busy router, the owner answers only after half a second.
 #[test]
 fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
-    isolated("a_new_cluster_leaves_an_address_alone_whose_owner_answers_late", || {
+    isolated(|| {
         let lab = Lab::new();
         let owner = lab.host("owner");
         let (vip, mac) = (IpAddr::from(lab::net::VIP4), owner.mac());
@@ -170,7 +166,7 @@ fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
             let cluster = Cluster::start(&lab, 3);
             for node in &cluster.nodes {
                 node.wait_for_log("uses it, so no node takes it", secs(20));
-                assert_eq!(node.wait_status().addresses[0].gains, 0, "{}", node.log());
+                assert_eq!(node.wait_status().vips[0].gains, 0, "{}", node.log());
             }
             done.store(true, Relaxed);
         });
@@ -192,23 +188,21 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
         node.run_command(&["status"]).1.contains(&format!("another machine ({mac})"))
     });
     remove(&copy, node.config.address);
-    wait_until("status forgets it", secs(60), || node.status().is_some_and(|s| s.copy.is_none()));
+    wait_until("status forgets it", secs(60), || {
+        node.status().is_some_and(|s| s.duplicate_node.is_none())
+    });
     assert_eq!(node.log().matches("has the same address").count(), 1, "{}", node.log());
-    assert_eq!(cluster.nodes[before].wait_status().addresses[0].gains, 1, "the address stayed");
+    assert_eq!(cluster.nodes[before].wait_status().vips[0].gains, 1, "the address stayed");
 }
 
 #[test]
 fn another_machine_with_a_nodes_node_address_is_reported() {
-    isolated("another_machine_with_a_nodes_node_address_is_reported", || {
-        a_nodes_node_address_elsewhere_is_reported(false)
-    });
+    isolated(|| a_nodes_node_address_elsewhere_is_reported(false));
 }
 
 #[test]
 fn another_machine_with_a_nodes_own_ipv6_address_is_reported() {
-    isolated("another_machine_with_a_nodes_own_ipv6_address_is_reported", || {
-        a_nodes_node_address_elsewhere_is_reported(true)
-    });
+    isolated(|| a_nodes_node_address_elsewhere_is_reported(true));
 }
 
 fn a_shared_address_added_by_hand_is_reported(v6: bool) {
@@ -231,16 +225,12 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
 
 #[test]
 fn a_shared_address_added_by_hand_is_reported_at_once() {
-    isolated("a_shared_address_added_by_hand_is_reported_at_once", || {
-        a_shared_address_added_by_hand_is_reported(false)
-    });
+    isolated(|| a_shared_address_added_by_hand_is_reported(false));
 }
 
 #[test]
 fn a_shared_ipv6_address_added_by_hand_is_reported_at_once() {
-    isolated("a_shared_ipv6_address_added_by_hand_is_reported_at_once", || {
-        a_shared_address_added_by_hand_is_reported(true)
-    });
+    isolated(|| a_shared_address_added_by_hand_is_reported(true));
 }
 
 /// Anybody on the network can send such frames. They must not move the VIP, because no other
@@ -253,7 +243,7 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
     // An earlier claim would mean that the other machine had the VIP first.
     std::thread::sleep(secs(3));
     // While a slow cluster starts, the address may have been on another node.
-    let gains = || Vec::from_iter(cluster.nodes.iter().map(|n| n.wait_status().addresses[0].gains));
+    let gains = || Vec::from_iter(cluster.nodes.iter().map(|n| n.wait_status().vips[0].gains));
     let gains_before = gains();
     let claim = |node: &lab::Node| {
         frames::build_frame(FrameKind::Announce, stranger.mac(), node.config.address)
@@ -276,21 +266,15 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
 
 #[test]
 fn claims_of_the_nodes_node_addresses_move_nothing() {
-    isolated("claims_of_the_nodes_node_addresses_move_nothing", || {
-        claims_of_all_nodes_addresses_move_nothing(3, false)
-    });
+    isolated(|| claims_of_all_nodes_addresses_move_nothing(3, false));
 }
 
 #[test]
 fn claims_of_the_nodes_own_ipv6_addresses_move_nothing() {
-    isolated("claims_of_the_nodes_own_ipv6_addresses_move_nothing", || {
-        claims_of_all_nodes_addresses_move_nothing(3, true)
-    });
+    isolated(|| claims_of_all_nodes_addresses_move_nothing(3, true));
 }
 
 #[test]
 fn claims_of_both_nodes_node_addresses_move_nothing() {
-    isolated("claims_of_both_nodes_node_addresses_move_nothing", || {
-        claims_of_all_nodes_addresses_move_nothing(2, false)
-    });
+    isolated(|| claims_of_all_nodes_addresses_move_nothing(2, false));
 }

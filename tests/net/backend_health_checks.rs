@@ -5,7 +5,7 @@ use kube_vip_status::{BackendState, BackendStatus};
 use lab::net::VIP4;
 use lab::{
     Backend, Cluster, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, ms, never_within,
-    secs, skip, wait_for, wait_until,
+    secs, wait_for, wait_until,
 };
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -36,7 +36,7 @@ fn single(host: &Host, edit: impl Fn(&mut NodeConfig)) -> Node {
     edit(&mut config);
     let node = Node::start(host, &config);
     wait_until("the VIP is held", secs(20), || {
-        node.has_vip() && node.status().is_some_and(|s| s.addresses[0].held)
+        node.has_vip() && node.status().is_some_and(|s| s.vips[0].held)
     });
     node
 }
@@ -85,7 +85,7 @@ fn seen(list: &[(&str, usize)]) -> BTreeMap<String, usize> {
 
 #[test]
 fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
-    isolated("a_dead_backend_leaves_and_comes_back_without_an_error_in_between", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let hosts = ["b1", "b2", "b3"].map(|name| lab.host(name));
@@ -126,7 +126,7 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
 
 #[test]
 fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
-    isolated("a_backend_that_fails_its_http_checks_leaves_and_no_client_notices", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let backends =
@@ -176,7 +176,7 @@ fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
 /// Like PostgreSQL with Patroni: only the primary's check succeeds, on another port.
 #[test]
 fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
-    isolated("clients_of_an_old_primary_reconnect_and_reach_the_new_one", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let servers = ["b1", "b2"].map(|name| lab.host(name));
@@ -209,11 +209,9 @@ fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
 
 /// Any version of TLS will do, but no other protocol, and no server that refuses the name.
 #[test]
+#[ignore = "needs openssl"]
 fn a_tls_check_needs_a_tls_server() {
-    isolated("a_tls_check_needs_a_tls_server", || {
-        if Command::new("openssl").arg("version").output().is_err() {
-            return skip("there is no openssl; apt-get install openssl");
-        }
+    isolated(|| {
         let (lab, dir) = (Lab::new(), LAB_DIR);
         lab::sh(&format!(
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes \
@@ -242,7 +240,7 @@ fn a_tls_check_needs_a_tls_server() {
 /// Reloads and commands that change the checks.
 #[test]
 fn a_reload_changes_the_checks() {
-    isolated("a_reload_changes_the_checks", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let backends = ["b1", "b2"].map(|name| Backend::start(&lab.host(name), 8080, Kind::Web));
@@ -284,7 +282,7 @@ fn a_reload_changes_the_checks() {
 /// address.
 #[test]
 fn backends_with_the_same_address_follow_their_own_checks() {
-    isolated("backends_with_the_same_address_follow_their_own_checks", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, server) = (lab.host("n1"), lab.host("b1"));
         let _dns = Dns::start(&lab.host("dns"), &[server.ip4()]);
@@ -344,7 +342,7 @@ fn backends_with_the_same_address_follow_their_own_checks() {
 
 #[test]
 fn local_resource_shortages_mark_no_backend_as_down() {
-    isolated("local_resource_shortages_mark_no_backend_as_down", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let backend = Backend::start(&lab.host("b1"), 8080, Kind::Web);
@@ -372,7 +370,7 @@ fn local_resource_shortages_mark_no_backend_as_down() {
 
 #[test]
 fn a_new_holder_knows_which_backends_are_dead() {
-    isolated("a_new_holder_knows_which_backends_are_dead", || {
+    isolated(|| {
         let lab = Lab::new();
         let alive = Backend::start(&lab.host("b1"), 80, Kind::Name);
         let dead = lab.host("b2");
@@ -400,7 +398,7 @@ fn a_new_holder_knows_which_backends_are_dead() {
 
 #[test]
 fn a_host_name_is_resolved_and_a_changed_answer_moves_connections() {
-    isolated("a_host_name_is_resolved_and_a_changed_answer_moves_connections", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client, server) = (lab.host("n1"), lab.host("client"), lab.host("dns"));
         let hosts = ["b1", "b2", "b3"].map(|name| lab.host(name));
@@ -439,7 +437,7 @@ fn a_host_name_is_resolved_and_a_changed_answer_moves_connections() {
 
 #[test]
 fn a_name_is_resolved_although_the_dns_server_ignores_ipv6() {
-    isolated("a_name_is_resolved_although_the_dns_server_ignores_ipv6", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, server) = (lab.host("n1"), lab.host("b1"));
         let backend = Backend::start(&server, 80, Kind::Name);
@@ -452,7 +450,7 @@ fn a_name_is_resolved_although_the_dns_server_ignores_ipv6() {
 /// The system's resolver can block for seconds. Heartbeats must not wait for it.
 #[test]
 fn a_silent_dns_server_blocks_nothing() {
-    isolated("a_silent_dns_server_blocks_nothing", || {
+    isolated(|| {
         let lab = Lab::new();
         let server = lab.host("dns");
         let backend = Backend::start(&lab.host("b1"), 80, Kind::Name);

@@ -117,24 +117,22 @@ fn both_ends_notice(method: ClosingMethod) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn both_ends_notice_that_the_kernel_closed_their_connection() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("both_ends_notice_that_the_kernel_closed_their_connection", || {
-        both_ends_notice(ClosingMethod::Destroy)
-    });
+    isolated_with_users(|| both_ends_notice(ClosingMethod::Destroy));
 }
 
 /// As on a Raspberry Pi.
 #[test]
+#[ignore = "needs root"]
 fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("both_ends_are_reset_if_the_kernel_cannot_close_connections", || {
-        both_ends_notice(ClosingMethod::Reset)
-    });
+    isolated_with_users(|| both_ends_notice(ClosingMethod::Reset));
 }
 
 /// Opens a connection to each node's service, and one through its load balancer.
@@ -162,7 +160,7 @@ fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("timed_a_planned_move_ends_connections_on_which_the_client_only_receives", || {
+    isolated(|| {
         let cluster = start_with_balancers();
         let before = cluster.wait_settled();
         let connections = open_both(&cluster, before);
@@ -188,9 +186,7 @@ fn a_holder_that_was_replaced_closes_its_old_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_holder_that_was_replaced_closes_its_old_connections", || {
-        old_connections_end(Host::detach, Host::attach)
-    });
+    isolated(|| old_connections_end(Host::detach, Host::attach));
 }
 
 #[test]
@@ -198,14 +194,12 @@ fn a_holder_that_lost_its_cable_closes_its_old_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_holder_that_lost_its_cable_closes_its_old_connections", || {
-        old_connections_end(Host::unplug, Host::plug)
-    });
+    isolated(|| old_connections_end(Host::unplug, Host::plug));
 }
 
 #[test]
 fn connections_continue_if_the_same_node_gets_the_address_back() {
-    isolated("connections_continue_if_the_same_node_gets_the_address_back", || {
+    isolated(|| {
         let cluster = start_with_balancers();
         let before = cluster.wait_settled();
         let mut connections = open_both(&cluster, before);

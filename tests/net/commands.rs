@@ -15,7 +15,7 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 
 #[test]
 fn cordon_works_on_any_node_and_outlives_the_holder() {
-    isolated("cordon_works_on_any_node_and_outlives_the_holder", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 3);
         let holder = cluster.wait_settled();
@@ -37,51 +37,39 @@ fn cordon_works_on_any_node_and_outlives_the_holder() {
 
 #[test]
 fn an_address_in_use_on_another_machine_is_left_alone_until_it_is_free() {
-    isolated_for(
-        secs(180),
-        "an_address_in_use_on_another_machine_is_left_alone_until_it_is_free",
-        || {
-            let lab = Lab::new();
-            let printer = lab.host("printer");
-            printer.sh("ip address add 10.99.0.100/24 dev eth0");
-            let cluster = Cluster::start(&lab, 3);
-            let (mac, node) = (mac_text(printer.mac()), &cluster.nodes[0]);
-            wait_until("it says who has it", secs(30), || {
-                let text = node
-                    .run_command(&["status"])
-                    .1
-                    .split_whitespace()
-                    .collect::<Vec<_>>()
-                    .join(" ");
-                text.contains("NOBODY HOLDS IT")
-                    && text.contains(&format!("Another machine ({mac}) uses it"))
-            });
-            let checked =
-                node.host.run(kube_vip().args(["check", "--here", "-c"]).arg(node.file()));
-            let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
-            assert!(
-                warned.contains(&format!(
-                    "10.99.0.100 is in use: the host with the MAC {mac} answers"
-                )),
-                "{warned}"
-            );
-            assert_eq!(cluster.holders(), [0; 0]);
+    isolated_for(secs(180), || {
+        let lab = Lab::new();
+        let printer = lab.host("printer");
+        printer.sh("ip address add 10.99.0.100/24 dev eth0");
+        let cluster = Cluster::start(&lab, 3);
+        let (mac, node) = (mac_text(printer.mac()), &cluster.nodes[0]);
+        wait_until("it says who has it", secs(30), || {
+            let text =
+                node.run_command(&["status"]).1.split_whitespace().collect::<Vec<_>>().join(" ");
+            text.contains("NOBODY HOLDS IT")
+                && text.contains(&format!("Another machine ({mac}) uses it"))
+        });
+        let checked = node.host.run(kube_vip().args(["check", "--here", "-c"]).arg(node.file()));
+        let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
+        assert!(
+            warned.contains(&format!("10.99.0.100 is in use: the host with the MAC {mac} answers")),
+            "{warned}"
+        );
+        assert_eq!(cluster.holders(), [0; 0]);
 
-            printer.sh("ip address del 10.99.0.100/24 dev eth0");
-            wait_until("it is taken once it is free", secs(90), || cluster.holders().len() == 1);
-            let holder = cluster.wait_settled();
-            let other = &cluster.nodes[(holder + 1) % 3];
-            let checked =
-                other.host.run(kube_vip().args(["check", "--here", "-c"]).arg(other.file()));
-            let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
-            assert!(!warned.contains("in use: the host"), "the holder is one of them: {warned}");
-        },
-    );
+        printer.sh("ip address del 10.99.0.100/24 dev eth0");
+        wait_until("it is taken once it is free", secs(90), || cluster.holders().len() == 1);
+        let holder = cluster.wait_settled();
+        let other = &cluster.nodes[(holder + 1) % 3];
+        let checked = other.host.run(kube_vip().args(["check", "--here", "-c"]).arg(other.file()));
+        let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
+        assert!(!warned.contains("in use: the host"), "the holder is one of them: {warned}");
+    });
 }
 
 #[test]
 fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
-    isolated("a_drill_visits_all_nodes_and_reports_the_longest_outage", || {
+    isolated(|| {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
@@ -129,7 +117,7 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
 
 #[test]
 fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
-    isolated("a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 3);
         let holder = cluster.wait_settled();
@@ -150,7 +138,7 @@ fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
 
 #[test]
 fn a_drill_finds_a_second_machine_with_an_ipv6_address() {
-    isolated("a_drill_finds_a_second_machine_with_an_ipv6_address", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, true, |_| {});
         let node = &cluster.nodes[cluster.wait_settled()];
@@ -164,39 +152,32 @@ fn a_drill_finds_a_second_machine_with_an_ipv6_address() {
 
 #[test]
 fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
-    isolated_for(
-        secs(180),
-        "a_node_whose_file_lacks_the_address_is_named_and_gets_nothing",
-        || {
-            let lab = Lab::new();
-            let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
-            let holder = cluster.wait_settled();
-            let [node, odd] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
-            let text = std::fs::read_to_string(odd.file()).expect("its file");
-            std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))
-                .expect("the lab's directory is writable");
-            let (done, _, warned) = odd.run_command(&["reload"]);
+    isolated_for(secs(180), || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
+        let holder = cluster.wait_settled();
+        let [node, odd] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+        let text = std::fs::read_to_string(odd.file()).expect("its file");
+        std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))
+            .expect("the lab's directory is writable");
+        let (done, _, warned) = odd.run_command(&["reload"]);
+        assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
+        node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
+        for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
+            let (done, _, why) = node.run_command(words);
             assert!(
-                done && warned.contains("10.98.0.101 is not in the network of eth0"),
-                "{warned}"
+                !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
+                "{words:?}: {why}"
             );
-            node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
-            for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
-                let (done, _, why) = node.run_command(words);
-                assert!(
-                    !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
-                    "{words:?}: {why}"
-                );
-            }
-            std::fs::write(odd.file(), text).expect("the lab's directory is writable");
-            run_ok(odd, &["reload"]);
-            wait_until("they notice that, too", secs(40), || node.status_text().0 == 0);
-            let out = run_ok(node, &["drill"]);
-            assert!(
-                out.contains("this only tests whether the machine answers")
-                    && out.contains("3 nodes, 3 moves, "),
-                "{out}"
-            );
-        },
-    );
+        }
+        std::fs::write(odd.file(), text).expect("the lab's directory is writable");
+        run_ok(odd, &["reload"]);
+        wait_until("they notice that, too", secs(40), || node.status_text().0 == 0);
+        let out = run_ok(node, &["drill"]);
+        assert!(
+            out.contains("this only tests whether the machine answers")
+                && out.contains("3 nodes, 3 moves, "),
+            "{out}"
+        );
+    });
 }

@@ -16,7 +16,7 @@ fn watch(cluster: &Cluster) -> ArpWatch {
 
 #[test]
 fn three_nodes_elect_one_holder() {
-    isolated("three_nodes_elect_one_holder", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let holder = cluster.wait_settled();
@@ -25,20 +25,20 @@ fn three_nodes_elect_one_holder() {
         for (i, node) in cluster.nodes.iter().enumerate() {
             let status = node.wait_status();
             assert_eq!(
-                status.role,
+                status.raft_role,
                 if node.id() == leader { RaftRole::Leader } else { RaftRole::Follower },
                 "{}",
                 node.id()
             );
             assert_eq!(
-                (status.addresses[0].held, status.addresses[0].hold_left_ms.is_some()),
+                (status.vips[0].held, status.vips[0].hold_left_ms.is_some()),
                 (i == holder, i == holder),
                 "{}",
                 node.id()
             );
             assert!(
                 status.term > 0
-                    && status.addresses[0].wanted_on.as_deref() == Some(cluster.nodes[holder].id())
+                    && status.vips[0].wanted_on.as_deref() == Some(cluster.nodes[holder].id())
             );
             assert_eq!(status.peers.len(), 2);
             assert!(status.disk_ok);
@@ -50,7 +50,7 @@ fn three_nodes_elect_one_holder() {
 /// A task that wakes itself breaks nothing else. `scripts/bench` has the real figure.
 #[test]
 fn no_idle_node_spins() {
-    isolated("no_idle_node_spins", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let read = || cluster.nodes.iter().map(|node| spent(node.daemon_pid()).nanoseconds).sum();
@@ -64,7 +64,7 @@ fn no_idle_node_spins() {
 /// Stops the holder four times, each time in a different way, and restarts it.
 #[test]
 fn a_stop_signal_to_either_process_hands_over() {
-    isolated("a_stop_signal_to_either_process_hands_over", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         for (signal, to_daemon) in [
@@ -97,7 +97,7 @@ fn a_stop_signal_to_either_process_hands_over() {
 
 #[test]
 fn a_killed_daemon_loses_the_vip_to_another_node() {
-    isolated("a_killed_daemon_loses_the_vip_to_another_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -115,7 +115,7 @@ fn a_killed_daemon_loses_the_vip_to_another_node() {
 
 #[test]
 fn a_killed_keeper_loses_the_vip_to_another_node() {
-    isolated("a_killed_keeper_loses_the_vip_to_another_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -135,7 +135,7 @@ fn a_killed_keeper_loses_the_vip_to_another_node() {
 /// that the kernel still has.
 #[test]
 fn a_stop_after_the_keepers_death_waits_for_the_kernel() {
-    isolated("a_stop_after_the_keepers_death_waits_for_the_kernel", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -152,7 +152,7 @@ fn a_stop_after_the_keepers_death_waits_for_the_kernel() {
 
 #[test]
 fn a_frozen_keeper_loses_the_vip_to_another_node() {
-    isolated("a_frozen_keeper_loses_the_vip_to_another_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -173,7 +173,7 @@ fn a_frozen_keeper_loses_the_vip_to_another_node() {
 
 #[test]
 fn a_frozen_daemon_loses_the_vip_and_cannot_take_it_back() {
-    isolated("a_frozen_daemon_loses_the_vip_and_cannot_take_it_back", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -189,18 +189,14 @@ fn a_frozen_daemon_loses_the_vip_and_cannot_take_it_back() {
 
 #[test]
 fn a_holder_without_a_cable_is_replaced() {
-    isolated("a_holder_without_a_cable_is_replaced", || {
-        silent_holder(lab::Host::unplug, lab::Host::plug)
-    });
+    isolated(|| silent_holder(lab::Host::unplug, lab::Host::plug));
 }
 
 /// Like the test above, but the holder keeps its carrier: it only notices that acknowledgements are
 /// missing.
 #[test]
 fn a_holder_behind_a_dead_switch_port_is_replaced() {
-    isolated("a_holder_behind_a_dead_switch_port_is_replaced", || {
-        silent_holder(lab::Host::detach, lab::Host::attach)
-    });
+    isolated(|| silent_holder(lab::Host::detach, lab::Host::attach));
 }
 
 fn silent_holder(silence: fn(&lab::Host), restore: fn(&lab::Host)) {
@@ -216,7 +212,7 @@ fn silent_holder(silence: fn(&lab::Host), restore: fn(&lab::Host)) {
     restore(&cluster.nodes[old].host);
     assert_eq!(cluster.wait_settled(), new, "the returning node disturbed its successor");
     assert_eq!(
-        cluster.nodes[new].wait_status().addresses[0].gains,
+        cluster.nodes[new].wait_status().vips[0].gains,
         1,
         "the VIP was dropped and taken again"
     );
@@ -225,7 +221,7 @@ fn silent_holder(silence: fn(&lab::Host), restore: fn(&lab::Host)) {
 
 #[test]
 fn death_and_return_of_another_node_do_not_move_the_vip() {
-    isolated("death_and_return_of_another_node_do_not_move_the_vip", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let before = cluster.wait_settled();
@@ -244,7 +240,7 @@ fn death_and_return_of_another_node_do_not_move_the_vip() {
             );
         }
         assert_eq!(
-            cluster.nodes[before].wait_status().addresses[0].gains,
+            cluster.nodes[before].wait_status().vips[0].gains,
             1,
             "the VIP was dropped and taken again"
         );
@@ -254,7 +250,7 @@ fn death_and_return_of_another_node_do_not_move_the_vip() {
 
 #[test]
 fn without_a_quorum_nobody_holds() {
-    isolated("without_a_quorum_nobody_holds", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -276,7 +272,7 @@ fn without_a_quorum_nobody_holds() {
 
 #[test]
 fn all_restarted_at_once_elect_again() {
-    isolated("all_restarted_at_once_elect_again", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
@@ -306,7 +302,7 @@ fn all_restarted_at_once_elect_again() {
 
 #[test]
 fn a_node_that_lost_its_state_returns_without_disturbance() {
-    isolated("a_node_that_lost_its_state_returns_without_disturbance", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let before = cluster.wait_settled();
@@ -330,7 +326,7 @@ fn a_node_that_lost_its_state_returns_without_disturbance() {
 
 #[test]
 fn a_stop_during_the_quiet_start_is_clean() {
-    isolated("a_stop_during_the_quiet_start_is_clean", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         for node in &cluster.nodes {
             node.wait_status();
@@ -342,7 +338,7 @@ fn a_stop_during_the_quiet_start_is_clean() {
 
 #[test]
 fn five_nodes_survive_two_deaths() {
-    isolated("five_nodes_survive_two_deaths", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 5);
         let watch = watch(&cluster);
         let first = cluster.wait_settled();
@@ -359,7 +355,7 @@ fn five_nodes_survive_two_deaths() {
 /// Follows the README: `sample config` with its flags, `check`, `start`.
 #[test]
 fn sample_configurations_start_as_printed() {
-    isolated("sample_configurations_start_as_printed", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["n1", "n2", "n3"].map(|n| lab.host(n));
         let client = lab.host("client");
@@ -430,7 +426,7 @@ fn run_err(node: &Node, words: &[&str]) -> String {
 
 #[test]
 fn handover_moves_the_vip_to_the_given_or_the_best_node() {
-    isolated("handover_moves_the_vip_to_the_given_or_the_best_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -452,7 +448,7 @@ fn handover_moves_the_vip_to_the_given_or_the_best_node() {
 
 #[test]
 fn an_impossible_handover_says_why_and_changes_nothing() {
-    isolated("an_impossible_handover_says_why_and_changes_nothing", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let old = cluster.wait_settled();
         let (holder, other) = (&cluster.nodes[old], &cluster.nodes[(old + 1) % 3]);
@@ -463,13 +459,13 @@ fn an_impossible_handover_says_why_and_changes_nothing() {
         let error = run_err(other, &["handover", "10.99.0.7"]);
         assert!(error.contains("not in the configuration"), "{error}");
         assert_eq!(cluster.wait_settled(), old);
-        assert_eq!(holder.wait_status().addresses[0].gains, 1);
+        assert_eq!(holder.wait_status().vips[0].gains, 1);
     });
 }
 
 #[test]
 fn a_cordoned_holder_hands_over_and_stays_away_until_uncordoned() {
-    isolated("a_cordoned_holder_hands_over_and_stays_away_until_uncordoned", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -507,7 +503,7 @@ fn a_cordoned_holder_hands_over_and_stays_away_until_uncordoned() {
 
 #[test]
 fn a_witness_votes_and_never_holds() {
-    isolated("a_witness_votes_and_never_holds", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
             // Without its witness role, this node would become the first holder.
             c.witness = c.id == "n1";
@@ -528,6 +524,6 @@ fn a_witness_votes_and_never_holds() {
         });
         run_err(&cluster.nodes[second], &["handover", "--to", "n1"]);
         assert!(!cluster.nodes[0].has_vip());
-        assert_eq!(cluster.nodes[0].wait_status().addresses[0].gains, 0);
+        assert_eq!(cluster.nodes[0].wait_status().vips[0].gains, 0);
     });
 }

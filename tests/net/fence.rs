@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 /// Each renewal of an address wakes programs that watch addresses (`ip monitor`).
 #[test]
 fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
-    isolated("the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -25,7 +25,7 @@ fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
 /// answers.
 #[test]
 fn a_killed_or_frozen_leader_never_answers_beside_the_next() {
-    isolated("a_killed_or_frozen_leader_never_answers_beside_the_next", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = ArpWatch::start(&cluster.client, VIP4);
         for frozen in [false, true, false] {
@@ -63,7 +63,7 @@ fn a_killed_or_frozen_leader_never_answers_beside_the_next() {
 /// The hold has been given up when the keeper reads its order.
 #[test]
 fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
-    isolated("a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let others = [1, 2].map(|n| &cluster.nodes[(first + n) % 3]);
@@ -71,14 +71,14 @@ fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
         cluster.nodes[first].stop(Signal::SIGTERM);
         for node in others {
             wait_until("the node gives its keeper up", secs(30), || {
-                let obstacle = node.wait_status().addresses[0].obstacle.clone();
+                let obstacle = node.wait_status().vips[0].obstacle.clone();
                 obstacle.is_some_and(|why| why.contains("keeper process doesn't respond"))
             });
         }
         others.iter().for_each(|node| node.signal(Signal::SIGCONT));
         cluster.wait_holder_other_than(first);
         for node in others {
-            wait_until("each of them is fit", secs(10), || node.wait_status().addresses[0].fit);
+            wait_until("each of them is fit", secs(10), || node.wait_status().vips[0].fit);
         }
     });
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 #[test]
 fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
-    isolated("an_address_returns_later_to_a_node_whose_link_keeps_failing", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.extra.push("prefer: n1".into());
             config.lease = LONG_LEASE.to_owned();
@@ -20,7 +20,7 @@ fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
         preferred.unplug();
         for node in &cluster.nodes[1..] {
             wait_until("status says until when it stays away, and why", secs(40), || {
-                node.wait_status().addresses[0].return_delay.as_ref().is_some_and(|delay| {
+                node.wait_status().vips[0].return_delay.as_ref().is_some_and(|delay| {
                     delay.contains("returns to n1 when that has worked for 20 s, in ")
                         && delay.contains("failed 2 times in a row")
                 })

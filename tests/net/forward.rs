@@ -27,7 +27,7 @@ impl Single {
         edit(&mut config);
         let single = Single { node: Node::start(&host, &config), client };
         wait_until("the VIP is held", secs(20), || {
-            single.node.has_vip() && single.node.status().is_some_and(|s| s.addresses[0].held)
+            single.node.has_vip() && single.node.status().is_some_and(|s| s.vips[0].held)
         });
         wait_until("VIP:80 accepts", secs(10), || connect(&single.client, VIP4, 80).is_ok());
         single
@@ -68,7 +68,7 @@ fn hosts_with(lab: &Lab, kind: Kind, names: &[&str]) -> Vec<(Host, Backend)> {
 
 #[test]
 fn connections_are_spread_evenly_and_around_a_dead_backend() {
-    isolated("connections_are_spread_evenly_and_around_a_dead_backend", || {
+    isolated(|| {
         let lab = Lab::new();
         let mut backends = hosts_with(&lab, Kind::Name, &["b1", "b2", "b3"]);
         let single = Single::start(&lab, &backends.iter().map(|b| &b.1).collect::<Vec<_>>());
@@ -106,7 +106,7 @@ fn connections_are_spread_evenly_and_around_a_dead_backend() {
 /// Each balancer has its own position in its list of backends. (The program of 2020 shared one.)
 #[test]
 fn each_balancer_has_its_own_round_robin() {
-    isolated("each_balancer_has_its_own_round_robin", || {
+    isolated(|| {
         let lab = Lab::new();
         let backends = hosts_with(&lab, Kind::Name, &["b1", "b2"]);
         let yaml: Vec<String> = backends.iter().map(|b| b.1.yaml()).collect();
@@ -127,7 +127,7 @@ fn each_balancer_has_its_own_round_robin() {
 
 #[test]
 fn peers_can_be_backends_and_ports_have_a_default() {
-    isolated("peers_can_be_backends_and_ports_have_a_default", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
             c.extra.push("addPeersAsBackends: true".into());
@@ -153,7 +153,7 @@ fn peers_can_be_backends_and_ports_have_a_default() {
 
 #[test]
 fn without_bind_to_vip_every_node_balances_always() {
-    isolated("without_bind_to_vip_every_node_balances_always", || {
+    isolated(|| {
         let lab = Lab::new();
         let web = lab.host("web");
         let backend = Backend::start(&web, 8080, Kind::Name);
@@ -179,7 +179,7 @@ fn without_bind_to_vip_every_node_balances_always() {
 /// holder instead of waiting for a silent one.
 #[test]
 fn losing_the_vip_closes_its_connections() {
-    isolated("losing_the_vip_closes_its_connections", || {
+    isolated(|| {
         let lab = Lab::new();
         let web = lab.host("web");
         let backend = Backend::start(&web, 8080, Kind::Echo);
@@ -245,7 +245,7 @@ fn on_both(lab: &Lab, backend: &Backend) -> Cluster {
 
 #[test]
 fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
-    isolated("timed_a_cordon_resets_only_connections_that_need_the_vip", || {
+    isolated(|| {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Echo);
         let cluster = on_both(&lab, &backend);

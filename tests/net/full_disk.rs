@@ -16,7 +16,7 @@ fn an_address_is_taken_over_after(trouble: &str) {
 
 #[test]
 fn an_address_is_taken_over_while_the_disks_are_full() {
-    isolated("an_address_is_taken_over_while_the_disks_are_full", || {
+    isolated(|| {
         // its own disk, because the lab's logs are in /run too
         sh("mount -t tmpfs tmpfs /run/kube-vip");
         an_address_is_taken_over_after(
@@ -31,7 +31,7 @@ fn an_address_is_taken_over_while_the_disks_are_full() {
 /// The second node restarts, and its vote is needed because the first one is lost.
 #[test]
 fn a_node_starts_and_votes_while_the_disks_are_full() {
-    isolated("a_node_starts_and_votes_while_the_disks_are_full", || {
+    isolated(|| {
         sh("mount -t tmpfs tmpfs /run/kube-vip");
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
@@ -50,7 +50,7 @@ fn a_node_starts_and_votes_while_the_disks_are_full() {
 
 #[test]
 fn commands_work_again_after_the_runtime_directory_was_removed() {
-    isolated("commands_work_again_after_the_runtime_directory_was_removed", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -75,7 +75,7 @@ fn commands_work_again_after_the_runtime_directory_was_removed() {
 
 #[test]
 fn an_address_is_taken_over_after_the_runtime_directory_was_removed() {
-    isolated("an_address_is_taken_over_after_the_runtime_directory_was_removed", || {
+    isolated(|| {
         an_address_is_taken_over_after("rm -r /run/kube-vip");
     });
 }
@@ -98,7 +98,7 @@ fn fill_disk(node: &Node) {
 
 #[test]
 fn a_standby_with_a_full_disk_obeys_decisions_and_takes_over() {
-    isolated("a_standby_with_a_full_disk_obeys_decisions_and_takes_over", || {
+    isolated(|| {
         let cluster = start_pair(&Lab::new(), |_| {});
         let first = cluster.wait_settled();
         let (holder, standby) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
@@ -114,7 +114,7 @@ fn a_standby_with_a_full_disk_obeys_decisions_and_takes_over() {
 
 #[test]
 fn a_group_follows_its_service_while_all_disks_are_full() {
-    isolated("a_group_follows_its_service_while_all_disks_are_full", || {
+    isolated(|| {
         let group = [100, 101, 102, 103].map(|last| std::net::Ipv4Addr::new(10, 99, 0, last));
         let cluster = start_pair(&Lab::new(), |config| {
             config.vips = group.map(|address| format!("{{address: {address}, group: all}}")).into();
@@ -123,8 +123,7 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
         let mut servers =
             [0, 1].map(|n| Some(Backend::start(&cluster.nodes[n].host, 8080, Kind::Name)));
         let has_all = |n: usize| group.iter().all(|address| cluster.nodes[n].host.has(*address));
-        let works =
-            |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.is_none();
+        let works = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.is_none();
         wait_until("both services work", secs(30), || works(0) && works(1));
         let first = cluster.wait_settled();
         wait_until("one node has the group", secs(30), || has_all(first));

@@ -12,8 +12,9 @@ const NAMESPACE_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/namespac
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 201);
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn pods_of_the_go_program_work() {
-    isolated_for(secs(240), "pods_of_the_go_program_work", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(cluster) = Kubernetes::start(&lab, 3) else { return };
         cluster.kubectl_ok("delete clusterrolebinding kube-vip");

@@ -17,7 +17,7 @@ fn stall(node: &Node, time: Duration) {
 
 #[test]
 fn timed_a_stall_of_a_second_costs_no_packet() {
-    isolated("timed_a_stall_of_a_second_costs_no_packet", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = &cluster.nodes[cluster.wait_settled()];
         let pings = Prober::start(&cluster.client, VIP4);
@@ -29,14 +29,14 @@ fn timed_a_stall_of_a_second_costs_no_packet() {
         }
         pings.wait_answer(secs(10));
         assert!(pings.outages().is_empty(), "{:?}", pings.outages());
-        let address = &holder.wait_status().addresses[0];
+        let address = &holder.wait_status().vips[0];
         assert_eq!((address.gains, address.silent_ms.len()), (1, 0));
     });
 }
 
 /// Waits until the log, the history and a metric report a silence. Returns its length in ms.
 fn wait_silence(node: &Node, cause: &str, words: &str) -> u64 {
-    let reported = || node.wait_status().addresses[0].silent_ms.get(cause).copied();
+    let reported = || node.wait_status().vips[0].silent_ms.get(cause).copied();
     let ms = wait_for("the silence is counted", secs(20), reported);
     node.wait_for_log(&format!("ms without a move: {words}"), secs(5));
     node.wait_status_says(&format!("silent ({words}"));
@@ -47,7 +47,7 @@ fn wait_silence(node: &Node, cause: &str, words: &str) -> u64 {
 
 #[test]
 fn timed_each_silence_without_a_move_is_reported() {
-    isolated("timed_each_silence_without_a_move_is_reported", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, false, |config: &mut NodeConfig| {
             config.extra.push("prefer: n1".into());

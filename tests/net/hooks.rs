@@ -33,7 +33,7 @@ say ends
 
 #[test]
 fn hooks_run_in_order_in_every_move() {
-    isolated_for(secs(400), "hooks_run_in_order_in_every_move", || {
+    isolated_for(secs(400), || {
         let program = format!("{LAB_DIR}/hook");
         std::fs::write(&program, PROGRAM).expect("the lab's directory is writable");
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
@@ -75,7 +75,7 @@ fn hooks_run_in_order_in_every_move() {
         }
 
         let failures: u64 =
-            cluster.nodes.iter().map(|node| node.wait_status().addresses[0].hook_failures).sum();
+            cluster.nodes.iter().map(|node| node.wait_status().vips[0].hook_failures).sum();
         let told: usize =
             cluster.nodes.iter().map(|node| node.log().matches(" failed: ").count()).sum();
         assert!(failures > 5 && told as u64 == failures, "{failures} failures, {told} told");
@@ -113,52 +113,48 @@ fn check(log: &str, order: &[usize]) {
 /// `losing` takes a second, `gaining` half a second.
 #[test]
 fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has_come() {
-    isolated(
-        "clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has_come",
-        || {
-            let lab = Lab::new();
-            let server = lab.host("server");
-            let backend = Backend::start(&server, 8080, Kind::Name);
-            let cluster = Cluster::start_with(&lab, 3, false, |config| {
-                config.balancer("web", 80, false, &[backend.yaml()]);
-                let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
-                let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
-                config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
-            });
-            let from = cluster.wait_settled();
-            let to = (from + 1) % 3;
-            let (good, text, why) =
-                cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
-            assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
+    isolated(|| {
+        let lab = Lab::new();
+        let server = lab.host("server");
+        let backend = Backend::start(&server, 8080, Kind::Name);
+        let cluster = Cluster::start_with(&lab, 3, false, |config| {
+            config.balancer("web", 80, false, &[backend.yaml()]);
+            let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
+            let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
+            config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
+        });
+        let from = cluster.wait_settled();
+        let to = (from + 1) % 3;
+        let (good, text, why) =
+            cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
+        assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
 
-            let serves = || {
-                let stream = cluster
-                    .client
-                    .enter(|| TcpStream::connect_timeout(&(VIP4, 80).into(), secs(5)));
-                let mut name = String::new();
-                let read = |mut stream: TcpStream| {
-                    // nobody resets the connection once the address has gone
-                    stream.set_read_timeout(Some(secs(5)))?;
-                    stream.read_to_string(&mut name)
-                };
-                stream.and_then(read).map(|_| name)
+        let serves = || {
+            let stream =
+                cluster.client.enter(|| TcpStream::connect_timeout(&(VIP4, 80).into(), secs(5)));
+            let mut name = String::new();
+            let read = |mut stream: TcpStream| {
+                // nobody resets the connection once the address has gone
+                stream.set_read_timeout(Some(secs(5)))?;
+                stream.read_to_string(&mut name)
             };
-            wait_until("the new holder serves", secs(10), || serves().is_ok());
-            cluster.nodes[to].signal(Signal::SIGTERM);
-            let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
-            let is_running = || std::fs::exists(&marker).expect("readable");
-            wait_until("its program runs", secs(10), is_running);
-            // After the program, clients are reset, and then the address is removed.
-            let mut served = 0;
-            while is_running() {
-                match serves() {
-                    Ok(name) => served += usize::from(name == "server\n"),
-                    Err(why) => assert!(!is_running(), "{why} after {served} answers"),
-                }
+            stream.and_then(read).map(|_| name)
+        };
+        wait_until("the new holder serves", secs(10), || serves().is_ok());
+        cluster.nodes[to].signal(Signal::SIGTERM);
+        let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
+        let is_running = || std::fs::exists(&marker).expect("readable");
+        wait_until("its program runs", secs(10), is_running);
+        // After the program, clients are reset, and then the address is removed.
+        let mut served = 0;
+        while is_running() {
+            match serves() {
+                Ok(name) => served += usize::from(name == "server\n"),
+                Err(why) => assert!(!is_running(), "{why} after {served} answers"),
             }
-            assert!(served > 0, "the address was gone at once, so this shows nothing");
-        },
-    );
+        }
+        assert!(served > 0, "the address was gone at once, so this shows nothing");
+    });
 }
 
 /// Returns the daemon and its child that runs programs as their users.
@@ -172,8 +168,9 @@ fn daemon_and_launcher(node: &Node) -> (Pid, Pid) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hook_can_run_as_another_user_and_ends_with_the_daemon() {
-    isolated_with_users("a_hook_can_run_as_another_user_and_ends_with_the_daemon", || {
+    isolated_with_users(|| {
         let host = Lab::new().host("n1");
         std::fs::create_dir(format!("{LAB_DIR}/said")).expect("it is new");
         std::fs::set_permissions(format!("{LAB_DIR}/said"), std::fs::Permissions::from_mode(0o777))
@@ -225,34 +222,30 @@ fn a_hook_can_run_as_another_user_and_ends_with_the_daemon() {
 
 /// Otherwise checks that can't run any more would keep addresses away from this node forever.
 #[test]
+#[ignore = "needs root"]
 fn without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why() {
-    isolated_with_users(
-        "without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why",
-        || {
-            let host = Lab::new().host("n1");
-            let mut config = NodeConfig::single(&host);
-            config
-                .extra
-                .push("user: \"65534\"\nhealthCheck: {command: \"true\", user: root}".into());
-            let node = Node::start(&host, &config);
-            wait_until("it has the VIP", secs(20), || node.has_vip());
-            let (_, launcher) = daemon_and_launcher(&node);
-            kill(launcher, Signal::SIGTERM).expect("it runs");
-            kill(launcher, Signal::SIGKILL).expect("SIGTERM is not for it");
-            node.wait_exit(secs(20));
-            assert!(!node.has_vip());
-            let log = node.log();
-            assert!(
-                log.contains("stopping: the process that runs programs as their `user` has ended"),
-                "{log}"
-            );
-        },
-    );
+    isolated_with_users(|| {
+        let host = Lab::new().host("n1");
+        let mut config = NodeConfig::single(&host);
+        config.extra.push("user: \"65534\"\nhealthCheck: {command: \"true\", user: root}".into());
+        let node = Node::start(&host, &config);
+        wait_until("it has the VIP", secs(20), || node.has_vip());
+        let (_, launcher) = daemon_and_launcher(&node);
+        kill(launcher, Signal::SIGTERM).expect("it runs");
+        kill(launcher, Signal::SIGKILL).expect("SIGTERM is not for it");
+        node.wait_exit(secs(20));
+        assert!(!node.has_vip());
+        let log = node.log();
+        assert!(
+            log.contains("stopping: the process that runs programs as their `user` has ended"),
+            "{log}"
+        );
+    });
 }
 
 #[test]
 fn gained_runs_until_it_succeeds_and_after_a_repair() {
-    isolated("gained_runs_until_it_succeeds_and_after_a_repair", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut config = NodeConfig::single(&host);
         let [api, calls] = ["api", "calls"].map(|name| format!("{LAB_DIR}/{name}"));
@@ -272,7 +265,7 @@ fn gained_runs_until_it_succeeds_and_after_a_repair() {
 
 #[test]
 fn gained_is_stopped_when_the_address_leaves() {
-    isolated("gained_is_stopped_when_the_address_leaves", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             let program = format!("echo $$ > {LAB_DIR}/$KUBE_VIP_NODE.pid; exec sleep 1000");
             config.extra.push(format!(
@@ -289,7 +282,7 @@ fn gained_is_stopped_when_the_address_leaves() {
 
 #[test]
 fn a_node_that_stops_waits_for_losing() {
-    isolated("a_node_that_stops_waits_for_losing", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut config = NodeConfig::single(&host);
         let program = format!("sleep 7; ip -o addr show to {VIP4} > {LAB_DIR}/seen");

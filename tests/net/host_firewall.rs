@@ -23,8 +23,7 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
     if lab::emulator_has_no_nftables() {
         return;
     }
-    let name = "a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved";
-    isolated(name, || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.extra = vec!["redirect: [53/udp]".into()];
         });
@@ -72,8 +71,7 @@ fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    let name = "a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing";
-    isolated(name, || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let host = &cluster.nodes[cluster.wait_settled()].host;
         let watch = ArpWatch::start(&cluster.client, VIP4);
@@ -107,7 +105,7 @@ fn no_tables_are_left() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("no_tables_are_left", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let node = lab::Node::start(&host, &lab::NodeConfig::single(&host));
         wait_until("the node holds the VIP", secs(20), || node.held());

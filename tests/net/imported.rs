@@ -66,8 +66,9 @@ fn output(host: &Host, program: &str, arguments: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs root dnsmasq dig"]
 fn pi_holes_of_keepalived_answer_after_each_failure() {
-    isolated_with_users("pi_holes_of_keepalived_answer_after_each_failure", || {
+    isolated_with_users(|| {
         if are_missing(&[("dnsmasq", "dnsmasq-base"), ("dig", "bind9-dnsutils")])
             || lab::emulator_has_no_nftables()
         {
@@ -100,9 +101,9 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
 
 /// With real API servers.
 #[test]
+#[ignore = "needs root kube-apiserver"]
 fn kubeadm_clusters_are_reachable_without_keepalived_and_haproxy() {
-    let name = "kubeadm_clusters_are_reachable_without_keepalived_and_haproxy";
-    isolated_with_users_for(secs(240), name, || {
+    isolated_with_users_for(secs(240), || {
         let lab = Lab::new();
         let Some(kubernetes) = Kubernetes::start(&lab, 3) else { return };
         sh("rm -r /run/secrets"); // the program is a service here, not a Pod
@@ -130,7 +131,7 @@ fn kubeadm_clusters_are_reachable_without_keepalived_and_haproxy() {
 /// An open connection goes through the router. It continues on the other machine.
 #[test]
 fn both_addresses_of_a_router_move_if_one_cable_is_cut() {
-    isolated("both_addresses_of_a_router_move_if_one_cable_is_cut", || {
+    isolated(|| {
         let lab = Lab::new();
         let machines = ["router1", "router2", "witness"].map(|name| lab.host(name));
         for (n, router) in machines[..2].iter().enumerate() {
@@ -188,8 +189,9 @@ fn nginx(host: &Host) -> Process {
 }
 
 #[test]
+#[ignore = "needs nginx openssl curl"]
 fn frontends_of_haproxy_survive_the_loss_of_a_server_and_of_the_holder() {
-    isolated("frontends_of_haproxy_survive_the_loss_of_a_server_and_of_the_holder", || {
+    isolated(|| {
         if are_missing(&[("nginx", "nginx"), ("curl", "curl"), ("openssl", "openssl")]) {
             return;
         }
@@ -245,9 +247,9 @@ fn patroni(host: &Host) -> Process {
 
 /// The old primary runs on without Patroni and accepts writes, until its clients are disconnected.
 #[test]
+#[ignore = "needs root patroni etcd"]
 fn clients_of_postgresql_lose_no_write_when_patroni_chooses_a_new_primary() {
-    let name = "clients_of_postgresql_lose_no_write_when_patroni_chooses_a_new_primary";
-    isolated_with_users_for(secs(240), name, || {
+    isolated_with_users_for(secs(240), || {
         if are_missing(&[("patroni", "patroni postgresql"), ("etcd", "etcd-server")]) {
             return;
         }

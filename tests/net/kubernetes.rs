@@ -26,38 +26,33 @@ const PRINTER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 202);
 
 /// One control plane for all these tests, because starting it takes longer than the tests.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
-    isolated_for(
-        secs(240),
-        "nodes_find_each_other_and_keep_their_addresses_whatever_fails",
-        || {
-            let lab = Lab::new();
-            let Some(mut cluster) = Kubernetes::start(&lab, 3) else { return };
-            cluster.kubectl_ok(&format!("apply --dry-run=server -k {MANIFESTS}"));
-            let (client, web) = (lab.host("client"), lab.host("web"));
-            let _backend = Backend::start(&web, 8080, Kind::Name);
-            let _pods: Vec<Backend> = cluster.hosts[1..]
-                .iter()
-                .map(|host| Backend::start(host, 8080, Kind::Name))
-                .collect();
-            let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
+    isolated_for(secs(240), || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 3) else { return };
+        cluster.kubectl_ok(&format!("apply --dry-run=server -k {MANIFESTS}"));
+        let (client, web) = (lab.host("client"), lab.host("web"));
+        let _backend = Backend::start(&web, 8080, Kind::Name);
+        let _pods: Vec<Backend> =
+            cluster.hosts[1..].iter().map(|host| Backend::start(host, 8080, Kind::Name)).collect();
+        let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
 
-            let begun = Instant::now();
-            let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\n"));
-            wait_holder(&nodes);
-            println!("first start: held after {} ms", begun.elapsed().as_millis());
-            wait_voters(&nodes, &["n1", "n2", "n3"]);
-            an_address_stays_with_the_machine_that_has_it(&cluster, &lab.host("printer"), &web);
-            services_get_addresses(&cluster, &client, &web);
-            an_address_is_where_its_pod_is(&cluster, &client);
-            only_the_ports_of_a_service_answer(&cluster, &client);
-            a_node_that_is_not_ready_gives_services_away(&cluster, &nodes);
-            others_take_over(&nodes, &client);
-            services_need_no_api_server(&cluster, &nodes, &client);
-            the_address_leaves_a_dead_api_server(&mut cluster, &nodes);
-            watches.iter().for_each(ArpWatch::assert_one_holder);
-        },
-    );
+        let begun = Instant::now();
+        let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\n"));
+        wait_holder(&nodes);
+        println!("first start: held after {} ms", begun.elapsed().as_millis());
+        wait_voters(&nodes, &["n1", "n2", "n3"]);
+        an_address_stays_with_the_machine_that_has_it(&cluster, &lab.host("printer"), &web);
+        services_get_addresses(&cluster, &client, &web);
+        an_address_is_where_its_pod_is(&cluster, &client);
+        only_the_ports_of_a_service_answer(&cluster, &client);
+        a_node_that_is_not_ready_gives_services_away(&cluster, &nodes);
+        others_take_over(&nodes, &client);
+        services_need_no_api_server(&cluster, &nodes, &client);
+        the_address_leaves_a_dead_api_server(&mut cluster, &nodes);
+        watches.iter().for_each(ArpWatch::assert_one_holder);
+    });
 }
 
 fn wait_holder(nodes: &[Node]) -> usize {
@@ -240,8 +235,9 @@ fn the_address_leaves_a_dead_api_server(cluster: &mut Kubernetes, nodes: &[Node]
 
 /// The nodes can't use their port, so they never find a quorum.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn the_control_plane_needs_nothing_but_its_api() {
-    isolated_for(secs(240), "the_control_plane_needs_nothing_but_its_api", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
         cluster.join(lab.host("n3"));
@@ -276,8 +272,9 @@ fn the_control_plane_needs_nothing_but_its_api() {
 
 /// At most five nodes vote. The others hold addresses, too.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn nodes_join_and_hold_addresses_without_a_vote() {
-    isolated_for(secs(240), "nodes_join_and_hold_addresses_without_a_vote", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
@@ -299,7 +296,7 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
 
         // Only n1 has an API server.
         wait_until("its cordon is refused", MOVE, || {
-            let knows_holder = nodes[5].wait_status().addresses[0].holder.is_some();
+            let knows_holder = nodes[5].wait_status().vips[0].holder.is_some();
             knows_holder
                 && nodes[5]
                     .run_command(&["cordon", "--force", "n1"])
@@ -311,8 +308,9 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
 
 /// A node that is the only voter could hold the VIP alone, also with a log from long ago.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
-    isolated_for(secs(240), "a_pair_passes_on_its_vote_and_forgets_earlier_clusters", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         cluster.join(lab.host("n2"));
@@ -375,8 +373,9 @@ fn wait_service_holder(nodes: &[Node]) -> usize {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn a_lease_is_the_third_vote_of_two_nodes() {
-    isolated_for(secs(240), "a_lease_is_the_third_vote_of_two_nodes", || {
+    isolated_for(secs(240), || {
         let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 2) else { return };
         wait_voters(&nodes, &["n2", "n3"]);
         wait_safe(&nodes);
@@ -406,56 +405,52 @@ fn a_lease_is_the_third_vote_of_two_nodes() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
-    isolated_for(
-        secs(240),
-        "services_come_back_when_kubernetes_says_that_the_voters_are_gone",
-        || {
-            let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
-            wait_voters(&nodes, &["n2", "n3", "n4"]);
+    isolated_for(secs(240), || {
+        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
+        wait_voters(&nodes, &["n2", "n3", "n4"]);
 
-            // A machine that runs obeys by itself, and returns when the taint is gone.
-            let old = wait_service_holder(&nodes);
-            let taint = format!(
-                "taint node {} node.kubernetes.io/out-of-service:NoExecute",
-                nodes[old].id()
-            );
-            cluster.kubectl_ok(&taint);
-            wait_taken_over(&nodes, old, WEB);
-            wait_until("the others drop it", MOVE, || {
-                nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
-            });
-            nodes[old].wait_for_log("out of service", MOVE);
-            cluster.kubectl_ok(&format!("{taint}-"));
-            wait_voters(&nodes, &["n2", "n3", "n4"]);
+        // A machine that runs obeys by itself, and returns when the taint is gone.
+        let old = wait_service_holder(&nodes);
+        let taint =
+            format!("taint node {} node.kubernetes.io/out-of-service:NoExecute", nodes[old].id());
+        cluster.kubectl_ok(&taint);
+        wait_taken_over(&nodes, old, WEB);
+        wait_until("the others drop it", MOVE, || {
+            nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
+        });
+        nodes[old].wait_for_log("out of service", MOVE);
+        cluster.kubectl_ok(&format!("{taint}-"));
+        wait_voters(&nodes, &["n2", "n3", "n4"]);
 
-            // Silence proves nothing.
-            nodes[..2].iter().for_each(Node::kill_both);
-            wait_until("an event names the cure", MOVE, || {
-                cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
-            });
-            assert!(!nodes[2].host.has(WEB));
-            // Another machine has got the address of one of them.
-            let address = format!("{{type: InternalIP, address: {}}}", nodes[0].host.ip4());
-            cluster.create(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: heir}}, status: {{addresses: [{address}]}}}}"));
-            cluster.kubectl_ok("delete node n2 n3");
-            watch.wait_answer_by(&nodes[2].host, MOVE);
+        // Silence proves nothing.
+        nodes[..2].iter().for_each(Node::kill_both);
+        wait_until("an event names the cure", MOVE, || {
+            cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
+        });
+        assert!(!nodes[2].host.has(WEB));
+        // Another machine has got the address of one of them.
+        let address = format!("{{type: InternalIP, address: {}}}", nodes[0].host.ip4());
+        cluster.create(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: heir}}, status: {{addresses: [{address}]}}}}"));
+        cluster.kubectl_ok("delete node n2 n3");
+        watch.wait_answer_by(&nodes[2].host, MOVE);
 
-            // The only machine gets a new disk.
-            nodes[2].kill_both();
-            std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
-            nodes[2].restart();
-            nodes[2].wait_for_log("writes the first list", MOVE);
-            watch.wait_answer_by(&nodes[2].host, MOVE);
-            watch.assert_one_holder();
-        },
-    );
+        // The only machine gets a new disk.
+        nodes[2].kill_both();
+        std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
+        nodes[2].restart();
+        nodes[2].wait_for_log("writes the first list", MOVE);
+        watch.wait_answer_by(&nodes[2].host, MOVE);
+        watch.assert_one_holder();
+    });
 }
 
 /// A narrower `nodeSelector`.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn a_pod_that_ends_in_order_is_not_waited_for() {
-    isolated_for(secs(240), "a_pod_that_ends_in_order_is_not_waited_for", || {
+    isolated_for(secs(240), || {
         let Some((_cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
         wait_voters(&nodes, &["n2", "n3", "n4"]);
         nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
@@ -478,8 +473,9 @@ fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
 
 /// A frozen keeper makes changes wait, so that they meet, or fail.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn the_keeper_learns_every_service_and_node() {
-    isolated_for(secs(240), "the_keeper_learns_every_service_and_node", || {
+    isolated_for(secs(240), || {
         let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
         let node = &nodes[0];
         watch.wait_answer(secs(60));
@@ -511,8 +507,9 @@ fn the_keeper_learns_every_service_and_node() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn services_and_nodes_change_while_the_file_is_edited() {
-    isolated_for(secs(240), "services_and_nodes_change_while_the_file_is_edited", || {
+    isolated_for(secs(240), || {
         let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
         let node = &nodes[0];
         watch.wait_answer(secs(60));
@@ -531,8 +528,9 @@ fn services_and_nodes_change_while_the_file_is_edited() {
 
 /// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn services_need_no_address_for_the_control_plane() {
-    isolated_for(secs(240), "services_need_no_address_for_the_control_plane", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
@@ -571,8 +569,9 @@ fn services_need_no_address_for_the_control_plane() {
 
 /// Two API servers and a worker. Two of the three have a Pod of a Service.
 #[test]
+#[ignore = "needs root kube-apiserver"]
 fn all_api_servers_and_all_nodes_with_a_pod_serve() {
-    isolated_with_users_for(secs(240), "all_api_servers_and_all_nodes_with_a_pod_serve", || {
+    isolated_with_users_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
         cluster.join(lab.host("n3"));
@@ -588,7 +587,7 @@ fn all_api_servers_and_all_nodes_with_a_pod_serve() {
 /// Waits until all nodes say that exactly these get new clients of an address.
 fn wait_servers(nodes: &[Node], address: Ipv4Addr, expected: &[&str]) {
     let servers = |node: &Node| {
-        let mut addresses = node.status()?.addresses.into_iter();
+        let mut addresses = node.status()?.vips.into_iter();
         let servers = addresses.find(|a| a.address == address.to_string())?.servers.into_iter();
         Some(servers.filter(|s| s.percent > 0).map(|s| s.node).collect::<Vec<_>>())
     };
@@ -665,8 +664,9 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
 
 /// The VIP moves from the Go program to this one and back, one node after the other.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn two_programs_never_share_the_address_during_a_migration() {
-    isolated_for(secs(240), "two_programs_never_share_the_address_during_a_migration", || {
+    isolated_for(secs(240), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
@@ -702,8 +702,9 @@ fn start_go_program(host: &Host) -> Process {
 
 /// A rolling update only goes on when a new Pod is ready, and that waits for the old ones.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn a_pod_that_waits_for_the_lease_of_old_ones_is_ready() {
-    isolated_for(secs(240), "a_pod_that_waits_for_the_lease_of_old_ones_is_ready", || {
+    isolated_for(secs(240), || {
         let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
         cluster.create(
             "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-svcs-lock, namespace: kube-system},
@@ -718,29 +719,26 @@ fn a_pod_that_waits_for_the_lease_of_old_ones_is_ready() {
 
 /// The API server is away at the first start, and then refuses nearly everything.
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them() {
-    isolated_for(
-        secs(240),
-        "problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them",
-        || {
-            let lab = Lab::new();
-            let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-            let (client, web) = (lab.host("client"), lab.host("web"));
-            let _backend = Backend::start(&web, 8080, Kind::Name);
-            cluster.create(&service("a", &format!("loadBalancerIP: {WEB},"), &web, None));
-            cluster.kubectl_ok("delete clusterrolebinding kube-vip");
-            cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
-            cluster.servers[0].signal(Signal::SIGKILL);
-            cluster.servers[0].wait_exit(secs(5));
-            let node = &cluster.pods(SERVICES, "")[0];
-            // A refused connection, or one to the API's Service that got no answer.
-            wait_until("it says so", MOVE, || !logged_problems(node).is_empty());
-            std::thread::sleep(secs(8)); // the length of the outage
-            assert_eq!(logged_problems(node).len(), 1, "{:?}", logged_problems(node));
-            cluster.restart_server(0);
-            run_suggested_commands(&cluster, node, &client);
-        },
-    );
+    isolated_for(secs(240), || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
+        let (client, web) = (lab.host("client"), lab.host("web"));
+        let _backend = Backend::start(&web, 8080, Kind::Name);
+        cluster.create(&service("a", &format!("loadBalancerIP: {WEB},"), &web, None));
+        cluster.kubectl_ok("delete clusterrolebinding kube-vip");
+        cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
+        cluster.servers[0].signal(Signal::SIGKILL);
+        cluster.servers[0].wait_exit(secs(5));
+        let node = &cluster.pods(SERVICES, "")[0];
+        // A refused connection, or one to the API's Service that got no answer.
+        wait_until("it says so", MOVE, || !logged_problems(node).is_empty());
+        std::thread::sleep(secs(8)); // the length of the outage
+        assert_eq!(logged_problems(node).len(), 1, "{:?}", logged_problems(node));
+        cluster.restart_server(0);
+        run_suggested_commands(&cluster, node, &client);
+    });
 }
 
 fn logged_problems(node: &Node) -> Vec<String> {

@@ -4,7 +4,6 @@ use lab::kubernetes::{Kubernetes, MANIFESTS};
 use lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
-use std::process::Command;
 
 const MOVE: std::time::Duration = secs(60);
 const FIRST: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
@@ -25,8 +24,9 @@ fn addresses(cluster: &Kubernetes, service: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn services_get_addresses_and_keep_them_without_an_api_server() {
-    isolated_for(secs(300), "services_get_addresses_and_keep_them_without_an_api_server", || {
+    isolated_for(secs(300), || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         let nodes = cluster.pods("10.99.0.200-10.99.0.209", "nodes: [single]\n");
@@ -76,8 +76,9 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn the_token_of_a_pod() {
-    isolated_for(secs(300), "the_token_of_a_pod", || {
+    isolated_for(secs(300), || {
         let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
         let may = |what: &str| {
             let account = "system:serviceaccount:kube-system:kube-vip";
@@ -104,17 +105,15 @@ fn the_token_of_a_pod() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver helm"]
 fn helm_installs_and_upgrades_the_chart() {
-    isolated_for(secs(300), "helm_installs_and_upgrades_the_chart", || {
-        if Command::new("helm").arg("version").output().is_err() {
-            return lab::skip("there is no helm on PATH; `scripts/test` gets it by micromamba");
-        }
+    isolated_for(secs(300), || {
         let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
-        cluster.kubectl_ok(&format!("delete -f {MANIFESTS}/rbac.yaml"));
+        cluster.kubectl_ok("delete clusterrole,clusterrolebinding kube-vip");
         let (host, server) = (&cluster.hosts[0], cluster.hosts[0].ip4());
         let helm = |values: &str| {
             host.sh(&format!(
-                "HOME=/run/lab helm upgrade --install kube-vip {MANIFESTS} --namespace kube-system {values} \
+                "HOME=/run/lab helm upgrade --install kube-vip {MANIFESTS} --namespace kube-system --take-ownership {values} \
                  --kubeconfig /run/lab/super-admin.conf --kube-apiserver https://{server}:6443 2>&1 || true"
             ))
         };
@@ -150,7 +149,7 @@ fn helm_installs_and_upgrades_the_chart() {
 #[test]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
     const COUNT: usize = 1000;
-    isolated_for(secs(120), "timed_a_thousand_addresses_are_held_and_taken_over", || {
+    isolated_for(secs(120), || {
         lab::node::use_program_with_kubernetes();
         let lab = Lab::new();
         let line = |n| format!("10.99.{}.{} fit\n", 4 + n / 250, 1 + n % 250);

@@ -10,7 +10,7 @@ use std::net::{Shutdown, TcpStream};
 
 #[test]
 fn namespaces_are_private() {
-    isolated("namespaces_are_private", || {
+    isolated(|| {
         sh("ip link set lo up; ip link add br0 type bridge; ip link add v0 type veth peer name v1");
         assert_eq!(sh("ip -o link | wc -l").trim(), "4", "only lo, br0, v0 and v1 exist here");
         for dir in ["/run/lab", "/run/kube-vip", "/var/lib/kube-vip"] {
@@ -25,7 +25,7 @@ fn namespaces_are_private() {
 
 #[test]
 fn arp_watch_distinguishes_one_holder_from_two() {
-    isolated("arp_watch_distinguishes_one_holder_from_two", || {
+    isolated(|| {
         let lab = Lab::new();
         let (a, b, client) = (lab.host("a"), lab.host("b"), lab.host("client"));
         let watch = ArpWatch::start(&client, VIP4);
@@ -53,7 +53,7 @@ fn arp_watch_distinguishes_one_holder_from_two() {
 
 #[test]
 fn a_port_can_lose_the_frames_of_one_sender() {
-    isolated("a_port_can_lose_the_frames_of_one_sender", || {
+    isolated(|| {
         let lab = Lab::new();
         let [a, b, c] = ["a", "b", "c"].map(|name| lab.host(name));
         let pings = |from: &lab::Host, to: &lab::Host| {
@@ -80,7 +80,7 @@ fn a_port_can_lose_the_frames_of_one_sender() {
 
 #[test]
 fn an_observer_that_heard_nobody_proves_nothing() {
-    isolated("an_observer_that_heard_nobody_proves_nothing", || {
+    isolated(|| {
         let watch = ArpWatch::start(&Lab::new().host("client"), VIP4);
         watch.wait_silence(3, secs(10));
         let check = std::panic::AssertUnwindSafe(|| watch.assert_one_holder());
@@ -90,7 +90,7 @@ fn an_observer_that_heard_nobody_proves_nothing() {
 
 #[test]
 fn prober_measures_outages() {
-    isolated("prober_measures_outages", || {
+    isolated(|| {
         let lab = Lab::new();
         let (a, client) = (lab.host("a"), lab.host("client"));
         for vip in [VIP4.into(), VIP6.into()] {
@@ -117,7 +117,7 @@ fn measure_outage(a: &lab::Host, client: &lab::Host, vip: std::net::IpAddr) {
 
 #[test]
 fn announcements_are_captured_and_update_neighbours() {
-    isolated("announcements_are_captured_and_update_neighbours", || {
+    isolated(|| {
         let lab = Lab::new();
         let (a, b, client) = (lab.host("a"), lab.host("b"), lab.host("client"));
         a.sh(&format!("ip addr add {VIP4}/32 dev eth0; ip addr add {VIP6}/128 dev eth0 nodad"));
@@ -150,7 +150,7 @@ fn announcements_are_captured_and_update_neighbours() {
 
 #[test]
 fn backends_behave_as_documented() {
-    isolated("backends_behave_as_documented", || {
+    isolated(|| {
         let lab = Lab::new();
         let (a, client) = (lab.host("a"), lab.host("client"));
         let connect = |b: &Backend| {

@@ -43,9 +43,7 @@ fn timed_a_move_ends_connections_on_which_the_client_only_receives() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("timed_a_move_ends_connections_on_which_the_client_only_receives", || {
-        a_move_ends_connections(false, |_| [0; 4].into())
-    });
+    isolated(|| a_move_ends_connections(false, |_| [0; 4].into()));
 }
 
 /// The socket of an IPv4 connection is then an IPv6 socket.
@@ -54,9 +52,7 @@ fn timed_a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("timed_a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6", || {
-        a_move_ends_connections(false, |_| [0u8; 16].into())
-    });
+    isolated(|| a_move_ends_connections(false, |_| [0u8; 16].into()));
 }
 
 #[test]
@@ -64,9 +60,7 @@ fn timed_a_move_ends_ipv6_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("timed_a_move_ends_ipv6_connections", || {
-        a_move_ends_connections(true, |_| [0u8; 16].into())
-    });
+    isolated(|| a_move_ends_connections(true, |_| [0u8; 16].into()));
 }
 
 /// The services start before the VIP arrives, as at boot. The recipes name the sysctl for that.
@@ -101,14 +95,10 @@ fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
 
 #[test]
 fn a_service_that_listens_only_on_the_shared_address_answers_after_a_move() {
-    isolated("a_service_that_listens_only_on_the_shared_address_answers_after_a_move", || {
-        a_service_on_the_shared_address_alone_answers_after_a_move(false)
-    });
+    isolated(|| a_service_on_the_shared_address_alone_answers_after_a_move(false));
 }
 
 #[test]
 fn a_service_that_listens_only_on_the_shared_ipv6_address_answers_after_a_move() {
-    isolated("a_service_that_listens_only_on_the_shared_ipv6_address_answers_after_a_move", || {
-        a_service_on_the_shared_address_alone_answers_after_a_move(true)
-    });
+    isolated(|| a_service_on_the_shared_address_alone_answers_after_a_move(true));
 }

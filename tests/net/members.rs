@@ -36,7 +36,7 @@ fn wait_for_log(nodes: &[Node], line: &str) {
 /// Configuration files in the format of 2020 differ between nodes, so each one is edited by hand.
 #[test]
 fn nodes_with_separate_files_can_change_members() {
-    isolated("nodes_with_separate_files_can_change_members", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts: Vec<Host> = (1..=4).map(|n| lab.host(&format!("n{n}"))).collect();
         let start = |host: &Host, members: &[Host]| {
@@ -60,7 +60,7 @@ fn nodes_with_separate_files_can_change_members() {
         );
         assert_eq!(cluster.wait_settled(), holder);
         assert_eq!(
-            cluster.nodes[holder].wait_status().addresses[0].gains,
+            cluster.nodes[holder].wait_status().vips[0].gains,
             1,
             "the address stayed where it was"
         );
@@ -100,7 +100,7 @@ fn join(host: &Host, id: &str, from: &Node) -> Node {
 
 #[test]
 fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
-    isolated_for(secs(300), "nodes_are_added_replaced_and_removed_by_editing_the_files", || {
+    isolated_for(secs(300), || {
         let lab = Lab::new();
         let mut cluster = Cluster::start(&lab, 3);
         let (fourth, new) = (lab.host("n4"), lab.host("new"));
@@ -141,7 +141,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
         cluster.nodes[3].wait_status_says("refuses this node: \"n4\" at");
         assert!(!cluster.nodes[here].run_command(&["node", "list"]).1.contains("n4"));
         assert_eq!(
-            cluster.nodes[holder].wait_status().addresses[0].gains,
+            cluster.nodes[holder].wait_status().vips[0].gains,
             1,
             "the address stayed where it was"
         );
@@ -170,7 +170,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
 
 #[test]
 fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
-    isolated("a_node_that_only_one_file_has_dropped_still_counts_in_a_failover", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
@@ -184,7 +184,7 @@ fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
 /// The node with the old file would still accept the old machine, which has the same vote.
 #[test]
 fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
-    isolated("a_replacement_has_no_vote_while_a_running_node_has_the_old_file", || {
+    isolated(|| {
         let lab = Lab::new();
         let (cluster, host) = (Cluster::start(&lab, 3), lab.host("new"));
         cluster.wait_settled();
@@ -208,7 +208,7 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
 
 #[test]
 fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
-    isolated("new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts: Vec<Host> = (1..=5).map(|n| lab.host(&format!("n{n}"))).collect();
         let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
@@ -226,7 +226,7 @@ fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
 
 #[test]
 fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
-    isolated_for(secs(300), "a_new_node_does_not_inherit_the_cordon_of_a_removed_one", || {
+    isolated_for(secs(300), || {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
@@ -252,7 +252,7 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
 /// n1's list of members needs n3, which is gone permanently, or information that n2 had.
 #[test]
 fn recover_helps_nodes_that_can_not_agree() {
-    isolated("recover_helps_nodes_that_can_not_agree", || {
+    isolated(|| {
         let lab = Lab::new();
         let mut cluster = Cluster::start(&lab, 3);
         cluster.wait_settled();
@@ -284,7 +284,7 @@ fn recover_helps_nodes_that_can_not_agree() {
 
 #[test]
 fn the_leader_leaves_when_the_others_have_dropped_it() {
-    isolated("the_leader_leaves_when_the_others_have_dropped_it", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
@@ -302,7 +302,7 @@ fn the_leader_leaves_when_the_others_have_dropped_it() {
 
 #[test]
 fn a_reload_corrects_the_list_of_a_node_that_has_no_log() {
-    isolated("a_reload_corrects_the_list_of_a_node_that_has_no_log", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["n1", "n2", "n3", "n4"].map(|name| lab.host(name));
         let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));

@@ -80,11 +80,10 @@ fn wait_router(cluster: &Cluster, address: Ipv4Addr) -> usize {
 
 #[test]
 fn the_addresses_of_a_router_move_together() {
-    isolated("the_addresses_of_a_router_move_together", || {
+    isolated(|| {
         let cluster = start_routers(&Lab::new());
-        let is_known = |node: &Node| {
-            node.wait_status().addresses.iter().all(|address| !address.moves.is_empty())
-        };
+        let is_known =
+            |node: &Node| node.wait_status().vips.iter().all(|address| !address.moves.is_empty());
         wait_until("every node knows the first places", MOVE, || {
             cluster.nodes.iter().all(is_known)
         });
@@ -131,7 +130,7 @@ fn the_addresses_of_a_router_move_together() {
         });
         wait_until("the history has the reason of both", MOVE, || {
             let status = left.wait_status();
-            let mut moves = status.addresses[..2].iter().map(|address| address.moves.last());
+            let mut moves = status.vips[..2].iter().map(|address| address.moves.last());
             moves.all(|last| {
                 last.is_some_and(|last| ["unable", "unhealthy"].contains(&&*last.reason))
             })
@@ -147,7 +146,7 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 
 #[test]
 fn each_node_has_the_address_that_prefers_it_and_gets_it_back() {
-    isolated("each_node_has_the_address_that_prefers_it_and_gets_it_back", || {
+    isolated(|| {
         let cluster = start(&Lab::new(), true);
         let watches = ALL.map(|address| ArpWatch::start(&cluster.client, address));
         wait_until("each is where it is preferred", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
@@ -162,7 +161,7 @@ fn each_node_has_the_address_that_prefers_it_and_gets_it_back() {
         cluster.nodes[1].restart();
         wait_until("it has its VIP again", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
         assert_eq!(
-            cluster.nodes[0].wait_status().addresses[0].gains,
+            cluster.nodes[0].wait_status().vips[0].gains,
             1,
             "an address that had nothing to do with it moved"
         );
@@ -172,7 +171,7 @@ fn each_node_has_the_address_that_prefers_it_and_gets_it_back() {
 
 #[test]
 fn addresses_come_and_go_with_a_reload() {
-    isolated("addresses_come_and_go_with_a_reload", || {
+    isolated(|| {
         let cluster = start(&Lab::new(), true);
         wait_until("each is where it is preferred", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
         // Remove n2's address and add one that prefers n1.
@@ -192,7 +191,7 @@ fn addresses_come_and_go_with_a_reload() {
         });
         let status = cluster.nodes[0].wait_status();
         assert!(
-            status.addresses[0].gains == 1 && cluster.nodes[2].host.has(ALL[2]),
+            status.vips[0].gains == 1 && cluster.nodes[2].host.has(ALL[2]),
             "the others noticed"
         );
     });
@@ -200,13 +199,12 @@ fn addresses_come_and_go_with_a_reload() {
 
 #[test]
 fn one_address_can_be_moved_and_any_node_knows_all_holders() {
-    isolated("one_address_can_be_moved_and_any_node_knows_all_holders", || {
+    isolated(|| {
         let cluster = start(&Lab::new(), false);
         let watches = ALL.map(|address| ArpWatch::start(&cluster.client, address));
         // Until then, a node may take the first holder for a foreign machine.
-        let knows_moves = |node: &Node| {
-            node.wait_status().addresses.iter().all(|address| !address.moves.is_empty())
-        };
+        let knows_moves =
+            |node: &Node| node.wait_status().vips.iter().all(|address| !address.moves.is_empty());
         wait_until("every node knows the first places", MOVE, || {
             cluster.nodes.iter().all(knows_moves)
         });
@@ -226,7 +224,7 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
             wait_until("it knows where all are", MOVE, || {
                 let status = node.wait_status();
                 let on = |i: usize| {
-                    status.addresses[i].holder.as_deref() == Some(cluster.nodes[after[i]].id())
+                    status.vips[i].holder.as_deref() == Some(cluster.nodes[after[i]].id())
                 };
                 (0..3).all(on)
             });
@@ -251,7 +249,7 @@ fn timed_a_node_with_many_addresses_stops_and_ends_their_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("timed_a_node_with_many_addresses_stops_and_ends_their_connections", || {
+    isolated(|| {
         let addresses: Vec<Ipv4Addr> = (100..250).map(|n| Ipv4Addr::new(10, 99, 0, n)).collect();
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.vips =

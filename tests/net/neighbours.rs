@@ -16,7 +16,7 @@ fn start_single(host: &Host, vips: &[&str]) -> Node {
 
 #[test]
 fn a_new_mac_address_is_announced() {
-    isolated("a_new_mac_address_is_announced", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         mislead(&client, VIP6.into());
@@ -34,7 +34,7 @@ fn a_new_mac_address_is_announced() {
 
 #[test]
 fn a_router_that_ignores_announcements_follows() {
-    isolated("a_router_that_ignores_announcements_follows", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, router) = (lab.host("n1"), lab.host("router"));
         router.sh("cd /proc/sys/net; echo 1 | tee ipv4/conf/*/drop_gratuitous_arp ipv6/conf/*/drop_unsolicited_na");
@@ -54,7 +54,7 @@ fn a_router_that_ignores_announcements_follows() {
 /// Otherwise its clients would drop their default route.
 #[test]
 fn a_link_local_address_of_a_router_is_announced_as_one() {
-    isolated("a_link_local_address_of_a_router_is_announced_as_one", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client, address) = (lab.host("n1"), lab.host("client"), "fe80::1");
         let vip: IpAddr = address.parse().expect("an address");
@@ -69,7 +69,7 @@ fn a_link_local_address_of_a_router_is_announced_as_one() {
 
 #[test]
 fn an_address_that_is_alone_in_its_network_has_a_route() {
-    isolated("an_address_that_is_alone_in_its_network_has_a_route", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let (public, own) = ([203, 0, 113, 10], [203, 0, 113, 11]);
         let node = start_single(&host, &["203.0.113.10/29", "10.99.0.100/24"]);
@@ -86,14 +86,14 @@ fn an_address_that_is_alone_in_its_network_has_a_route() {
 /// As on a host that starts its containers. The kernel drops events if they come faster than they are read.
 #[test]
 fn hundreds_of_new_interfaces_move_nothing() {
-    isolated("hundreds_of_new_interfaces_move_nothing", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let node = &cluster.nodes[first];
         node.host.sh("echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6 
              for n in $(seq 300); do echo link add v$n up type veth peer w$n; done | ip -batch -
              for n in $(seq 300); do echo link set w$n up; done | ip -batch -");
-        assert_eq!((cluster.wait_settled(), node.wait_status().addresses[0].gains), (first, 1));
+        assert_eq!((cluster.wait_settled(), node.wait_status().vips[0].gains), (first, 1));
         node.host.unplug();
         node.wait_for_log("link is down", secs(20));
     });

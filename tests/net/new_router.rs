@@ -72,7 +72,7 @@ fn assert_survives(cluster: &Cluster, holder: usize) {
 
 #[test]
 fn three_machines_move_to_another_network() {
-    isolated_for(secs(300), "three_machines_move_to_another_network", || {
+    isolated_for(secs(300), || {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         assert_survives(&cluster, follow_advice(&cluster));
@@ -81,7 +81,7 @@ fn three_machines_move_to_another_network() {
 
 #[test]
 fn a_pair_moves_to_another_router() {
-    isolated_for(secs(300), "a_pair_moves_to_another_router", || {
+    isolated_for(secs(300), || {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -109,7 +109,7 @@ fn a_pair_moves_to_another_router() {
 
 #[test]
 fn a_pair_without_a_routers_vote_moves_to_another_network() {
-    isolated_for(secs(300), "a_pair_without_a_routers_vote_moves_to_another_network", || {
+    isolated_for(secs(300), || {
         let cluster = Cluster::start(&Lab::new(), 2);
         cluster.wait_settled();
         follow_advice(&cluster);

@@ -6,7 +6,7 @@ use lab::{Lab, Node, NodeConfig, isolated, secs, wait_until};
 /// The kernel uses the first address of an interface as the source of multicast (mDNS, SSDP).
 #[test]
 fn multicast_comes_from_the_node_address_after_it_was_set_again() {
-    isolated("multicast_comes_from_the_node_address_after_it_was_set_again", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -21,6 +21,6 @@ fn multicast_comes_from_the_node_address_after_it_was_set_again() {
         });
         assert!(host.has(VIP4) && node.held());
         assert!(!node.log().contains("another program removed"), "{}", node.log());
-        assert_eq!(node.wait_status().addresses[0].gains, 1, "the hold went on");
+        assert_eq!(node.wait_status().vips[0].gains, 1, "the hold went on");
     });
 }

@@ -4,8 +4,8 @@
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Lab, isolated, secs, wait_until};
 
-fn one_node_has_it_on_the_network(name: &str, interface: &str) {
-    isolated(name, || {
+fn one_node_has_it_on_the_network(interface: &str) {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, false, |config| {
             // A bridge without ports is like a dummy interface, which some kernels don't have.
@@ -46,7 +46,7 @@ fn copies_stay_silent_while_the_address_moves() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("copies_stay_silent_while_the_address_moves", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             lab::sh(&format!("ip -n {} addr add {VIP4}/32 dev lo", config.id));
         });
@@ -67,13 +67,10 @@ fn copies_stay_silent_while_the_address_moves() {
 
 #[test]
 fn one_node_answers_if_all_have_the_address_on_lo() {
-    one_node_has_it_on_the_network("one_node_answers_if_all_have_the_address_on_lo", "lo");
+    one_node_has_it_on_the_network("lo");
 }
 
 #[test]
 fn one_node_answers_if_kube_proxy_added_the_address_to_all() {
-    one_node_has_it_on_the_network(
-        "one_node_answers_if_kube_proxy_added_the_address_to_all",
-        "kube-ipvs0",
-    );
+    one_node_has_it_on_the_network("kube-ipvs0");
 }

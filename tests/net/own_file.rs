@@ -24,7 +24,7 @@ fn wait_until_content(cluster: &Cluster) {
 
 #[test]
 fn a_reload_changes_one_node_and_names_the_others() {
-    isolated("a_reload_changes_one_node_and_names_the_others", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |it| it.own_file = it.id == "n3");
         let (holder, nodes) = (cluster.wait_settled(), &cluster.nodes);
         wait_until_content(&cluster);
@@ -55,7 +55,7 @@ fn a_reload_changes_one_node_and_names_the_others() {
 
 #[test]
 fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
-    isolated("a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let (nodes, watch) = (&cluster.nodes, ArpWatch::start(&cluster.client, VIP4));
@@ -77,12 +77,12 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
 /// A voter that loses its disk only waits for as long as its own file says.
 #[test]
 fn a_longer_lease_only_counts_when_a_quorum_has_it() {
-    isolated("a_longer_lease_only_counts_when_a_quorum_has_it", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let [holder, other] = [0, 1].map(|n| &cluster.nodes[(holder + n) % 3]);
         let lengthen = |text: String| text.replace(STEADY, "60s");
-        let long_hold = || holder.wait_status().addresses[0].hold_left_ms.filter(|ms| *ms > 10_000);
+        let long_hold = || holder.wait_status().vips[0].hold_left_ms.filter(|ms| *ms > 10_000);
         holder.reload_with(lengthen).expect("applied");
         never_within("the holder relies on its long lease", secs(3), long_hold);
         other.reload_with(lengthen).expect("applied");
@@ -93,7 +93,7 @@ fn a_longer_lease_only_counts_when_a_quorum_has_it() {
 /// Changes the lease node by node while clients use the address.
 #[test]
 fn timed_another_lease_needs_no_restart() {
-    isolated("timed_another_lease_needs_no_restart", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let pings = Prober::start(&cluster.client, VIP4);
@@ -112,7 +112,7 @@ fn timed_another_lease_needs_no_restart() {
 
 #[test]
 fn a_secret_is_added_and_replaced_node_by_node() {
-    isolated("a_secret_is_added_and_replaced_node_by_node", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let [old, new] = ["old", "new"]
@@ -150,7 +150,7 @@ fn a_secret_is_added_and_replaced_node_by_node() {
 
 #[test]
 fn a_running_node_writes_a_deleted_state_directory_again() {
-    isolated("a_running_node_writes_a_deleted_state_directory_again", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
         std::fs::rename(node.state_dir(), node.state_dir().with_extension("deleted"))

@@ -9,7 +9,7 @@ const ADDRESS_COUNT: u16 = 50;
 
 #[test]
 fn many_addresses_are_held_if_only_short_packets_arrive() {
-    isolated("many_addresses_are_held_if_only_short_packets_arrive", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts: Vec<Host> = (1..=3).map(|n| lab.host(&format!("n{n}"))).collect();
         for n in 1..=3 {

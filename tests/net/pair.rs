@@ -116,7 +116,7 @@ impl Pair {
     /// The VIP stays on this node while `fault` lasts.
     #[track_caller]
     fn assert_stays(&self, holder: usize, fault: impl FnOnce()) {
-        let gains = || self.node(holder).wait_status().addresses[0].gains;
+        let gains = || self.node(holder).wait_status().vips[0].gains;
         let before = gains();
         fault();
         never_within("the holder gives up", A_WHILE, || {
@@ -184,29 +184,23 @@ fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
 
 #[test]
 fn a_pair_survives_each_power_cut() {
-    isolated_for(secs(300), "a_pair_survives_each_power_cut", || {
-        survives_each_power_cut(false, "")
-    });
+    isolated_for(secs(300), || survives_each_power_cut(false, ""));
 }
 
 #[test]
 fn a_pair_survives_each_power_cut_with_ipv6() {
-    isolated_for(secs(300), "a_pair_survives_each_power_cut_with_ipv6", || {
-        survives_each_power_cut(true, "")
-    });
+    isolated_for(secs(300), || survives_each_power_cut(true, ""));
 }
 
 #[test]
 fn a_pair_survives_each_power_cut_with_a_lock_address() {
-    isolated_for(secs(300), "a_pair_survives_each_power_cut_with_a_lock_address", || {
-        survives_each_power_cut(false, IPV4_LOCK)
-    });
+    isolated_for(secs(300), || survives_each_power_cut(false, IPV4_LOCK));
 }
 
 /// Linux drops the entry sooner.
 #[test]
 fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
-    isolated_for(secs(300), "a_pair_with_a_long_lease_fails_over_and_keeps_the_address", || {
+    isolated_for(secs(300), || {
         let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
             return;
         };
@@ -230,7 +224,7 @@ fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
 
 #[test]
 fn addresses_in_a_network_without_a_router_fail_over_too() {
-    isolated("addresses_in_a_network_without_a_router_fail_over_too", || {
+    isolated(|| {
         let Some((pair, ..)) = Pair::with_router(&Lab::new(), false, "") else { return };
         let others: Vec<IpAddr> = (1..=12).map(|n| [192, 0, 2, n].into()).collect();
         let list: String =
@@ -252,7 +246,7 @@ fn addresses_in_a_network_without_a_router_fail_over_too() {
 
 #[test]
 fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
-    isolated("in_a_split_the_holder_stays_even_if_the_switch_floods", || {
+    isolated(|| {
         let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
             return;
         };
@@ -270,8 +264,9 @@ fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_one_machine_hooks_run_and_spread_serves() {
-    isolated_with_users("with_one_machine_hooks_run_and_spread_serves", || {
+    isolated_with_users(|| {
         let log = format!("{LAB_DIR}/gained");
         lab::sh(&format!("touch {log}; chmod 666 {log}"));
         let hook = format!("echo $KUBE_VIP_NODE >> {log}");
@@ -295,7 +290,7 @@ fn with_one_machine_hooks_run_and_spread_serves() {
 
 #[test]
 fn with_one_machine_a_balancer_serves_even_after_a_restart() {
-    isolated("with_one_machine_a_balancer_serves_even_after_a_restart", || {
+    isolated(|| {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let extra = format!("loadBalancers: [{{listen: vip:80, backends: [{}]}}]", backend.yaml());
@@ -316,8 +311,8 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
 }
 
 /// Returns after the pair has refused its router with these words, and has lost its standby.
-fn assert_refused(name: &str, prepare: impl Fn(&Host), extra: &str, words: &str) {
-    isolated(name, || {
+fn assert_refused(prepare: impl Fn(&Host), extra: &str, words: &str) {
+    isolated(|| {
         let Some(pair) = Pair::start(&Lab::new(), false, prepare, extra) else { return };
         let holder = pair.wait_refusal(words);
         assert!(pair.status(holder).contains("such as a witness"));
@@ -328,24 +323,19 @@ fn assert_refused(name: &str, prepare: impl Fn(&Host), extra: &str, words: &str)
 #[test]
 fn a_router_with_a_virtual_mac_address_does_not_vote() {
     let prepare = |router: &Host| drop(router.sh("ip link set eth0 address 00:00:5e:00:01:07"));
-    assert_refused("a_router_with_a_virtual_mac_address_does_not_vote", prepare, "", "virtual");
+    assert_refused(prepare, "", "virtual");
 }
 
 #[test]
 fn a_router_that_ignores_pings_does_not_vote() {
     let prepare =
         |router: &Host| drop(router.sh("echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all"));
-    assert_refused(
-        "a_router_that_ignores_pings_does_not_vote",
-        prepare,
-        IPV4_LOCK,
-        "doesn't answer pings",
-    );
+    assert_refused(prepare, IPV4_LOCK, "doesn't answer pings");
 }
 
 #[test]
 fn a_router_without_ipv6_needs_a_lock_address_that_no_host_has() {
-    isolated_for(secs(300), "a_router_without_ipv6_needs_a_lock_address_that_no_host_has", || {
+    isolated_for(secs(300), || {
         let lab = Lab::new();
         let prepare =
             |router: &Host| drop(router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6"));
@@ -365,7 +355,7 @@ fn a_router_without_ipv6_needs_a_lock_address_that_no_host_has() {
 
 #[test]
 fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
-    isolated_for(secs(400), "a_silent_router_keeps_its_vote_and_a_new_one_is_adopted", || {
+    isolated_for(secs(400), || {
         let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
             return;
         };
@@ -387,7 +377,7 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
 
 #[test]
 fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
-    isolated("the_tiebreaker_does_not_change_until_a_restarted_standby_votes", || {
+    isolated(|| {
         let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
             return;
         };
@@ -409,17 +399,12 @@ fn a_router_that_limits_pings_does_not_vote() {
     let prepare = |router: &Host| {
         drop(router.sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display())))
     };
-    assert_refused(
-        "a_router_that_limits_pings_does_not_vote",
-        prepare,
-        IPV4_LOCK,
-        "A longer `lease`",
-    );
+    assert_refused(prepare, IPV4_LOCK, "A longer `lease`");
 }
 
 #[test]
 fn a_router_is_not_called_slow_because_of_one_disturbance() {
-    isolated("a_router_is_not_called_slow_because_of_one_disturbance", || {
+    isolated(|| {
         let Some(nft) = find_program("nft", "nftables") else { return };
         let rule = "type filter hook input priority 0; icmp type echo-request numgen inc mod 1000000 2-12 drop;";
         let prepare = |router: &Host| {
@@ -434,7 +419,7 @@ fn a_router_is_not_called_slow_because_of_one_disturbance() {
 
 #[test]
 fn a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper() {
-    isolated("a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper", || {
+    isolated(|| {
         let Some(nft) = find_program("nft", "nftables") else { return };
         let prepare = |router: &Host| {
             let rule = "type filter hook ingress device eth0 priority 0; ether type arp numgen inc mod 1000000 0 drop;";
@@ -453,13 +438,12 @@ fn a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper() {
 
 #[test]
 fn a_router_that_is_turned_off_in_the_file_does_not_vote() {
-    let name = "a_router_that_is_turned_off_in_the_file_does_not_vote";
-    assert_refused(name, |_| {}, "tiebreaker: false", "`tiebreaker: false`");
+    assert_refused(|_| {}, "tiebreaker: false", "`tiebreaker: false`");
 }
 
 #[test]
 fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
-    isolated_for(secs(300), "a_router_that_answers_the_wrong_machine_loses_its_vote", || {
+    isolated_for(secs(300), || {
         let Some((pair, _, standby)) = Pair::with_router(&Lab::new(), false, IPV4_LOCK) else {
             return;
         };
@@ -473,7 +457,7 @@ fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
 
 #[test]
 fn the_file_can_name_another_host() {
-    isolated("the_file_can_name_another_host", || {
+    isolated(|| {
         let lab = Lab::new();
         let printer = lab.host("printer").ip4().to_string();
         let Some((pair, ..)) = Pair::with_router(&lab, false, &format!("tiebreaker: {printer}"))
@@ -486,7 +470,7 @@ fn the_file_can_name_another_host() {
 
 #[test]
 fn without_a_router_a_holder_that_stops_hands_over() {
-    isolated("without_a_router_a_holder_that_stops_hands_over", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 2);
         let watch = ArpWatch::start(&cluster.client, VIP4);
         for _ in 0..2 {
@@ -502,7 +486,7 @@ fn without_a_router_a_holder_that_stops_hands_over() {
 
 #[test]
 fn recover_goes_on_alone_until_the_other_machine_returns() {
-    isolated_for(secs(300), "recover_goes_on_alone_until_the_other_machine_returns", || {
+    isolated_for(secs(300), || {
         let cluster = Cluster::start(&Lab::new(), 2);
         let watch = ArpWatch::start(&cluster.client, VIP4);
         let holder = wait_vote(&cluster, |vote| vote.router.is_none());
@@ -537,29 +521,25 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
 
 #[test]
 fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
-    isolated_for(
-        secs(300),
-        "two_machines_that_have_both_gone_on_alone_become_a_pair_again",
-        || {
-            let Some(pair) = Pair::start(&Lab::new(), false, |_| {}, "tiebreaker: false") else {
-                return;
-            };
-            pair.wait_vote(|vote| vote.router.is_none());
-            pair.split(true);
-            for node in &pair.cluster.nodes {
-                wait_until("it goes on alone", PATIENCE, || node.run_command(&RECOVER).0);
-            }
-            wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
-            pair.split(false);
-            (0..2).for_each(|node| pair.wait_status(node, "such as a witness"));
-            assert_eq!(pair.cluster.holders().len(), 1);
-        },
-    );
+    isolated_for(secs(300), || {
+        let Some(pair) = Pair::start(&Lab::new(), false, |_| {}, "tiebreaker: false") else {
+            return;
+        };
+        pair.wait_vote(|vote| vote.router.is_none());
+        pair.split(true);
+        for node in &pair.cluster.nodes {
+            wait_until("it goes on alone", PATIENCE, || node.run_command(&RECOVER).0);
+        }
+        wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
+        pair.split(false);
+        (0..2).for_each(|node| pair.wait_status(node, "such as a witness"));
+        assert_eq!(pair.cluster.holders().len(), 1);
+    });
 }
 
 #[test]
 fn the_last_of_three_goes_on_and_the_others_return_together() {
-    isolated_for(secs(300), "the_last_of_three_goes_on_and_the_others_return_together", || {
+    isolated_for(secs(300), || {
         let cluster = Cluster::start(&Lab::new(), 3);
         cluster.wait_settled();
         let (watch, [last, gone @ ..]) =
@@ -585,7 +565,7 @@ fn the_last_of_three_goes_on_and_the_others_return_together() {
 
 #[test]
 fn recover_is_refused_if_a_connected_node_can_not_write() {
-    isolated("recover_is_refused_if_a_connected_node_can_not_write", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 2);
         let holder = wait_vote(&cluster, |_| true);
         let (holder, standby) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
@@ -600,7 +580,7 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
 
 #[test]
 fn a_removed_partner_stays_out_once_it_has_had_contact() {
-    isolated_for(secs(300), "a_removed_partner_stays_out_once_it_has_had_contact", || {
+    isolated_for(secs(300), || {
         let Some((pair, holder, former)) = Pair::with_router(&Lab::new(), false, "") else {
             return;
         };
@@ -623,7 +603,7 @@ fn a_removed_partner_stays_out_once_it_has_had_contact() {
 
 #[test]
 fn a_dead_machine_of_a_pair_can_be_replaced() {
-    isolated_for(secs(300), "a_dead_machine_of_a_pair_can_be_replaced", || {
+    isolated_for(secs(300), || {
         let lab = Lab::new();
         let extra = format!("secretFile: {}", keygen(&lab.host("desk"), "secret").display());
         let Some((mut pair, holder, standby)) = Pair::with_router(&lab, false, &extra) else {

@@ -48,7 +48,7 @@ fn lines_about(node: &Node, who: &Host) -> usize {
 
 #[test]
 fn garbage_closes_its_own_connection_only() {
-    isolated("garbage_closes_its_own_connection_only", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = steady(&lab);
         let stranger = lab.host("stranger");
@@ -78,13 +78,13 @@ fn garbage_closes_its_own_connection_only() {
             assert!(lines <= 2, "{what}: {lines} log lines for one connection\n{}", holder.log());
         }
         assert_eq!(cluster.wait_settled(), before, "the holder changed");
-        assert_eq!(holder.wait_status().addresses[0].gains, 1);
+        assert_eq!(holder.wait_status().vips[0].gains, 1);
     });
 }
 
 #[test]
 fn slow_connections_and_port_scans_disturb_nobody() {
-    isolated("slow_connections_and_port_scans_disturb_nobody", || {
+    isolated(|| {
         let lab = Lab::new();
         let cluster = steady(&lab);
         let stranger = lab.host("stranger");
@@ -144,7 +144,7 @@ fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
     let holder = good.iter().find(|n| n.has_vip()).expect("a holder");
     never_within("the odd node took a VIP", Duration::from_secs(5), || odd.has_vip().then_some(()));
     assert_eq!(
-        (holder.wait_status().addresses[0].gains, holder.held()),
+        (holder.wait_status().vips[0].gains, holder.held()),
         (1, true),
         "the odd node disturbed the cluster"
     );
@@ -167,15 +167,13 @@ fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
 
 #[test]
 fn a_node_with_an_unknown_id_is_refused() {
-    isolated("a_node_with_an_unknown_id_is_refused", || {
-        refused(|c| c.id = "n7".into(), &["n7", "10.99.0.3", "unknown"])
-    });
+    isolated(|| refused(|c| c.id = "n7".into(), &["n7", "10.99.0.3", "unknown"]));
 }
 
 /// Each node asks for a lease of its own.
 #[test]
 fn a_node_with_another_lease_takes_part() {
-    isolated("a_node_with_another_lease_takes_part", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
             if c.id == "n3" {
                 c.lease = "3s".into();
@@ -214,14 +212,14 @@ fn the_address_stays_without_datagrams(filter: &str) {
 
 #[test]
 fn nodes_work_behind_firewalls_that_are_only_open_for_tcp() {
-    isolated("nodes_work_behind_firewalls_that_are_only_open_for_tcp", || {
+    isolated(|| {
         the_address_stays_without_datagrams("");
     });
 }
 
 #[test]
 fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
-    isolated("a_holder_keeps_the_address_if_no_datagram_reaches_it", || {
+    isolated(|| {
         the_address_stays_without_datagrams("ip daddr HOLDER");
     });
 }
@@ -229,7 +227,7 @@ fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
 /// The host disappears without closing its connections, so they time out in different ways.
 #[test]
 fn a_silent_peer_costs_a_few_log_lines() {
-    isolated("a_silent_peer_costs_a_few_log_lines", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "700ms".into());
         let leader = cluster.wait_settled();
         let silent = (leader + 1) % 3;

@@ -42,8 +42,9 @@ fn assert_private_is_untouched() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_refuses_a_file_that_another_user_can_change() {
-    isolated_with_users("root_refuses_a_file_that_another_user_can_change", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         let assert_refused = |place: &str| {
             for words in [&["start"][..], &["reload"], &["check", "--here"], &["node", "cleanup"]] {
@@ -76,8 +77,9 @@ fn root_refuses_a_file_that_another_user_can_change() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemons_user_cannot_choose_which_path_root_changes() {
-    isolated_with_users("the_daemons_user_cannot_choose_which_path_root_changes", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         sh("touch /run/lab/private/services");
         // Only root can change this file, but the way to its state directory is the attacker's.
@@ -97,8 +99,9 @@ fn the_daemons_user_cannot_choose_which_path_root_changes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_gives_no_directory_away_that_has_another_use() {
-    isolated_with_users("root_gives_no_directory_away_that_has_another_use", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         sh("cd /run/lab; touch private/passwd private/services; mkdir -m 1777 shared
             mkdir state; touch state/last-config");
@@ -118,8 +121,9 @@ fn root_gives_no_directory_away_that_has_another_use() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user() {
-    isolated_with_users("cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         let file = "/run/lab/roots.yaml";
         sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
@@ -141,8 +145,9 @@ fn cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
-    isolated_with_users("a_program_that_the_daemons_user_can_replace_never_runs_as_root", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         attacker(
             "printf \"#!/bin/sh\\nid -u >>/run/lab/said/users\" >etc/hook; chmod 755 etc/hook",
@@ -155,8 +160,9 @@ fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
 
 /// See SECURITY.md.
 #[test]
+#[ignore = "needs root"]
 fn each_process_only_has_the_privileges_that_it_needs() {
-    isolated_with_users("each_process_only_has_the_privileges_that_it_needs", || {
+    isolated_with_users(|| {
         let (host, config) = machine();
         let config = NodeConfig { extra: vec!["user: nobody".to_owned()], ..config };
         let node = Node::start(&host, &config);

@@ -37,7 +37,7 @@ impl Rig {
         edit(&mut config, &names.iter().map(Backend::yaml).collect::<Vec<_>>(), &echo.yaml());
         let rig = Rig { node: Node::start(&host, &config), client, names, echo };
         wait_until("the VIP is held", secs(20), || {
-            rig.node.has_vip() && rig.node.status().is_some_and(|s| s.addresses[0].held)
+            rig.node.has_vip() && rig.node.status().is_some_and(|s| s.vips[0].held)
         });
         rig
     }
@@ -148,7 +148,7 @@ impl Stream {
 
 #[test]
 fn a_reload_loses_no_connection() {
-    isolated("a_reload_loses_no_connection", || {
+    isolated(|| {
         let rig = Rig::start(&Lab::new(), |c, names, echo| {
             c.balancer("web", 80, true, &names[..2]);
             c.balancer("old", 82, true, &names[..1]);
@@ -156,11 +156,8 @@ fn a_reload_loses_no_connection() {
         });
         let open = connect(&rig.client, VIP4, 90).expect("it accepts");
         echoes(&open).expect("it echoes");
-        let (keeper, daemon, gains) = (
-            rig.node.keeper_pid(),
-            rig.node.daemon_pid(),
-            rig.node.wait_status().addresses[0].gains,
-        );
+        let (keeper, daemon, gains) =
+            (rig.node.keeper_pid(), rig.node.daemon_pid(), rig.node.wait_status().vips[0].gains);
         let stream = Stream::start(&rig.client);
         wait_until("the first two are met", secs(20), || {
             stream.count("b1") > 5 && stream.count("b2") > 5
@@ -194,7 +191,7 @@ fn a_reload_loses_no_connection() {
 
         assert_eq!(stream.end(), [""; 0], "no client noticed");
         assert_eq!((rig.node.keeper_pid(), rig.node.daemon_pid()), (keeper, daemon));
-        assert_eq!(rig.node.wait_status().addresses[0].gains, gains, "the VIP stayed");
+        assert_eq!(rig.node.wait_status().vips[0].gains, gains, "the VIP stayed");
         assert_eq!(
             rig.node.log().matches("was applied: ").count(),
             2,
@@ -206,7 +203,7 @@ fn a_reload_loses_no_connection() {
 
 #[test]
 fn a_reload_from_addresses_to_host_names_loses_no_connection() {
-    isolated("a_reload_from_addresses_to_host_names_loses_no_connection", || {
+    isolated(|| {
         let lab = Lab::new();
         let server = lab.host("dns");
         let _dns = Dns::start(&server, &["10.99.0.6".parse().expect("an address")]);
@@ -231,7 +228,7 @@ fn a_reload_from_addresses_to_host_names_loses_no_connection() {
 
 #[test]
 fn health_checks_follow_reloads() {
-    isolated("health_checks_follow_reloads", || {
+    isolated(|| {
         let rig = Rig::web(&Lab::new());
         let states = || {
             let status = rig.node.wait_status();
@@ -262,7 +259,7 @@ fn health_checks_follow_reloads() {
 
 #[test]
 fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
-    isolated("a_file_that_cannot_be_applied_changes_nothing_and_says_why", || {
+    isolated(|| {
         let rig = Rig::web(&Lab::new());
         let as_before = || {
             assert_eq!(rig.met(4, 80), BTreeMap::from([("b1".to_owned(), 2), ("b2".to_owned(), 2)]))
@@ -345,7 +342,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
 
 #[test]
 fn sighup_reloads_with_and_without_a_keeper() {
-    isolated("sighup_reloads_with_and_without_a_keeper", || {
+    isolated(|| {
         let lab = Lab::new();
         let rig = Rig::web(&lab);
         let open = connect(&rig.client, VIP4, 80).expect("it accepts");
@@ -376,7 +373,7 @@ fn sighup_reloads_with_and_without_a_keeper() {
 
 #[test]
 fn a_reload_undoes_what_the_keeper_has_read_too_late() {
-    isolated("a_reload_undoes_what_the_keeper_has_read_too_late", || {
+    isolated(|| {
         let rig = Rig::start(&Lab::new(), |_, _, _| {});
         rig.node.signal(Signal::SIGSTOP);
         rig.write(|c, _, _| c.vips = vec!["10.99.0.101".into()]);
@@ -393,7 +390,7 @@ fn a_reload_undoes_what_the_keeper_has_read_too_late() {
 
 #[test]
 fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
-    isolated("the_hook_lost_runs_for_an_address_that_a_reload_removes", || {
+    isolated(|| {
         let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS']}";
         let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.into()));
         for n in 100..105 {
@@ -408,7 +405,7 @@ fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
 
 #[test]
 fn a_node_whose_terminal_goes_away_stops() {
-    isolated("a_node_whose_terminal_goes_away_stops", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let config = NodeConfig::single(&host);
         let file = write_config("n1", &config.yaml());

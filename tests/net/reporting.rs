@@ -22,7 +22,7 @@ fn first_line(node: &Node) -> String {
 
 #[test]
 fn any_node_reports_the_holder_or_that_there_is_none() {
-    isolated("any_node_reports_the_holder_or_that_there_is_none", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let id = cluster.nodes[holder].id();
@@ -35,9 +35,9 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
                 (i32::from(i != holder), id.to_owned())
             );
             let s = node.wait_status();
-            assert_eq!((s.addresses[0].holder.as_deref(), s.quorum), (Some(id), true));
+            assert_eq!((s.vips[0].holder.as_deref(), s.quorum), (Some(id), true));
             let held_since =
-                |s: &NodeStatus| s.addresses[0].held_since.expect("it is held").cast_signed();
+                |s: &NodeStatus| s.vips[0].held_since.expect("it is held").cast_signed();
             let difference = held_since(&s) - held_since(&cluster.nodes[holder].wait_status());
             assert!(difference.abs() <= 1, "the same on every node, up to rounding");
         }
@@ -62,7 +62,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
                 && text.contains(&why)
         });
         let mut s = left.wait_status();
-        let address = s.addresses.remove(0);
+        let address = s.vips.remove(0);
         assert_eq!(
             (address.holder, address.held_since, s.leader, s.quorum),
             (None, None, None, false)
@@ -96,7 +96,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
 /// unreachable. Returns that move.
 fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
     wait_for("all tell the same of the move, with its outage", LONG, || {
-        let mut all = nodes.iter().map(|node| node.status()?.addresses[0].moves.pop());
+        let mut all = nodes.iter().map(|node| node.status()?.vips[0].moves.pop());
         let first =
             all.next()?.filter(|newest| newest.to == to.id() && newest.outage_ms.is_some())?;
         all.all(|newest| newest.as_ref() == Some(&first)).then_some(first)
@@ -105,64 +105,60 @@ fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
 
 #[test]
 fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart() {
-    isolated(
-        "timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart",
-        || {
-            let cluster = Cluster::start(&Lab::new(), 3);
-            let all: Vec<&Node> = cluster.nodes.iter().collect();
-            let first = cluster.wait_settled();
-            let pings = Prober::start(&cluster.client, cluster.vip);
-            pings.wait_answer(LONG);
-            let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
-            assert!(done, "{why}");
-            let second = cluster.wait_settled();
-            let moved = agreed_move(&all, all[second]);
-            assert_eq!(moved.reason, "handover");
-            let (ms, seen) =
-                (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis());
-            assert!(u128::from(ms) <= seen + 50, "{ms} ms are told, and {seen} ms were seen");
+    isolated(|| {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        let all: Vec<&Node> = cluster.nodes.iter().collect();
+        let first = cluster.wait_settled();
+        let pings = Prober::start(&cluster.client, cluster.vip);
+        pings.wait_answer(LONG);
+        let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
+        assert!(done, "{why}");
+        let second = cluster.wait_settled();
+        let moved = agreed_move(&all, all[second]);
+        assert_eq!(moved.reason, "handover");
+        let (ms, seen) = (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis());
+        assert!(u128::from(ms) <= seen + 50, "{ms} ms are told, and {seen} ms were seen");
 
-            pings.wait_answer(LONG);
-            let pings = Prober::start(&cluster.client, cluster.vip);
-            pings.wait_answer(LONG);
-            all[second].host.unplug();
-            let others: Vec<&Node> =
-                all.iter().copied().filter(|node| node.id() != all[second].id()).collect();
-            let third = cluster.wait_holder_other_than(second);
-            pings.wait_answer(LONG);
-            let moved = agreed_move(&others, all[third]);
-            assert_eq!(moved.reason, "lease-expired");
-            // The others measure the outage by the heartbeats that they received, at least every
-            // second one.
-            let (ms, seen) =
-                (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis() as u32);
-            println!("{ms} ms are told, and {seen} ms were seen");
-            assert!(
-                (seen.saturating_sub(200)..seen + 600).contains(&ms),
-                "{ms} ms are told, and {seen} ms were seen"
-            );
+        pings.wait_answer(LONG);
+        let pings = Prober::start(&cluster.client, cluster.vip);
+        pings.wait_answer(LONG);
+        all[second].host.unplug();
+        let others: Vec<&Node> =
+            all.iter().copied().filter(|node| node.id() != all[second].id()).collect();
+        let third = cluster.wait_holder_other_than(second);
+        pings.wait_answer(LONG);
+        let moved = agreed_move(&others, all[third]);
+        assert_eq!(moved.reason, "lease-expired");
+        // The others measure the outage by the heartbeats that they received, at least every
+        // second one.
+        let (ms, seen) =
+            (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis() as u32);
+        println!("{ms} ms are told, and {seen} ms were seen");
+        assert!(
+            (seen.saturating_sub(200)..seen + 600).contains(&ms),
+            "{ms} ms are told, and {seen} ms were seen"
+        );
 
-            others[0].kill_both();
-            others[0].restart();
-            all[second].host.plug();
-            let words = format!("; no answer for {ms} ms");
-            for node in all {
-                wait_until("it tells the same", LONG, || {
-                    output_of(node, &["status"])
-                        .1
-                        .split_whitespace()
-                        .collect::<Vec<_>>()
-                        .join(" ")
-                        .contains(&words)
-                });
-            }
-        },
-    );
+        others[0].kill_both();
+        others[0].restart();
+        all[second].host.plug();
+        let words = format!("; no answer for {ms} ms");
+        for node in all {
+            wait_until("it tells the same", LONG, || {
+                output_of(node, &["status"])
+                    .1
+                    .split_whitespace()
+                    .collect::<Vec<_>>()
+                    .join(" ")
+                    .contains(&words)
+            });
+        }
+    });
 }
 
 #[test]
 fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
-    isolated("history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         assert!(cluster.nodes[first].stop(Signal::SIGTERM).success());
@@ -183,7 +179,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
         cluster.nodes.iter().for_each(Node::restart);
         let last = wait_for("the outage is in the history", LONG, || {
             let mut s = cluster.nodes[cluster.settled()?].status()?;
-            s.addresses[0].moves.pop().filter(|last| *last != moved)
+            s.vips[0].moves.pop().filter(|last| *last != moved)
         });
         assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no quorum", None));
     });
@@ -191,7 +187,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
 
 #[test]
 fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
-    isolated("any_node_tells_that_a_firewall_makes_the_holder_vital", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let last_line =
@@ -218,7 +214,7 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
 
 #[test]
 fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
-    isolated("an_unplugged_cable_is_reported_at_once_with_the_time_since", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         cluster.nodes[first].host.unplug();
@@ -228,18 +224,14 @@ fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
         let node = &cluster.nodes[second];
         let pulled = wait_for("it has it for a while, and all are back", LONG, || {
             let s = node.status()?;
-            (s.peers.iter().all(|peer| peer.is_reachable) && s.at >= s.addresses[0].held_since? + 5)
+            (s.peers.iter().all(|peer| peer.is_reachable) && s.at >= s.vips[0].held_since? + 5)
                 .then_some(s.at)
         });
         node.host.unplug();
         let s = wait_for("it has lost it", LONG, || {
-            node.status().filter(|s| s.addresses[0].holder.is_none())
+            node.status().filter(|s| s.vips[0].holder.is_none())
         });
-        assert!(
-            s.addresses[0].nobody_since >= Some(pulled),
-            "{:?}, pulled at {pulled}",
-            s.addresses[0]
-        );
+        assert!(s.vips[0].nobody_since >= Some(pulled), "{:?}, pulled at {pulled}", s.vips[0]);
         let text = output_of(node, &["status"]).1;
         assert!(text.contains("eth0 has no link here") && !text.contains("  connected"), "{text}");
 
@@ -278,7 +270,7 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 
 #[test]
 fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
-    isolated("all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder", || {
+    isolated(|| {
         let (cluster, mut services) = start_with_service();
         services.pop();
         let reason = "(tcp: connect: Connection refused";
@@ -291,7 +283,7 @@ fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
 
 #[test]
 fn all_nodes_show_a_frozen_keeper_on_the_standby() {
-    isolated("all_nodes_show_a_frozen_keeper_on_the_standby", || {
+    isolated(|| {
         let (cluster, _services) = start_with_service();
         cluster.nodes[1].signal(Signal::SIGSTOP);
         wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
@@ -303,7 +295,7 @@ fn all_nodes_show_a_frozen_keeper_on_the_standby() {
 
 #[test]
 fn a_drill_finds_a_firewall_that_only_the_standby_has() {
-    isolated("a_drill_finds_a_firewall_that_only_the_standby_has", || {
+    isolated(|| {
         let (cluster, _services) = start_with_service();
         // A rule of routing works without nf_tables.
         let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
@@ -315,7 +307,7 @@ fn a_drill_finds_a_firewall_that_only_the_standby_has() {
 
 #[test]
 fn a_drill_fails_if_the_only_backend_is_switched_off() {
-    isolated("a_drill_fails_if_the_only_backend_is_switched_off", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
         });
@@ -327,7 +319,7 @@ fn a_drill_fails_if_the_only_backend_is_switched_off() {
 
 #[test]
 fn check_does_not_call_a_machine_ready_whose_service_fails() {
-    isolated("check_does_not_call_a_machine_ready_whose_service_fails", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let service = host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
         let extra = vec!["healthCheck: {tcp: 443}".to_owned()];
@@ -342,7 +334,7 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
 
 #[test]
 fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
-    isolated("history_names_a_failed_service_and_counts_from_its_first_failed_check", || {
+    isolated(|| {
         let (cluster, mut services) = start_with_service();
         services.remove(0);
         let moved = agreed_move(&Vec::from_iter(&cluster.nodes), &cluster.nodes[1]);
@@ -353,16 +345,16 @@ fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
 
 #[test]
 fn history_tells_a_lost_quorum_from_a_lost_holder() {
-    isolated("history_tells_a_lost_quorum_from_a_lost_holder", || {
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = &cluster.nodes[cluster.wait_settled()];
-        let before = holder.wait_status().addresses[0].moves.len();
+        let before = holder.wait_status().vips[0].moves.len();
         let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
         others().for_each(Node::kill_both);
         holder.wait_for_log("doesn't know the holder", LONG);
         others().for_each(Node::restart);
         let moved = wait_for("the outage is in the history", LONG, || {
-            holder.status()?.addresses[0].moves.get(before).cloned()
+            holder.status()?.vips[0].moves.get(before).cloned()
         });
         assert!(moved.why.contains("no quorum") && moved.outage_ms > Some(4000), "{moved:?}");
     });

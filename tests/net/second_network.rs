@@ -17,7 +17,7 @@ pub fn connect(host: &str, interface: &str) {
 /// A provider routes the address to one of its rented servers, and passes no frames between them.
 #[test]
 fn an_address_follows_its_service_where_the_nodes_are_isolated() {
-    isolated("an_address_follows_its_service_where_the_nodes_are_isolated", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             connect(&config.id, "eth1");
             sh(&format!("bridge link set dev {}-1 isolated on", config.id));

@@ -53,7 +53,7 @@ fn impersonate(follower: &Node, to: &Node) {
 
 #[test]
 fn only_nodes_with_the_secret_are_accepted() {
-    isolated("only_nodes_with_the_secret_are_accepted", || {
+    isolated(|| {
         let lab = Lab::new();
         let maker = lab.host("maker");
         let [good, bad] = ["secret", "other"].map(|name| keygen(&maker, name));
@@ -77,7 +77,7 @@ fn only_nodes_with_the_secret_are_accepted() {
             text.lines().next().is_some_and(|line| line.contains(first)) && !text.contains("ERROR"),
             "{text}"
         );
-        let address = odd.wait_status().addresses.remove(0);
+        let address = odd.wait_status().vips.remove(0);
         assert_eq!(
             (address.last_conflict, address.nobody_since),
             (None, None),
@@ -97,10 +97,7 @@ fn only_nodes_with_the_secret_are_accepted() {
         holder.wait_for_log("it does not know this node's secret", secs(5));
         assert!(holder.log().lines().any(|line| line.contains(&address)), "it names the address");
         never_within("the holder was disturbed", secs(3), || (!holder.has_vip()).then_some(()));
-        assert_eq!(
-            (holder.wait_status().addresses[0].gains, problem(holder, other.id())),
-            (1, None)
-        );
+        assert_eq!((holder.wait_status().vips[0].gains, problem(holder, other.id())), (1, None));
 
         // With the right secret it is accepted.
         std::fs::copy(one.file(), odd.file()).expect("the file is copied");
@@ -108,13 +105,13 @@ fn only_nodes_with_the_secret_are_accepted() {
         wait_until("all are connected", secs(20), || {
             cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
         });
-        assert!(holder.has_vip() && holder.wait_status().addresses[0].gains == 1);
+        assert!(holder.has_vip() && holder.wait_status().vips[0].gains == 1);
     });
 }
 
 #[test]
 fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
-    isolated("a_recording_of_join_shows_nothing_and_its_replay_moves_nothing", || {
+    isolated(|| {
         let lab = Lab::new();
         let file = keygen(&lab.host("maker"), "secret");
         let cluster = Cluster::start_with(&lab, 3, false, |config| {
@@ -168,7 +165,7 @@ fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
         };
         std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(replay))));
         holder.wait_for_log("it does not know this node's secret", secs(5));
-        let address = &holder.wait_status().addresses[0];
+        let address = &holder.wait_status().vips[0];
         assert_eq!((address.held, address.gains, address.silent_ms.len()), (true, 1, 0));
     });
 }
@@ -192,7 +189,7 @@ fn without_privileges(words: &[&str]) -> Command {
 
 #[test]
 fn any_user_may_run_a_witness() {
-    isolated("any_user_may_run_a_witness", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
         let config = |host: &Host| {
@@ -269,7 +266,7 @@ fn with_own_etc(host: &Host, words: &[&str]) -> Command {
 /// Other services may be private, and firewalld would accept what is redirected.
 #[test]
 fn up_redirects_only_a_dns_server_that_needs_it() {
-    isolated("up_redirects_only_a_dns_server_that_needs_it", || {
+    isolated(|| {
         let lab = Lab::new();
         let redirect_line = |name: &str, port: u16| {
             let host = lab.host(name);
@@ -293,7 +290,7 @@ fn up_redirects_only_a_dns_server_that_needs_it() {
 
 #[test]
 fn one_command_on_each_machine_is_enough() {
-    isolated("one_command_on_each_machine_is_enough", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["pi1", "pi2", "nas"].map(|name| lab.host(name));
         hosts[1].sh("ip link set eth0 down && ip link set eth0 name lan0 && ip link set lan0 up");
@@ -359,7 +356,7 @@ fn one_command_on_each_machine_is_enough() {
 
 #[test]
 fn the_first_machine_waits_for_others_with_the_secret() {
-    isolated("the_first_machine_waits_for_others_with_the_secret", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["pi1", "pi2", "nas", "late"].map(|name| lab.host(name));
         let vip = lab::net::VIP4;
@@ -464,7 +461,7 @@ fn the_first_machine_waits_for_others_with_the_secret() {
 
 #[test]
 fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
-    isolated("up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6", || {
+    isolated(|| {
         let lab = Lab::new();
         let (router, printer) = (lab.host("router"), lab.host("printer"));
         let set_up = |names: [&str; 2], answers: &str| {

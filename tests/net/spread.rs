@@ -14,7 +14,7 @@ use lab::sessions::{
 };
 use lab::{
     Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_with_users,
-    ms, secs, sh, skip, wait_for, wait_until,
+    ms, secs, sh, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::Type;
@@ -77,7 +77,7 @@ fn wait_shares(cluster: &Cluster, shares: &[u32]) {
         let is_right = |servers: &[ServerStatus]| {
             cluster.nodes.iter().map(|n| share(servers, n)).eq(shares.to_vec())
         };
-        node.status().is_some_and(|s| s.addresses.iter().all(|a| is_right(&a.servers)))
+        node.status().is_some_and(|s| s.vips.iter().all(|a| is_right(&a.servers)))
     };
     let running = || cluster.nodes.iter().filter(|node| !node.ended());
     wait_until(&format!("the shares are {shares:?}"), secs(40), || running().all(reports));
@@ -120,11 +120,12 @@ fn hand_over(cluster: &Cluster, to: usize) {
 
 /// A program that keeps logins in its memory needs that.
 #[test]
+#[ignore = "needs root"]
 fn all_connections_of_a_client_reach_one_node() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("all_connections_of_a_client_reach_one_node", || {
+    isolated_with_users(|| {
         let lab = Lab::new();
         let (_servers, browser) = (start_servers(&lab), lab.host("browser"));
         for vip in VIPS {
@@ -137,11 +138,12 @@ fn all_connections_of_a_client_reach_one_node() {
 /// Connections stay with their node while the addresses move, while nodes are cordoned, and while
 /// kube-vip is restarted or killed there.
 #[test]
+#[ignore = "needs root"]
 fn no_move_and_no_restart_breaks_a_connection() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("no_move_and_no_restart_breaks_a_connection", || {
+    isolated_with_users(|| {
         let (cluster, _services) = start_servers(&Lab::new());
         let (nodes, client) = (&cluster.nodes, &cluster.client);
         let mut load = SessionLoad::default();
@@ -195,11 +197,12 @@ fn no_move_and_no_restart_breaks_a_connection() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own", || {
+    isolated_with_users(|| {
         let Some(_) = find_program("nft", "nftables") else { return };
         // This drain ends with the last client, however long that takes on a busy machine.
         let (cluster, mut services) = start_services(start_cluster(&Lab::new(), |config| {
@@ -275,11 +278,12 @@ fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
 /// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
 /// each would pass everything on to another one. `$STRAY_PACKETS` says how many to send.
 #[test]
+#[ignore = "needs root"]
 fn stray_packets_take_at_most_one_step_between_nodes() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("stray_packets_take_at_most_one_step_between_nodes", || {
+    isolated_with_users(|| {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, _services) = start_servers(&Lab::new());
         let (nodes, client) = (&cluster.nodes, &cluster.client);
@@ -341,11 +345,12 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
 /// A router sends "packet too big" to the VIP, but another node than the holder has to
 /// know it.
 #[test]
+#[ignore = "needs root"]
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("clients_behind_a_narrow_link_can_download_from_all_nodes", || {
+    isolated_with_users(|| {
         let lab = Lab::new();
         let (cluster, _services) = start_servers(&lab);
         let (client, router) = (&cluster.client, lab.host("router"));
@@ -373,22 +378,21 @@ fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
 /// The nodes have rules like those of Docker or of a NodePort, and a firewall that drops everything
 /// else. It is reloaded from a file that has old rules of kube-vip.
 #[test]
+#[ignore = "needs root"]
 fn containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users(
-        "containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules",
-        || {
-            let Some(_) = find_program("nft", "nftables") else { return };
-            let (cluster, _services) = start_servers(&Lab::new());
-            let (nodes, client) = (&cluster.nodes, &cluster.client);
-            let mut containers = Vec::new();
-            for node in nodes {
-                let name = format!("in-{}", node.id());
-                let container = Lab::separate_host(&name);
-                node.host.sh(&format!(
-                    "ip link add docker0 type veth peer name eth0 netns {name}
+    isolated_with_users(|| {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let (cluster, _services) = start_servers(&Lab::new());
+        let (nodes, client) = (&cluster.nodes, &cluster.client);
+        let mut containers = Vec::new();
+        for node in nodes {
+            let name = format!("in-{}", node.id());
+            let container = Lab::separate_host(&name);
+            node.host.sh(&format!(
+                "ip link add docker0 type veth peer name eth0 netns {name}
                  ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
                  nft -f - <<E
 table inet host {{
@@ -402,39 +406,37 @@ table inet host {{
     iif docker0 accept; oif docker0 accept; }}
 }}
 E"
-                ));
-                container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
-                containers.push((NameService::start(&container, 8080), container));
-            }
-            let open = |_| Session::open(client, (VIP4, OTHER_PORT)).expect("a new connection");
-            let mut sessions: Vec<Session> = (0..40).map(open).collect();
-            assert_eq!(sessions.iter().map(|s| s.node).collect::<BTreeSet<_>>().len(), 3);
-            for (node, (_, container)) in nodes.iter().zip(&containers) {
-                sessions.push(Session::open(&node.host, (VIP4, OTHER_PORT)).expect("from a node"));
-                sessions.push(Session::open(container, (VIP4, PORT)).expect("from a container"));
-            }
-            let holder = (cluster.wait_settled() + 1) % 3;
-            hand_over(&cluster, holder);
-            assert_alive(&mut sessions, "after a move");
+            ));
+            container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
+            containers.push((NameService::start(&container, 8080), container));
+        }
+        let open = |_| Session::open(client, (VIP4, OTHER_PORT)).expect("a new connection");
+        let mut sessions: Vec<Session> = (0..40).map(open).collect();
+        assert_eq!(sessions.iter().map(|s| s.node).collect::<BTreeSet<_>>().len(), 3);
+        for (node, (_, container)) in nodes.iter().zip(&containers) {
+            sessions.push(Session::open(&node.host, (VIP4, OTHER_PORT)).expect("from a node"));
+            sessions.push(Session::open(container, (VIP4, PORT)).expect("from a container"));
+        }
+        let holder = (cluster.wait_settled() + 1) % 3;
+        hand_over(&cluster, holder);
+        assert_alive(&mut sessions, "after a move");
 
-            let (node, cordoned) = (&nodes[holder], &nodes[(holder + 1) % 3]);
-            node.host.sh(&format!("(echo flush ruleset; nft list ruleset) > {LAB_DIR}/saved"));
-            run(cordoned, &["cordon"]);
-            node.host.sh(&format!("nft -f {LAB_DIR}/saved"));
-            let is_open = |_| {
-                Session::open(client, (VIP4, PORT))
-                    .is_some_and(|s| s.node != letter(&cordoned.host))
-            };
-            wait_until("the rules are new again", secs(20), || (0..30).all(is_open));
-            assert_alive(&mut sessions, "after the firewall was reloaded");
+        let (node, cordoned) = (&nodes[holder], &nodes[(holder + 1) % 3]);
+        node.host.sh(&format!("(echo flush ruleset; nft list ruleset) > {LAB_DIR}/saved"));
+        run(cordoned, &["cordon"]);
+        node.host.sh(&format!("nft -f {LAB_DIR}/saved"));
+        let is_open = |_| {
+            Session::open(client, (VIP4, PORT)).is_some_and(|s| s.node != letter(&cordoned.host))
+        };
+        wait_until("the rules are new again", secs(20), || (0..30).all(is_open));
+        assert_alive(&mut sessions, "after the firewall was reloaded");
 
-            let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
-            cordoned.stop(Signal::SIGTERM);
-            assert_eq!(tables(), 2, "they outlive their process");
-            run(cordoned, &["node", "cleanup"]);
-            assert_eq!(tables(), 0);
-        },
-    );
+        let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
+        cordoned.stop(Signal::SIGTERM);
+        assert_eq!(tables(), 2, "they outlive their process");
+        run(cordoned, &["node", "cleanup"]);
+        assert_eq!(tables(), 0);
+    });
 }
 
 /// Makes the switch drop packets from the VIPs at a port, like a hypervisor.
@@ -448,11 +450,12 @@ E"
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_nodes_serve_that_can_and_status_says_why() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("only_nodes_serve_that_can_and_status_says_why", || {
+    isolated_with_users(|| {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, services) = start_servers(&Lab::new());
         let nodes = &cluster.nodes;
@@ -489,11 +492,12 @@ fn only_nodes_serve_that_can_and_status_says_why() {
 
 /// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all VIPs.
 #[test]
+#[ignore = "needs root"]
 fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("clients_may_arrive_on_a_second_interface_in_the_same_network", || {
+    isolated_with_users(|| {
         let (cluster, _services) = start_servers(&Lab::new());
         hand_over(&cluster, 0);
         for n in 1..=2 {
@@ -522,12 +526,12 @@ fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
 
 /// Without `healthCheck`, all ports are checked.
 #[test]
+#[ignore = "needs root"]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    let name = "nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service";
-    isolated_with_users(name, || {
+    isolated_with_users(|| {
         let cluster = start_cluster(&Lab::new(), |config| {
             config.extra =
                 vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
@@ -578,11 +582,12 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
 
 /// systemd signals both processes, so the daemon learns twice that it has to stop.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_stops_waits_for_its_client() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("a_node_that_stops_waits_for_its_client", || {
+    isolated_with_users(|| {
         let cluster = start_cluster(&Lab::new(), |config| {
             config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
         });
@@ -604,11 +609,12 @@ fn a_node_that_stops_waits_for_its_client() {
 
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
 #[test]
+#[ignore = "needs root"]
 fn a_probe_is_only_returned_to_a_neighbour() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("a_probe_is_only_returned_to_a_neighbour", || {
+    isolated_with_users(|| {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, _services) = start_servers(&Lab::new());
         let (host, client) = (&cluster.nodes[0].host, &cluster.client);
@@ -630,11 +636,12 @@ fn a_probe_is_only_returned_to_a_neighbour() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn check_finds_what_would_keep_a_node_from_serving() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated_with_users("check_finds_what_would_keep_a_node_from_serving", || {
+    isolated_with_users(|| {
         let Some(_) = find_program("nft", "nftables") else { return };
         let lab = Lab::new();
         let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
@@ -662,22 +669,23 @@ fn check_finds_what_would_keep_a_node_from_serving() {
 
 /// Recent kernels don't let such a container change packets.
 #[test]
+#[ignore = "only for a kernel that refuses these rules in a user namespace"]
 fn without_rules_the_holder_serves_alone() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("without_rules_the_holder_serves_alone", || {
+    isolated(|| {
         let cluster = start_cluster(&Lab::new(), configure);
         let _services: Vec<_> =
             cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
         let node = &cluster.nodes[0];
         let is_refused = wait_for("the kernel has answered", secs(30), || {
-            let address = node.status()?.addresses.remove(0);
+            let address = node.status()?.vips.remove(0);
             let is_refused = address.spread_problem.is_some_and(|why| why.contains("refuses"));
             (is_refused || !address.servers.is_empty()).then_some(is_refused)
         });
         if !is_refused {
-            return skip("this kernel accepts the rules in a user namespace");
+            panic!("this kernel accepts the rules in a user namespace");
         }
         assert!(node.run_command(&["check", "--here"]).2.contains("refuses the rules"));
         let holder = &cluster.nodes[cluster.wait_settled()];

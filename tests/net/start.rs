@@ -19,7 +19,7 @@ fn start(lab: &Lab, nodes: &[(Host, NodeConfig)]) -> Cluster {
 
 #[test]
 fn an_interface_can_have_an_alternative_name() {
-    isolated("an_interface_can_have_an_alternative_name", || {
+    isolated(|| {
         let lab = Lab::new();
         let mut nodes = prepare_nodes(&lab, false);
         for ((host, config), name) in
@@ -32,7 +32,7 @@ fn an_interface_can_have_an_alternative_name() {
         let mut holder = cluster.wait_settled();
         for _ in 0..2 {
             let node = &cluster.nodes[holder];
-            let is_fenced = node.wait_status().addresses[0].fenced;
+            let is_fenced = node.wait_status().vips[0].fence_armed;
             assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", node.log());
             let next = cluster.nodes[(holder + 1) % 3].id();
             let (is_moved, _, error) = node.run_command(&["handover", "--to", next]);
@@ -45,7 +45,7 @@ fn an_interface_can_have_an_alternative_name() {
 /// As at boot, the kernel still checks whether another machine has the node's address.
 #[test]
 fn a_node_starts_while_its_own_ipv6_address_is_being_checked() {
-    isolated("a_node_starts_while_its_own_ipv6_address_is_being_checked", || {
+    isolated(|| {
         let lab = Lab::new();
         let nodes = prepare_nodes(&lab, true);
         for (host, config) in &nodes {
@@ -116,13 +116,13 @@ fn a_node_without_an_interface_votes(
         second.run_command(&["handover", SECOND_VIP, "--to", second.id()]).0
     });
     wait_until("the node has the VIP", secs(10), || has_second_vip(second));
-    let is_fenced = second.wait_status().addresses[1].fenced;
+    let is_fenced = second.wait_status().vips[1].fence_armed;
     assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", second.log());
 }
 
 #[test]
 fn a_node_whose_interface_is_turned_off_votes_and_uses_it_later() {
-    isolated("a_node_whose_interface_is_turned_off_votes_and_uses_it_later", || {
+    isolated(|| {
         a_node_without_an_interface_votes(
             &format!("{{address: {SECOND_VIP}, interface: eth1}}"),
             "eth1 has no link",
@@ -135,7 +135,7 @@ fn a_node_whose_interface_is_turned_off_votes_and_uses_it_later() {
 /// The file doesn't name the interface, so it has to be found when it appears.
 #[test]
 fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
-    isolated("a_node_whose_interface_is_missing_votes_and_uses_it_later", || {
+    isolated(|| {
         a_node_without_an_interface_votes(
             SECOND_VIP,
             "no interface there",
@@ -148,7 +148,7 @@ fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
 /// Another program on two of three nodes uses the load balancer's port.
 #[test]
 fn an_address_goes_to_a_node_whose_balancer_can_listen() {
-    isolated("an_address_goes_to_a_node_whose_balancer_can_listen", || {
+    isolated(|| {
         let lab = Lab::new();
         let mut nodes = prepare_nodes(&lab, false);
         for (_, config) in &mut nodes {
@@ -157,7 +157,7 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
         let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
         let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();
         let cluster = start(&lab, &nodes);
-        let fails = |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.clone();
+        let fails = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.clone();
         wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
         let reason = fails(0).expect("its load balancer can't listen");
         assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");
@@ -175,7 +175,7 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
 
 #[test]
 fn a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use() {
-    isolated("a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use", || {
+    isolated(|| {
         let (host, config) = prepare_nodes(&Lab::new(), false).remove(0);
         let _other = host.enter(|| TcpListener::bind(("0.0.0.0", config.port))).expect("free");
         let file = lab::node::write_config("n1", &config.yaml());
@@ -195,7 +195,7 @@ fn restart_with(node: &Node, text: &str) {
 
 #[test]
 fn a_node_continues_with_the_last_configuration_that_worked() {
-    isolated("a_node_continues_with_the_last_configuration_that_worked", || {
+    isolated(|| {
         let lab = Lab::new();
         let mut nodes = prepare_nodes(&lab, false);
         let secret = "secretFile: /proc/self/cwd/secret";
@@ -252,7 +252,7 @@ fn a_node_continues_with_the_last_configuration_that_worked() {
 
 #[test]
 fn a_second_start_is_refused_and_changes_nothing() {
-    isolated("a_second_start_is_refused_and_changes_nothing", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));

@@ -24,7 +24,7 @@ fn status_text(node: &Node) -> (bool, String, String) {
 
 #[test]
 fn status_shows_leader_holder_and_traffic() {
-    isolated("status_shows_leader_holder_and_traffic", || {
+    isolated(|| {
         let lab = Lab::new();
         let web = lab.host("web");
         let backend = Backend::start(&web, 8080, Kind::Name);
@@ -36,7 +36,7 @@ fn status_shows_leader_holder_and_traffic() {
         for (i, node) in cluster.nodes.iter().enumerate() {
             let json = node.wait_status();
             assert_eq!((json.id.as_str(), &json.leader), (node.id(), &leader));
-            let vip = &json.addresses[0];
+            let vip = &json.vips[0];
             assert_eq!((vip.address.as_str(), vip.interface.as_str()), ("10.99.0.100", "eth0"));
             assert_eq!(
                 json.machine.balancers[0].serving,
@@ -46,11 +46,11 @@ fn status_shows_leader_holder_and_traffic() {
             assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
             assert!(json.loop_delay_ms.is_some());
             assert!(
-                vip.fenced != vip.fence_problem.is_some(),
+                vip.fence_armed != vip.fence_problem.is_some(),
                 "fenced, or the reason why not: {json:?}"
             );
             assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");
-            assert_eq!((json.cordoned, json.witness, vip.claims), (false, false, 0));
+            assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
             let (ok, table, error) = status_text(node);
             assert!(ok, "{error}");
             for word in [cluster.nodes[holder].id(), "10.99.0.100", "shop", "n1", "n2", "n3"] {
@@ -79,7 +79,7 @@ fn status_shows_leader_holder_and_traffic() {
 
 #[test]
 fn status_without_a_daemon_says_so() {
-    isolated("status_without_a_daemon_says_so", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
         node.wait_status();
@@ -101,7 +101,7 @@ fn status_without_a_daemon_says_so() {
 /// When a configuration file is broken, people need the commands for the running node most.
 #[test]
 fn commands_work_while_the_configuration_file_is_invalid() {
-    isolated("commands_work_while_the_configuration_file_is_invalid", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, server) = (lab.host("n1"), lab.host("web"));
         let backend = Backend::start(&server, 8080, Kind::Name);
@@ -142,7 +142,7 @@ fn commands_work_while_the_configuration_file_is_invalid() {
 
 #[test]
 fn each_process_may_do_only_its_own_part() {
-    isolated("each_process_may_do_only_its_own_part", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -169,11 +169,9 @@ fn each_process_may_do_only_its_own_part() {
 }
 
 #[test]
+#[ignore = "needs KUBE_VIP_BIN"]
 fn the_processes_are_small() {
-    isolated("the_processes_are_small", || {
-        if std::env::var_os("KUBE_VIP_BIN").is_none() {
-            return lab::skip("the limit is for the program that we ship: use scripts/test");
-        }
+    isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let leader = cluster.wait_settled();
         if emulated(cluster.nodes[0].keeper_pid()) {
@@ -194,7 +192,7 @@ fn the_processes_are_small() {
 
 #[test]
 fn the_log_shows_what_happened_without_repetition() {
-    isolated("the_log_shows_what_happened_without_repetition", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.extra.clear());
         let leader = cluster.wait_settled();
         let leader_id = cluster.nodes[leader].id().to_owned();
@@ -242,7 +240,7 @@ fn policies(pid: i32) -> Vec<u32> {
 /// The machine decides whether it is allowed. If it isn't, the log must say so.
 #[test]
 fn the_daemon_runs_in_real_time_or_says_why_not() {
-    isolated("the_daemon_runs_in_real_time_or_says_why_not", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
         wait_until("the VIP is held", secs(20), || node.has_vip());
@@ -256,7 +254,7 @@ fn the_daemon_runs_in_real_time_or_says_why_not() {
 
 #[test]
 fn the_log_level_changes_nothing_else() {
-    isolated("the_log_level_changes_nothing_else", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let config = NodeConfig::single(&host);
@@ -275,7 +273,7 @@ fn the_log_level_changes_nothing_else() {
 
 #[test]
 fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
-    isolated("foreign_claims_of_the_vip_are_counted_and_logged_once", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, stranger) = (lab.host("n1"), lab.host("stranger"));
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -287,8 +285,7 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
         wait_until("two claims are counted", secs(40), || {
             stranger.enter(|| PacketSocket::open().send(&announce));
             let status = node.wait_status();
-            status.addresses[0].claims > 1
-                && status.addresses[0].last_conflict == Some(mac_text(mac))
+            status.vips[0].conflicts > 1 && status.vips[0].last_conflict == Some(mac_text(mac))
         });
         let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
         assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());

@@ -47,7 +47,7 @@ fn holder(nodes: &[Node]) -> usize {
 
 #[test]
 fn the_page_shows_the_status_and_nothing_else() {
-    isolated("the_page_shows_the_status_and_nothing_else", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, desk) = (lab.host("n1"), lab.host("desk"));
         let node = Node::start(
@@ -77,7 +77,7 @@ fn the_page_shows_the_status_and_nothing_else() {
 
 #[test]
 fn a_taken_port_turns_off_only_the_page() {
-    isolated("a_taken_port_turns_off_only_the_page", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, desk) = (lab.host("n1"), lab.host("desk"));
         let other = host.enter(|| TcpListener::bind(("0.0.0.0", 8080))).expect("free");
@@ -101,7 +101,7 @@ fn a_taken_port_turns_off_only_the_page() {
 
 #[test]
 fn a_reload_starts_moves_and_ends_the_page() {
-    isolated("a_reload_starts_moves_and_ends_the_page", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, desk) = (lab.host("n1"), lab.host("desk"));
         let node = Node::start(&host, &NodeConfig::single(&host));
@@ -124,7 +124,7 @@ fn a_reload_starts_moves_and_ends_the_page() {
 
 #[test]
 fn a_thousand_connections_to_the_page_disturb_nobody() {
-    isolated("a_thousand_connections_to_the_page_disturb_nobody", || {
+    isolated(|| {
         raise_fd_limit().expect("more descriptors");
         let (nodes, desk) = nodes(&Lab::new(), |_| {});
         let holder = &nodes[holder(&nodes)];
@@ -174,7 +174,7 @@ fn cpu_time(pid: i32) -> Duration {
 
 #[test]
 fn open_pages_cost_a_node_almost_nothing() {
-    isolated("open_pages_cost_a_node_almost_nothing", || {
+    isolated(|| {
         let (nodes, desk) = nodes(&Lab::new(), |_| {});
         let node = &nodes[holder(&nodes)];
         const LOOKS: u32 = 300;
@@ -211,8 +211,9 @@ fn expect_page(browser: &Browser, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs chromedriver"]
 fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
-    isolated("a_browser_sees_a_dead_service_a_move_and_an_outage", || {
+    isolated(|| {
         let lab = Lab::new();
         let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
         let (nodes, desk) = nodes(&lab, |config| {
@@ -250,14 +251,12 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
 }
 
 #[test]
+#[ignore = "needs root chromedriver"]
 fn a_browser_sees_a_drain() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    if !nix::unistd::geteuid().is_root() {
-        return lab::skip("`spread` needs root");
-    }
-    lab::isolated_with_users("a_browser_sees_a_drain", || {
+    lab::isolated_with_users(|| {
         let (nodes, desk) =
             nodes(&Lab::new(), |config| config.extra.push("spread: [443]".to_owned()));
         let _services: Vec<_> =
@@ -302,11 +301,9 @@ fn promtool(words: &[&str], input: &str) {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn prometheus_understands_metrics_rules_and_dashboard() {
-    isolated("prometheus_understands_metrics_rules_and_dashboard", || {
-        if Command::new("promtool").arg("--version").output().is_err() {
-            return lab::skip("there is no promtool; as root: apt-get install prometheus");
-        }
+    isolated(|| {
         let lab = Lab::new();
         let web = Backend::start(&lab.host("web"), 80, Kind::Web);
         let (nodes, desk) = nodes(&lab, |config| config.balancer("web", 80, true, &[web.yaml()]));

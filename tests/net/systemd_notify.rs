@@ -113,7 +113,7 @@ impl Manager {
 
 #[test]
 fn a_single_node_notifies_its_manager_until_it_hangs() {
-    isolated("a_single_node_notifies_its_manager_until_it_hangs", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut manager = Manager::listen("n1");
         let limit = ms(1200);
@@ -165,7 +165,7 @@ fn a_single_node_notifies_its_manager_until_it_hangs() {
 
 #[test]
 fn a_reload_is_reported_from_start_to_end() {
-    isolated("a_reload_is_reported_from_start_to_end", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut manager = Manager::listen("n1");
         let mut config = NodeConfig::single(&host);
@@ -188,7 +188,7 @@ fn a_reload_is_reported_from_start_to_end() {
 
 #[test]
 fn a_watchdog_of_another_process_is_not_fed() {
-    isolated("a_watchdog_of_another_process_is_not_fed", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut manager = Manager::listen("n1");
         let file = write_config("n1", &NodeConfig::single(&host).yaml());
@@ -207,7 +207,7 @@ fn a_watchdog_of_another_process_is_not_fed() {
 
 #[test]
 fn each_node_of_a_cluster_reports_the_holder() {
-    isolated("each_node_of_a_cluster_reports_the_holder", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
         let mut managers: Vec<Manager> =

@@ -125,7 +125,7 @@ fn signal_both(keeper: &Process, signal: Signal) {
 
 #[test]
 fn three_nodes_work_with_only_the_units_privileges() {
-    isolated("three_nodes_work_with_only_the_units_privileges", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
         let files: Vec<PathBuf> = hosts
@@ -174,7 +174,7 @@ fn three_nodes_work_with_only_the_units_privileges() {
 
 #[test]
 fn a_missing_capability_is_named() {
-    isolated("a_missing_capability_is_named", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let file = write_config("n1", &NodeConfig::single(&host).yaml());
         let mut poorer = Command::new("setpriv");

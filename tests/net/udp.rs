@@ -23,8 +23,9 @@ fn cluster(lab: &Lab, port: u16, servers: &[Host], more: &str) -> Cluster {
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn dns_servers_share_an_address_and_one_of_them_can_die() {
-    isolated("dns_servers_share_an_address_and_one_of_them_can_die", || {
+    isolated(|| {
         if is_missing() {
             return;
         }
@@ -122,7 +123,7 @@ impl Client {
 
 #[test]
 fn sessions_survive_a_move_of_their_address() {
-    isolated("sessions_survive_a_move_of_their_address", || {
+    isolated(|| {
         let lab = Lab::new();
         let hosts = ["s1", "s2", "s3"].map(|name| lab.host(name));
         hosts.iter().for_each(session_server);

@@ -1,12 +1,12 @@
 //! A cluster in which some nodes run an earlier build, as during an upgrade. `.ci/run upgrade` builds
 //! that one, and names it in `$KUBE_VIP_EARLIER_BIN`.
 
-use super::keys::keygen;
+use super::secrets::keygen;
 use lab::net::VIP4;
 use lab::node::{binary, write_config};
 use lab::{
     ArpWatch, Backend, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, isolated_for, secs,
-    skip, wait_until,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use std::ffi::OsStr;
@@ -17,11 +17,10 @@ use std::time::Duration;
 const LONGEST_GAP: Duration = Duration::from_secs(1);
 
 #[test]
+#[ignore = "needs KUBE_VIP_EARLIER_BIN"]
 fn timed_nodes_are_upgraded_and_rolled_back_one_after_the_other() {
-    let Some(earlier) = std::env::var_os("KUBE_VIP_EARLIER_BIN") else {
-        return skip("there is no earlier build: run `.ci/run upgrade`");
-    };
-    isolated_for(secs(300), "timed_nodes_are_upgraded_and_rolled_back_one_after_the_other", || {
+    let earlier = std::env::var_os("KUBE_VIP_EARLIER_BIN").expect("run `.ci/run upgrade`");
+    isolated_for(secs(300), || {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let cluster = start_cluster(&lab, &backend, &earlier);

@@ -59,7 +59,7 @@ fn start_pair(follow: &str, more: &str) -> (Cluster, Vec<Option<Process>>) {
 }
 
 fn problem(cluster: &Cluster, node: usize) -> Option<String> {
-    cluster.nodes[node].wait_status().addresses[0].service_problem.clone()
+    cluster.nodes[node].wait_status().vips[0].service_problem.clone()
 }
 
 #[track_caller]
@@ -69,8 +69,9 @@ fn wait_answer_of(cluster: &Cluster, node: usize) {
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
-    isolated("an_address_moves_to_a_working_dns_server_and_stays_if_none_works", || {
+    isolated(|| {
         if is_missing() {
             return;
         }
@@ -117,7 +118,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
 /// while.
 #[test]
 fn an_address_stays_while_all_dns_servers_are_slow() {
-    isolated("an_address_stays_while_all_dns_servers_are_slow", || {
+    isolated(|| {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.extra.push("healthCheck: {dns: server.lan, localhost: true}".into());
         });
@@ -130,26 +131,23 @@ fn an_address_stays_while_all_dns_servers_are_slow() {
         std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
         let failures =
             || cluster.nodes[first].log().matches("service that fails on this node").count();
-        let (before, gains) = (failures(), cluster.nodes[first].wait_status().addresses[0].gains);
+        let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
         for slow in [3000, 9000] {
             // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
             let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
             std::thread::sleep(Duration::from_millis(slow));
             drop(looked_up);
             never_within("it moves", secs(4), || (cluster.holders() != [first]).then_some(()));
-            assert_eq!(
-                cluster.nodes[first].wait_status().addresses[0].gains,
-                gains,
-                "it has stayed"
-            );
+            assert_eq!(cluster.nodes[first].wait_status().vips[0].gains, gains, "it has stayed");
             assert_eq!(failures() > before, slow > 3000, "one slow answer is no failure");
         }
     });
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn a_strict_address_needs_a_working_service() {
-    isolated("a_strict_address_needs_a_working_service", || {
+    isolated(|| {
         if is_missing() {
             return;
         }
@@ -163,37 +161,34 @@ fn a_strict_address_needs_a_working_service() {
 
 /// It doesn't move back immediately, because each move disturbs clients.
 #[test]
+#[ignore = "needs dnsmasq"]
 fn a_preferred_node_gets_its_address_back_once_its_service_has_worked_for_a_while() {
-    isolated(
-        "a_preferred_node_gets_its_address_back_once_its_service_has_worked_for_a_while",
-        || {
-            if is_missing() {
-                return;
-            }
-            let (cluster, mut servers) =
-                start_pair("{dns: server.lan, interval: 100ms}", "prefer: n1");
-            wait_answer_of(&cluster, 0);
-            servers[0] = None;
-            wait_answer_of(&cluster, 1);
-            let begun = std::time::Instant::now();
-            servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
-            wait_answer_of(&cluster, 0);
-            assert!(begun.elapsed() >= secs(10), "{:?}", begun.elapsed());
-        },
-    );
+    isolated(|| {
+        if is_missing() {
+            return;
+        }
+        let (cluster, mut servers) = start_pair("{dns: server.lan, interval: 100ms}", "prefer: n1");
+        wait_answer_of(&cluster, 0);
+        servers[0] = None;
+        wait_answer_of(&cluster, 1);
+        let begun = std::time::Instant::now();
+        servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
+        wait_answer_of(&cluster, 0);
+        assert!(begun.elapsed() >= secs(10), "{:?}", begun.elapsed());
+    });
 }
 
 /// The command runs without privileges and inherits none of the daemon's file descriptors.
 #[test]
 fn a_check_command_runs_without_privileges() {
-    isolated("a_check_command_runs_without_privileges", || {
+    isolated(|| {
         let host = Lab::new().host("n1");
         let mut config = NodeConfig::single(&host);
         config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
         let node = Node::start(&host, &config);
         let checked = |why: &String| why != "command: not checked yet";
         let why = wait_for("it has ended", MOVE, || {
-            node.wait_status().addresses[0].service_problem.clone().filter(checked)
+            node.wait_status().vips[0].service_problem.clone().filter(checked)
         });
         let inherited =
             // inherited from the process that started the test
@@ -223,7 +218,7 @@ fn listen(node: &Node, ip: Ipv4Addr) -> TcpListener {
 
 #[test]
 fn a_service_may_listen_only_on_the_shared_address() {
-    isolated("a_service_may_listen_only_on_the_shared_address", || {
+    isolated(|| {
         let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 200ms}"]);
         let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
         let first = cluster.wait_settled();
@@ -239,7 +234,7 @@ fn a_service_may_listen_only_on_the_shared_address() {
 
 #[test]
 fn an_address_does_not_circle_among_services_that_ignore_it() {
-    isolated("an_address_does_not_circle_among_services_that_ignore_it", || {
+    isolated(|| {
         let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 100ms}", "prefer: n1"]);
         let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
         let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("VIP"));
@@ -251,7 +246,7 @@ fn an_address_does_not_circle_among_services_that_ignore_it() {
 
 #[test]
 fn with_strict_a_failing_standby_is_normal() {
-    isolated("with_strict_a_failing_standby_is_normal", || {
+    isolated(|| {
         let cluster = follow_with(&["healthCheck: {tcp: 80, localhost: true, strict: true}"]);
         let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
         assert_eq!(cluster.wait_settled(), 1);
@@ -261,7 +256,7 @@ fn with_strict_a_failing_standby_is_normal() {
 
 #[test]
 fn prefer_counts_again_after_a_handover() {
-    isolated("prefer_counts_again_after_a_handover", || {
+    isolated(|| {
         let cluster = follow_with(&["prefer: [n1, n2]"]);
         wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
         let (_, text, _) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
@@ -273,7 +268,7 @@ fn prefer_counts_again_after_a_handover() {
 
 #[test]
 fn an_address_moves_to_a_node_that_reaches_a_backend_and_stays_if_none_does() {
-    isolated("an_address_moves_to_a_node_that_reaches_a_backend_and_stays_if_none_does", || {
+    isolated(|| {
         let lab = Lab::new();
         let server = lab.host("server");
         let backend = Backend::start(&server, 90, Kind::Name);

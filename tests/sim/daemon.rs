@@ -82,7 +82,7 @@ impl Daemon {
         let cordoned = if status.cordoned { ", cordoned" } else { "" };
         format!(
             "{:?} (term {}, leader {leader}, links {}{cordoned})",
-            status.role,
+            status.raft_role,
             status.term,
             links.concat()
         )

@@ -92,7 +92,7 @@ pub struct Keeper {
     process: KeeperLifecycle,
     pub deadlines: Deadlines,
     words: Arc<SharedDeadlines>,
-    terms: PerSource<SourceLimits>,
+    limits: PerSource<SourceLimits>,
     /// The last deadline that it has followed, in true time.
     pub until: Time,
     clock: Clock,
@@ -145,7 +145,7 @@ impl Keeper {
             process: KeeperLifecycle::default(),
             deadlines: Deadlines::new([max_hold; 3]),
             words,
-            terms: Default::default(),
+            limits: Default::default(),
             until: 0,
             clock: host.clock,
             orders: VecDeque::new(),
@@ -239,12 +239,12 @@ impl Keeper {
         }
     }
 
-    /// Tells all addresses the terms. Returns false if they know them.
+    /// Tells all addresses the limits. Returns false if they know them.
     fn read_limits(&mut self, local: Instant) -> bool {
-        let terms = self.deadlines.terms();
-        let are_new = std::mem::replace(&mut self.terms, terms) != terms;
+        let limits = self.deadlines.limits();
+        let are_new = std::mem::replace(&mut self.limits, limits) != limits;
         if are_new {
-            self.rows.tell_all(KeeperInput::Limits(terms), local);
+            self.rows.tell_all(KeeperInput::Limits(limits), local);
         }
         are_new
     }

@@ -173,7 +173,7 @@ impl World {
         }
         for vip in 0..self.check.tracks.len() {
             let Some((event, to, away)) = self.check.tracks[vip].moved.take() else { continue };
-            let (away, newest) = (away / MS, told[0].addresses[vip].moves.last());
+            let (away, newest) = (away / MS, told[0].vips[vip].moves.last());
             // An address also answers while its service has failed already.
             let lingers = matches!(
                 event,
@@ -321,11 +321,11 @@ impl World {
             if status.stuck {
                 return Some(format!("{name} is stuck"));
             }
-            if !matches!(status.role, RaftRole::Leader | RaftRole::Follower)
+            if !matches!(status.raft_role, RaftRole::Leader | RaftRole::Follower)
                 || !status.disk_ok
                 || status.leader.is_none()
             {
-                return Some(format!("{name} is {:?} under {:?}", status.role, status.leader));
+                return Some(format!("{name} is {:?} under {:?}", status.raft_role, status.leader));
             }
             if *leader.get_or_insert(status.leader.clone()) != status.leader {
                 return Some(format!("{name} has another leader"));
@@ -335,7 +335,7 @@ impl World {
     }
 
     fn misplaced(&self, status: &NodeStatus) -> Option<String> {
-        for (vip, address) in status.addresses.iter().enumerate() {
+        for (vip, address) in status.vips.iter().enumerate() {
             let answering =
                 self.check.tracks[vip].answering.first().map(|node| format!("server{}", node + 1));
             if address.wanted_on != answering || address.holder != answering {
@@ -466,7 +466,7 @@ impl World {
         }
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =
-            status.is_some_and(|status| status.addresses.iter().all(|address| address.fenced));
+            status.is_some_and(|status| status.vips.iter().all(|address| address.fence_armed));
         self.setup.session(fenced) + self.setup.lease() + 200 * MS
     }
 

@@ -47,7 +47,7 @@ fn main() {
         std::process::exit(64);
     });
     let limit = secs(7200);
-    isolated_program_with_users(limit, "failover", || std::process::exit(measure(&options)));
+    isolated_program_with_users(limit, || std::process::exit(measure(&options)));
 }
 
 /// Runs the requested measurements and returns the exit code.

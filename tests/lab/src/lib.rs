@@ -15,7 +15,7 @@
 //! A network test looks like this:
 //!
 //! ```text
-//! isolated("name_of_this_test", || {
+//! isolated(|| {
 //!     let cluster = Cluster::start(&Lab::new(), 3);
 //!     let holder = cluster.wait_settled();
 //!     …
@@ -45,6 +45,7 @@ pub use observe::{ArpWatch, Capture, Prober};
 pub use process::Process;
 
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::sync::{OnceLock, RwLock};
 use std::time::{Duration, Instant};
@@ -56,8 +57,8 @@ pub const LAB_DIR: &str = "/run/lab";
 /// Time limit of an isolated test. After that it is stopped and its logs are printed.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
-/// Environment variable with the test's name, set inside its namespaces.
-const TEST_NAME_VARIABLE: &str = "KUBE_VIP_LAB";
+/// Environment variable that is set inside the namespaces of a test.
+const INSIDE_VARIABLE: &str = "KUBE_VIP_LAB";
 
 /// Number of arguments at the start of [`UNSHARE`] that create the user namespace.
 const USER_ARGUMENTS: usize = 2;
@@ -72,102 +73,93 @@ const UNSHARE: [&str; 8] = [
     "--kill-child",
 ];
 
-/// Runs `body` as root in new user, mount, PID and network namespaces, by running this test binary
-/// again under unshare(1).
+/// Runs `body` as root in new user, mount, PID and network namespaces, by running this test again
+/// under unshare(1).
 ///
-/// `name` is the name of the test function, with its module if the name isn't unique. Works for
-/// root and for ordinary users. All processes started by `body` end with it, because its PID
-/// namespace does.
-pub fn isolated(name: &str, body: impl FnOnce()) {
-    isolated_for(TIME_LIMIT, name, body);
+/// Works for root and for ordinary users. All processes started by `body` end with it, because its
+/// PID namespace does.
+pub fn isolated(body: impl FnOnce()) {
+    isolated_for(TIME_LIMIT, body);
 }
 
-/// Like [`isolated`], but with all users of this machine. That needs root: for other users the test
-/// is skipped.
-pub fn isolated_with_users(name: &str, body: impl FnOnce()) {
-    isolated_with_users_for(TIME_LIMIT, name, body);
+/// Like [`isolated`], but with all users of this machine. That needs root.
+pub fn isolated_with_users(body: impl FnOnce()) {
+    isolated_with_users_for(TIME_LIMIT, body);
 }
 
 /// Like [`isolated_with_users`], with a different time limit.
-pub fn isolated_with_users_for(limit: Duration, name: &str, body: impl FnOnce()) {
-    if is_inside(name) || nix::unistd::geteuid().is_root() {
-        return isolate(&UNSHARE[USER_ARGUMENTS..], limit, name, body);
+pub fn isolated_with_users_for(limit: Duration, body: impl FnOnce()) {
+    if nix::unistd::geteuid().is_root() {
+        return isolate(&UNSHARE[USER_ARGUMENTS..], limit, body);
     }
     skip("only root can be several users");
 }
 
 /// Like [`isolated`], with a different time limit.
-pub fn isolated_for(limit: Duration, name: &str, body: impl FnOnce()) {
-    isolate(&UNSHARE, limit, name, body);
+pub fn isolated_for(limit: Duration, body: impl FnOnce()) {
+    isolate(usual_namespaces(), limit, body);
 }
 
-fn isolate(namespaces: &[&str], limit: Duration, name: &str, body: impl FnOnce()) {
-    if is_inside(name) {
+/// In a user namespace, root can't enter another user's home, where the build may be. It then does
+/// without one.
+fn usual_namespaces() -> &'static [&'static str] {
+    let is_closed = |directory: &std::path::Path| {
+        directory.metadata().is_ok_and(|it| it.uid() != 0 && it.mode() & 1 == 0)
+    };
+    let is_hidden = std::env::current_exe().is_ok_and(|exe| exe.ancestors().any(is_closed));
+    if is_hidden && nix::unistd::geteuid().is_root() {
+        &UNSHARE[USER_ARGUMENTS..]
+    } else {
+        &UNSHARE
+    }
+}
+
+fn isolate(namespaces: &[&str], limit: Duration, body: impl FnOnce()) {
+    if is_inside() {
         return inside(limit, body);
     }
     // `cargo test` runs tests as threads of one process. Those about time get the machine alone.
     static MACHINE: RwLock<()> = RwLock::new(());
-    let path = path_of(name);
-    let is_timed = path.contains("::timed_");
+    let name = test_name();
+    let is_timed = name.contains("::timed_");
     let _turn = (is_timed.then(|| MACHINE.write()), (!is_timed).then(|| MACHINE.read()));
     let mut command = unshared(namespaces);
-    command
-        .args(["--exact", &path, "--nocapture", "--test-threads=1", "--include-ignored"])
-        .env(TEST_NAME_VARIABLE, name);
+    command.args(["--exact", &name, "--nocapture", "--test-threads=1", "--include-ignored"]);
     let out = command.output().expect("unshare(1) of util-linux can be started");
-    print!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
-    assert!(
-        out.status.success(),
-        "{name} failed inside its namespaces ({}); see the output above",
-        out.status
-    );
+    let text = String::from_utf8_lossy(&out.stdout);
+    print!("{text}{}", String::from_utf8_lossy(&out.stderr));
+    assert!(text.contains("running 1 test"), "there is no test {name}");
+    assert!(out.status.success(), "{name} failed inside its namespaces ({})", out.status);
 }
 
-/// Returns the full path of the test with this name, as libtest lists it.
-fn path_of(name: &str) -> String {
-    let binary = std::env::current_exe().expect("the test binary has a path");
-    let list = Command::new(binary)
-        .args(["--list", "--format", "terse"])
-        .output()
-        .expect("it can be started");
-    let list = String::from_utf8_lossy(&list.stdout).into_owned();
-    let paths = list.lines().filter_map(|line| line.strip_suffix(": test"));
-    let found: Vec<&str> = paths
-        .filter(|path| {
-            path.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with("::"))
-        })
-        .collect();
-    assert!(found.len() == 1, "`{name}` must be the name of one test, not of these: {found:?}");
-    found[0].to_string()
+/// libtest names each thread after its test.
+fn test_name() -> String {
+    std::thread::current().name().unwrap_or_default().to_owned()
 }
 
 /// Like [`isolated`] for a program without libtest: runs it again with the same arguments, and its
 /// output isn't captured.
-pub fn isolated_program(limit: Duration, name: &str, body: impl FnOnce()) {
-    isolate_program(&UNSHARE, limit, name, body);
+pub fn isolated_program(limit: Duration, body: impl FnOnce()) {
+    isolate_program(usual_namespaces(), limit, body);
 }
 
 /// Like [`isolated_program`]. If root starts it, it keeps all privileges, so that nodes have real-time
 /// priority as on a real machine.
-pub fn isolated_program_with_users(limit: Duration, name: &str, body: impl FnOnce()) {
+pub fn isolated_program_with_users(limit: Duration, body: impl FnOnce()) {
     let first = if nix::unistd::geteuid().is_root() { USER_ARGUMENTS } else { 0 };
-    isolate_program(&UNSHARE[first..], limit, name, body);
+    isolate_program(&UNSHARE[first..], limit, body);
 }
 
-fn isolate_program(namespaces: &[&str], limit: Duration, name: &str, body: impl FnOnce()) {
-    if is_inside(name) {
+fn isolate_program(namespaces: &[&str], limit: Duration, body: impl FnOnce()) {
+    if is_inside() {
         return inside(limit, body);
     }
-    let status = unshared(namespaces)
-        .args(std::env::args_os().skip(1))
-        .env(TEST_NAME_VARIABLE, name)
-        .status()
-        .expect("unshare(1) can be started");
-    std::process::exit(status.code().unwrap_or(1));
+    let status = unshared(namespaces).args(std::env::args_os().skip(1)).status();
+    std::process::exit(status.expect("unshare(1) can be started").code().unwrap_or(1));
 }
 
-fn is_inside(name: &str) -> bool {
-    std::env::var(TEST_NAME_VARIABLE).as_deref() == Ok(name)
+fn is_inside() -> bool {
+    std::env::var_os(INSIDE_VARIABLE).is_some()
 }
 
 /// Returns the command `unshare … -- this-binary`, after checking that namespaces can be created.
@@ -179,6 +171,7 @@ fn unshared(namespaces: &[&str]) -> Command {
     let mut command = Command::new("unshare");
     command
         .args(namespaces)
+        .env(INSIDE_VARIABLE, "1")
         .arg("--")
         .arg(std::env::current_exe().expect("the test binary has a path"));
     command
@@ -281,24 +274,20 @@ fn slowness() -> u32 {
     if text.is_empty() { 1 } else { text.parse().expect("KUBE_VIP_TEST_SLOW is a whole number") }
 }
 
-/// Tests that may be skipped in CI, each with the reason.
-const MAY_SKIP_IN_CI: &[(&str, &str)] = &[(
-    "timed_nodes_are_upgraded_and_rolled_back_one_after_the_other",
-    "the long step `upgrade` builds the earlier program, and runs it",
-)];
-
-/// Reports that this test, or a part of it, can't run on this machine, and why. scripts/test shows
-/// these lines at the end.
+/// Ends a test that lacks something. Only an emulator is an excuse, because a test can't know that
+/// before it runs.
 ///
 /// # Panics
-/// In CI (`$CI` is set), unless `MAY_SKIP_IN_CI` names the test.
+/// Anywhere else. Such a test needs `#[ignore = "needs …"]`, so that it is reported as skipped.
 pub fn skip(why: &str) {
-    let test = std::env::var(TEST_NAME_VARIABLE)
-        .ok()
-        .or_else(|| std::thread::current().name().map(str::to_owned))
-        .unwrap_or_default();
-    let may_skip = MAY_SKIP_IN_CI.iter().any(|(name, _)| test.ends_with(name));
-    assert!(may_skip || std::env::var_os("CI").is_none(), "CI must not skip {test}: {why}");
+    assert!(process::emulated(std::process::id() as i32), "this test can't run here: {why}");
+    skip_part(why);
+}
+
+/// Reports that a part of this test can't run on this machine. The scripts show these lines at the
+/// end.
+pub fn skip_part(why: &str) {
+    let test = test_name();
     println!("SKIP {test}: {why}");
     let Some(file) = std::env::var_os("KUBE_VIP_TEST_SKIPPED") else { return };
     let file = std::fs::File::options().append(true).create(true).open(file);

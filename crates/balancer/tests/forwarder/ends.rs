@@ -111,7 +111,7 @@ fn a_half_closed_connection_waits_for_a_late_answer() {
 
 #[test]
 fn reading_slowly_from_a_full_pipe_counts_as_activity() {
-    lab::isolated("ends::reading_slowly_from_a_full_pipe_counts_as_activity", || {
+    lab::isolated(|| {
         // The forwarder receives much at once and sends small pieces: many sends for one read.
         lab::sh("ip link set lo up mtu 1500");
         lab::sh("echo '4096 1048576 4194304' > /proc/sys/net/ipv4/tcp_rmem");

@@ -14,7 +14,7 @@ fn own_pid() -> i32 {
 
 #[test]
 fn slow_readers_block_the_sender_and_cost_little_memory() {
-    lab::isolated("limits::slow_readers_block_the_sender_and_cost_little_memory", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         let (address, taken) = manual_backend();
         let mut s = spec(vec![balancer(0, false, &[address])]);
@@ -55,7 +55,7 @@ fn slow_readers_block_the_sender_and_cost_little_memory() {
 
 #[test]
 fn idle_connections_cost_little_memory() {
-    lab::isolated("limits::idle_connections_cost_little_memory", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         let (address, taken) = manual_backend();
         let rig = Rig::new(&[address]);
@@ -99,7 +99,7 @@ fn echo_process() {
 
 #[test]
 fn without_descriptors_accept_pauses_and_resumes() {
-    lab::isolated("limits::without_descriptors_accept_pauses_and_resumes", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         let mut child = std::process::Command::new(std::env::current_exe().expect("own path"))
             .args(["--exact", "limits::echo_process", "--nocapture"])
@@ -183,7 +183,7 @@ impl log::Log for Warnings {
 
 #[test]
 fn running_out_of_local_ports_is_not_the_backends_fault() {
-    lab::isolated("limits::running_out_of_local_ports_is_not_the_backends_fault", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         log::set_logger(&WARNINGS).expect("no logger yet");
         log::set_max_level(log::LevelFilter::Info);
@@ -238,7 +238,7 @@ fn running_out_of_local_ports_is_not_the_backends_fault() {
 
 #[test]
 fn a_backend_of_a_disabled_address_family_is_down() {
-    lab::isolated("limits::a_backend_of_a_disabled_address_family_is_down", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up; echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
         let there = SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, 1], 80));
         let rig = Rig::new(&[there, backend(echo)]);

@@ -38,7 +38,7 @@ fn data_of_a_server_that_sends_first_arrives_at_once() {
 
 #[test]
 fn both_families_reach_a_balancer_on_all_interfaces() {
-    lab::isolated("paths::both_families_reach_a_balancer_on_all_interfaces", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         let rig = Rig::new(&[backend(|mut s| drop(s.write_all(b"x")))]);
         for ip in ["127.0.0.1", "::1"] {

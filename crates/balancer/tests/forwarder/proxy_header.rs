@@ -73,7 +73,7 @@ fn the_header_comes_first_whether_or_not_the_client_speaks() {
 
 #[test]
 fn ipv4_and_ipv6_addresses_reach_the_backend_unchanged() {
-    lab::isolated("proxy_header::ipv4_and_ipv6_addresses_reach_the_backend_unchanged", || {
+    lab::isolated(|| {
         lab::sh(
             "ip link set lo up; ip addr add 10.99.0.1/32 dev lo; ip addr add fd00:99::1/128 dev lo nodad",
         );

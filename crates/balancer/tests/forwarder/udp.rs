@@ -256,6 +256,7 @@ fn tcp_and_udp_share_a_port_and_a_reload_keeps_both() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_of_a_link_local_address_get_replies() {
     if let Err(e) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
         return lab::skip(&format!("no network of its own: {e}"));
@@ -277,7 +278,7 @@ fn clients_of_a_link_local_address_get_replies() {
 
 #[test]
 fn a_backend_that_is_switched_off_loses_its_sessions() {
-    lab::isolated("udp::a_backend_that_is_switched_off_loses_its_sessions", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up; ip link add v0 type veth peer name v1; ip link set v1 up");
         lab::sh(
             "ip link set v0 up; ip addr add 10.0.0.1/24 dev v0; ip addr add fd00::1/64 dev v0 nodad",

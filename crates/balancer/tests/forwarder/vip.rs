@@ -122,7 +122,7 @@ fn each_address_has_its_own_clients() {
 
 #[test]
 fn a_vip_is_bound_before_this_machine_has_it() {
-    lab::isolated("vip::a_vip_is_bound_before_this_machine_has_it", || {
+    lab::isolated(|| {
         lab::sh("ip link set lo up");
         for (vip, add) in [("10.99.0.1", "10.99.0.1/32"), ("fd00::99", "fd00::99/128")] {
             let mut s = spec(vec![balancer(8080, true, &[backend(echo)])]);

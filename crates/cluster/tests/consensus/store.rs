@@ -159,7 +159,7 @@ fn limit_files(size: &str) {
 
 #[test]
 fn a_node_with_a_failing_disk_does_not_vote_until_it_works() {
-    lab::isolated("store::a_node_with_a_failing_disk_does_not_vote_until_it_works", || {
+    lab::isolated(|| {
         let mut world = World::new();
         world.start("abc", "abc");
         let (leader, _) = world.until_leader();
@@ -188,40 +188,37 @@ fn a_node_with_a_failing_disk_does_not_vote_until_it_works() {
 
 #[test]
 fn full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later() {
-    lab::isolated(
-        "store::full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later",
-        || {
-            let mut world = World::new();
-            let mount = world.dir.0.display().to_string();
-            let state = world.state_dir(&id("a"));
-            lab::sh(&format!(
-                "mount -t tmpfs -o size=64k none {mount}; cat /dev/zero > {mount}/fill || true"
-            ));
-            let refusal = || {
-                SmolRuntime::run(async {
-                    let begun = match RaftStore::open(&state, &id("a")) {
-                        Ok(store) => store.save_all().await,
-                        Err(problem) => Err(problem),
-                    };
-                    begun.expect_err("it is refused").to_string()
-                })
-            };
-            assert!(refusal().contains("free some space"));
-            lab::sh(&format!("rm -r {mount}/*; mount -o remount,ro {mount}"));
-            assert!(refusal().contains("remount"));
-            lab::sh(&format!("mount -o remount,rw {mount}"));
-            world.start("a", "a");
-            world.until("it has written its list", |w| w.members("a") == "a");
-            world.kill("a");
-            // A memory card that has become read-only: the node starts and knows what was agreed.
-            lab::sh(&format!("mount -o remount,ro {mount}"));
-            world.start("a", "a");
-            assert_eq!(world.members("a"), "a");
-            world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
-            lab::sh(&format!("mount -o remount,rw {mount}"));
-            world.until_leader();
-            world.kill("a");
-            lab::sh(&format!("umount -l {mount}"));
-        },
-    );
+    lab::isolated(|| {
+        let mut world = World::new();
+        let mount = world.dir.0.display().to_string();
+        let state = world.state_dir(&id("a"));
+        lab::sh(&format!(
+            "mount -t tmpfs -o size=64k none {mount}; cat /dev/zero > {mount}/fill || true"
+        ));
+        let refusal = || {
+            SmolRuntime::run(async {
+                let begun = match RaftStore::open(&state, &id("a")) {
+                    Ok(store) => store.save_all().await,
+                    Err(problem) => Err(problem),
+                };
+                begun.expect_err("it is refused").to_string()
+            })
+        };
+        assert!(refusal().contains("free some space"));
+        lab::sh(&format!("rm -r {mount}/*; mount -o remount,ro {mount}"));
+        assert!(refusal().contains("remount"));
+        lab::sh(&format!("mount -o remount,rw {mount}"));
+        world.start("a", "a");
+        world.until("it has written its list", |w| w.members("a") == "a");
+        world.kill("a");
+        // A memory card that has become read-only: the node starts and knows what was agreed.
+        lab::sh(&format!("mount -o remount,ro {mount}"));
+        world.start("a", "a");
+        assert_eq!(world.members("a"), "a");
+        world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
+        lab::sh(&format!("mount -o remount,rw {mount}"));
+        world.until_leader();
+        world.kill("a");
+        lab::sh(&format!("umount -l {mount}"));
+    });
 }

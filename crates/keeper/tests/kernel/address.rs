@@ -71,7 +71,7 @@ pub fn present(vip: &str) -> bool {
 
 #[test]
 fn a_hold_is_renewed_and_released() {
-    isolated("a_hold_is_renewed_and_released", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         let took = k.expect_held(A);
@@ -107,7 +107,7 @@ fn a_hold_is_renewed_and_released() {
 
 #[test]
 fn timed_a_hold_ends_at_its_deadline_without_a_message() {
-    isolated("timed_a_hold_ends_at_its_deadline_without_a_message", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         let mut late = Vec::new();
@@ -133,7 +133,7 @@ fn timed_a_hold_ends_at_its_deadline_without_a_message() {
 
 #[test]
 fn a_suspended_keeper_removes_the_address_when_it_continues() {
-    isolated("a_suspended_keeper_removes_the_address_when_it_continues", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
@@ -151,7 +151,7 @@ fn a_suspended_keeper_removes_the_address_when_it_continues() {
 
 #[test]
 fn the_kernel_removes_the_address_of_a_killed_keeper() {
-    isolated("the_kernel_removes_the_address_of_a_killed_keeper", || {
+    isolated(|| {
         network();
         for vip in [VIP, VIP6] {
             let mut k = start_keeper(vip);
@@ -180,7 +180,7 @@ fn the_kernel_removes_the_address_of_a_killed_keeper() {
 
 #[test]
 fn the_keeper_exits_with_its_daemon() {
-    isolated("the_keeper_exits_with_its_daemon", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
@@ -193,7 +193,7 @@ fn the_keeper_exits_with_its_daemon() {
 
 #[test]
 fn a_stop_signal_lets_the_daemon_hand_over_and_ends_one_that_does_not() {
-    isolated("a_stop_signal_lets_the_daemon_hand_over_and_ends_one_that_does_not", || {
+    isolated(|| {
         network();
         for signal in [Signal::SIGTERM, Signal::SIGINT] {
             let mut k = start_keeper(VIP);
@@ -225,7 +225,7 @@ fn a_stop_signal_lets_the_daemon_hand_over_and_ends_one_that_does_not() {
 
 #[test]
 fn a_foreign_address_is_left_alone() {
-    isolated("a_foreign_address_is_left_alone", || {
+    isolated(|| {
         network();
         for (add, place) in [
             (format!("ip addr add {VIP}/24 dev v0"), "v0"),
@@ -262,7 +262,7 @@ fn a_foreign_address_is_left_alone() {
 
 #[test]
 fn an_address_removed_from_outside_is_restored() {
-    isolated("an_address_removed_from_outside_is_restored", || {
+    isolated(|| {
         network();
         for vip in [VIP, VIP6] {
             let mut k = start_keeper(vip);
@@ -286,7 +286,7 @@ fn an_address_removed_from_outside_is_restored() {
 
 #[test]
 fn a_second_keeper_leaves_the_address_alone_until_the_first_has_ended() {
-    isolated("a_second_keeper_leaves_the_address_alone_until_the_first_has_ended", || {
+    isolated(|| {
         network();
         let long = Duration::from_secs(60); // nothing renews its hold while the second one starts
         let mut k = KeeperProcess::up(&KeeperConfig { max_hold: long, ..spec(VIP) }, || {});
@@ -329,7 +329,7 @@ fn a_second_keeper_leaves_the_address_alone_until_the_first_has_ended() {
 
 #[test]
 fn cleanup_is_refused_while_a_keeper_runs() {
-    isolated("cleanup_is_refused_while_a_keeper_runs", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
@@ -347,7 +347,7 @@ fn cleanup_is_refused_while_a_keeper_runs() {
 
 #[test]
 fn clear_errors_before_anything_is_touched() {
-    isolated("clear_errors_before_anything_is_touched", || {
+    isolated(|| {
         network();
         capabilities::keep_only_capabilities(capabilities::CapabilitySet::NET_RAW)
             .expect("dropping is allowed");
@@ -382,7 +382,7 @@ fn add_leftover(address: &str, interface: &str) {
 
 #[test]
 fn only_leftover_addresses_are_removed() {
-    isolated("only_leftover_addresses_are_removed", || {
+    isolated(|| {
         network();
         sh(&format!("ip link add d0 type bridge; ip link set d0 up; ip addr add {VIP}/24 dev v0"));
         add_leftover(VIP, "v0");
@@ -434,7 +434,7 @@ fn neighbour(vip: &str) -> String {
 
 #[test]
 fn gratuitous_arp_updates_neighbours() {
-    isolated("gratuitous_arp_updates_neighbours", || {
+    isolated(|| {
         network();
         capture("0x0806");
         sh(&format!("ip -n lan neigh replace {VIP} lladdr 02:00:00:00:00:ee nud stale dev v1"));
@@ -462,7 +462,7 @@ fn gratuitous_arp_updates_neighbours() {
 
 #[test]
 fn neighbour_advertisements_update_neighbours() {
-    isolated("neighbour_advertisements_update_neighbours", || {
+    isolated(|| {
         network();
         capture("0x86dd");
         sh(&format!("ip -n lan neigh replace {VIP6} lladdr 02:00:00:00:00:ee nud stale dev v1"));
@@ -489,7 +489,7 @@ fn neighbour_advertisements_update_neighbours() {
 
 #[test]
 fn foreign_claims_are_reported() {
-    isolated("foreign_claims_are_reported", || {
+    isolated(|| {
         network();
         for vip in [VIP, VIP6] {
             sh(&format!(
@@ -508,7 +508,7 @@ fn foreign_claims_are_reported() {
 /// The other machine only answers requests. The holder finds it with its own request.
 #[test]
 fn a_silent_foreign_machine_is_found_and_the_address_announced_again() {
-    isolated("a_silent_foreign_machine_is_found_and_the_address_announced_again", || {
+    isolated(|| {
         network();
         capture("0x86dd");
         for vip in [VIP, VIP6] {
@@ -532,7 +532,7 @@ fn a_silent_foreign_machine_is_found_and_the_address_announced_again() {
 /// Anybody on the network can send claims, as many as they like.
 #[test]
 fn a_flood_of_claims_costs_little() {
-    isolated("a_flood_of_claims_costs_little", || {
+    isolated(|| {
         let lab = lab::Lab::new();
         let (host, stranger) = (lab.host("n1"), lab.host("stranger"));
         let mut k = crate::fence::start_keeper_with(
@@ -575,7 +575,7 @@ fn a_flood_of_claims_costs_little() {
 
 #[test]
 fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone() {
-    isolated("peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone", || {
+    isolated(|| {
         network();
         let peers = [0, 1].map(|_| UdpSocket::bind("10.9.0.1:0").expect("a port"));
         let config = Peers {
@@ -612,7 +612,7 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
 
 #[test]
 fn link_changes_are_reported() {
-    isolated("link_changes_are_reported", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
@@ -639,7 +639,7 @@ fn link_changes_are_reported() {
 
 #[test]
 fn the_loopback_interface_can_hold_the_address() {
-    isolated("the_loopback_interface_can_hold_the_address", || {
+    isolated(|| {
         sh("mount -t tmpfs none /run; ip link set lo up");
         let mut k = KeeperProcess::start(
             &keeper_process::config("lo", VIP.parse().expect("an address")),
@@ -655,7 +655,7 @@ fn the_loopback_interface_can_hold_the_address() {
 
 #[test]
 fn the_keeper_keeps_three_capabilities() {
-    isolated("the_keeper_keeps_three_capabilities", || {
+    isolated(|| {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
@@ -681,7 +681,7 @@ fn the_keeper_keeps_three_capabilities() {
 
 #[test]
 fn the_daemon_keeps_one_capability() {
-    isolated("the_daemon_keeps_one_capability", || {
+    isolated(|| {
         let e = capabilities::drop_privileges(Some("no-such-user")).expect_err("no such user");
         assert!(e.to_string().contains("there is no user no-such-user"), "{e}");
         let e = capabilities::drop_privileges(Some("65533"))

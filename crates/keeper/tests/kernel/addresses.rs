@@ -39,7 +39,7 @@ fn hold_all(k: &mut KeeperProcess, places: &[InterfaceAddress]) {
 
 #[test]
 fn each_hold_ends_separately_and_all_of_them_with_the_daemon() {
-    isolated("each_hold_ends_separately_and_all_of_them_with_the_daemon", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
@@ -75,7 +75,7 @@ fn each_hold_ends_separately_and_all_of_them_with_the_daemon() {
 
 #[test]
 fn a_lost_interface_affects_only_its_node_addresses() {
-    isolated("a_lost_interface_affects_only_its_node_addresses", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
@@ -107,7 +107,7 @@ fn a_lost_interface_affects_only_its_node_addresses() {
 /// is still being renewed delays that.
 #[test]
 fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
-    isolated("the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         let mut other = start_keeper("10.9.0.50");
@@ -143,7 +143,7 @@ fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
 /// long before their lifetimes end.
 #[test]
 fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
-    isolated("timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
@@ -206,7 +206,7 @@ fn reloading_keeper(first: &[InterfaceAddress], file: &'static str) -> KeeperPro
 
 #[test]
 fn a_reload_adds_and_removes_addresses_while_others_are_held() {
-    isolated("a_reload_adds_and_removes_addresses_while_others_are_held", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         // a keeper without root permissions reads files that belong to its own user
@@ -299,7 +299,7 @@ fn idle_cost(places: &[InterfaceAddress]) -> (u64, u128) {
 
 #[test]
 fn timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one() {
-    isolated("timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one", || {
+    isolated(|| {
         network();
         let places = eight_addresses();
         let (one, eight) = (idle_cost(&places[..1]), idle_cost(&places));
@@ -312,7 +312,7 @@ fn timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one() {
 
 #[test]
 fn each_of_many_holds_for_unknown_addresses_ends() {
-    isolated("each_of_many_holds_for_unknown_addresses_ends", || {
+    isolated(|| {
         network();
         let mut k = start_keeper("10.9.0.100");
         for n in 1..=1000 {

@@ -29,7 +29,7 @@ fn is_asked_directly(from: &Host, to: &Host) -> bool {
 /// kube-proxy adds the address of a new Service to all nodes at once, whether or not a keeper runs.
 #[test]
 fn only_local_clients_find_a_copy_without_a_hold() {
-    isolated("copies::only_local_clients_find_a_copy_without_a_hold", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }

@@ -34,7 +34,7 @@ fn is_held(report: &KeeperReport) -> bool {
 
 #[test]
 fn a_new_address_falls_silent_at_its_earlier_deadline() {
-    isolated("a_new_address_falls_silent_at_its_earlier_deadline", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -60,7 +60,7 @@ fn a_new_address_falls_silent_at_its_earlier_deadline() {
 
 #[test]
 fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
-    isolated("addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -91,7 +91,7 @@ fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
 /// nft(8) refuses an element that expires after its timeout.
 #[test]
 fn the_tables_can_be_saved_and_loaded_after_a_short_deadline_has_grown() {
-    isolated("the_tables_can_be_saved_and_loaded_after_a_short_deadline_has_grown", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -130,58 +130,49 @@ const MANY_ADDRESSES: usize = 2000;
 /// With a lease of 250 ms.
 #[test]
 fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses() {
-    isolated(
-        "timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses",
-        || {
-            let lab = Lab::new();
-            let host = lab.host("n1");
-            let client = lab.host("client");
-            let service = |n: usize| match n % 8 {
-                0 => IpAddr::from([0xfd0a, 0, 0, 0, 0, 0, 0, n as u16]),
-                _ => IpAddr::from((0x0a0a_0000 + n as u32).to_be_bytes()),
-            };
-            let services: Vec<IpAddr> = (2..MANY_ADDRESSES).map(service).collect();
-            let all = [VIP, OTHER].into_iter().chain(services.iter().copied());
-            let mut places: Vec<_> =
-                all.map(|address| interface_address("eth0", address)).collect();
-            places[2..].iter_mut().for_each(|place| place.spread.is_service = true);
-            let config =
-                KeeperConfig { max_hold: patient(ms(190)), ..keeper_process::config_for(places) };
-            let mut k = start_keeper_with(&host, &config, || {});
-            while k.report(ms(300)).is_some() {}
-            k.expect_held(id(1));
-            let pings = Prober::start(&client, VIP);
-            k.renew_until("an answer", || {
-                pings.first_answer_after(Instant::now() - secs(1)).is_some()
-            });
+    isolated(|| {
+        let lab = Lab::new();
+        let host = lab.host("n1");
+        let client = lab.host("client");
+        let service = |n: usize| match n % 8 {
+            0 => IpAddr::from([0xfd0a, 0, 0, 0, 0, 0, 0, n as u16]),
+            _ => IpAddr::from((0x0a0a_0000 + n as u32).to_be_bytes()),
+        };
+        let services: Vec<IpAddr> = (2..MANY_ADDRESSES).map(service).collect();
+        let all = [VIP, OTHER].into_iter().chain(services.iter().copied());
+        let mut places: Vec<_> = all.map(|address| interface_address("eth0", address)).collect();
+        places[2..].iter_mut().for_each(|place| place.spread.is_service = true);
+        let config =
+            KeeperConfig { max_hold: patient(ms(190)), ..keeper_process::config_for(places) };
+        let mut k = start_keeper_with(&host, &config, || {});
+        while k.report(ms(300)).is_some() {}
+        k.expect_held(id(1));
+        let pings = Prober::start(&client, VIP);
+        k.renew_until("an answer", || pings.first_answer_after(Instant::now() - secs(1)).is_some());
 
-            let start = clock::now();
-            for (address, n) in services.iter().chain([&OTHER]).zip(2..) {
-                k.hold_at(*address, id(n), k.length);
-            }
-            let position = expect_each(&mut k, services.len() + 1, is_held);
-            println!(
-                "held after {:?}, the configured one as number {position}",
-                clock::now() - start
-            );
-            assert!(position < services.len() / 4, "it came after {position} Services");
+        let start = clock::now();
+        for (address, n) in services.iter().chain([&OTHER]).zip(2..) {
+            k.hold_at(*address, id(n), k.length);
+        }
+        let position = expect_each(&mut k, services.len() + 1, is_held);
+        println!("held after {:?}, the configured one as number {position}", clock::now() - start);
+        assert!(position < services.len() / 4, "it came after {position} Services");
 
-            // All are announced, and their lifetimes are renewed.
-            let before = effort(&k);
-            assert_eq!(k.report(secs(8)), None, "an undisturbed hold has no news");
-            println!("8 s took {:?} of processor time", effort(&k).1 - before.1);
+        // All are announced, and their lifetimes are renewed.
+        let before = effort(&k);
+        assert_eq!(k.report(secs(8)), None, "an undisturbed hold has no news");
+        println!("8 s took {:?} of processor time", effort(&k).1 - before.1);
 
-            let start = clock::now();
-            for address in &services {
-                k.renew(HoldSource::Sessions, k.length);
-                k.order(*address, KeeperOrder::Release { hold: id(0) });
-            }
-            expect_each(&mut k, services.len(), |r| {
-                matches!(r, KeeperReport::Removed { why: RemovalReason::Released, .. })
-            });
-            println!("gone after {:?}", clock::now() - start);
-            assert!(pings.longest_outage() < patient(ms(100)), "{:?}", pings.outages());
-            assert_eq!(host.sh("ip -o address show dev eth0 deprecated").lines().count(), 2);
-        },
-    );
+        let start = clock::now();
+        for address in &services {
+            k.renew(HoldSource::Sessions, k.length);
+            k.order(*address, KeeperOrder::Release { hold: id(0) });
+        }
+        expect_each(&mut k, services.len(), |r| {
+            matches!(r, KeeperReport::Removed { why: RemovalReason::Released, .. })
+        });
+        println!("gone after {:?}", clock::now() - start);
+        assert!(pings.longest_outage() < patient(ms(100)), "{:?}", pings.outages());
+        assert_eq!(host.sh("ip -o address show dev eth0 deprecated").lines().count(), 2);
+    });
 }

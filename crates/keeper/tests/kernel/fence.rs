@@ -139,7 +139,7 @@ fn assert_silent(
 
 #[test]
 fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
-    isolated("the_kernel_stops_answering_at_the_deadline_without_any_process", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -185,7 +185,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
 /// The kernel changes one program's rules at a time, and kube-proxy loads thousands at once.
 #[test]
 fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
-    isolated("timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -218,7 +218,7 @@ fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
 /// The old holder's host must be able to reach the next holder.
 #[test]
 fn a_fenced_host_learns_the_next_holder() {
-    isolated("a_fenced_host_learns_the_next_holder", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -248,7 +248,7 @@ fn a_fenced_host_learns_the_next_holder() {
 
 #[test]
 fn stop_and_cleanup_remove_only_our_table() {
-    isolated("stop_and_cleanup_remove_only_our_table", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -302,7 +302,7 @@ fn stop_and_cleanup_remove_only_our_table() {
 
 #[test]
 fn a_deleted_table_is_restored_while_the_vip_is_held() {
-    isolated("a_deleted_table_is_restored_while_the_vip_is_held", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -335,7 +335,7 @@ fn delete_tables(host: &Host) -> Result<bool, i32> {
 /// Two faults at the same time: the keeper can't act, and its fence is deleted.
 #[test]
 fn without_keeper_and_fence_the_lifetime_ends_the_address() {
-    isolated("without_keeper_and_fence_the_lifetime_ends_the_address", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -352,7 +352,7 @@ fn without_keeper_and_fence_the_lifetime_ends_the_address() {
 
 #[test]
 fn a_new_interface_is_fenced_again() {
-    isolated("a_new_interface_is_fenced_again", || {
+    isolated(|| {
         if lab::emulator_has_no_nftables() {
             return;
         }
@@ -403,7 +403,7 @@ fn without_netfilter() {
 
 #[test]
 fn without_nf_tables_the_lifetime_still_ends_the_address() {
-    isolated("without_nf_tables_the_lifetime_still_ends_the_address", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let spec = keeper_process::config("eth0", VIP4.into());
@@ -434,7 +434,7 @@ fn without_nf_tables_the_lifetime_still_ends_the_address() {
 /// The address belongs to the interface and not to its name, so it is still there after a rename.
 #[test]
 fn a_renamed_interface_takes_the_vip_out_of_service() {
-    isolated("a_renamed_interface_takes_the_vip_out_of_service", || {
+    isolated(|| {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let mut k = start_keeper(&host, VIP4.into());

@@ -41,7 +41,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("fence_table::addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
@@ -90,7 +90,7 @@ fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("fence_table::a_dead_keepers_fence_lasts_as_long_as_its_addresses", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
@@ -116,26 +116,25 @@ fn a_running_keeper_only_deletes_the_fence_of_a_dead_one_after_its_address() {
     if lab::emulator_has_no_nftables() || lab::process::find_program("nft", "nftables").is_none() {
         return;
     }
-    isolated(
-        "fence_table::a_running_keeper_only_deletes_the_fence_of_a_dead_one_after_its_address",
-        || {
-            let (host, vip) = (Lab::new().host("n1"), IpAddr::from(VIP4));
-            let [mut dead, running] = [vip, OTHER].map(|address| {
-                start_keeper_with(&host, &keeper_process::config("eth0", address), || {})
-            });
-            dead.expect_held(id(1));
-            dead.renew_until("a long lifetime", || outlives_a_hold(&host, vip));
-            dead.signal(Signal::SIGKILL);
-            dead.wait_exit();
-            running.signal(Signal::SIGSTOP);
-            host.sh("(echo add table t; echo add chain t c; seq -f 'add rule t c mark %g' 500) > /run/rules
-                 for n in $(seq 10); do nft -f /run/rules; done");
-            running.signal(Signal::SIGCONT);
-            wait_until("its fence is gone", secs(20), || !has_table(&host, vip));
-            assert!(!host.has(vip), "the address answers again");
-            running.signal(Signal::SIGKILL);
-        },
-    );
+    isolated(|| {
+        let (host, vip) = (Lab::new().host("n1"), IpAddr::from(VIP4));
+        let [mut dead, running] = [vip, OTHER].map(|address| {
+            start_keeper_with(&host, &keeper_process::config("eth0", address), || {})
+        });
+        dead.expect_held(id(1));
+        dead.renew_until("a long lifetime", || outlives_a_hold(&host, vip));
+        dead.signal(Signal::SIGKILL);
+        dead.wait_exit();
+        running.signal(Signal::SIGSTOP);
+        host.sh(
+            "(echo add table t; echo add chain t c; seq -f 'add rule t c mark %g' 500) > /run/rules
+                 for n in $(seq 10); do nft -f /run/rules; done",
+        );
+        running.signal(Signal::SIGCONT);
+        wait_until("its fence is gone", secs(20), || !has_table(&host, vip));
+        assert!(!host.has(vip), "the address answers again");
+        running.signal(Signal::SIGKILL);
+    });
 }
 
 /// A machine is in two clusters. The order of their starts decides which table sees a packet first.
@@ -144,7 +143,7 @@ fn a_keeper_renews_no_fence_but_its_own() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("fence_table::a_keeper_renews_no_fence_but_its_own", || {
+    isolated(|| {
         let lab = Lab::new();
         let host = lab.host("n1");
         let other6: IpAddr = "fd00:99::101".parse().expect("an address");

@@ -77,11 +77,12 @@ fn has_nft() -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_has_the_rules_in_the_checked_files() {
     if !has_nft() {
         return;
     }
-    isolated_with_users("rules::the_kernel_has_the_rules_in_the_checked_files", || {
+    isolated_with_users(|| {
         let (address, redirected_to) = (ip(false, 9), Some(ip(false, 1)));
         let ending =
             EndingConnections { address, is_present: true, redirected_to, lasting_ports: vec![80] };
@@ -108,11 +109,12 @@ fn the_kernel_has_the_rules_in_the_checked_files() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_changed_table_is_like_a_new_one() {
     if !has_nft() {
         return;
     }
-    isolated_with_users("rules::a_changed_table_is_like_a_new_one", || {
+    isolated_with_users(|| {
         let many = |range: std::ops::Range<u32>| -> Vec<IpAddr> {
             range.map(|n| n.to_be_bytes().into()).collect()
         };
@@ -133,11 +135,12 @@ fn a_changed_table_is_like_a_new_one() {
 
 /// A node searches for connections in its former slots.
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_agrees_about_the_slot_of_a_client() {
     if !has_nft() {
         return;
     }
-    isolated_with_users("rules::the_kernel_agrees_about_the_slot_of_a_client", || {
+    isolated_with_users(|| {
         let mut script = "ip link set lo up; nft 'add table inet t; add chain inet t c { type filter hook input priority 0; }'\n".to_owned();
         let clients = [false, true].map(|is_ipv6| (1..4).map(move |n| ip(is_ipv6, n)));
         for client in clients.into_iter().flatten() {

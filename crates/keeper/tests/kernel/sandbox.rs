@@ -21,7 +21,7 @@ fn send_signals_to(process: Pid) -> io::Result<()> {
 
 #[test]
 fn forbidden_calls_fail_and_kill_nobody() {
-    isolated("sandbox::forbidden_calls_fail_and_kill_nobody", || {
+    isolated(|| {
         let sleep = || Command::new("sleep").arg("100").spawn().expect("sleep");
         let [daemon, other] = [sleep(), sleep()].map(|child| Pid::from_raw(child.id() as i32));
         let _systemd = UnixListener::bind("/run/systemd.sock").expect("a socket");
@@ -52,7 +52,7 @@ fn forbidden_calls_fail_and_kill_nobody() {
 
 #[test]
 fn the_reader_has_no_capabilities() {
-    isolated("sandbox::the_reader_has_no_capabilities", || {
+    isolated(|| {
         let read = || effective_capabilities().ok().map(|set| set.bits());
         assert!(read() > Some(0));
         let in_reader = Reader::start(read).and_then(|mut reader| reader.result());
