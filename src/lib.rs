@@ -1,5 +1,4 @@
-//! `kube-vip`: a few machines share IP addresses, each of which is always on exactly one of them,
-//! and balance the TCP and UDP traffic that arrives there.
+//! `kube-vip`: a highly available virtual IP (VIP) and load balancer. At most one node holds each VIP.
 //!
 //! This package is only the command line. The parts are in `crates/`, and each uses only those
 //! below it:
@@ -7,16 +6,19 @@
 //! | crate | what it does |
 //! |---|---|
 //! | `node` | one running node: connects all other parts |
-//! | `cluster` | connections between the nodes, and the log of what an administrator decided |
+//! | `control` | the control socket and the status page |
+//! | `cluster` | connections between the nodes, and the Raft log |
 //! | `keeper-client` | the daemon's end of the link to the keeper, and checks of the network |
-//! | `keeper` | the privileged process that adds addresses, and removes them at their deadline |
-//! | `balancer` | accepts connections and datagrams, picks a backend and forwards |
-//! | `status` | shows the state of a node as a table, JSON, metrics and a web page |
+//! | `keeper` | the privileged process that adds VIPs, and removes them at their deadline |
+//! | `balancer` | the load balancer and all health checks |
+//! | `kubernetes` | holders elected by a Lease, and VIPs for Services |
 //! | `config` | reads and checks the configuration, and whether this machine can run it |
-//! | `kubernetes` | holders elected by a Lease, and addresses for Services |
+//! | `status` | the state of the cluster, as a table, JSON and metrics |
 //! | `sys` | system calls, the event loop and child processes; the only crate with `unsafe` |
-//! | `common` | formats and small decisions that several parts share |
-//! | `holds` | why an address has at most one holder: sessions, bids and grants. Begin here |
+//! | `common`, `spread` | shared formats; which node serves which clients |
+//! | `holds` | why there is no split brain: sessions, bids and grants. Begin here |
+//!
+//! `import` is a binary of its own, which converts files of keepalived, HAProxy and nginx.
 //!
 //! Decisions are pure: they take facts and the time, and return what to do. Effects are thin.
 

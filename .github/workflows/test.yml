@@ -1,4 +1,4 @@
-# Every change gets the usual checks. Those that take long run every night.
+# Every change gets the usual steps of .ci/run, as separate jobs. Those that take long run every night.
 name: test
 on:
   pull_request:
@@ -7,15 +7,28 @@ on:
 permissions: {contents: read}
 
 jobs:
-  test:
+  check:
+    name: ${{ matrix.steps }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        steps: >-
+          ${{ fromJSON(github.event_name == 'schedule'
+          && '["oldest", "fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
+          || '["format shell rules", "clippy", "rustdoc", "dependencies", "build demo docs", "build tests"]') }}
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the test of upgrades builds the latest release
-      # Kubernetes, cargo-deny and the oldest supported Rust come from conda-forge.
+      - uses: Swatinem/rust-cache@v2
+        with: {key: "${{ matrix.steps }}"}
+      # Kubernetes, the linters and the oldest supported Rust come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
-      # Ubuntu restricts the user namespaces that the tests run in.
+      # Ubuntu restricts user namespaces.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # As root, this installs every other program that it needs. A test that still can't run fails.
-      - run: sudo -E env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'all' || '' }}
+      # As root, this installs every other program that it needs.
+      - run: sudo -E env "PATH=$PATH" .ci/run ${{ matrix.steps }}
+      - name: Let the cache read what root has built
+        if: always()
+        run: sudo chown -R "$USER" . ~/.cargo

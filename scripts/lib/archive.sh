@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # The files that are installed with the program. Sourced after common.sh.
 
 # Archives and packages of one commit always have the same bytes, because all files get the time of the commit.
@@ -18,8 +19,6 @@ archive() {
     root=$(mktemp -d) prefix=$root/usr/local
     install -D "$1" "$prefix/bin/kube-vip"
     [[ ! -e $1-import ]] || install "$1-import" "$prefix/bin/kube-vip-import"
-    install -Dm644 -t "$root/etc/systemd/system" configs/kube-vip{,-drain}.service
-    install -Dm644 scripts/packaging/sysusers.conf "$prefix/lib/sysusers.d/kube-vip.conf"
     install -Dm644 scripts/packaging/completions/kube-vip.bash "$prefix/share/bash-completion/completions/kube-vip"
     install -Dm644 scripts/packaging/completions/_kube-vip -t "$prefix/share/zsh/site-functions"
     install -Dm644 scripts/packaging/completions/kube-vip.fish -t "$prefix/share/fish/vendor_completions.d"

@@ -1,3 +1,4 @@
+# shellcheck shell=bash disable=SC2034 # other scripts use the variables
 # Functions for all scripts. Sourced by bash, and used in the root of the repository.
 
 export LC_ALL=C # numbers with points, messages as grep expects them
@@ -66,29 +67,26 @@ need_tool() {
     have "$1" || cargo install --quiet --debug --locked --root target/tools "$1@$2"
 }
 
-# Finds the programs of Kubernetes, for tests with the feature `kubernetes`: on the PATH, or from conda-forge if
-# micromamba is installed. Without them, these tests are skipped.
-find_kubernetes() {
-    PATH=$PATH:$PWD/target/kubernetes/bin
-    { have kube-apiserver && have helm; } || ! have micromamba ||
-        micromamba create -q -y -p target/kubernetes -c conda-forge kubernetes-{server,node,client,helm} etcd
+# from_conda COMMAND PACKAGE…: installs a missing command from conda-forge into target/conda, if micromamba is there.
+# Returns false if it is still missing.
+from_conda() {
+    PATH=$PATH:$PWD/target/conda/$1/bin
+    have "$1" || { have micromamba && micromamba create -q -y -p "$PWD/target/conda/$1" -c conda-forge "${@:2}"; }
 }
 
-# Options of unshare(1) for a private network. They work for every user.
-unshare_options=(--user --map-root-user --mount --net --pid --fork --mount-proc --kill-child)
+# Without these programs, the tests for Kubernetes are skipped.
+find_kubernetes() { from_conda kube-apiserver kubernetes-{server,node,client,helm} etcd || true; }
+
+# Options of unshare(1) for a private network. In a user namespace, root couldn't enter another user's home.
+unshare_options=(--mount --net --pid --fork --mount-proc --kill-child)
+((EUID == 0)) || unshare_options+=(--user --map-root-user)
 
 need_namespaces() {
     need unshare=util-linux ip=iproute2
-    local said advice=() name
-    said=$(unshare "${unshare_options[@]}" -- sh -c 'mount -t tmpfs tmpfs /run && ip link show' 2>&1 >/dev/null) && return 0
-    name=kernel/apparmor_restrict_unprivileged_userns
-    [[ $(cat /proc/sys/$name 2>/dev/null) != 1 ]] || advice+=("as root: sysctl -w ${name//\//.}=0")
-    name=kernel/unprivileged_userns_clone
-    [[ $(cat /proc/sys/$name 2>/dev/null) != 0 ]] || advice+=("as root: sysctl -w ${name//\//.}=1")
-    name=user/max_user_namespaces
-    [[ $(cat /proc/sys/$name 2>/dev/null) != 0 ]] || advice+=("as root: sysctl -w ${name//\//.}=15000")
-    die "can't create private network namespaces on this machine: $said" "${advice[@]}" \
-        "in a container: docker run --security-opt seccomp=unconfined --cap-add SYS_ADMIN …"
+    unshare "${unshare_options[@]}" -- sh -c 'mount -t tmpfs tmpfs /run && ip link show' >/dev/null ||
+        die "can't create private network namespaces on this machine" \
+            'on Ubuntu, as root: sysctl -w kernel.apparmor_restrict_unprivileged_userns=0' \
+            'in a container: docker run --security-opt seccomp=unconfined --cap-add SYS_ADMIN …'
 }
 
 # Creates the switch of a private network, 192.168.0.0/24.
@@ -108,7 +106,7 @@ plug() {
 
 # list_skipped FILE: prints the reasons that tests have written into $KUBE_VIP_TEST_SKIPPED, and removes the file.
 list_skipped() {
-    [[ ! -s $1 ]] || printf '%d skipped in whole or in part (counted as passed above):\n' "$(cut -d' ' -f1 "$1" | sort -u | wc -l)"
+    [[ ! -s $1 ]] || echo 'These tests ran only in part:'
     sort -u "$1" | sed 's/^/  /'
     rm "$1"
 }

@@ -7,15 +7,30 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$here"
 pages=(README.md CONTRIBUTING.md SECURITY.md docs/*.md configs/*.md cross/*.md)
 
-# Checks that commands, flags, scripts and source files in sentences exist.
-mentioned() {
-    local words word help
-    grep -ohE '`(sudo )?kube-vip [a-z][^`]*`' "${pages[@]}" | tr -d '`' | sed 's/^sudo //' | sort -u | while read -r _ words; do
-        help=$("$KUBE_VIP_BIN" ${words%% *} --help 2>&1) || echo "there is no \`kube-vip ${words%% *}\`"
-        for word in $(grep -oE -- '--[a-z]+' <<<"$words" || true); do
-            grep -q -- "$word" <<<"$help" || "$KUBE_VIP_BIN" start --help | grep -q -- "$word" || echo "\`kube-vip $words\`: there is no $word"
+# Checks that the commands and their flags exist, in sentences and in blocks.
+commands() {
+    local first second rest word help
+    grep -ohP '(`|^ {4}|^(?=kube-vip .* [->]))(\$ )?(sudo )?(\./)?kube-vip \K[a-z][^`|>#]*|^sudo (\./)?kube-vip \K[^#]*' "${pages[@]}" | sort -u |
+        while read -r first second rest; do
+            if [[ $first == @(node|sample) && $second ]]; then set -- "$first" "$second"; else set -- "$first"; fi
+            help=$("$KUBE_VIP_BIN" "$@" --help 2>&1) || echo "there is no \`kube-vip $*\`"
+            for word in $second $rest; do
+                [[ $word != --* || $word == --help ]] || grep -qE -- "$word( |$)" <<<"$help" || echo "\`kube-vip $*\` has no $word"
+            done
         done
+}
+
+# Checks that a word in camel case, or before a colon, is a key of ours, a field of the status or one of Kubernetes.
+keys() {
+    local word others='autoAssign externalTrafficPolicy livenessProbe loadBalancerClass loadBalancerIPs server sessionAffinity raftRole fenceArmed'
+    grep -ohP '`\K([a-z]+[A-Z][A-Za-z]*(?=[`:])|[a-z]+(?=: ))' "${pages[@]}" | sort -u | while read -r word; do
+        [[ " $others " == *" $word "* ]] || grep -qF "\`$word\`" docs/configuration.md || echo "there is no key $word"
     done
+}
+
+# Checks that the scripts and source files in sentences exist.
+files() {
+    local word
     grep -ohE '`(scripts/[a-z-]+|[a-z_/]+\.rs`)' "${pages[@]}" | tr -d '`' | sort -u | while read -r word; do
         [[ -e $word || $(find src crates tests -path "*/$word" -print -quit) ]] || echo "there is no $word"
     done
@@ -28,7 +43,7 @@ configurations() {
     for file in "$work"/config-*; do
         grep -q '^nodes:' "$file" || echo 'nodes: [pi1:192.168.0.1, pi2:192.168.0.2]' >>"$file"
         grep -q '^vip:' "$file" || echo 'vip: 192.168.0.100' >>"$file"
-        "$KUBE_VIP_BIN" check -c "$file" 2>&1 >/dev/null || true
+        "$KUBE_VIP_BIN" check -c "$file" 2>&1 | grep -v "no problems" || true
     done
 }
 
@@ -50,7 +65,7 @@ links() {
 
 # Nobody reads more than this. To add something, replace something.
 length() {
-    local words limit=17000
+    local words limit=14000
     words=$(cat README.md docs/*.md | LC_ALL=C.UTF-8 wc -w)
     ((words <= limit)) || echo "README.md and docs/ have $words words, and the limit is $limit"
 }
@@ -60,6 +75,6 @@ KUBE_VIP_BIN=$(realpath "${KUBE_VIP_BIN:-${CARGO_TARGET_DIR:-target}/debug/kube-
 [[ -x $KUBE_VIP_BIN ]] || die "$KUBE_VIP_BIN doesn't exist" 'build it with cargo build, or set $KUBE_VIP_BIN to another program'
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-problems=$(mentioned; configurations; links; length)
+problems=$(commands; keys; files; configurations; links; length)
 [[ ! $problems ]] || die 'the documentation is wrong' "$problems"
 printf '%s%d pages are correct%s (%d s)\n' "$green" "${#pages[@]}" "$plain" $((SECONDS - started))

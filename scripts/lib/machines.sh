@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash disable=SC2154,SC2164 # the caller sets variables and -e
 # Test machines with Debian's own systemd, in namespaces, on a common network 192.168.0.0/24. Sourced by bash, as
 # root, inside
 #   unshare --mount --net --pid --fork --mount-proc --kill-child

@@ -3,6 +3,7 @@
 # systemd in each way, and moves the VIP.
 #   release-check.sh FOLDER IMAGE
 set -euo pipefail
+# shellcheck source=scripts/lib/systemd-test.sh
 . "$(dirname "$0")/systemd-test.sh"
 home=$here/target/release-check release=$1 image=$2 from=http://192.168.0.200:8000
 
@@ -45,7 +46,7 @@ inside() {
         typed "$name" "$remove"
         wait_for 'another holds it' 30 one_holds_other_than "$name"
         ok "by the $way: removed from $name, the address went to $(holders)"
-        for name in ${nodes[*]/$name/}; do typed "$name" "$remove"; done
+        for name in "${nodes[@]/$name/}"; do [[ ! $name ]] || typed "$name" "$remove"; done
         [[ $way == image ]] || for name in "${nodes[@]}"; do nothing_left "$name"; done
     done
 }
@@ -56,7 +57,7 @@ is_safe() { [[ $(on pi1 "$@" status 2>&1) == *'survives the loss'* ]]; }
 # Each way installs and starts kube-vip, and sets $remove to the command that removes it.
 by_installer() {
     on_all "curl -fsSL $from/install.sh | KUBE_VIP_URL=$from sh"
-    up_and_join
+    init_and_join
     wait_for 'all three are there' 60 is_safe kube-vip
     remove="cd /; curl -fsSL $from/install.sh | sh -s purge"
 }
@@ -65,7 +66,7 @@ by_package() {
     local deb
     deb=kube-vip_${image##*:}_$(dpkg --print-architecture).deb
     on_all "cd /tmp && curl -fsSLO $from/$deb && apt-get install -y ./$deb"
-    up_and_join
+    init_and_join
     wait_for 'all three are there' 60 is_safe kube-vip
     remove='cd /; apt-get purge -y kube-vip'
 }

@@ -1,3 +1,4 @@
+# shellcheck shell=bash disable=SC2154 # common.sh sets the colours
 # What the scripts need for static programs. Sourced after common.sh, and used in the root of the repository.
 
 static_targets=(aarch64-unknown-linux-musl armv7-unknown-linux-musleabihf arm-unknown-linux-musleabihf x86_64-unknown-linux-musl)
@@ -10,7 +11,7 @@ known_target() {
 # of git, e.g. in a tarball that was unpacked inside another repository.
 revision() {
     [[ $(git rev-parse --show-toplevel 2>/dev/null) == "$PWD" ]] || return 0
-    local commit sources=(src crates configs/config.yaml configs/kubernetes build.rs Cargo.toml Cargo.lock .cargo
+    local commit sources=(src crates configs build.rs Cargo.toml Cargo.lock .cargo
         ':!*/tests/*' ':!crates/holds/simulator')
     commit=$(git log -1 --format=%H -- "${sources[@]}" 2>/dev/null) || return 0
     commit=${commit:0:10}

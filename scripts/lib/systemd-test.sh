@@ -16,13 +16,13 @@ day=(installed confined reconfigured forwarded replaced upgraded stopped network
 
 main() {
     local home=$here/target/booted release parts=("${day[@]}")
-    ((EUID == 0)) || skip 'it needs root'
+    ((EUID == 0)) || die 'it needs root'
     need unshare=util-linux ip=iproute2 ping=iputils-ping curl=curl ssh=openssh-client python3=python3 strip=binutils
     export box_group=kube-vip-booted-$$ BOX_SHARED=$home/shared
-    unshare --mount mount -t cgroup2 cgroup2 /mnt || skip 'control groups (version 2) are necessary'
+    unshare --mount mount -t cgroup2 cgroup2 /mnt || die 'control groups (version 2) are necessary'
     for release in bookworm trixie; do
         debian "$home/$release" "$release" polkitd network-manager ifupdown firewalld ufw postgresql dnsmasq ||
-            skip "can't unpack Debian: $(tail -n1 "$home/$release.log")"
+            die "can't unpack Debian: $(tail -n1 "$home/$release.log")"
     done
     rm -rf "$BOX_SHARED"
     if [[ ${1:-} == --only ]]; then
@@ -34,12 +34,6 @@ main() {
     fi
     trap box_groups_end EXIT
     unshare --mount --net --pid --fork --mount-proc --kill-child -- "${BASH_SOURCE[0]}" --inside "$home" "${parts[@]}"
-}
-
-skip() {
-    [[ -z ${CI:-} ]] || die "CI must not skip this: $1"
-    printf '%sskipped: %s%s\n' "$red" "$1" "$plain"
-    exit
 }
 
 # Builds the package, and a newer one with the same program.
@@ -98,7 +92,7 @@ each() {
 # typed NAME COMMAND: runs a command exactly as a page shows it, in /etc/kube-vip. Its output goes to $box_home/typed.NAME.
 typed() {
     echo "$2" >>"$box_home/commands"
-    on "$1" sh -c "cd /etc/kube-vip 2>/dev/null; $2" >"$box_home/typed.$1" 2>&1 || fail "$1: $2: $(tail -n 20 "$box_home/typed.$1")"
+    on "$1" sh -c "cd ${directory:-/etc/kube-vip} 2>/dev/null; $2" >"$box_home/typed.$1" 2>&1 || fail "$1: $2: $(tail -n 20 "$box_home/typed.$1")"
 }
 
 # block PAGE WORD: prints the fenced block of a page that contains the word.
@@ -143,22 +137,21 @@ add_ssh_user() {
 # install_by_ssh NAME NUMBER
 install_by_ssh() {
     add_ssh_user "$1"
-    echo "scripts/install pi@192.168.0.$2" >>"$box_home/commands"
     "$here/scripts/install" --binary "$BOX_SHARED/kube-vip" "pi@192.168.0.$2" &>"$box_home/log" </dev/null || fail "$(<"$box_home/log")"
 }
 
 # Types `init` on the first node and `join` on the others, then presses Enter on the first.
-# up_and_join [ANSWER]: the answer is for a question after Enter.
-up_and_join() {
+# init_and_join [ANSWER]: the answer is for a question after Enter.
+init_and_join() {
     local name enter pid pids=() up=$box_home/typed.${nodes[0]}
     rm -f "$box_home/enter" "$up"
     mkfifo "$box_home/enter"
-    typed "${nodes[0]}" "kube-vip init --vip $vip" <"$box_home/enter" &
+    typed "${nodes[0]}" "${program:-kube-vip} init --vip $vip" <"$box_home/enter" &
     pids+=($!)
     exec {enter}>"$box_home/enter"
-    wait_for 'up prints a secret' 10 grep -qsE '[0-9a-f]{64}' "$up"
+    wait_for 'init prints a secret' 10 grep -qsE '[0-9a-f]{64}' "$up"
     for name in "${nodes[@]:1}"; do
-        grep -oE '[0-9a-f]{64}' "$up" | typed "$name" 'kube-vip join 192.168.0.1' &
+        grep -oE '[0-9a-f]{64}' "$up" | typed "$name" "${program:-kube-vip} join 192.168.0.1" &
         pids+=($!)
     done
     wait_for 'the others have joined' 20 have_joined "$up"
@@ -210,7 +203,7 @@ prepared() {
     local name
     boot "${nodes[@]}"
     for name in "${nodes[@]}"; do install_by_ssh "$name" "${name#pi}"; done
-    up_and_join
+    init_and_join
     settled 'three machines have booted'
 }
 
@@ -226,8 +219,8 @@ installed() {
     on pi1 sh -c 'cp /mnt/host/*.c*f* /etc/kube-vip'
     typed pi1 'kube-vip import keepalived.conf haproxy.cfg > config.yaml'
     on pi1 sh -c 'rm /etc/kube-vip/*'
-    up_and_join
-    settled 'the package, up and join, with two firewalls'
+    init_and_join
+    settled 'the package, init and join, with two firewalls'
 }
 
 # value NAME PID KEY: prints a value from /proc/PID/status.
@@ -560,11 +553,15 @@ as_pair() {
     each unplug
     nodes=(a b)
     boot a b
-    install_by_ssh a 1
-    install_by_ssh b 2
+    each on install -o daemon /mnt/host/kube-vip /tmp/kube-vip
     each start_dns_server
-    up_and_join
-    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
+    program='./kube-vip' directory=/tmp init_and_join
+    [[ $(on a stat -c %U:%a /usr/local/bin/kube-vip) == root:755 ]] || fail "the binary isn't root's"
+    on a kube-vip sample unit | cmp - <(on a cat /etc/systemd/system/kube-vip.service) || fail 'sample unit prints another unit'
+    on a sh -c 'echo "# edited" >>/etc/systemd/system/kube-vip.service'
+    on a kube-vip init >/dev/null
+    on a grep -q edited /etc/systemd/system/kube-vip.service || fail 'init has replaced an edited unit'
+    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "init ends with: $(tail -n3 "$box_home/typed.a")"
     typed a 'kube-vip status'
     tutorial
     move_to a
@@ -601,12 +598,12 @@ without_ipv6() {
     boot a b
     install_by_ssh a 1
     install_by_ssh b 2
-    up_and_join 192.168.0.99
-    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
+    init_and_join 192.168.0.99
+    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "init ends with: $(tail -n3 "$box_home/typed.a")"
     move_to a
     unplug a
     wait_for 'the address answers without a' 10 answers
-    ok 'up asks for lockAddress, and the pair fails over'
+    ok 'init asks for lockAddress, and the pair fails over'
 }
 
 start_dns_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/dnsmasq.d/test; systemctl --quiet enable --now dnsmasq'; }
@@ -635,7 +632,7 @@ tutorial() {
 all_typed() {
     local missing
     missing=$(
-        sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
+        sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((.\/kube-vip|kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
             grep -vE 'sample manifest|kube-apiserver|kube-vip-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
     ) || true
     [[ ! $missing ]] || die 'the pages show commands that this test has not typed' "$missing"

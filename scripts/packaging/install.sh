@@ -1,10 +1,10 @@
 #!/bin/sh
-# Installs or upgrades kube-vip @VERSION@ as a systemd service. It keeps the configuration and the secret.
+# Installs or upgrades kube-vip @VERSION@ in /usr/local. It keeps the configuration and the secret.
 #   curl -fsSL @URL@/install.sh | sudo sh
 #   sudo sh install.sh FILE         installs this archive of a release instead of downloading one
 #   sudo sh install.sh uninstall    removes it
 #   sudo sh install.sh purge        also removes its configuration, state and user
-# $KUBE_VIP_URL: another address of the release. Without systemd, this only installs the files.
+# $KUBE_VIP_URL: another address of the release.
 set -eu
 umask 022
 program=/usr/local/bin/kube-vip
@@ -22,7 +22,7 @@ main() {
         work=$(mktemp -d /usr/local/kube-vip.XXXXXX)
         trap 'rm -rf "$work"' EXIT
         if [ $# = 0 ]; then download; else unpack "$1"; fi
-        if has_systemd; then set_up_service; else echo 'This machine has no systemd. Start it yourself, as root: kube-vip start'; fi
+        if [ -e $config ]; then $program init; else echo "Next: 'sudo kube-vip init --vip ADDRESS' on the first machine"; fi
         ;;
     esac
 }
@@ -60,23 +60,6 @@ unpack() {
         mv "/$file.new" "/$file"
     done
     echo "installed $version"
-}
-
-set_up_service() {
-    systemd-sysusers /usr/local/lib/sysusers.d/kube-vip.conf
-    # The service has to read files that are there already. If another user could replace them by links, they stay.
-    if [ "$(stat -c %U:%a /etc/kube-vip 2>/dev/null)" = root:755 ]; then
-        find /etc/kube-vip -maxdepth 1 -type f \( -name config.yaml -o -name secret \) -exec chgrp kube-vip {} + -exec chmod g+r {} +
-    fi
-    [ -d /etc/kube-vip ] || install -d -m 755 /etc/kube-vip
-    systemctl daemon-reload
-    systemctl enable --quiet kube-vip
-    if [ -e $config ] || systemctl --quiet is-active kube-vip; then
-        systemctl restart kube-vip || fail "it doesn't start. 'sudo kube-vip check --here' shows why"
-        echo "started: $(systemctl show -P StatusText kube-vip)"
-    else
-        echo "Next: 'sudo kube-vip init --vip SHARED_ADDRESS' on the first machine, then 'sudo kube-vip join ITS_ADDRESS' on the others"
-    fi
 }
 
 uninstall() {

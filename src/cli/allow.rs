@@ -2,7 +2,7 @@
 //! those that it no longer needs.
 
 use super::args::DEFAULT_CONFIG_PATH;
-use super::{load_config, print, setup};
+use super::{install, load_config, print};
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::preflight::{self, UntrustedFile};
 use kube_vip_config::{Config, ConfigError, STATE_ROOT};
@@ -98,7 +98,7 @@ pub fn run() -> Result<(), AllowError> {
     if !geteuid().is_root() {
         return Err(AllowError::NotRoot);
     }
-    if !setup::has_systemd_unit() {
+    if !install::has_service() {
         return Err(AllowError::NoService);
     }
     let file = Path::new(DEFAULT_CONFIG_PATH);
@@ -196,13 +196,13 @@ fn allow_programs(drop_in: Option<String>) -> Result<(), AllowError> {
 }
 
 /// Writes a file that everybody can read. Without a `text`, removes it.
-fn set_file(name: &str, text: Option<&str>) -> Result<(), OsError> {
+pub(super) fn set_file(name: &str, text: Option<&str>) -> Result<(), OsError> {
     let path = Path::new(name);
     let (verb, result) = match text {
         None if !path.exists() => return Ok(()),
         None => ("remove", fs::remove_file(path)),
         Some(text) => {
-            let written = fs::create_dir_all(path.parent().unwrap_or(path))
+            let written = file::create_parent(path)
                 .and_then(|()| file::replace_public_file(path, text.as_bytes()));
             ("write", written)
         }
@@ -211,7 +211,7 @@ fn set_file(name: &str, text: Option<&str>) -> Result<(), OsError> {
     result.map_err(|e| OsError::for_file(verb, path, e))
 }
 
-fn run_command(words: &[&str]) -> Result<(), AllowError> {
+pub(super) fn run_command(words: &[&str]) -> Result<(), AllowError> {
     let line = words.join(" ");
     print(&format!("+ {line}"));
     match Command::new(words[0]).args(&words[1..]).status() {

@@ -3,6 +3,7 @@
 use super::compat::with_environment;
 use argh::FromArgs;
 use kube_vip_config::{ConfigOverrides, KeyOverride, parse_node_id};
+use log::LevelFilter;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -13,7 +14,7 @@ pub fn default_config_path() -> PathBuf {
     PathBuf::from(DEFAULT_CONFIG_PATH)
 }
 
-/// several machines share IP addresses, each of which is always on exactly one of them
+/// a highly available virtual IP and load balancer
 #[derive(FromArgs, Debug, PartialEq)]
 pub struct CliArgs {
     #[argh(subcommand)]
@@ -112,7 +113,7 @@ fn parse_setting(text: &str) -> Result<KeyOverride, String> {
     Ok(KeyOverride { source: format!("--set {key}"), ..KeyOverride::flag(key, value) })
 }
 
-/// print a configuration, a manifest for Kubernetes, or a new secret
+/// print a configuration, a systemd unit, a manifest for Kubernetes, or a new secret
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "sample")]
 pub struct SampleArgs {
@@ -126,7 +127,13 @@ pub enum SampleCommand {
     Config(SampleConfigArgs),
     Manifest(SampleManifestArgs),
     Secret(SampleSecretArgs),
+    Unit(SampleUnitArgs),
 }
+
+/// print the systemd unit that `init` and `join` install
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "unit")]
+pub struct SampleUnitArgs {}
 
 command_with_keys! {
     /// print a configuration that explains every key. Flags set values in it
@@ -198,9 +205,9 @@ command_with_keys! {
         /// never hold a VIP, only run the load balancers
         #[argh(switch, hidden_help)]
         pub never_hold: bool,
-        /// how much to log: 1 errors, 3 warnings, 4 information, 5 debug, 6 everything. Default: 4
-        #[argh(option, default = "4", arg_name = "n", from_str_fn(parse_log_level))]
-        pub log: u8,
+        /// how much to log: error, warn, info, debug or trace. Default: info
+        #[argh(option, arg_name = "level", from_str_fn(parse_log_level))]
+        pub log: Option<LevelFilter>,
     }
 }
 
@@ -209,25 +216,16 @@ impl StartArgs {
     pub fn overrides(&self) -> ConfigOverrides {
         ConfigOverrides { disable_vip: self.never_hold, values: with_environment(self.flags()) }
     }
-
-    /// Converts `--log` to a level of the `log` crate. The numbers are those of logrus, which the Go
-    /// program of 2020 used.
-    pub fn log_filter(&self) -> log::LevelFilter {
-        match self.log {
-            0..=2 => log::LevelFilter::Error,
-            3 => log::LevelFilter::Warn,
-            4 => log::LevelFilter::Info,
-            5 => log::LevelFilter::Debug,
-            _ => log::LevelFilter::Trace,
-        }
-    }
 }
 
-fn parse_log_level(text: &str) -> Result<u8, String> {
-    text.parse()
-        .ok()
-        .filter(|n| *n <= 6)
-        .ok_or_else(|| "write a number from 0 (errors) to 6 (everything)".to_owned())
+/// The numbers are those of logrus, which the Go program uses.
+fn parse_log_level(text: &str) -> Result<LevelFilter, String> {
+    match text.parse::<u8>() {
+        Ok(0..=2) => Ok(LevelFilter::Error),
+        Ok(number) => LevelFilter::iter().nth(usize::from(number) - 1).ok_or(()),
+        Err(_) => text.parse().map_err(drop),
+    }
+    .map_err(|()| "write error, warn, info, debug or trace".to_owned())
 }
 
 control_command! {
@@ -262,17 +260,19 @@ control_command! {
     }
 }
 
-control_command! {
-    /// test the setup: moves each VIP through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
-    #[argh(subcommand, name = "drill")]
-    DrillArgs {
-        /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `healthCheck`
-        #[argh(option, arg_name = "n")]
-        pub port: Option<u16>,
-        /// the VIP. Default: all
-        #[argh(positional, from_str_fn(parse_address))]
-        pub address: Option<IpAddr>,
-    }
+/// test the setup: moves each VIP through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "drill")]
+pub struct DrillArgs {
+    /// the configuration of the running node. Default: /etc/kube-vip/config.yaml
+    #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
+    pub config: PathBuf,
+    /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `healthCheck`
+    #[argh(option, arg_name = "n")]
+    pub port: Option<u16>,
+    /// the VIP. Default: all
+    #[argh(positional, from_str_fn(parse_address))]
+    pub address: Option<IpAddr>,
 }
 
 control_command! {
@@ -350,13 +350,13 @@ pub struct CleanupArgs {
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "reload")]
 pub struct ReloadArgs {
-    /// the changed configuration. Default: /etc/kube-vip/config.yaml
-    #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
-    pub config: PathBuf,
+    /// the changed configuration. Default: /etc/kube-vip/config.yaml, or else that of the running node
+    #[argh(option, short = 'c', arg_name = "file")]
+    pub config: Option<PathBuf>,
 }
 
 command_with_keys! {
-    /// set up the first machine. Prints the command for the other machines, waits for them, and starts. With --nodes, it doesn't wait
+    /// set up the first machine. Prints the command for the other machines, waits for them, and starts. It installs a missing systemd unit. With --nodes, it doesn't wait. Without flags, it uses /etc/kube-vip/config.yaml
     #[argh(subcommand, name = "init", example = "{command_name} --vip 192.168.0.100")]
     InitArgs {}
 }

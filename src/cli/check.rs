@@ -1,7 +1,7 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{ProgramExit, allow, print, print_problems, setup};
+use super::{ProgramExit, allow, install, print, print_problems};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_common::text::join_all;
@@ -48,7 +48,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
         return Ok(Some(format!("no problems. {}", checked.summarize())));
     }
     let mut resolved = checked.resolve_here()?;
-    let is_service = args.config == default_config_path() && setup::has_systemd_unit();
+    let is_service = args.config == default_config_path() && install::has_service();
     if is_service && !allow::may_start_as_root() {
         if !resolved.config.programs_with_user().is_empty() {
             print_warning(

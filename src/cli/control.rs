@@ -2,6 +2,7 @@
 //! `cordon`, `uncordon`, `reload` and `node`.
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
+use super::install;
 use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, print_untrusted, setup,
@@ -53,7 +54,7 @@ fn explain_no_socket() -> String {
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
         "Set up the first machine with `sudo kube-vip init --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
     } else {
-        format!("Start it with `{}`", setup::start_command())
+        format!("Start it with `{}`", install::start_command())
     };
     format!(
         "kube-vip isn't running on this machine. {advice}. If it does run, name its configuration with `-c FILE`"
@@ -159,10 +160,14 @@ fn format_for_terminal(text: &str) -> String {
 
 /// `reload`: checks the file, then has this node use it.
 pub fn reload(args: &ReloadArgs) -> ProgramExit {
-    if let Err(reason) = preflight::check_file_owner(&args.config) {
+    let default = Some(Path::new(DEFAULT_CONFIG_PATH)).filter(|file| file.exists());
+    let Some(file) = args.config.as_deref().or(default) else {
+        return send_command(None, ControlCommand::Reload { fingerprint: None });
+    };
+    if let Err(reason) = preflight::check_file_owner(file) {
         return print_untrusted(&reason);
     }
-    let resolved = match load_config(&args.config) {
+    let resolved = match load_config(file) {
         Ok(resolved) => resolved,
         Err(problems) => return print_problems(&problems),
     };

@@ -1,7 +1,7 @@
 //! `drill`: tests the cluster. Moves each VIP through all nodes and back. On each of them, another
 //! machine asks at its ports, while a client on this one measures how long it had to wait.
 
-use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
+use super::args::DrillArgs;
 use super::{Failure, ProgramExit, load_config, print, print_problems, print_result};
 use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
@@ -14,7 +14,7 @@ use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
 use kube_vip_sys::reactor;
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -27,11 +27,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(args: &DrillArgs) -> ProgramExit {
-    let resolved =
-        match load_config(args.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG_PATH))) {
-            Ok(resolved) => resolved,
-            Err(problems) => return print_problems(&problems),
-        };
+    let resolved = match load_config(&args.config) {
+        Ok(resolved) => resolved,
+        Err(problems) => return print_problems(&problems),
+    };
     print_result(run_drills(args, &resolved.config))
 }
 

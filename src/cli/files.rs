@@ -9,7 +9,7 @@ use kube_vip_config::KeyOverride;
 use kube_vip_config::{self as config, ConfigOverrides};
 use kube_vip_sys::capabilities;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::fchown;
+use std::os::unix::fs::lchown;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -176,10 +176,16 @@ pub fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
 
 /// Creates a file that only the owner and the group of the systemd unit can read.
 pub fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
-    let file = secret::create_secret_file(file, text)?;
-    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
-        // Fails if this isn't root. The file then belongs to the user who runs the node.
-        let _ = fchown(file, None, Some(group.as_raw()));
-    }
+    kube_vip_sys::file::create_parent(file)?;
+    secret::create_secret_file(file, text)?;
+    share_with_service(file);
     Ok(())
+}
+
+/// Gives a file the group of the systemd unit. That fails if this isn't root. The file then belongs
+/// to the user who runs the node.
+pub fn share_with_service(file: &Path) {
+    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
+        let _ = lchown(file, None, Some(group.as_raw()));
+    }
 }

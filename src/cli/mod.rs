@@ -8,6 +8,7 @@ mod control; // commands that ask or change the running node, such as `status` a
 mod drill; // `drill`
 mod files; // commands that print or create files: `sample` and `import`
 mod flags; // translates between the documented flags and those that argh supports
+mod install; // the systemd service of `init` and `join`
 mod logger; // writes the log
 mod setup; // `init` and `join`
 mod start; // `start` and `node cleanup`
@@ -24,9 +25,8 @@ use std::process::ExitCode;
 
 /// Printed by `kube-vip` alone and by `--help`.
 const HELP_TEXT: &str = "\
-kube-vip: several machines share an IP address. The address is always on exactly
-one of them. If that machine fails, another one takes it. kube-vip can also
-distribute connections to several servers.
+kube-vip: a highly available virtual IP (VIP) and load balancer. At most one
+machine holds the VIP. If that one fails, another takes over.
 
 First steps, as root:
   1. On the first machine, with an unused address of your network:
@@ -53,10 +53,11 @@ Commands:
   uncordon   let that node have addresses again
   node       list the nodes; recover, drain or clean up this one
   allow      let kube-vip manage the unit in `systemdUnit`, or run programs as root
-  sample     print a config, a manifest for Kubernetes, or a new secret
+  sample     print a config, a unit, a secret, or a manifest for Kubernetes
   import     convert a configuration of keepalived, HAProxy or nginx
 
-In Kubernetes, begin with `kube-vip sample manifest --help`.
+`import` needs the binary kube-vip-import, and Kubernetes the binary
+kube-vip-kubernetes: begin there with `kube-vip sample manifest --help`.
 `kube-vip COMMAND --help` explains a command and its flags.
 `kube-vip --version` prints the version.
 
@@ -123,6 +124,7 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
             SampleCommand::Manifest(args) => files::print_manifest(&args),
+            SampleCommand::Unit(_) => print(install::UNIT.trim_end()),
             SampleCommand::Secret(args) => files::create_secret(&args),
         },
         CliCommand::Init(args) => setup::run_init(&args),

@@ -1,6 +1,7 @@
 //! `init` and `join`: set up a cluster with one command per machine.
 
 use super::args::{DEFAULT_CONFIG_PATH, InitArgs, JoinArgs, StartArgs};
+use super::install::{self, own_command, start_command};
 use super::{
     Failure, ProgramExit, files, print, print_failure, print_problems, print_usage_error, start,
 };
@@ -10,7 +11,8 @@ use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, TiebreakerChoice,
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, LastConfig,
+    ResolvedConfig, STATE_ROOT, TiebreakerChoice,
 };
 use kube_vip_control::protocol::{OutputFormat, StatusQuery};
 use kube_vip_control::socket::query_status;
@@ -20,13 +22,13 @@ use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_rou
 use kube_vip_status::pair;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::{epoll, host, tcp};
+use nix::sys::termios::{self, LocalFlags, SetArg};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io::{self, ErrorKind, IsTerminal};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 /// A running node tries to connect many times a second, `join` only once.
@@ -37,28 +39,35 @@ const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUTER_TEST_TIMEOUT: Duration = Duration::from_secs(50);
 /// Exists if firewalld has run since the machine was started.
 const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
-const SYSTEMD_UNIT_DIRS: [&str; 3] =
-    ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
 pub fn run_init(args: &InitArgs) -> ProgramExit {
     let mut overrides = args.flags();
+    let is_configured = Path::new(DEFAULT_CONFIG_PATH).exists();
+    if is_configured && overrides.is_empty() {
+        return start_node().map_or_else(Failure::print, |node| node.print_result());
+    }
+    if !is_configured && LastConfig::find(Path::new(DEFAULT_CONFIG_PATH)).is_some() {
+        return print_failure(&format!(
+            "this machine has the state of an earlier cluster in {STATE_ROOT}, which would wait for the old nodes. Stop kube-vip, and run `sudo rm -r {STATE_ROOT}`"
+        ));
+    }
     let find_value = |name: &str| overrides.iter().rfind(|item| item.sets(name));
     let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
         return print_usage_error(
-            "the address to share is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
+            "the virtual IP is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
         );
     };
     let has_nodes = find_value("nodes").is_some();
     // With a load balancer or `spread`, the user has said how clients are served.
     let is_decided =
         ["redirect", "spread", "loadBalancers"].iter().any(|f| find_value(f).is_some());
-    if !is_decided && !Path::new(DEFAULT_CONFIG_PATH).exists() {
+    if !is_decided && !is_configured {
         overrides.extend(redirect_for_dns_server(&vip));
     }
     if !has_nodes {
-        if Path::new(DEFAULT_CONFIG_PATH).exists() {
+        if is_configured {
             return print_failure(&format!(
                 "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state"
             ));
@@ -73,7 +82,7 @@ pub fn run_init(args: &InitArgs) -> ProgramExit {
         };
         if let Some(reason) = describe_conflict(&interface, address, &[]) {
             return print_failure(&format!(
-                "{reason}. If your other machines already share this address, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
+                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
             ));
         }
         return set_up_with_joining_nodes(overrides, node_address)
@@ -190,8 +199,9 @@ fn read_or_create_secret() -> Result<ClusterSecret, Failure> {
 }
 
 fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
+    let command = own_command();
     print(&format!(
-        "Run this on each other machine:\n  sudo kube-vip join {address}\nOr this, on a machine that only votes and never gets the VIP, such as a NAS:\n  kube-vip join --witness {address}\n\
+        "Run this on each other machine:\n  sudo {command} join {address}\nOr this, on a machine that only votes and never gets the VIP, such as a NAS:\n  {command} join --witness {address}\n\
          Both ask for this secret:\n  {}",
         secret.to_hex()
     ))
@@ -324,7 +334,7 @@ fn wait_for_joining_nodes(
 /// `join`: gets the configuration from a running node or from `init`, and starts kube-vip.
 pub fn run_join(args: &JoinArgs) -> ProgramExit {
     let (node, file, witness) = (&args.node, args.secret.as_deref(), args.witness);
-    if witness && !has_systemd_unit() {
+    if witness && !install::has_service() && !install::can_install() {
         return run_witness(node, file);
     }
     let result = check_config_writable().and_then(|()| fetch_config(node, file, witness)).and_then(
@@ -366,7 +376,7 @@ fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
         Ok(()) => {}
     }
     let set = vec![KeyOverride::flag("secretFile", &secret.to_string_lossy())];
-    start::run(&StartArgs { config: Some(config), log: 4, set, ..StartArgs::default() })
+    start::run(&StartArgs { config: Some(config), set, ..StartArgs::default() })
 }
 
 /// Gets the configuration from `node`. Returns it with the cluster's secret.
@@ -406,8 +416,8 @@ fn fetch_config(
             reason => format!("can't join {node}: {reason}"),
         })?;
     let resolved = config::check_text(Path::new("its file"), &text, &ConfigOverrides::default())
-        .and_then(|checked| checked.resolve_here())
-        .map_err(|reason| format!("this machine isn't in the configuration of {node}. First add `- {entry}` to `nodes` on all running nodes, and run `sudo kube-vip reload` on each ({reason})"))?;
+?.resolve_here()
+        .map_err(|_| format!("this machine isn't in the configuration of {node}. First add `- {entry}` to `nodes` on all running nodes, and run `sudo kube-vip reload` on each"))?;
     if !resolved.config.is_shared {
         return Err(format!("the file of {node} has `localPeer`, so it only fits that machine. Write one for this machine, or list all nodes in `nodes` there").into());
     }
@@ -445,17 +455,15 @@ fn secret_hint(node: IpAddr) -> String {
 /// It can't be an argument of the command, because other users can see those, and the shell saves
 /// them.
 fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool), Failure> {
-    let mut text = String::new();
+    let text;
     if let Some(file) = file {
         text = std::fs::read_to_string(file)
             .map_err(|e| format!("can't read {}: {e}", file.display()))?;
     } else if let Some(secret) = secret::read_secrets(None)?.all.into_iter().next() {
         return Ok((secret, false));
     } else {
-        if io::stdin().is_terminal() {
-            eprint!("The secret that `kube-vip init` printed: ");
-        }
-        io::stdin().read_line(&mut text).map_err(|e| format!("can't read the secret: {e}"))?;
+        let prompt = format!("The secret (it is in {} on {node}): ", secret::DEFAULT_SECRET_PATH);
+        text = read_hidden_line(&prompt).map_err(|e| format!("can't read the secret: {e}"))?;
     }
     match (secret::parse_secrets(&text, "the secret"), file) {
         (Ok(all), _) => Ok((all[0].clone(), file.is_none())),
@@ -466,6 +474,21 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
         .into()),
         (Err(error), _) => Err(error.into()),
     }
+}
+
+/// Reads a line of standard input. A terminal shows the prompt, but not what is typed.
+fn read_hidden_line(prompt: &str) -> io::Result<String> {
+    let (stdin, mut line) = (io::stdin(), String::new());
+    let Ok(usual) = termios::tcgetattr(&stdin) else {
+        return stdin.read_line(&mut line).map(|_| line);
+    };
+    let mut hidden = usual.clone();
+    hidden.local_flags = (usual.local_flags - LocalFlags::ECHO) | LocalFlags::ECHONL;
+    termios::tcsetattr(&stdin, SetArg::TCSANOW, &hidden)?;
+    eprint!("{prompt}");
+    let result = stdin.read_line(&mut line);
+    termios::tcsetattr(&stdin, SetArg::TCSANOW, &usual)?;
+    result.map(|_| line)
 }
 
 /// Returns an error if the configuration can't be written. Called first, before anybody has to
@@ -490,7 +513,8 @@ impl InstalledNode {
     fn print_result(&self) -> ProgramExit {
         let Some(socket) = &self.control_socket else {
             return print(&format!(
-                "This machine is configured. Start kube-vip with: sudo kube-vip start -c {DEFAULT_CONFIG_PATH}"
+                "This machine is configured. Start kube-vip with: {}",
+                start_command()
             ));
         };
         let (deadline, mut is_announced) = (now() + FIRST_ELECTION_TIMEOUT, false);
@@ -530,56 +554,35 @@ fn install_file(file: &str, text: &str) -> Result<(), Failure> {
         Ok(existing) if existing.contains(text.trim()) => Ok(()),
         Ok(_) => Err(format!(
             "{file} already exists with different content. If you don't need it, remove it and try again").into()),
-        Err(_) => std::fs::create_dir_all("/etc/kube-vip")
-            .and_then(|()| files::write_secret_file(Path::new(file), text))
+        Err(_) => files::write_secret_file(Path::new(file), text).map(|()| _ = print(&format!("+ write {file}")))
             .map_err(|e| format!("can't write {file}: {e}").into()),
     }
 }
 
 /// Writes configuration and secret, and starts kube-vip.
 fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode, Failure> {
-    let config = check_new_file(text)?;
+    check_new_file(text)?;
     install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
     install_file(DEFAULT_CONFIG_PATH, text)?;
-    config::load(Path::new(DEFAULT_CONFIG_PATH), &ConfigOverrides::default())
+    start_node()
+}
+
+/// Installs the service if it is missing, and starts it with this machine's configuration.
+fn start_node() -> Result<InstalledNode, Failure> {
+    let file = Path::new(DEFAULT_CONFIG_PATH);
+    preflight::check_file_owner(file)?;
+    install::install_service()?;
+    [file, Path::new(secret::DEFAULT_SECRET_PATH)].into_iter().for_each(files::share_with_service);
+    let ResolvedConfig { config, .. } = config::load(file, &ConfigOverrides::default())
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .map_err(|problems| {
             print_problems(&problems);
             format!("kube-vip wasn't started. Fix these problems, then run `{}`", start_command())
         })?;
     let node_address = config.local.address.ip();
-    let is_started = start_service()?;
+    let is_started = install::start_service()?;
     Ok(InstalledNode {
         address: node_address,
         control_socket: is_started.then_some(config.control_socket),
     })
-}
-
-/// Returns true if systemd runs on this machine and has the unit of kube-vip.
-pub(super) fn has_systemd_unit() -> bool {
-    let known =
-        SYSTEMD_UNIT_DIRS.iter().any(|dir| Path::new(dir).join("kube-vip.service").exists());
-    Path::new("/run/systemd/system").exists() && known
-}
-
-/// Returns the command that starts kube-vip on this machine.
-pub(super) fn start_command() -> &'static str {
-    if has_systemd_unit() { "sudo systemctl start kube-vip" } else { "sudo kube-vip start" }
-}
-
-/// Starts kube-vip now and with each boot. If it runs already, it may use an old configuration, so
-/// it is restarted. Returns false if this machine has no unit for it.
-fn start_service() -> Result<bool, Failure> {
-    if !has_systemd_unit() {
-        return Ok(false);
-    }
-    let run = |verb: &str| {
-        let status = Command::new("systemctl").args([verb, "kube-vip.service"]).status();
-        status.is_ok_and(|status| status.success())
-    };
-    if run("enable") && run("restart") {
-        Ok(true)
-    } else {
-        Err("systemd couldn't start kube-vip. `systemctl status kube-vip` shows why".into())
-    }
 }

@@ -75,7 +75,7 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
         .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));
     let ResolvedConfig { config, warnings, .. } =
         usable.map_err(|problems| print_problems(&problems))?;
-    logger::start(args.log_filter());
+    logger::start(args.log.unwrap_or(log::LevelFilter::Info));
     log_summary(&config);
     if let Some(problem) = &config.file_problem {
         error!("{}", describe_last_config(problem));
@@ -258,7 +258,7 @@ fn raise_priority() {
     let locked = process::lock_growing_memory().map_err(|e| format!("can't lock memory ({e})"));
     let failures: Vec<String> = [scheduled, locked].into_iter().filter_map(Result::err).collect();
     if !failures.is_empty() {
-        info!(
+        log::debug!(
             "{}: the daemon may react late if this machine is busy. To allow it, add CAP_SYS_NICE and CAP_SYS_RESOURCE, or raise the limits",
             failures.join(", ")
         );

@@ -208,7 +208,7 @@ fn output_of_the_program_of_2020_is_accepted() {
     assert_eq!(config.balancers[0].backends[0].target.to_string(), "192.168.0.70:8080");
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(
-        warnings[0].starts_with("f:2: warning: BGPConfig: has no effect any more, and neither has EnableBGP, EnableLeaderElection, EnableLoadBalancer, EnablePacket, GratuitousARP, LeaseDuration, PacketAPIKey, PacketProject, StartAsLeader, VIPCIDR. Remove them"),
+        warnings[0].starts_with("f:2: warning: BGPConfig: isn't needed any more, and neither is EnableBGP, EnableLeaderElection, EnableLoadBalancer, EnablePacket, GratuitousARP, LeaseDuration, PacketAPIKey, PacketProject, StartAsLeader, VIPCIDR. Remove them"),
         "{warnings:?}"
     );
     assert!(

@@ -29,8 +29,7 @@ fn a_key_without_effect_is_a_warning_and_a_lone_witness_an_error() {
         "{warnings:?}"
     );
     assert!(
-        warnings[1]
-            .contains("gratuitousARP: has no effect any more, and neither has startAsLeader"),
+        warnings[1].contains("gratuitousARP: isn't needed any more, and neither is startAsLeader"),
         "{warnings:?}"
     );
     let refused = load(

@@ -237,17 +237,16 @@ fn policies(pid: i32) -> Vec<u32> {
     threads.iter().filter_map(policy).collect()
 }
 
-/// The machine decides whether it is allowed. If it isn't, the log must say so.
 #[test]
-fn the_daemon_runs_in_real_time_or_says_why_not() {
+fn the_daemon_runs_in_real_time_if_the_machine_allows_it() {
     isolated(|| {
         let host = Lab::new().host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
         wait_until("the VIP is held", secs(20), || node.has_vip());
-        let told = node.log().contains("can't use real-time scheduling");
+        let is_allowed = lab::sh("chrt --rr 20 echo yes || true").contains("yes");
         let policies = self::policies(node.daemon_pid());
         println!("daemon's threads: {policies:?}");
-        assert_eq!(policies[0], if told { 0 } else { 2 }, "{}", node.log());
+        assert_eq!(policies[0], if is_allowed { 2 } else { 0 }, "{}", node.log());
         assert!(policies[1..].iter().all(|p| *p == 0), "helper threads run as usual: {policies:?}");
     });
 }

@@ -34,9 +34,9 @@ pub(crate) fn normalize(
     normalize_value(root, "", &mut ignored, &mut diagnostics.places)?;
     if let Some((first, others)) = ignored.split_first() {
         let text = match others {
-            [] => "has no effect any more. Remove it".to_owned(),
+            [] => "isn't needed any more. Remove it".to_owned(),
             _ => {
-                format!("has no effect any more, and neither has {}. Remove them", join_all(others))
+                format!("isn't needed any more, and neither is {}. Remove them", join_all(others))
             }
         };
         diagnostics.add_warning(first, text);

@@ -21,6 +21,16 @@ pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(path, bytes, 0o600, &|file| file.set_permissions(Permissions::from_mode(0o644)))
 }
 
+/// Creates the missing directories above a file. Everybody can read them, whatever the umask is.
+pub fn create_parent(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|it| !it.as_os_str().is_empty() && !it.exists()) else {
+        return Ok(());
+    };
+    create_parent(parent)?;
+    fs::create_dir(parent)?;
+    fs::set_permissions(parent, Permissions::from_mode(0o755))
+}
+
 /// The new file is created with `mode`, and passed to `prepare` while it is still empty.
 fn replace(
     path: &Path,

@@ -18,12 +18,10 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct FileKeys {
-    /// All nodes. Each one finds itself in the list by its own IP address. With only one entry, the
-    /// node takes the VIP without asking anybody.
+    /// All nodes. Each finds itself by its IP address. A single one takes the VIP without asking.
     #[serde(deserialize_with = "read::non_empty")]
     pub nodes: Vec<NodeKeys>,
-    /// The VIP, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes'
-    /// network.
+    /// The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them.
     #[serde(deserialize_with = "read::non_empty")]
     pub vip: Vec<AddressKeys>,
     /// The network interface that gets the VIP. Without it, the one in the same network.
@@ -164,12 +162,11 @@ pub(crate) struct AddressKeys {
     pub spread: Option<Vec<SpreadPort>>,
 }
 
-/// In `healthCheck` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`,
-/// `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
+/// In `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`, `http` (for
+/// `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
 ///
-/// With `healthCheck`, each node checks all backends. With `healthCheck`, it checks its own services: the
-/// holder at the VIP, and a standby at its own. The address only moves to a node whose latest checks were
-/// successful.
+/// For a load balancer, each node checks all backends. For a VIP, it checks its own services: the
+/// holder at the VIP, and a standby at its node address.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct CheckKeys {
@@ -251,8 +248,8 @@ pub struct Hooks {
     /// Run the programs as this user. Works only if root starts kube-vip.
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// A program that takes longer is stopped, and the unit in `systemdUnit` is killed if it takes longer to
-    /// stop. Without this key: 30s for gained, 2s for the other programs, and 90s for the unit.
+    /// A program that takes longer is stopped, and so is the `systemdUnit`.
+    /// Without this key: 30s for gained, 2s for the other programs, and 90s for the unit.
     #[serde(deserialize_with = "read::hook_timeout")]
     pub timeout: Option<Duration>,
 }

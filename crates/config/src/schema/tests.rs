@@ -10,18 +10,16 @@ use std::path::Path;
 const SECTIONS: [(&str, &str, &str); 7] = [
     ("FileKeys", "The file", ""),
     ("NodeKeys", "A node", "nodes."),
-    ("AddressKeys", "An address", "vip."),
-    ("CheckKeys", "A check", "healthCheck."),
-    ("Hooks", "Programs that run when the VIP moves", "hooks."),
+    ("AddressKeys", "A VIP", "vip."),
+    ("CheckKeys", "A health check", "healthCheck."),
+    ("Hooks", "Hooks", "hooks."),
     ("BalancerKeys", "A load balancer", "loadBalancers."),
     ("BackendKeys", "A backend", "loadBalancers.backends."),
 ];
 
 const SAMPLE_HEADER: &str = "\
-# Configuration of kube-vip, the same on all nodes. After a change, copy it to each, and type `sudo kube-vip reload` there.
-#   kube-vip check -c config.yaml --here    finds problems, with their lines
-#   kube-vip start -c config.yaml           runs this node
-# All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
+# Edit `nodes` and `vip`, copy this file to each node, and run `sudo kube-vip start -c config.yaml` there.
+# `nodes` replaces the Go program's `localPeer` and `remotePeers`, which still work.
 ";
 
 const NEED_RESTART: [&str; 7] =
@@ -43,7 +41,7 @@ These files differ from node to node: `localPeer` is the node itself, and `remot
 fn render_header() -> String {
     let restart = join_all(NEED_RESTART.map(|key| format!("`{key}`")));
     format!(
-        "# The configuration
+        "# Configuration
 
 `kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds the problems in it.
 
@@ -107,7 +105,7 @@ fn render_sample() -> String {
         let node = |n| format!("\n- {{id: server{n}, address: 192.168.0.{n}}}");
         let line = match &*name {
             "nodes" => format!("nodes:{}", [1, 2, 3].map(node).concat()),
-            "vip" => "vip: 192.168.0.100".to_owned(),
+            "vip" => "vip: 192.168.0.100\n\n# All other keys are optional.".to_owned(),
             _ => format!("#{name}: {default}"),
         };
         let comment = wrap_line(&meaning, 116, 0).replace('\n', "\n# ");

@@ -191,7 +191,7 @@ fn restrict_loop(daemon: Option<DaemonProcess>) {
         );
     }
     if let Err(e) = process::set_realtime_priority(KEEPER_PRIORITY) {
-        log::info!(
+        log::debug!(
             "the keeper runs without real-time priority: {e}; it may react late on a busy machine (needs CAP_SYS_NICE or LimitRTPRIO={KEEPER_PRIORITY}, and RestrictRealtime=no with systemd)"
         );
     }

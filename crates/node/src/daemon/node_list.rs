@@ -24,7 +24,7 @@ impl Daemon {
                 .map_or_else(|| "leaving".to_owned(), |node| node.address.ip().to_string());
             // This node may have no connection to it, but another one may.
             let is_here = status.machines().flat_map(|it| &it.connected).any(|it| it.contains(id));
-            let place = if is_here || *id == status.id { "here" } else { "not here" };
+            let place = if is_here || *id == status.id { "running" } else { "missing" };
             let votes = match (status.voters.contains(id), config.voter_names().is_some()) {
                 (true, _) => "votes",
                 (false, true) => "no vote",
