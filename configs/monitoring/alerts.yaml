@@ -1,4 +1,4 @@
-# Alerts for Prometheus. See docs/monitoring.md.
+# Alerts for Prometheus. See docs/troubleshooting.md.
 groups:
 - name: kube-vip
   rules:

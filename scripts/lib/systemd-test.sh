@@ -320,7 +320,7 @@ stopped() {
     done
 }
 
-# These commands remove all VIPs from the interface.
+# These commands remove all addresses from the interface.
 networks_restarted() {
     move_to pi1
     typed pi1 'systemctl restart networking'
@@ -633,7 +633,7 @@ all_typed() {
     local missing
     missing=$(
         sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((.\/kube-vip|kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
-            grep -vE 'sample manifest|kube-apiserver|kube-vip-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
+            grep -vE 'sample (manifest|config)|start -c|kube-apiserver|kube-vip-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
     ) || true
     [[ ! $missing ]] || die 'the pages show commands that this test has not typed' "$missing"
     ok 'the commands of the pages were typed'

@@ -13,7 +13,8 @@ pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
     for arg in args {
         if let Some(long) = arg.strip_prefix("--") {
             let (name, value) = split_value(long);
-            push_flag(format!("--{}", fold_flag_name(name)), value, &mut out);
+            let name = fold_flag_name(name).replace("healthcheck", "health-check");
+push_flag(format!("--{name}"), value, &mut out);
         } else if arg.starts_with('-') && arg.len() > 1 {
             expand_short_flags(&arg[1..], &mut out);
         } else {

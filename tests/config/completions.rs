@@ -92,7 +92,7 @@ fn bash_completes_commands_and_their_flags() {
     for (words, found) in [
         (&["kube-vip", "un"][..], "uncordon"),
         (&["kube-vip", "cordon", "--fo"], "--force"),
-        (&["kube-vip", "start", "--fol"], "--health-check"),
+        (&["kube-vip", "start", "--hea"], "--health-check"),
     ] {
         let script = "source \"$0\"; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _kube_vip; echo \"${COMPREPLY[*]}\"";
         let out = Command::new("bash")

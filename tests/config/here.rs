@@ -50,7 +50,7 @@ fn check_here_tries_what_an_address_follows() {
     assert!(err.contains(says) && !err.contains("healthCheck: tcp"), "{err}");
     assert!(
         err.contains(
-            ".yaml:4: warning: follow: /no/such can't run on this machine: No such file or directory"
+            ".yaml:4: warning: healthCheck: /no/such can't run on this machine: No such file or directory"
         ),
         "{err}"
     );

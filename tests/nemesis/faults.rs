@@ -113,7 +113,7 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         Power(Disk::Wiped | Disk::Damaged) => vec![part("program"), part("disk")],
         Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) | TrustStatus => vec![part("program")],
         // No fence is promised if it is deleted while the keeper can't act. See "What is not
-        // covered" in docs/how-it-stays-safe.md.
+        // covered" in docs/safety.md.
         FlushFirewall => vec![part("program")],
         Cable => vec![part("cable")],
         Service | FailsHere(_) | FailsEverywhere(_) => vec![part("service")],

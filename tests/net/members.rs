@@ -194,7 +194,7 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
         first.wait_status_says("not seen for");
         edit_all([first], |text| with_node(text, "n3", &host));
         let new = join(&host, "n3", first);
-        new.wait_status_says("should have the VIP");
+        new.wait_status_says("should have the address");
         let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
         never_within("it has got the log", secs(8), has_vote);
         stale.host.detach();

@@ -308,7 +308,9 @@ fn prometheus_understands_metrics_rules_and_dashboard() {
         let web = Backend::start(&lab.host("web"), 80, Kind::Web);
         let (nodes, desk) = nodes(&lab, |config| config.balancer("web", 80, true, &[web.yaml()]));
         wait_until("the page is served", LONG, || get(&desk, &nodes[0], "/healthz").0 == "200");
-        let metrics = get(&desk, &nodes[0], "/metrics").1;
+        let metrics = lab::wait_for("the VIP has a holder", LONG, || {
+            Some(get(&desk, &nodes[0], "/metrics").1).filter(|it| it.contains("survives_failure"))
+        });
         promtool(&["check", "metrics"], &metrics);
         promtool(&["test", "rules", "tests/alerts.yaml"], "");
 

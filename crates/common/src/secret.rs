@@ -1,5 +1,5 @@
 //! The secret that the nodes of a cluster share. With it they recognize each other and encrypt what they send
-//! (see docs/how-it-stays-safe.md).
+//! (see docs/safety.md).
 //!
 //! The same file is on every node. It has one secret per line, and two nodes can connect if they
 //! have one in common. So a secret can be replaced without an interruption.

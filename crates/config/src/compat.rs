@@ -129,7 +129,7 @@ fn join_nodes(root: &mut Value, diagnostics: &mut Diagnostics) -> Result<(), Con
             ),
             [_, _, ..] if is_single => refuse(
                 "nodes",
-                "lists several nodes, but singleNode is true: each of them would take the address. Remove singleNode, or the other nodes",
+                "lists several nodes, but singleNode is true: each of them would take the VIP. Remove singleNode, or the other nodes",
             ),
             [node] if !is_single && node.get("address").is_some() => refuse(
                 "nodes",

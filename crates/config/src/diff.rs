@@ -214,7 +214,7 @@ loadBalancers:
         assert_eq!(differences(FILE, &of_2020(b, a)), "loadBalancers");
         assert_eq!(
             differences(FILE, &format!("{FILE}statusPage: 81\nprefer: a")),
-            "statusPage prefer"
+            "prefer statusPage"
         );
     }
 

@@ -515,7 +515,7 @@ impl BackendTarget {
         }
     }
 
-    /// Returns the host name, or `None` for a VIP.
+    /// Returns the host name, or `None` for an IP address.
     pub fn host(&self) -> Option<&str> {
         if let BackendTarget::Name { host, .. } = self { Some(host) } else { None }
     }

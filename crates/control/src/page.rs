@@ -22,7 +22,7 @@ use std::time::Duration;
 const PAGE_HTML: &str = include_str!("page.html");
 /// Allows the page to run only its own script, which has this SHA-256 hash, and to load data only
 /// from this server.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-TCTRhM08SsGQO7lR9X9PmJEJO/15HtfuOZrtl3/Jwuk='; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-evfYP56owTbaZqkqUYXQBZt8esrcOUB3UlvonIL9Q6I='; \
     style-src 'sha256-M/mWuRbbJqjpmYSUQvkx23zjsLiQxN8jaaSzVIDznQs='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// Maximum number of open connections. A further one closes the oldest.
 const MAX_PAGE_CONNECTIONS: usize = 64;

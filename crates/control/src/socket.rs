@@ -400,9 +400,9 @@ mod tests {
 
     impl ControlHandler for Slow {
         fn node_status(&self) -> impl Future<Output = NodeStatus> {
-            Box::pin(async {
-                NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() }
-            })
+            let mut status = NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() };
+status.machine.id = "a".into();
+Box::pin(async { status })
         }
 
         fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {

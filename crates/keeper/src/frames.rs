@@ -76,7 +76,7 @@ impl EthernetFrame {
     }
 }
 
-/// A frame about a VIP (VIP).
+/// A frame about a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
     /// Announces that this host has the VIP: a gratuitous ARP request, or an unsolicited neighbour

@@ -15,7 +15,7 @@ use std::path::Path;
 /// The first version of Linux that stores who has added an address (IFA_PROTO).
 pub const KERNEL_WITH_OWNERS: (u32, u32) = (5, 18);
 
-/// What identifies the addresses that this program has added for one VIP (VIP).
+/// What identifies the addresses that this program has added for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnershipRule {
     pub vip: IpAddr,

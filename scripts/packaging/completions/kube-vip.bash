@@ -1,8 +1,8 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 _kube_vip() {
-    local words='up join start status check reload handover drill cordon uncordon node allow sample import'
+    local words='init join start status check reload handover drill cordon uncordon node allow sample import'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
-    'up '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
+    'init '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'join '*) words='--witness --help' ;;
     'start '*) words='--config --log --vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'status '*) words='--config --json --holder --ready --help' ;;

@@ -1,9 +1,9 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 function __kube_vip
     set -l before (commandline -opc)
-    set -l words up join start status check reload handover drill cordon uncordon node allow sample import
+    set -l words init join start status check reload handover drill cordon uncordon node allow sample import
     switch "$before[2..-1] "
-        case 'up *'
+        case 'init *'
             set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'join *'
             set words --witness --help

@@ -124,7 +124,7 @@ impl fmt::Display for Obstacle {
             }
             Self::Refused => "it couldn't add the VIP, and its log says why",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",
-            Self::RequiredService | Self::Service => "the service that the VIP follows fails there",
+            Self::RequiredService | Self::Service => "its health check fails",
             Self::NoBackend => "its load balancer reaches no backend",
             Self::NoApiServer => "its API server refuses connections",
             Self::Worker => "it has no API server",
