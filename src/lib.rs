@@ -21,5 +21,6 @@
 //! `import` is a binary of its own, which converts files of keepalived, HAProxy and nginx.
 //!
 //! Decisions are pure: they take facts and the time, and return what to do. Effects are thin.
+#![warn(unreachable_pub)]
 
 pub mod cli;

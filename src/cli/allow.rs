@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The user and group in the systemd unit.
-pub const SERVICE_USER: &str = "kube-vip";
+pub(crate) const SERVICE_USER: &str = "kube-vip";
 const RULE_DIRECTORY: &str = "/etc/polkit-1/rules.d";
 const RULE_FILE: &str = "/etc/polkit-1/rules.d/50-kube-vip.rules";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/kube-vip.service.d";
@@ -53,7 +53,7 @@ const SANDBOX_SWITCHES: &str = "NoNewPrivileges RestrictNamespaces RestrictRealt
 
 /// Why `allow` has failed.
 #[derive(Debug, thiserror::Error)]
-pub enum AllowError {
+pub(crate) enum AllowError {
     #[error("only root can allow something. Try it with sudo")]
     NotRoot,
     #[error(
@@ -89,12 +89,12 @@ pub enum AllowError {
 }
 
 /// Returns false if the service certainly starts without root's permissions.
-pub fn may_start_as_root() -> bool {
+pub(crate) fn may_start_as_root() -> bool {
     Path::new(DROP_IN_DIRECTORY).exists()
 }
 
 /// Allows what the configuration needs, and prints each change that it makes.
-pub fn run() -> Result<(), AllowError> {
+pub(crate) fn run() -> Result<(), AllowError> {
     if !geteuid().is_root() {
         return Err(AllowError::NotRoot);
     }

@@ -8,22 +8,22 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 /// Configuration of the systemd unit and of the Debian package.
-pub const DEFAULT_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml";
 
-pub fn default_config_path() -> PathBuf {
+pub(crate) fn default_config_path() -> PathBuf {
     PathBuf::from(DEFAULT_CONFIG_PATH)
 }
 
 /// a highly available virtual IP and load balancer
 #[derive(FromArgs, Debug, PartialEq)]
-pub struct CliArgs {
+pub(crate) struct CliArgs {
     #[argh(subcommand)]
     pub command: CliCommand,
 }
 
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
-pub enum CliCommand {
+pub(crate) enum CliCommand {
     Init(InitArgs),
     Join(JoinArgs),
     Start(StartArgs),
@@ -46,7 +46,7 @@ macro_rules! control_command {
     ($(#$about:tt)* $name:ident { $($more:tt)* }) => {
         #[derive(FromArgs, Debug, PartialEq)]
         $(#$about)*
-        pub struct $name {
+        pub(crate) struct $name {
             /// the configuration of the running node, or its control socket. Default: the only node that runs on this machine
             #[argh(option, short = 'c', arg_name = "file")]
             pub config: Option<PathBuf>,
@@ -60,7 +60,7 @@ macro_rules! command_with_keys {
     ($(#$about:tt)* $name:ident { $($more:tt)* }) => {
         #[derive(FromArgs, Debug, Default, PartialEq)]
         $(#$about)*
-        pub struct $name {
+        pub(crate) struct $name {
             $($more)*
             /// the virtual IP, or several with commas between them
             #[argh(option, arg_name = "address")]
@@ -87,7 +87,7 @@ macro_rules! command_with_keys {
 
         impl $name {
             /// Returns the values that the flags set.
-            pub fn flags(&self) -> Vec<KeyOverride> {
+            pub(crate) fn flags(&self) -> Vec<KeyOverride> {
                 let values = [&self.vip, &self.nodes, &self.interface, &self.health_check, &self.services, &self.kubeconfig];
                 let given = KEY_FLAGS.into_iter().zip(values);
                 let given = given.filter_map(|(key, value)| Some(KeyOverride::flag(key, value.as_ref()?)));
@@ -101,7 +101,7 @@ macro_rules! command_with_keys {
 const KEY_FLAGS: [&str; 6] = ["vip", "nodes", "interface", "healthCheck", "services", "kubeconfig"];
 
 /// Returns the argument that sets a key.
-pub fn format_flag(key: &str, value: &str) -> String {
+pub(crate) fn format_flag(key: &str, value: &str) -> String {
     match KEY_FLAGS.contains(&key) {
         true => format!("{}={value}", KeyOverride::flag(key, value).source),
         false => format!("--set={key}={value}"),
@@ -116,14 +116,14 @@ fn parse_setting(text: &str) -> Result<KeyOverride, String> {
 /// print a configuration, a systemd unit, a manifest for Kubernetes, or a new secret
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "sample")]
-pub struct SampleArgs {
+pub(crate) struct SampleArgs {
     #[argh(subcommand)]
     pub what: SampleCommand,
 }
 
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
-pub enum SampleCommand {
+pub(crate) enum SampleCommand {
     Config(SampleConfigArgs),
     Manifest(SampleManifestArgs),
     Secret(SampleSecretArgs),
@@ -133,7 +133,7 @@ pub enum SampleCommand {
 /// print the systemd unit that `init` and `join` install
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "unit")]
-pub struct SampleUnitArgs {}
+pub(crate) struct SampleUnitArgs {}
 
 command_with_keys! {
     /// print a configuration that explains every key. Flags set values in it
@@ -172,7 +172,7 @@ command_with_keys! {
 /// create a random secret, which all nodes of a cluster share. Copy the file to all of them
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "secret")]
-pub struct SampleSecretArgs {
+pub(crate) struct SampleSecretArgs {
     /// the new file, e.g. /etc/kube-vip/secret. Default: print the secret
     #[argh(positional)]
     pub file: Option<PathBuf>,
@@ -181,7 +181,7 @@ pub struct SampleSecretArgs {
 /// find the problems in a configuration. Changes nothing
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "check")]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// the configuration. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
@@ -193,7 +193,7 @@ pub struct CheckArgs {
 /// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `systemdUnit`, and run programs as their `user`
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "allow")]
-pub struct AllowArgs {}
+pub(crate) struct AllowArgs {}
 
 command_with_keys! {
     /// run this node until it gets SIGTERM or SIGINT. It then moves its VIPs to other nodes first. Flags take precedence over the configuration
@@ -213,7 +213,7 @@ command_with_keys! {
 
 impl StartArgs {
     /// Returns the settings that take precedence over the file.
-    pub fn overrides(&self) -> ConfigOverrides {
+    pub(crate) fn overrides(&self) -> ConfigOverrides {
         ConfigOverrides { disable_vip: self.never_hold, values: with_environment(self.flags()) }
     }
 }
@@ -263,7 +263,7 @@ control_command! {
 /// test the setup: moves each VIP through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "drill")]
-pub struct DrillArgs {
+pub(crate) struct DrillArgs {
     /// the configuration of the running node. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
@@ -301,14 +301,14 @@ control_command! {
 /// list the nodes, and repair, drain or clean up this one
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "node")]
-pub struct NodeArgs {
+pub(crate) struct NodeArgs {
     #[argh(subcommand)]
     pub what: NodeCommand,
 }
 
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
-pub enum NodeCommand {
+pub(crate) enum NodeCommand {
     List(ListArgs),
     Recover(RecoverArgs),
     Drain(DrainArgs),
@@ -340,7 +340,7 @@ control_command! {
 /// remove VIPs and rules that an earlier run left on this machine, and nothing else. systemd runs this after a stop
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "cleanup")]
-pub struct CleanupArgs {
+pub(crate) struct CleanupArgs {
     /// the configuration of that run. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
@@ -349,7 +349,7 @@ pub struct CleanupArgs {
 /// apply this machine's changed configuration to this node, without closing connections
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "reload")]
-pub struct ReloadArgs {
+pub(crate) struct ReloadArgs {
     /// the changed configuration. Default: /etc/kube-vip/config.yaml, or else that of the running node
     #[argh(option, short = 'c', arg_name = "file")]
     pub config: Option<PathBuf>,
@@ -365,7 +365,7 @@ command_with_keys! {
 /// or from any running node
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "join")]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// this node only votes, and never gets a VIP. Without the systemd unit, e.g. in a container, it runs in the foreground, and any user may run it
     #[argh(switch)]
     pub witness: bool,
@@ -380,7 +380,7 @@ pub struct JoinArgs {
 /// convert a configuration of keepalived, HAProxy or nginx, and list what can't be converted
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "import")]
-pub struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// keepalived.conf, haproxy.cfg …, also those of several machines
     #[argh(positional)]
     pub files: Vec<PathBuf>,

@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the file, and with `--here` also whether this machine can run it.
-pub fn run(args: &CheckArgs) -> ProgramExit {
+pub(crate) fn run(args: &CheckArgs) -> ProgramExit {
     if let (true, Err(reason)) = (args.here, preflight::check_file_owner(&args.config)) {
         return super::print_untrusted(&reason);
     }

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 ///
 /// # Errors
 /// The exit code, after the reason was printed.
-pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
+fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
     match file {
         Some(file) if is_socket(file) => Ok(file.to_owned()),
         Some(file) => load_running_config(file)
@@ -83,7 +83,7 @@ fn list_running_sockets() -> Vec<PathBuf> {
 }
 
 /// Sends a command to the running node, and prints the result.
-pub fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramExit {
+pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramExit {
     match find_socket(file.as_deref()) {
         Ok(socket) => print_result(socket::send_command(&socket, command)),
         Err(exit) => exit,
@@ -91,7 +91,7 @@ pub fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramEx
 }
 
 /// `node recover`: asks for the administrator's promise, if the node needs one.
-pub fn recover(args: &RecoverArgs) -> ProgramExit {
+pub(crate) fn recover(args: &RecoverArgs) -> ProgramExit {
     let socket = match find_socket(args.config.as_deref()) {
         Ok(socket) => socket,
         Err(exit) => return exit,
@@ -109,7 +109,7 @@ pub fn recover(args: &RecoverArgs) -> ProgramExit {
 }
 
 /// `status`: prints what the running node knows. Exits with the code that the node returns.
-pub fn show_status(args: &StatusArgs) -> ProgramExit {
+pub(crate) fn show_status(args: &StatusArgs) -> ProgramExit {
     let socket = match find_socket(args.config.as_deref()) {
         Ok(socket) => socket,
         Err(exit) => return exit,
@@ -159,7 +159,7 @@ fn format_for_terminal(text: &str) -> String {
 }
 
 /// `reload`: checks the file, then has this node use it.
-pub fn reload(args: &ReloadArgs) -> ProgramExit {
+pub(crate) fn reload(args: &ReloadArgs) -> ProgramExit {
     let default = Some(Path::new(DEFAULT_CONFIG_PATH)).filter(|file| file.exists());
     let Some(file) = args.config.as_deref().or(default) else {
         return send_command(None, ControlCommand::Reload { fingerprint: None });

@@ -26,7 +26,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A refused move is tried again for this time, because an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn run(args: &DrillArgs) -> ProgramExit {
+pub(crate) fn run(args: &DrillArgs) -> ProgramExit {
     let resolved = match load_config(&args.config) {
         Ok(resolved) => resolved,
         Err(problems) => return print_problems(&problems),

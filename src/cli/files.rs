@@ -29,11 +29,11 @@ const IMAGE: &str = match option_env!("KUBE_VIP_IMAGE") {
     None => "localhost/kube-vip",
 };
 /// Where `kubeadm` puts the cluster's credentials.
-pub const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
+pub(crate) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
-pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
+pub(crate) fn print_config(args: &SampleConfigArgs) -> ProgramExit {
     let text = config::render_sample(&with_environment(args.flags()));
     match (
         print(text.trim_end()),
@@ -45,7 +45,7 @@ pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
 }
 
 /// `sample manifest`: prints a Kubernetes static Pod.
-pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
+pub(crate) fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
     let default_image = format!("{IMAGE}:{}", env!("CARGO_PKG_VERSION"));
     let image = config::quote_yaml(args.image.as_deref().unwrap_or(&default_image));
     let Some(path) = args.config.to_str().filter(|path| path.starts_with('/')) else {
@@ -141,7 +141,7 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
 }
 
 /// `import`: runs the program that converts files of other programs.
-pub fn import_config(files: &[PathBuf]) -> ProgramExit {
+pub(crate) fn import_config(files: &[PathBuf]) -> ProgramExit {
     let installed = std::env::current_exe()
         .ok()
         .map(|program| program.with_file_name(IMPORT_PROGRAM))
@@ -156,7 +156,7 @@ pub fn import_config(files: &[PathBuf]) -> ProgramExit {
 }
 
 /// `sample secret`: prints a new secret, or writes it to a new file.
-pub fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
+pub(crate) fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
     let secret = match ClusterSecret::random() {
         Ok(secret) => secret,
         Err(reason) => return print_failure(&reason),
@@ -175,7 +175,7 @@ pub fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
 }
 
 /// Creates a file that only the owner and the group of the systemd unit can read.
-pub fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
     kube_vip_sys::file::create_parent(file)?;
     secret::create_secret_file(file, text)?;
     share_with_service(file);
@@ -184,7 +184,7 @@ pub fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
 
 /// Gives a file the group of the systemd unit. That fails if this isn't root. The file then belongs
 /// to the user who runs the node.
-pub fn share_with_service(file: &Path) {
+pub(crate) fn share_with_service(file: &Path) {
     if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
         let _ = lchown(file, None, Some(group.as_raw()));
     }

@@ -14,7 +14,7 @@ pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
         if let Some(long) = arg.strip_prefix("--") {
             let (name, value) = split_value(long);
             let name = fold_flag_name(name).replace("healthcheck", "health-check");
-push_flag(format!("--{name}"), value, &mut out);
+            push_flag(format!("--{name}"), value, &mut out);
         } else if arg.starts_with('-') && arg.len() > 1 {
             expand_short_flags(&arg[1..], &mut out);
         } else {

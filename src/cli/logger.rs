@@ -23,7 +23,7 @@ struct Logger {
 }
 
 /// Starts logging at this level. A second call has no effect.
-pub fn start(filter: LevelFilter) {
+pub(crate) fn start(filter: LevelFilter) {
     let logger = Logger { is_journal: is_journal(), lost_lines: AtomicU32::new(0) };
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(filter);

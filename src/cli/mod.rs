@@ -252,7 +252,7 @@ pub enum ProgramExit {
 
 impl ProgramExit {
     /// Converts another process's exit code. Unknown codes become [`ProgramExit::Failed`].
-    pub fn from_code(code: u8) -> Self {
+    fn from_code(code: u8) -> Self {
         let known = [
             ProgramExit::Success,
             ProgramExit::NoAnswer,

@@ -42,7 +42,7 @@ const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 
 /// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
-pub fn run_init(args: &InitArgs) -> ProgramExit {
+pub(crate) fn run_init(args: &InitArgs) -> ProgramExit {
     let mut overrides = args.flags();
     let is_configured = Path::new(DEFAULT_CONFIG_PATH).exists();
     if is_configured && overrides.is_empty() {
@@ -332,7 +332,7 @@ fn wait_for_joining_nodes(
 }
 
 /// `join`: gets the configuration from a running node or from `init`, and starts kube-vip.
-pub fn run_join(args: &JoinArgs) -> ProgramExit {
+pub(crate) fn run_join(args: &JoinArgs) -> ProgramExit {
     let (node, file, witness) = (&args.node, args.secret.as_deref(), args.witness);
     if witness && !install::has_service() && !install::can_install() {
         return run_witness(node, file);

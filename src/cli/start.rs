@@ -31,7 +31,7 @@ use nix::unistd::Pid;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
-pub fn run(args: &StartArgs) -> ProgramExit {
+pub(crate) fn run(args: &StartArgs) -> ProgramExit {
     let threads = process::count_threads().unwrap_or(1);
     let overrides = args.overrides();
     let default = Path::new(DEFAULT_CONFIG_PATH);
@@ -267,7 +267,7 @@ fn raise_priority() {
 
 /// Returns the file in which the keeper records its addresses. It is beside the control socket,
 /// because like the addresses it must not survive a reboot.
-pub fn state_file(config: &Config) -> PathBuf {
+pub(crate) fn state_file(config: &Config) -> PathBuf {
     config.control_socket.with_extension("vip")
 }
 
@@ -300,7 +300,7 @@ fn read_keeper_config(
 }
 
 /// Returns the addresses that this node may have, and their interfaces.
-pub fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
+pub(crate) fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
     config.vips.iter().map(interface_address).collect()
 }
 
@@ -310,7 +310,7 @@ fn interface_address(vip: &VipConfig) -> InterfaceAddress {
 }
 
 /// Returns the exit code for an error of the keeper.
-pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
+fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
     match kind {
         KeeperOpenErrorKind::Privileges => ProgramExit::MissingPrivilege,
         KeeperOpenErrorKind::Interface => ProgramExit::BadConfig,
@@ -320,7 +320,7 @@ pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
 
 /// `node cleanup`: removes VIPs that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
-pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
+pub(crate) fn clean_up(args: &CleanupArgs) -> ProgramExit {
     if let Err(reason) = preflight::check_file_owner(&args.config) {
         return print_untrusted(&reason);
     }

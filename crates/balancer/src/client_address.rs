@@ -7,24 +7,24 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 /// An IPv4 address is stored in its IPv6-mapped form, so a client is equal to itself whether an
 /// IPv4 or an IPv6 socket accepted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct ClientAddress {
+pub(crate) struct ClientAddress {
     ip: [u8; 16],
     port: u16,
 }
 
 impl ClientAddress {
     /// Returns the address. A mapped IPv4 address becomes a plain one.
-    pub fn ip(&self) -> IpAddr {
+    pub(crate) fn ip(&self) -> IpAddr {
         Ipv6Addr::from(self.ip).to_canonical()
     }
 
     /// Returns the address and port. The zone of a link-local address isn't stored.
-    pub fn socket_address(&self) -> SocketAddr {
+    pub(crate) fn socket_address(&self) -> SocketAddr {
         SocketAddr::new(self.ip(), self.port)
     }
 
     /// Returns the 16 bytes of the IPv6 or IPv6-mapped address.
-    pub const fn ip_bytes(&self) -> &[u8; 16] {
+    pub(crate) const fn ip_bytes(&self) -> &[u8; 16] {
         &self.ip
     }
 }
@@ -36,7 +36,7 @@ impl From<SocketAddr> for ClientAddress {
 }
 
 /// Returns the bytes of an IPv6 address, or of an IPv4 address as `::ffff:a.b.c.d`.
-pub const fn ipv6_mapped_octets(ip: IpAddr) -> [u8; 16] {
+pub(crate) const fn ipv6_mapped_octets(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
         IpAddr::V6(ip) => ip.octets(),

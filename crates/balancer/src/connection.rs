@@ -15,13 +15,13 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionSide {
+pub(crate) enum ConnectionSide {
     Client = 0,
     Backend = 1,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionStage {
+pub(crate) enum ConnectionStage {
     /// Waiting for a backend to accept the connection.
     Connecting,
     /// All backends have refused it. They are tried again at the next sweep.
@@ -30,29 +30,29 @@ pub enum ConnectionStage {
 }
 
 /// The connection is in the queue for its next turn.
-pub const CONN_QUEUED: u8 = 1;
+pub(crate) const CONN_QUEUED: u8 = 1;
 /// The client's VIP is gone, or its backend stands by: reset the connection in its next turn.
-pub const CONN_MUST_RESET: u8 = 1 << 1;
+pub(crate) const CONN_MUST_RESET: u8 = 1 << 1;
 /// A timeout has passed, or the backend shouldn't be used any more: in its next turn, an open
 /// connection is reset, and another one tries the next backend.
-pub const CONN_EXPIRED: u8 = 1 << 2;
+pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
 /// Set the socket options for long connections in the next turn.
-pub const CONN_MUST_TUNE: u8 = 1 << 3;
+const CONN_MUST_TUNE: u8 = 1 << 3;
 /// The socket options for long connections are set.
-pub const CONN_TUNED: u8 = 1 << 4;
+const CONN_TUNED: u8 = 1 << 4;
 
 /// How often backends that refuse a connection are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
-pub const CONNECT_RETRIES: u8 = 3;
+pub(crate) const CONNECT_RETRIES: u8 = 3;
 
 /// The [`ForwardedConnection::vip`] of a client that doesn't depend on a VIP.
-pub const NO_VIP: u16 = u16::MAX;
+pub(crate) const NO_VIP: u16 = u16::MAX;
 
 /// A client's connection and its connection to a backend.
 ///
 /// Kept small, because there can be very many idle connections. A test checks the size.
 #[derive(Debug)]
-pub struct ForwardedConnection {
+pub(crate) struct ForwardedConnection {
     /// The client's socket and the data received from it.
     pub client: ConnectionHalf,
     /// The backend's socket and the data received from it.
@@ -75,7 +75,7 @@ pub struct ForwardedConnection {
 
 /// What to do with a connection after its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TurnOutcome {
+pub(crate) enum TurnOutcome {
     /// Wait for the next event.
     Idle,
     /// Queue it for another turn.
@@ -88,16 +88,16 @@ pub enum TurnOutcome {
 
 impl ForwardedConnection {
     /// Returns true if any of `flags` is set.
-    pub const fn has_flag(&self, flags: u8) -> bool {
+    pub(crate) const fn has_flag(&self, flags: u8) -> bool {
         self.flags & flags != 0
     }
 
     /// Returns true if a backend has accepted the connection.
-    pub const fn is_open(&self) -> bool {
+    pub(crate) const fn is_open(&self) -> bool {
         matches!(self.stage, ConnectionStage::Open)
     }
 
-    pub const fn side(&mut self, side: ConnectionSide) -> &mut ConnectionHalf {
+    pub(crate) const fn side(&mut self, side: ConnectionSide) -> &mut ConnectionHalf {
         match side {
             ConnectionSide::Client => &mut self.client,
             ConnectionSide::Backend => &mut self.backend,
@@ -105,14 +105,14 @@ impl ForwardedConnection {
     }
 
     /// Returns true if a FIN was passed on in at least one direction.
-    pub const fn is_half_closed(&self) -> bool {
+    const fn is_half_closed(&self) -> bool {
         self.client.has_flag(FIN_SENT) || self.backend.has_flag(FIN_SENT)
     }
 
     /// Reads once from each side and sends the data to the other.
     ///
     /// Also returns the number of bytes read from the client and from the backend.
-    pub fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> (TurnOutcome, [usize; 2]) {
+    fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> (TurnOutcome, [usize; 2]) {
         let (client, backend) = (&mut self.client, &mut self.backend);
         (buffers.bytes_read, buffers.bytes_flushed) = (0, 0);
         let from_client = client.transfer_to(backend, buffers);

@@ -30,7 +30,7 @@ const MAX_BATCH_TIME: Duration = Duration::from_millis(1);
 /// clients again. The removal of the address waits for it.
 const MAX_RESET_TIME: Duration = Duration::from_millis(3);
 /// How often the engine checks timeouts and resumes accepting.
-pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Forwards connections and datagrams. Owns all sockets, connections and backend pools.
 pub struct ForwardingEngine {
@@ -70,7 +70,7 @@ pub struct ForwardingEngine {
 }
 
 #[derive(Debug)]
-pub struct VipState {
+pub(crate) struct VipState {
     pub address: IpAddr,
     /// This node has the address, or is about to add it.
     pub held: bool,

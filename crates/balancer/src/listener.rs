@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListenerState {
+pub(crate) enum ListenerState {
     Open,
     /// No longer configured, but some of its connections are still open.
     Draining,
@@ -22,7 +22,7 @@ pub enum ListenerState {
 }
 
 #[derive(Debug)]
-pub struct ListenSocket {
+pub(crate) struct ListenSocket {
     /// Index of the listener that the socket belongs to.
     pub listener: usize,
     /// The VIP that the socket is bound to, or None if it listens on all addresses.
@@ -36,7 +36,7 @@ pub struct ListenSocket {
 
 impl ListenSocket {
     /// Opens a socket for a load balancer.
-    pub fn open(
+    pub(crate) fn open(
         balancer: &BalancerConfig,
         vip: Option<IpAddr>,
         limits: &ForwarderLimits,
@@ -60,19 +60,19 @@ impl ListenSocket {
     }
 
     /// Returns true if connections may be waiting to be accepted.
-    pub const fn has_clients(&self) -> bool {
+    pub(crate) const fn has_clients(&self) -> bool {
         self.ready && !self.udp
     }
 
     /// Returns true if datagrams may be waiting.
-    pub const fn has_datagrams(&self) -> bool {
+    pub(crate) const fn has_datagrams(&self) -> bool {
         self.ready && self.udp
     }
 }
 
 /// A configured socket that can't be opened at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClosedSocket {
+pub(crate) struct ClosedSocket {
     /// The VIP that it belongs to, or None if it would listen on all addresses.
     pub vip: Option<IpAddr>,
     pub port: u16,
@@ -83,14 +83,14 @@ pub struct ClosedSocket {
 
 impl ClosedSocket {
     /// Returns true if both are the same configured socket. The reasons may differ.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.port, self.udp) == (other.vip, other.port, other.udp)
     }
 }
 
 /// One balancer at work.
 #[derive(Debug)]
-pub struct BalancerListener {
+pub(crate) struct BalancerListener {
     pub config: BalancerConfig,
     pub state: ListenerState,
     pub pool: BackendPool,
@@ -101,7 +101,7 @@ pub struct BalancerListener {
 }
 
 impl BalancerListener {
-    pub fn new(config: BalancerConfig) -> Self {
+    pub(crate) fn new(config: BalancerConfig) -> Self {
         Self {
             config,
             state: ListenerState::Open,
@@ -112,18 +112,18 @@ impl BalancerListener {
     }
 
     /// Records that the backend in `slot` accepted a connection or answered a datagram.
-    pub fn on_backend_connected(&mut self, slot: u16) {
+    pub(crate) fn on_backend_connected(&mut self, slot: u16) {
         let change = self.pool.on_connected(slot);
         self.log_backend_changes(change);
     }
 
     /// Records that the backend in `slot` can't be reached.
-    pub fn on_backend_failed(&mut self, slot: u16, now: Instant, e: &io::Error) {
+    pub(crate) fn on_backend_failed(&mut self, slot: u16, now: Instant, e: &io::Error) {
         let change = self.pool.on_connect_failed(slot, now, || e.to_string());
         self.log_backend_changes(change);
     }
 
-    pub fn log_backend_changes(&self, changes: impl IntoIterator<Item = BackendChange>) {
+    pub(crate) fn log_backend_changes(&self, changes: impl IntoIterator<Item = BackendChange>) {
         let balancer = &self.config.name;
         for BackendChange { address, host, state, reason, up_count } in changes {
             let host = host.map(|host| format!(" ({host})")).unwrap_or_default();
@@ -168,7 +168,10 @@ impl From<io::Error> for ListenError {
 /// Finds the listener that each new balancer takes over: the one with the same port and binding.
 ///
 /// `old` has the index of each open listener and where it listens.
-pub fn match_listeners(old: &[(usize, ListenKey)], new: &[BalancerConfig]) -> Vec<Option<usize>> {
+pub(crate) fn match_listeners(
+    old: &[(usize, ListenKey)],
+    new: &[BalancerConfig],
+) -> Vec<Option<usize>> {
     let mut free = old.to_vec();
     let mut take = |balancer: &BalancerConfig| {
         let i = free.iter().position(|(_, key)| *key == balancer.listen_key())?;
@@ -178,7 +181,7 @@ pub fn match_listeners(old: &[(usize, ListenKey)], new: &[BalancerConfig]) -> Ve
 }
 
 /// Returns the VIPs that a load balancer listens on. None stands for all addresses of this machine.
-pub fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Option<IpAddr>> {
+pub(crate) fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Option<IpAddr>> {
     match balancer.bind {
         BindAddress::All => vec![None],
         BindAddress::Vips => vips.iter().copied().map(Some).collect(),

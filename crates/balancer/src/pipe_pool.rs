@@ -5,7 +5,7 @@ use kube_vip_sys::splice::Pipe;
 /// A limited number of pipes. If the pool or the user's pipe quota is exhausted, connections copy
 /// their data instead.
 #[derive(Debug)]
-pub struct PipePool {
+pub(crate) struct PipePool {
     /// The pipe returned last is borrowed first.
     #[allow(clippy::vec_box)] // a connection keeps the box: 8 bytes instead of 16
     idle: Vec<Box<Pipe>>,
@@ -19,12 +19,12 @@ pub struct PipePool {
 
 impl PipePool {
     /// Creates an empty pool that can grow to `limit` pipes. With 0, connections never splice.
-    pub const fn new(limit: usize) -> Self {
+    pub(crate) const fn new(limit: usize) -> Self {
         Self { idle: Vec::new(), borrowed: 0, limit, min_idle: 0, refused: 0 }
     }
 
     /// Returns an empty pipe, or None if the limit or the quota is reached.
-    pub fn borrow_pipe(&mut self) -> Option<Box<Pipe>> {
+    pub(crate) fn borrow_pipe(&mut self) -> Option<Box<Pipe>> {
         let pipe = self.idle.pop().or_else(|| {
             if self.borrowed < self.limit { Pipe::new().ok().map(Box::new) } else { None }
         });
@@ -37,7 +37,7 @@ impl PipePool {
     }
 
     /// Takes a pipe back. Closes it if it still has data, which belongs to an ended connection.
-    pub fn return_pipe(&mut self, pipe: Box<Pipe>) {
+    pub(crate) fn return_pipe(&mut self, pipe: Box<Pipe>) {
         self.borrowed -= 1;
         if pipe.len == 0 && self.idle.len() + self.borrowed < self.limit {
             self.idle.push(pipe);
@@ -45,26 +45,26 @@ impl PipePool {
     }
 
     /// Lends no more pipes, because this system doesn't support splice(2) on sockets.
-    pub fn disable(&mut self) {
+    pub(crate) fn disable(&mut self) {
         self.limit = 0;
         self.idle.clear();
     }
 
     /// Closes a pipe if at least one was idle all the time since the last call. Call it once a
     /// second.
-    pub fn trim(&mut self) {
+    pub(crate) fn trim(&mut self) {
         if self.min_idle > 0 {
             self.idle.pop();
         }
         self.min_idle = self.idle.len();
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.idle.len() + self.borrowed
     }
 
     /// Returns true if there are no pipes, so that [`PipePool::trim`] has nothing to do.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count() == 0
     }
 }

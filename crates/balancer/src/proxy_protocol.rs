@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 ///
 /// Health checks have no client and pass None. If one address is IPv6 and the other IPv4, the IPv4
 /// address is written in its mapped form (`::ffff:192.0.2.1`).
-pub fn proxy_header(version: ProxyVersion, addresses: Option<[SocketAddr; 2]>) -> Vec<u8> {
+pub(crate) fn proxy_header(version: ProxyVersion, addresses: Option<[SocketAddr; 2]>) -> Vec<u8> {
     let addresses = addresses.map(|both| {
         both.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()))
     });

@@ -15,7 +15,7 @@ const QUEUE_CAPACITY: usize = 128;
 
 /// A queue with several senders and one receiver.
 #[derive(Debug)]
-pub struct BoundedQueue<T> {
+pub(crate) struct BoundedQueue<T> {
     slots: Box<[QueueSlot<T>]>,
     /// Number of messages pushed so far.
     pushed: AtomicUsize,
@@ -34,7 +34,7 @@ struct QueueSlot<T> {
 }
 
 impl<T> BoundedQueue<T> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let slot = |_| QueueSlot { full: AtomicBool::new(false), message: Mutex::new(None) };
         Self {
             slots: (0..QUEUE_CAPACITY).map(slot).collect(),
@@ -45,7 +45,7 @@ impl<T> BoundedQueue<T> {
 
     /// Adds a message, or returns it if the queue is full. The caller must wake the receiver
     /// afterwards.
-    pub fn push(&self, message: T) -> Result<(), T> {
+    pub(crate) fn push(&self, message: T) -> Result<(), T> {
         let next = |pushed: usize| {
             // Negative if another sender has changed `pushed`. The update is then tried again.
             let waiting = pushed.wrapping_sub(self.popped.load(Acquire)) as isize;
@@ -66,7 +66,7 @@ impl<T> BoundedQueue<T> {
     ///
     /// Also returns None while a sender is still writing that message. The sender wakes the
     /// receiver again afterwards.
-    pub fn pop(&self) -> Option<T> {
+    pub(crate) fn pop(&self) -> Option<T> {
         let index = self.popped.load(Relaxed);
         let slot = &self.slots[index % QUEUE_CAPACITY];
         if !slot.full.load(Acquire) {

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Time between two lookups of a name.
-pub const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time until the next attempt after a failed lookup.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of addresses used per name.
@@ -58,7 +58,7 @@ impl Resolver {
     }
 
     /// Replaces the set of names. New ones are looked up immediately.
-    pub fn set_names(&self, hosts: &BTreeSet<String>) {
+    pub(crate) fn set_names(&self, hosts: &BTreeSet<String>) {
         let mut names = self.names.borrow_mut();
         names.retain(|host, _| hosts.contains(host));
         for host in hosts {
@@ -127,7 +127,7 @@ impl NameLookup {
 ///
 /// # Errors
 /// Returns the error of getaddrinfo(3).
-pub fn look_up_with_system(host: &str) -> io::Result<Vec<IpAddr>> {
+pub(crate) fn look_up_with_system(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok(name_lookup::look_up_host(host)?.into_iter().map(|ip| ip.to_canonical()).collect())
 }
 

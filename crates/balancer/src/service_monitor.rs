@@ -36,7 +36,7 @@ pub struct FailingService {
 
 /// Reports changes of the failing services to the daemon.
 #[derive(Default)]
-pub struct ServiceNotifier {
+pub(crate) struct ServiceNotifier {
     followed: RefCell<FailingServices>,
     balancers: RefCell<FailingServices>,
     waiters: RefCell<Vec<ReplySender<FailingServices>>>,
@@ -50,7 +50,7 @@ impl ServiceNotifier {
     }
 
     /// Replaces the load balancers that can't listen.
-    pub fn update_balancers(&self, services: FailingServices) {
+    pub(crate) fn update_balancers(&self, services: FailingServices) {
         if self.balancers.replace(services.clone()) != services {
             self.notify_waiters();
         }
@@ -65,7 +65,11 @@ impl ServiceNotifier {
     }
 
     /// Replies as soon as the failing services differ from `known`.
-    pub fn notify_on_change(&self, known: &FailingServices, reply: ReplySender<FailingServices>) {
+    pub(crate) fn notify_on_change(
+        &self,
+        known: &FailingServices,
+        reply: ReplySender<FailingServices>,
+    ) {
         let current = self.all();
         if current != *known {
             return reply.send(current);
@@ -91,7 +95,7 @@ struct FollowedService {
 }
 
 /// Checks the services that addresses follow.
-pub struct ServiceMonitor {
+pub(crate) struct ServiceMonitor {
     /// Not the checker of the backends: a thousand dead backends would delay these checks.
     checker: HealthChecker,
     services: Rc<RefCell<Vec<FollowedService>>>,
@@ -100,7 +104,7 @@ pub struct ServiceMonitor {
 }
 
 impl ServiceMonitor {
-    pub fn new(spawner: TaskSpawner, notifier: Rc<ServiceNotifier>) -> Self {
+    pub(crate) fn new(spawner: TaskSpawner, notifier: Rc<ServiceNotifier>) -> Self {
         let services = Rc::<RefCell<Vec<FollowedService>>>::default();
         let (checked_services, result_notifier) = (services.clone(), notifier.clone());
         let on_finding = move |subject: &CheckSubject, finding: HealthFinding<'_>| {
@@ -134,7 +138,7 @@ impl ServiceMonitor {
         }
     }
 
-    pub fn check_now(&self) {
+    pub(crate) fn check_now(&self) {
         self.checker.check_now();
     }
 
@@ -142,7 +146,7 @@ impl ServiceMonitor {
     ///
     /// A service that a reload adds to an existing address counts as working until a check fails:
     /// the address must not move just because of a new line in the configuration.
-    pub fn monitor_services(
+    pub(crate) fn monitor_services(
         &self,
         health_check: &[(IpAddr, VipHealthCheck)],
         node_address: IpAddr,

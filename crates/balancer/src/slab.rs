@@ -8,7 +8,7 @@ const SLOTS_PER_CHUNK: usize = 64;
 /// Each new entry gets another `generation`, so a late event for a closed connection can't reach
 /// the connection that uses the same slot now. Generations repeat after 2^32 entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlabKey {
+pub(crate) struct SlabKey {
     pub index: u32,
     /// Never 0.
     pub generation: u32,
@@ -23,7 +23,7 @@ enum SlabSlot<T> {
 /// A slab that allocates 64 slots at a time. It never copies entries, and frees its memory when the
 /// last entry is removed.
 #[derive(Debug)]
-pub struct Slab<T> {
+pub(crate) struct Slab<T> {
     chunks: Vec<Box<[SlabSlot<T>]>>,
     first_free: Option<u32>,
     len: usize,
@@ -38,20 +38,20 @@ impl<T> Default for Slab<T> {
 
 impl<T> Slab<T> {
     /// Creates an empty slab, without allocating memory.
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { chunks: Vec::new(), first_free: None, len: 0, last_generation: 0 }
     }
 
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    pub const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Adds an entry. The caller must keep the number of entries below 2^30.
-    pub fn insert(&mut self, value: T) -> SlabKey {
+    pub(crate) fn insert(&mut self, value: T) -> SlabKey {
         let index = self.first_free.unwrap_or_else(|| self.add_chunk());
         self.last_generation = self.last_generation.checked_add(1).unwrap_or(1);
         let key = SlabKey { index, generation: self.last_generation };
@@ -66,7 +66,7 @@ impl<T> Slab<T> {
     }
 
     /// Returns the entry, or None if it was removed.
-    pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         match self
             .chunks
             .get_mut(key.index as usize / SLOTS_PER_CHUNK)?
@@ -78,7 +78,7 @@ impl<T> Slab<T> {
     }
 
     /// Removes and returns the entry, or returns None if it was removed before.
-    pub fn remove(&mut self, key: SlabKey) -> Option<T> {
+    pub(crate) fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.get_mut(key)?;
         let slot = &mut self.chunks[key.index as usize / SLOTS_PER_CHUNK]
             [key.index as usize % SLOTS_PER_CHUNK];
@@ -96,7 +96,7 @@ impl<T> Slab<T> {
     }
 
     /// Returns all entries with their keys.
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (SlabKey, &mut T)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (SlabKey, &mut T)> {
         self.chunks.iter_mut().flatten().enumerate().filter_map(|(i, slot)| match slot {
             SlabSlot::Used { generation, value } => {
                 Some((SlabKey { index: i as u32, generation: *generation }, value))

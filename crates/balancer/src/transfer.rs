@@ -16,7 +16,7 @@ use std::io::{self, ErrorKind::WouldBlock};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Maximum number of bytes per read, and the size of the shared buffer.
-pub const MAX_READ_BYTES: usize = 64 << 10;
+const MAX_READ_BYTES: usize = 64 << 10;
 /// Maximum number of bytes per read if the destination was blocked recently. What it doesn't accept
 /// has to be stored.
 const SLOW_READ_BYTES: usize = 16 << 10;
@@ -24,18 +24,18 @@ const SLOW_READ_BYTES: usize = 16 << 10;
 const MIN_SPLICE_BYTES: usize = 16 << 10;
 
 /// The socket may have data to read.
-pub const READABLE: u16 = 1;
+pub(crate) const READABLE: u16 = 1;
 /// The socket has room to send.
-pub const WRITABLE: u16 = 1 << 1;
+pub(crate) const WRITABLE: u16 = 1 << 1;
 /// epoll reported that the peer has sent FIN, or a reset.
-pub const RDHUP: u16 = 1 << 2;
+const RDHUP: u16 = 1 << 2;
 /// Both directions are shut down.
 const HUP: u16 = 1 << 3;
 /// The connection is broken: sending fails, and the data that can still be read is incomplete.
-pub const DEAD: u16 = 1 << 4;
+pub(crate) const DEAD: u16 = 1 << 4;
 /// All data up to the peer's FIN was read.
-pub const EOF: u16 = 1 << 5;
-pub const FIN_SENT: u16 = 1 << 6;
+pub(crate) const EOF: u16 = 1 << 5;
+pub(crate) const FIN_SENT: u16 = 1 << 6;
 const USE_SPLICE: u16 = 1 << 7;
 /// This direction has used splice at least once.
 const HAS_SPLICED: u16 = 1 << 8;
@@ -47,7 +47,7 @@ const URGENT: u16 = 1 << 10;
 
 /// Buffers that all connections share.
 #[derive(Debug)]
-pub struct ScratchBuffers {
+pub(crate) struct ScratchBuffers {
     buf: Box<[u8]>,
     pub pipes: PipePool,
     /// Bytes read since the caller last set this to 0.
@@ -57,7 +57,7 @@ pub struct ScratchBuffers {
 }
 
 impl ScratchBuffers {
-    pub fn new(max_pipes: usize) -> Self {
+    pub(crate) fn new(max_pipes: usize) -> Self {
         Self {
             buf: vec![0; MAX_READ_BYTES].into_boxed_slice(),
             pipes: PipePool::new(max_pipes),
@@ -69,7 +69,7 @@ impl ScratchBuffers {
 
 /// What to do after [`ConnectionHalf::transfer_to`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransferStep {
+pub(crate) enum TransferStep {
     /// Wait for the next event.
     Idle,
     /// Call it again after other connections had their turn.
@@ -93,7 +93,7 @@ struct UnsentBytes {
 
 /// One socket of a connection, and the data that was read from it.
 #[derive(Debug)]
-pub struct ConnectionHalf {
+pub(crate) struct ConnectionHalf {
     /// None until the connect has started.
     fd: Option<OwnedFd>,
     flags: u16,
@@ -104,12 +104,12 @@ pub struct ConnectionHalf {
 }
 
 impl ConnectionHalf {
-    pub const fn new(fd: Option<OwnedFd>) -> Self {
+    pub(crate) const fn new(fd: Option<OwnedFd>) -> Self {
         Self { fd, flags: 0, streak: 0, unsent: UnsentData::Nothing }
     }
 
     /// Returns true if any of `flags` is set.
-    pub const fn has_flag(&self, flags: u16) -> bool {
+    pub(crate) const fn has_flag(&self, flags: u16) -> bool {
         self.flags & flags != 0
     }
 
@@ -122,7 +122,7 @@ impl ConnectionHalf {
     }
 
     /// Remembers what epoll reported.
-    pub fn on_event(&mut self, event: ReadyEvent) {
+    pub(crate) fn on_event(&mut self, event: ReadyEvent) {
         // HUP without an error is a reset whose error was already returned by another call, unless
         // we have sent FIN.
         let dead = event.has_error() || event.is_hung_up() && !self.has_flag(FIN_SENT);
@@ -146,17 +146,17 @@ impl ConnectionHalf {
         }
     }
 
-    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.fd.as_ref().map(AsFd::as_fd)
     }
 
     /// Returns true if this side has sent FIN and all its data was passed on.
-    pub const fn is_finished(&self) -> bool {
+    pub(crate) const fn is_finished(&self) -> bool {
         self.has_flag(EOF) && matches!(self.unsent, UnsentData::Nothing)
     }
 
     /// Sends FIN on this socket. Returns false if the connection is broken.
-    pub fn send_fin(&mut self) -> bool {
+    pub(crate) fn send_fin(&mut self) -> bool {
         self.set_flags(FIN_SENT);
         let sent = self.fd().is_none_or(|fd| tcp::shutdown_write(fd).is_ok());
         if !sent {
@@ -167,7 +167,7 @@ impl ConnectionHalf {
 
     /// Sends `bytes` to the other side before any data from this socket, of which none may have
     /// been read yet.
-    pub fn prepend_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn prepend_bytes(&mut self, bytes: &[u8]) {
         self.unsent = match bytes.is_empty() {
             true => UnsentData::Nothing,
             false => UnsentData::Bytes(Box::new(UnsentBytes { bytes: bytes.into(), sent: 0 })),
@@ -175,7 +175,7 @@ impl ConnectionHalf {
     }
 
     /// Takes the socket out, and returns a borrowed pipe to the pool.
-    pub fn take_socket(&mut self, pipes: &mut PipePool) -> Option<OwnedFd> {
+    pub(crate) fn take_socket(&mut self, pipes: &mut PipePool) -> Option<OwnedFd> {
         self.drop_unsent(pipes);
         self.flags = 0;
         self.fd.take()
@@ -194,7 +194,7 @@ impl ConnectionHalf {
     }
 
     /// Sends the stored data to `dst`, then reads once from this socket and sends that too.
-    pub fn transfer_to(
+    pub(crate) fn transfer_to(
         &mut self,
         dst: &mut ConnectionHalf,
         buffers: &mut ScratchBuffers,

@@ -25,18 +25,18 @@ const MAX_REPLAY_BYTES: usize = 4 << 10;
 const UNREACHABLE_DELAY_MS: u128 = 4000;
 
 /// Marks the epoll tokens of sessions. See [`event_token`].
-pub const SESSION_TOKEN_KIND: u32 = 2;
+pub(crate) const SESSION_TOKEN_KIND: u32 = 2;
 
 /// Returns the maximum number of session sockets for a process with `max_fds` file descriptors.
 ///
 /// 14,000 is half of the ports that Linux assigns automatically. The rest is for other programs.
-pub fn max_sessions(max_fds: usize) -> usize {
+pub(crate) fn max_sessions(max_fds: usize) -> usize {
     (max_fds / 8).min(14_000)
 }
 
 /// Identifies a session by the addresses of its datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct FlowKey {
+pub(crate) struct FlowKey {
     pub client: ClientAddress,
     /// The address that the client sends to. Unspecified if the socket is bound to one address.
     pub local_address: IpAddr,
@@ -47,7 +47,7 @@ pub struct FlowKey {
 }
 
 impl FlowKey {
-    pub fn endpoints(&self) -> Endpoints {
+    pub(crate) fn endpoints(&self) -> Endpoints {
         let mut peer = self.client.socket_address();
         if let SocketAddr::V6(peer) = &mut peer {
             peer.set_scope_id(self.interface_index);
@@ -58,7 +58,7 @@ impl FlowKey {
 
 /// What a session knows about its backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BackendContact {
+pub(crate) enum BackendContact {
     /// It isn't known yet whether the backend can be reached.
     Unconfirmed,
     /// There was no error for [`UNREACHABLE_DELAY_MS`]. Some services never answer.
@@ -67,7 +67,7 @@ pub enum BackendContact {
 }
 
 #[derive(Debug)]
-pub struct UdpSession {
+pub(crate) struct UdpSession {
     pub fd: Option<OwnedFd>,
     pub flow: FlowKey,
     /// The client's datagrams so far, until the backend is known to be reachable. The length of
@@ -94,7 +94,7 @@ pub struct UdpSession {
 
 impl UdpSession {
     /// Returns true if the client expects nothing more.
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.dns_queries.is_some_and(PendingDnsQueries::is_all_answered)
     }
 
@@ -104,7 +104,7 @@ impl UdpSession {
     }
 
     /// Records a datagram from the backend.
-    pub fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
+    pub(crate) fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
         self.last_active_ms = now_ms;
         if let Some(queries) = &mut self.dns_queries {
             queries.record_message(datagram, true);
@@ -112,7 +112,7 @@ impl UdpSession {
     }
 
     /// Records a datagram from the client.
-    pub fn record_client_datagram(&mut self, datagram: &[u8], now_ms: u32) {
+    pub(crate) fn record_client_datagram(&mut self, datagram: &[u8], now_ms: u32) {
         self.last_active_ms = now_ms;
         self.client_datagrams = self.client_datagrams.saturating_add(1);
         if let Some(queries) = &mut self.dns_queries {
@@ -130,7 +130,7 @@ impl UdpSession {
 
 /// All sessions.
 #[derive(Default)]
-pub struct UdpSessionTable {
+pub(crate) struct UdpSessionTable {
     pub slab: Slab<UdpSession>,
     by_flow: HashMap<FlowKey, SlabKey>,
     /// Sessions that wait for their turn.
@@ -140,12 +140,12 @@ pub struct UdpSessionTable {
 }
 
 impl UdpSessionTable {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.slab.is_empty()
     }
 
     /// Queues a session that may have answers, unless it is queued already.
-    pub fn enqueue(&mut self, key: SlabKey) {
+    pub(crate) fn enqueue(&mut self, key: SlabKey) {
         if let Some(session) = self.slab.get_mut(key).filter(|session| !session.is_queued) {
             session.is_queued = true;
             self.queue.push_back(key);
@@ -153,7 +153,7 @@ impl UdpSessionTable {
     }
 
     /// Returns the session whose turn it is. It may have ended since it was queued.
-    pub fn dequeue(&mut self) -> Option<SlabKey> {
+    pub(crate) fn dequeue(&mut self) -> Option<SlabKey> {
         let key = self.queue.pop_front()?;
         if let Some(session) = self.slab.get_mut(key) {
             session.is_queued = false;
@@ -382,7 +382,7 @@ impl ForwardingEngine {
 
 /// Detects when all DNS queries of a session are answered.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PendingDnsQueries {
+pub(crate) struct PendingDnsQueries {
     /// Number of unanswered queries, or [`PendingDnsQueries::NOT_DNS`].
     count: u8,
     /// XOR of their IDs (RFC 1035 §4.1.1). An answer has the ID of its query, which removes it.
@@ -393,7 +393,7 @@ impl PendingDnsQueries {
     /// The session has other messages too, or too many queries.
     const NOT_DNS: u8 = u8::MAX;
 
-    pub fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
+    pub(crate) fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
         self.count = match *datagram {
             [a, b, flags, _, _, _, _, _, _, _, _, _, ..]
                 if (flags & 0x80 != 0) == is_answer && self.count != Self::NOT_DNS =>
@@ -405,7 +405,7 @@ impl PendingDnsQueries {
         }
     }
 
-    pub const fn is_all_answered(self) -> bool {
+    const fn is_all_answered(self) -> bool {
         self.count == 0 && self.id_xor == 0
     }
 }

@@ -1,4 +1,5 @@
 //! Formats and small decisions that several parts of kube-vip share.
+#![warn(unreachable_pub)]
 
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
 pub mod exit_notice; // proves that a daemon has ended and its addresses are gone

@@ -8,6 +8,7 @@
 //! line and how to fix it. A [`CheckedFile`] is
 //! valid on its own and the same on every machine; [`CheckedFile::resolve_here`] finds out which of
 //! its nodes this machine is. `preflight` checks whether this machine can run it.
+#![warn(unreachable_pub)]
 
 mod checked_file; // checks a file, and finds this node in it
 mod checks; // checks whether the keys fit together

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 /// Maximum size of a request: a command and two names.
-pub const MAX_CONTROL_REQUEST_BYTES: u64 = 2048;
+pub(crate) const MAX_CONTROL_REQUEST_BYTES: u64 = 2048;
 
 /// The end of the refusal with which `node recover` asks for a promise.
 pub const PROMISE_QUESTION: &str =
@@ -105,23 +105,23 @@ impl Refusal {
 pub type QueryResult = Result<(String, u8), Refusal>;
 
 /// Exit code: another node has the VIP.
-pub const EXIT_HELD_ELSEWHERE: u8 = 1;
+pub(crate) const EXIT_HELD_ELSEWHERE: u8 = 1;
 /// Exit code: nobody has the VIP, or its clients get no answer.
 pub const EXIT_NO_ANSWER: u8 = 2;
 /// Exit code: clients get answers, but something needs an administrator.
-pub const EXIT_WEAK: u8 = 3;
+pub(crate) const EXIT_WEAK: u8 = 3;
 
 /// What the command has done; or an error message that says what to do.
 pub type CommandResult = Result<String, Refusal>;
 
 /// Encodes a message. The end of the stream marks its end.
-pub fn encode_message(message: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode_message(message: &impl Serialize) -> Vec<u8> {
     // This can't fail: the messages only contain types that the encoding supports.
     encoding::encode(message).unwrap_or_default()
 }
 
 /// Decodes a message. Returns `None` if it is incomplete or something else.
-pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     encoding::decode(bytes).ok()
 }
 

@@ -42,7 +42,7 @@ pub const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of clients that can be served at the same time, each by one [`serve_clients`]. Others
 /// wait in the socket's backlog.
-pub const MAX_CONTROL_CLIENTS: usize = 4;
+const MAX_CONTROL_CLIENTS: usize = 4;
 
 /// Handles requests from the control socket.
 pub trait ControlHandler {
@@ -400,9 +400,10 @@ mod tests {
 
     impl ControlHandler for Slow {
         fn node_status(&self) -> impl Future<Output = NodeStatus> {
-            let mut status = NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() };
-status.machine.id = "a".into();
-Box::pin(async { status })
+            let mut status =
+                NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() };
+            status.machine.id = "a".into();
+            Box::pin(async { status })
         }
 
         fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {

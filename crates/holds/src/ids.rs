@@ -32,7 +32,7 @@ pub enum NodeIdError {
 
 impl NodeId {
     /// Maximum length of a name.
-    pub const MAX_ID_BYTES: usize = 64;
+    const MAX_ID_BYTES: usize = 64;
 
     /// Checks a name.
     ///

@@ -52,6 +52,7 @@
 //! - [`VoterInput::Exited`] is only reported when all VIPs of that process are gone.
 //! - The [`Members`] change as described there.
 //! - A router gets a node's frames at most once, and in order. Nothing else writes the lock.
+#![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 
 mod candidate;

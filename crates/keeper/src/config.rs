@@ -101,7 +101,7 @@ impl Reader {
     }
 
     /// Makes [`Self::result`] fail with `WouldBlock` instead of waiting.
-    pub fn without_waiting(self) -> io::Result<Self> {
+    pub(crate) fn without_waiting(self) -> io::Result<Self> {
         self.socket.set_nonblocking(true).map(|()| self)
     }
 

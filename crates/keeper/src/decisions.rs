@@ -16,15 +16,17 @@ mod lifecycle;
 mod types;
 
 pub use deadlines::{
-    Deadlines, MIN_TIMEOUT, PerSource, Protection, Renewal, SourceLimits, TimerEnd, Transaction,
-    TransactionKind, renewal_timeouts,
+    Deadlines, PerSource, Protection, Renewal, SourceLimits, TimerEnd, Transaction, TransactionKind,
 };
+pub(crate) use deadlines::{MIN_TIMEOUT, renewal_timeouts};
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
+pub(crate) use types::{
+    ADDRESS_LIFETIME, MAX_CLOSING_TIME, RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
+};
 pub use types::{
-    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput,
-    MAX_ADDRESS_LIFETIME, MAX_CLOSING_TIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN,
-    UNFENCED_ADDRESS_LIFETIME,
+    AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME,
+    MAX_UNFENCED_ADDRESS_LIFETIME,
 };
 
 use super::messages::{
@@ -151,12 +153,12 @@ impl AddressKeeper {
         !self.not_configured
     }
 
-    pub const fn set_max_hold(&mut self, max_hold: Duration) {
+    pub(crate) const fn set_max_hold(&mut self, max_hold: Duration) {
         self.config.max_hold = max_hold;
     }
 
     /// Doesn't add, renew or remove the VIP before this time, because many others were changed.
-    pub fn delay_changes(&mut self, until: Instant) {
+    pub(crate) fn delay_changes(&mut self, until: Instant) {
         self.changes_from = until;
     }
 
@@ -166,7 +168,7 @@ impl AddressKeeper {
     }
 
     /// Keeps what the kernel's fence has for the VIP from an earlier state.
-    pub fn with_fence(self, fence: FenceState) -> Self {
+    pub(crate) fn with_fence(self, fence: FenceState) -> Self {
         Self { fence, ..self }
     }
 
@@ -181,7 +183,7 @@ impl AddressKeeper {
 
     /// Returns true if the address was removed from the configuration and there is nothing left to
     /// do for it.
-    pub fn can_be_forgotten(&self) -> bool {
+    pub(crate) fn can_be_forgotten(&self) -> bool {
         self.not_configured
             && self.is_gone()
             && self.reports.is_empty()

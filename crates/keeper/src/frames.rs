@@ -4,9 +4,9 @@
 
 mod router; // for the lock of a pair
 
+pub(crate) use router::parse_router_reply;
 pub use router::{
     RouterReply, build_for_router, is_link_local_lock, link_local_lock, listen_for_router,
-    parse_router_reply,
 };
 
 use crate::kernel::{octets, parse_octets};
@@ -20,9 +20,9 @@ pub fn format_mac(mac: MacAddress) -> String {
 }
 
 /// Length of an Ethernet frame with an ARP packet. The kernel pads it to 60 bytes.
-pub const ARP_FRAME_LEN: usize = 42;
+const ARP_FRAME_LEN: usize = 42;
 /// Length of an Ethernet frame with a neighbour message and one link-layer option.
-pub const NEIGHBOUR_FRAME_LEN: usize = 86;
+const NEIGHBOUR_FRAME_LEN: usize = 86;
 
 /// Maximum length of the frames that this program sends.
 pub const MAX_FRAME_LEN: usize = 384;
@@ -31,7 +31,7 @@ const ARP_ETHERTYPE: [u8; 2] = [0x08, 0x06];
 const IPV4_ETHERTYPE: [u8; 2] = [0x08, 0x00];
 const IPV6_ETHERTYPE: [u8; 2] = [0x86, 0xdd];
 const ARP_REQUEST: [u8; 2] = [0, 1];
-pub const ARP_REPLY: [u8; 2] = [0, 2];
+const ARP_REPLY: [u8; 2] = [0, 2];
 const TCP_PROTOCOL: u8 = libc::IPPROTO_TCP as u8;
 const ICMP_PROTOCOL: u8 = libc::IPPROTO_ICMP as u8;
 const ICMPV6_PROTOCOL: u8 = libc::IPPROTO_ICMPV6 as u8;

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 /// This host's interfaces, kept up to date by the kernel's events, and its addresses from the last dump.
 #[derive(Debug, Default)]
-pub struct Host {
+pub(crate) struct Host {
     pub links: BTreeMap<u32, Link>,
     /// For IPv4 and IPv6.
     addresses: [Addresses; 2],
@@ -28,7 +28,7 @@ struct Addresses {
 
 /// A VIP on this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Situation {
+pub(crate) struct Situation {
     /// What this program has added, even if its interface was renamed or isn't the configured one.
     pub ours: Option<HostAddress>,
     /// It comes before all other IPv4 addresses of its interface, so the kernel would use it as the
@@ -46,7 +46,7 @@ pub struct Situation {
 
 impl Host {
     /// Replaces the addresses of a family.
-    pub fn set_addresses(&mut self, is_ipv6: bool, listed: Vec<HostAddress>) {
+    pub(crate) fn set_addresses(&mut self, is_ipv6: bool, listed: Vec<HostAddress>) {
         let all = listed.into_iter().enumerate().collect();
         let mut addresses = Addresses { all, ..Addresses::default() };
         for &(position, it) in addresses.all.iter().filter(|(_, it)| it.is_usable_source()) {
@@ -58,34 +58,34 @@ impl Host {
     }
 
     /// Finds an interface by its name or an alternative one.
-    pub fn link_named(&self, name: &str) -> Option<&Link> {
+    pub(crate) fn link_named(&self, name: &str) -> Option<&Link> {
         self.links.values().find(|link| link.is_named(name))
     }
 
     /// Returns the first interface that has a VIP.
-    pub fn link_with(&self, address: IpAddr) -> Option<&Link> {
+    pub(crate) fn link_with(&self, address: IpAddr) -> Option<&Link> {
         self.links.get(&self.family(address).find(address).first()?.1.interface_index)
     }
 
     /// Returns an interface whose network contains an address, if possible one that is up.
-    pub fn link_near(&self, address: IpAddr) -> Option<&Link> {
+    pub(crate) fn link_near(&self, address: IpAddr) -> Option<&Link> {
         let near = self.family(address).networks.iter().filter(|it| it.network.contains(&address));
         near.filter_map(|it| self.links.get(&it.interface_index)).min_by_key(|link| !link.up)
     }
 
     /// Returns the name of an interface, and of all others in the network of its `own` address.
-    pub fn names_in_network(&self, index: u32, own: IpNet) -> Vec<String> {
+    pub(crate) fn names_in_network(&self, index: u32, own: IpNet) -> Vec<String> {
         let networks = self.family(own.addr()).networks.iter();
         let same = networks.filter(|it| it.network.trunc() == own.trunc());
         let indexes = [index].into_iter().chain(same.map(|it| it.interface_index));
         indexes.filter_map(|index| Some(self.links.get(&index)?.name.clone())).collect()
     }
 
-    pub fn has_mac(&self, mac: MacAddress) -> bool {
+    pub(crate) fn has_mac(&self, mac: MacAddress) -> bool {
         self.links.values().any(|link| link.mac == Some(mac))
     }
 
-    pub fn situation(&self, rule: OwnershipRule) -> Situation {
+    pub(crate) fn situation(&self, rule: OwnershipRule) -> Situation {
         let (vip, addresses) = (rule.vip, self.family(rule.vip));
         let sources = addresses.sources.get(&rule.interface_index).into_iter().flatten();
         let sources = sources.filter(|(_, it)| it.network.addr() != vip);

@@ -9,7 +9,7 @@ use kube_vip_sys::netlink::{Message, Request};
 use std::net::IpAddr;
 
 /// Returns AF_INET or AF_INET6. NFPROTO_IPV4 and NFPROTO_IPV6 are the same numbers.
-pub const fn family_of(address: IpAddr) -> u8 {
+const fn family_of(address: IpAddr) -> u8 {
     (if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
@@ -22,13 +22,13 @@ pub fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// The opposite of [`octets`].
-pub fn parse_octets(bytes: &[u8]) -> Option<IpAddr> {
+pub(crate) fn parse_octets(bytes: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Returns 0 or the OS error number, as messages to the daemon have it.
-pub fn errno_of(result: nix::Result<()>) -> i32 {
+pub(crate) fn errno_of(result: nix::Result<()>) -> i32 {
     result.err().map_or(0, |errno| errno as i32)
 }
 

@@ -13,11 +13,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The first version of Linux that stores who has added an address (IFA_PROTO).
-pub const KERNEL_WITH_OWNERS: (u32, u32) = (5, 18);
+pub(crate) const KERNEL_WITH_OWNERS: (u32, u32) = (5, 18);
 
 /// What identifies the addresses that this program has added for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnershipRule {
+pub(crate) struct OwnershipRule {
     pub vip: IpAddr,
     /// The VIP's interface, or 0 if it doesn't exist.
     pub interface_index: u32,
@@ -28,7 +28,7 @@ pub struct OwnershipRule {
 impl OwnershipRule {
     /// Returns true if this run or an earlier one has added the address, possibly to another
     /// interface. Only valid for a process that has the VIP's lock.
-    pub fn is_ours(&self, a: &HostAddress) -> bool {
+    pub(crate) fn is_ours(&self, a: &HostAddress) -> bool {
         let is_marked = match a.proto {
             Some(OUR_ADDRESS_PROTO) => is_single_address(a.network) || looks_like_ours(a),
             Some(_) => false,
@@ -42,7 +42,7 @@ impl OwnershipRule {
 
 /// Returns true if the address has the properties that we give to addresses. No other program uses
 /// a lifetime of a few seconds, without a preferred one.
-pub fn looks_like_ours(a: &HostAddress) -> bool {
+pub(crate) fn looks_like_ours(a: &HostAddress) -> bool {
     a.preferred_seconds == 0
         && u64::from(a.valid_seconds) <= ADDRESS_LIFETIME.as_secs()
         && a.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
@@ -51,12 +51,12 @@ pub fn looks_like_ours(a: &HostAddress) -> bool {
 /// A file with the VIPs that are ours, for kernels that don't store owners. It is only valid
 /// until the next boot, like the addresses themselves.
 #[derive(Debug)]
-pub struct OwnershipRecord(File);
+pub(crate) struct OwnershipRecord(File);
 
 impl OwnershipRecord {
     /// Creates the file. The directory may belong to the unprivileged daemon, which could put a
     /// symbolic link there. Therefore the file is always a new one.
-    pub fn create(path: &Path) -> io::Result<Self> {
+    pub(crate) fn create(path: &Path) -> io::Result<Self> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         match std::fs::remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -65,7 +65,10 @@ impl OwnershipRecord {
     }
 
     /// Replaces the content of the file.
-    pub fn write<'a>(&self, places: impl Iterator<Item = &'a InterfaceAddress>) -> io::Result<()> {
+    pub(crate) fn write<'a>(
+        &self,
+        places: impl Iterator<Item = &'a InterfaceAddress>,
+    ) -> io::Result<()> {
         let boot_id = host::boot_id().unwrap_or_default();
         let text: String = places.map(|place| Self::line(place, &boot_id)).collect();
         self.0.set_len(0)?;
@@ -73,7 +76,7 @@ impl OwnershipRecord {
     }
 
     /// Returns the line of the file for one address.
-    pub fn line(
+    pub(crate) fn line(
         InterfaceAddress { address, interface, .. }: &InterfaceAddress,
         boot: &str,
     ) -> String {
@@ -82,7 +85,7 @@ impl OwnershipRecord {
 }
 
 /// Returns true if the running kernel is this version or a later one.
-pub fn is_kernel_at_least(version: (u32, u32)) -> bool {
+pub(crate) fn is_kernel_at_least(version: (u32, u32)) -> bool {
     parse_release(&host::read_proc("sys/kernel/osrelease").unwrap_or_default()) >= version
 }
 

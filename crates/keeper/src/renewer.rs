@@ -11,7 +11,7 @@ use kube_vip_sys::packet::FrameSender;
 use std::io;
 
 #[derive(Debug)]
-pub struct FenceRenewer {
+pub(crate) struct FenceRenewer {
     rules: FenceRules,
     sender: FrameSender,
     nft: Nft,
@@ -20,7 +20,7 @@ pub struct FenceRenewer {
 }
 
 impl FenceRenewer {
-    pub fn open(rules: &FenceRules) -> io::Result<Self> {
+    pub(crate) fn open(rules: &FenceRules) -> io::Result<Self> {
         let questions = HoldSource::ALL.map(|source| {
             TIMER_ELEMENTS.map(|(family, key)| {
                 ExpiryQuestion::new(&rules.id(family), &timer_set(source), &key.to_be_bytes())
@@ -31,7 +31,10 @@ impl FenceRenewer {
 
     /// Sends the frames, and returns when the timer ends according to the kernel. `None` if it
     /// doesn't run.
-    pub fn renew(&mut self, Renewal { source, timeout, families }: Renewal) -> Option<TimerEnd> {
+    pub(crate) fn renew(
+        &mut self,
+        Renewal { source, timeout, families }: Renewal,
+    ) -> Option<TimerEnd> {
         let [ipv4, ipv6] = families;
         let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
         let used = || (0..is_used.len()).filter(|n| is_used[*n]);

@@ -19,7 +19,7 @@ use std::net::IpAddr;
 
 const TABLE_NAME_PREFIX: &str = "kube-vip_";
 pub const RESETS_SUFFIX: &str = "_resets";
-pub const SPREAD_SUFFIX: &str = "_spread";
+pub(crate) const SPREAD_SUFFIX: &str = "_spread";
 
 /// An address with `spread` or `redirect`, and where this host serves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct ServedAddress {
 
 /// Returns the tables for `redirect`, which have the keeper's `name`, and those for `spread`. Until
 /// the daemon has sent `orders`, there are none of these.
-pub fn service_tables(
+pub(crate) fn service_tables(
     name: &str,
     addresses: &[ServedAddress],
     orders: Option<&SpreadOrders>,

@@ -15,11 +15,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts that are off at the moment, each with the reason.
 #[derive(Debug, Default)]
-pub struct FailedComponents(RefCell<BTreeMap<&'static str, String>>);
+pub(crate) struct FailedComponents(RefCell<BTreeMap<&'static str, String>>);
 
 impl FailedComponents {
     /// Starts a part. If that fails, tries again until it works.
-    pub async fn start<T, E: Display>(
+    pub(crate) async fn start<T, E: Display>(
         &self,
         part: &'static str,
         mut try_start: impl FnMut() -> Result<T, E>,
@@ -42,7 +42,7 @@ impl FailedComponents {
     }
 
     /// Sets why a running part doesn't work at the moment. `None`: it works.
-    pub fn set_problem(&self, part: &'static str, reason: Option<String>) {
+    pub(crate) fn set_problem(&self, part: &'static str, reason: Option<String>) {
         match reason {
             Some(reason) => drop(self.0.borrow_mut().insert(part, reason)),
             None => drop(self.0.borrow_mut().remove(part)),
@@ -50,7 +50,7 @@ impl FailedComponents {
     }
 
     /// Returns a line for each part that is off.
-    pub fn describe(&self) -> Vec<String> {
+    pub(crate) fn describe(&self) -> Vec<String> {
         self.0.borrow().iter().map(|(part, reason)| format!("{part} is off: {reason}")).collect()
     }
 }

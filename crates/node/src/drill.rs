@@ -17,7 +17,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 const ATTEMPTS: u32 = 3;
 
 /// Has a node that doesn't hold the VIP ask at its ports. Returns that node.
-pub async fn ask_from_outside(
+pub(crate) async fn ask_from_outside(
     node: &Context,
     address: IpAddr,
     chosen: Option<u16>,
@@ -45,7 +45,11 @@ pub async fn ask_from_outside(
 }
 
 /// Asks at the ports of a VIP from this machine. Returns the first that doesn't answer, and why.
-pub async fn ask_as_client(node: &Context, address: IpAddr, chosen: Option<u16>) -> Option<String> {
+pub(crate) async fn ask_as_client(
+    node: &Context,
+    address: IpAddr,
+    chosen: Option<u16>,
+) -> Option<String> {
     let config = node.config();
     let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
         return Some("an address that its configuration lacks".to_owned());

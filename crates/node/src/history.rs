@@ -32,7 +32,7 @@ const NEWS_TIME: Duration = Duration::from_secs(60);
 /// VIPs that have come for the same reason.
 type Arrived = (Vec<IpAddr>, Arrival);
 
-pub struct SharedHistory {
+pub(crate) struct SharedHistory {
     pub log: RefCell<History>,
     /// VIPs that have arrived, but aren't recorded yet: of the configuration, and of Services.
     arrivals: [RefCell<Vec<Arrived>>; 2],
@@ -41,7 +41,7 @@ pub struct SharedHistory {
 
 impl SharedHistory {
     /// Blocks.
-    pub fn read(state_dir: &Path) -> Self {
+    pub(crate) fn read(state_dir: &Path) -> Self {
         let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
         Self {
             log: RefCell::new(history),
@@ -51,7 +51,7 @@ impl SharedHistory {
     }
 
     /// Writes the file whenever the history has changed. If that fails, only the history is lost.
-    pub async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
+    pub(crate) async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
         let path = node.config().state_dir.join(FILE_NAME);
         loop {
             self.unsaved.wait().await;
@@ -61,7 +61,7 @@ impl SharedHistory {
     }
 
     /// Returns how a VIP has come to this node.
-    pub fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
+    pub(crate) fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
         let Some((from, reason, left_at)) = hold.previous.clone() else {
             let from = self.log.borrow().last_holder(address).cloned();
             return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
@@ -84,7 +84,7 @@ impl SharedHistory {
 
     /// Records in a moment that this node has got a VIP. If it was the last holder too, that is no
     /// move but the end of a `silence`.
-    pub fn record_arrival(
+    pub(crate) fn record_arrival(
         self: &Rc<Self>,
         node: &Rc<Context>,
         address: IpAddr,
@@ -98,7 +98,7 @@ impl SharedHistory {
     }
 
     /// Records in the log, the metrics and the history that a VIP has been silent until now.
-    pub fn record_silence(
+    pub(crate) fn record_silence(
         self: &Rc<Self>,
         node: &Rc<Context>,
         address: IpAddr,
@@ -147,19 +147,19 @@ impl SharedHistory {
     }
 
     /// Records what has just happened on this node.
-    pub fn record(&self, node: &Context, event: Event) {
+    pub(crate) fn record(&self, node: &Context, event: Event) {
         let news = self.log.borrow_mut().record(node.me.clone(), event, wall_time());
         self.pass_on(node, &node.me, news);
     }
 
     /// Adds the changes that a peer has sent.
-    pub fn merge(&self, node: &Context, from: &NodeId, changes: Vec<Change>) {
+    pub(crate) fn merge(&self, node: &Context, from: &NodeId, changes: Vec<Change>) {
         let news = self.log.borrow_mut().merge(changes);
         self.pass_on(node, from, news);
     }
 
     /// Sends the whole history to a peer that has just connected.
-    pub fn share(&self, node: &Context, peer: &NodeId) {
+    pub(crate) fn share(&self, node: &Context, peer: &NodeId) {
         let changes = self.log.borrow().changes().to_vec();
         node.send(peer, PeerMessage::History(changes), Route::Connection);
     }

@@ -31,7 +31,7 @@ const GAINED_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(1)..=Durati
 const GAINED_PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct HookQueues {
+pub(crate) struct HookQueues {
     /// The last entry of each VIP in the file. It outlasts a reload that removes the VIP,
     /// because `lost` runs after that.
     vips: RefCell<BTreeMap<IpAddr, VipConfig>>,
@@ -53,27 +53,27 @@ struct HookCounts {
 
 impl HookQueues {
     /// Takes the programs from a new configuration.
-    pub fn configure(&self, vips: &[VipConfig]) {
+    pub(crate) fn configure(&self, vips: &[VipConfig]) {
         for vip in vips.iter().filter(|vip| !vip.spread.is_service) {
             self.vips.borrow_mut().insert(vip.address, vip.clone());
         }
     }
 
     /// Returns true if no program is running or queued.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.counts.borrow().values().all(|counts| counts.queued == counts.finished)
     }
 
-    pub fn failure_count(&self, address: IpAddr) -> u64 {
+    pub(crate) fn failure_count(&self, address: IpAddr) -> u64 {
         self.counts.borrow().get(&address).map_or(0, |counts| counts.failed)
     }
 
-    pub fn has_health_check(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_health_check(&self, address: IpAddr) -> bool {
         self.vips.borrow().get(&address).is_some_and(|vip| vip.health_check.is_some())
     }
 
     /// Returns why `gained` hasn't succeeded yet.
-    pub fn find_problem(&self, address: IpAddr) -> Option<String> {
+    pub(crate) fn find_problem(&self, address: IpAddr) -> Option<String> {
         let pending = self.pending.borrow();
         let (_, state) = pending.get(&address).filter(|(since, _)| now() >= *since)?;
         Some(format!("`gained` of {address} {state}"))
@@ -87,7 +87,7 @@ impl HookQueues {
     }
 
     /// Queues the program for this hook. [`AddressInput::HookEnded`] follows when it has ended.
-    pub fn queue(
+    pub(crate) fn queue(
         self: &Rc<Self>,
         node: &Rc<Context>,
         address: IpAddr,

@@ -17,7 +17,7 @@
 //! | `hooks`, `unit`, `pair`, `spread`, `leases`, … | the features. Each only sees the context |
 //! | `context`, `settings` | the configuration, the peers and the keeper |
 //! | `core` | all decisions about VIPs. Pure |
-
+#![warn(unreachable_pub)]
 // Without that feature, nothing produces the inputs that come from Kubernetes.
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
 

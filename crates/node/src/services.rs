@@ -19,7 +19,7 @@ const COUNTERS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What the forwarder's thread has last said.
 #[derive(Default)]
-pub struct Services {
+pub(crate) struct Services {
     /// The services that fail or are in doubt, and since when.
     failing: RefCell<Vec<(FailingService, Instant)>>,
     pub balancers: RefCell<Vec<BalancerStatus>>,
@@ -28,7 +28,7 @@ pub struct Services {
 }
 
 impl Services {
-    pub fn set_failing(&self, failing: &[FailingService]) {
+    pub(crate) fn set_failing(&self, failing: &[FailingService]) {
         let before = self.failing.take();
         let with_time = |new: &FailingService| {
             let known = before.iter().find(|(old, _)| old.address == new.address);
@@ -38,7 +38,7 @@ impl Services {
     }
 
     /// Returns why the services of a VIP fail, and since when.
-    pub fn explain(&self, address: IpAddr) -> Option<(String, Instant)> {
+    pub(crate) fn explain(&self, address: IpAddr) -> Option<(String, Instant)> {
         let failing = self.failing.borrow();
         let own = || failing.iter().filter(|(it, _)| it.address == address);
         let reasons: Vec<&str> = own().filter_map(|(it, _)| it.reason.as_deref()).collect();
@@ -48,7 +48,7 @@ impl Services {
     }
 
     /// Gets the state of the load balancers.
-    pub async fn refresh(&self, node: &Context) {
+    pub(crate) async fn refresh(&self, node: &Context) {
         let config = node.config();
         let counters = match config.balancers.is_empty() {
             true => Ok(Vec::new()),
@@ -76,7 +76,7 @@ impl Services {
     ///
     /// If a backend fails or recovers, the nodes notice that one after another. So a VIP only leaves
     /// when the difference has outlasted two more checks.
-    pub fn compare_backends(&self, node: &Context, peers: &[&MachineStatus]) {
+    pub(crate) fn compare_backends(&self, node: &Context, peers: &[&MachineStatus]) {
         let (config, own) = (node.config(), self.balancers.borrow());
         let before = self.without_backend.take();
         let is_listed = |vip: &&VipConfig| !vip.spread.is_service && !config.has_lease();

@@ -19,17 +19,17 @@ const HEARTBEATS_PER_LEASE: u32 = 5;
 const REMOVAL_TIME: Duration = Duration::from_millis(10);
 
 /// Returns all nodes of a configuration, starting with this one.
-pub fn all_nodes(config: &Config) -> impl Iterator<Item = &ClusterNode> {
+pub(crate) fn all_nodes(config: &Config) -> impl Iterator<Item = &ClusterNode> {
     std::iter::once(&config.local).chain(&config.remotes)
 }
 
 /// Returns the id for a name in the configuration, which was checked.
-pub fn node_id(name: &str) -> NodeId {
+pub(crate) fn node_id(name: &str) -> NodeId {
     NodeId::new(name).unwrap_or_default()
 }
 
 /// Returns the nodes that should belong to the cluster.
-pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
+pub(crate) fn configured_nodes(config: &Config) -> ConfiguredNodes {
     let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).collect();
     let voter_choice = config.voter_names().map(|names| VoterChoice {
         bootstrap: names.bootstrap,
@@ -41,7 +41,7 @@ pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
     ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).collect(), voter_choice }
 }
 
-pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {
+pub(crate) fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {
     let member =
         |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
     PeerNetworkSettings {
@@ -54,7 +54,7 @@ pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings
     }
 }
 
-pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
+pub(crate) fn address_settings(config: &Config) -> Vec<AddressSettings> {
     let settings = |vip: &VipConfig| {
         let is_service = vip.spread.is_service;
         let place = vip.prefer.0.iter().position(|id| *id == config.local.id);
@@ -96,7 +96,7 @@ fn hold_time(lease: Duration) -> Duration {
 /// Returns the timing with and without a kernel fence.
 ///
 /// Without it, the next holder has to wait until the kernel has removed the VIPs of a dead one.
-pub fn timing(config: &Config) -> Timings {
+pub(crate) fn timing(config: &Config) -> Timings {
     let lease = shortest_lease(config);
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
@@ -106,7 +106,7 @@ pub fn timing(config: &Config) -> Timings {
 }
 
 /// Returns the longest lease that a node with this configuration can ask for.
-pub fn longest_lease(config: &Config) -> Duration {
+pub(crate) fn longest_lease(config: &Config) -> Duration {
     timing(config).unfenced.lease
 }
 
@@ -118,7 +118,7 @@ pub fn max_hold_time(config: &Config) -> Duration {
 }
 
 /// Returns how late this node can react without losing what it holds.
-pub fn hold_margin(config: &Config) -> Duration {
+pub(crate) fn hold_margin(config: &Config) -> Duration {
     let lease = shortest_lease(config);
     hold_time(lease).saturating_sub(lease / HEARTBEATS_PER_LEASE)
 }

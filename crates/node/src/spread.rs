@@ -39,7 +39,7 @@ const DRAIN_START_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// This node's part in serving VIPs together.
 #[derive(Default)]
-pub struct SpreadWork {
+pub(crate) struct SpreadWork {
     /// The connection to the keeper's worker.
     link: OnceCell<AsyncFd<OwnedFd>>,
     report: RefCell<SpreadReport>,
@@ -55,7 +55,7 @@ pub struct SpreadWork {
 
 /// A node of a cluster, as far as it serves VIPs together with the others.
 #[derive(Clone)]
-pub struct Spread {
+pub(crate) struct Spread {
     pub node: Rc<Context>,
     pub cluster: Rc<Cluster>,
     pub work: Rc<SpreadWork>,
@@ -63,13 +63,13 @@ pub struct Spread {
 
 impl Spread {
     /// Stops or continues to take new clients.
-    pub fn set_draining(&self, is_draining: bool) {
+    pub(crate) fn set_draining(&self, is_draining: bool) {
         self.work.is_draining.set(is_draining && self.any_table(&|_| true));
         self.node.notify_change();
     }
 
     /// Receives the reports of the keeper's worker, until that has ended.
-    pub async fn follow_reports(self, socket: OwnedFd) {
+    pub(crate) async fn follow_reports(self, socket: OwnedFd) {
         let Ok(socket) = AsyncFd::new(socket) else { return };
         let link = self.work.link.get_or_init(|| socket);
         loop {
@@ -102,7 +102,7 @@ impl Spread {
     }
 
     /// Keeps the log and the kernel up to date. Sleeps while no VIP is served by all nodes.
-    pub async fn maintain_slots(self) {
+    pub(crate) async fn maintain_slots(self) {
         let Self { node, cluster, work } = &self;
         let (mut losses, mut sent, mut leading_since) = (Vec::new(), None, now());
         let mut logged: Vec<String> = Vec::new();
@@ -246,7 +246,7 @@ impl Spread {
     }
 
     /// Waits until the kernel has this version of the slots, or a newer one.
-    pub async fn confirm_slots(&self, version: u64) -> ConsensusResponse {
+    pub(crate) async fn confirm_slots(&self, version: u64) -> ConsensusResponse {
         let is_known = || {
             let report = self.work.report.borrow();
             (report.version >= version || report.addresses.is_empty()).then_some(())
@@ -256,7 +256,7 @@ impl Spread {
     }
 
     /// Returns true if a node has clients, or may get some, that others could serve.
-    pub fn must_drain(&self, node: &NodeId) -> bool {
+    pub(crate) fn must_drain(&self, node: &NodeId) -> bool {
         self.any_table(&|table| {
             table.server(node).is_some()
                 && table.servers.iter().any(|server| server.node != *node && server.is_open())
@@ -269,7 +269,7 @@ impl Spread {
 
     /// Waits until a node that takes no new clients has no connections left, at most for `limit`.
     /// Returns false if it still has some.
-    pub async fn wait_until_drained(&self, node: &NodeId, limit: Duration) -> bool {
+    pub(crate) async fn wait_until_drained(&self, node: &NodeId, limit: Duration) -> bool {
         let started = now();
         loop {
             let is_drained = || (!self.must_drain(node)).then_some(());
@@ -286,7 +286,7 @@ impl Spread {
     }
 
     /// Returns how far this node's drain has come.
-    pub fn drain_status(&self) -> Option<DrainStatus> {
+    pub(crate) fn drain_status(&self) -> Option<DrainStatus> {
         let since = self.work.draining_since.get().filter(|_| self.must_drain(&self.node.me))?;
         let report = self.work.report.borrow();
         let counts = report.addresses.iter().filter_map(|it| it.busy).map(|it| it.connections);
@@ -294,12 +294,12 @@ impl Spread {
         Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
     }
 
-    pub fn servers(&self, address: IpAddr) -> Vec<ServerStatus> {
+    pub(crate) fn servers(&self, address: IpAddr) -> Vec<ServerStatus> {
         self.cluster.consensus.state().spread.table(address).map(server_status).unwrap_or_default()
     }
 
     /// Returns why this node isn't among the servers of a VIP, if that is a problem.
-    pub fn find_problem(&self, vip: &VipConfig) -> Option<String> {
+    pub(crate) fn find_problem(&self, vip: &VipConfig) -> Option<String> {
         let (Self { node, cluster, .. }, address) = (self, vip.address);
         if vip.spread.ports.is_empty() {
             return None;

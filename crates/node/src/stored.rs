@@ -8,12 +8,12 @@ use std::io;
 use std::path::Path;
 
 /// Returns `None` if the file is missing or damaged. Blocks.
-pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     encoding::decode_file(&std::fs::read(path).ok()?)
 }
 
 /// Replaces the file, and waits until that is on the disk.
-pub async fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let (path, bytes) = (path.to_owned(), encoding::encode_file(value)?);
     runtime::run_blocking(move || file::replace_file(&path, &bytes))
         .await

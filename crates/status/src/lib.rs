@@ -1,5 +1,6 @@
 //! The status of a running node and its cluster as one value, [`NodeStatus`], and all views of it:
 //! text, JSON and metrics. Pure.
+#![warn(unreachable_pub)]
 
 pub mod alarm; // what the log says when VIPs get no answer, or are at risk
 pub mod cluster_status; // for each VIP and machine: could it serve now?

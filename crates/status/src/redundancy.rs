@@ -217,7 +217,7 @@ fn explain_too_few(s: &NodeStatus) -> String {
 
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a
 /// vote need no connection between them.
-pub fn broken_links(s: &NodeStatus) -> Vec<String> {
+pub(crate) fn broken_links(s: &NodeStatus) -> Vec<String> {
     let running: Vec<&MachineStatus> = s.machines().filter(|it| it.is_running).collect();
     let pairs =
         running.iter().enumerate().flat_map(|(n, b)| running[..n].iter().map(move |a| (*a, *b)));

@@ -35,7 +35,7 @@ pub fn keep_only_capabilities(wanted: CapabilitySet) -> io::Result<()> {
 
 /// Clears the ambient set, so that programs which this process starts as other users don't inherit
 /// its capabilities.
-pub fn clear_ambient() {
+pub(crate) fn clear_ambient() {
     // fails only before Linux 4.3, which has no ambient set
     let _ = thread::clear_ambient_capability_set();
 }
@@ -109,7 +109,7 @@ pub fn find_login(name: &str) -> io::Result<UserLogin> {
 impl UserLogin {
     /// Makes `command` run as this user, with the user's groups and without other capabilities. The
     /// calling process must be root's.
-    pub fn configure_command(&self, command: &mut Command) -> io::Result<()> {
+    pub(crate) fn configure_command(&self, command: &mut Command) -> io::Result<()> {
         let Self { user, groups } = self;
         command.env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
         // In a user namespace setgroups(2) may be forbidden, even if it wouldn't change anything.

@@ -142,18 +142,18 @@ impl EpollWaker {
 
     /// Must be called before the thread sleeps. Returns false if it must not sleep, because there
     /// was a notification.
-    pub fn try_sleep(&self) -> bool {
+    pub(crate) fn try_sleep(&self) -> bool {
         self.state.compare_exchange(AWAKE, ASLEEP, SeqCst, SeqCst).is_ok()
     }
 
     /// Must be called when the thread has woken up: notifications don't need a write any more. One
     /// that arrived during the sleep isn't lost.
-    pub fn end_sleep(&self) {
+    pub(crate) fn end_sleep(&self) {
         let _ = self.state.compare_exchange(ASLEEP, AWAKE, SeqCst, SeqCst);
     }
 
     /// Returns true if there was a notification since the last call.
-    pub fn take_notification(&self) -> bool {
+    pub(crate) fn take_notification(&self) -> bool {
         self.state.swap(AWAKE, SeqCst) == NOTIFIED
     }
 }

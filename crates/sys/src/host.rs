@@ -121,7 +121,7 @@ pub fn list_listeners(is_udp: bool) -> Vec<SocketAddr> {
 }
 
 /// Returns the local address in a line of /proc/net/tcp or udp, if there is no remote one.
-pub(crate) fn parse_listener(line: &str) -> Option<SocketAddr> {
+fn parse_listener(line: &str) -> Option<SocketAddr> {
     let mut fields = line.split_whitespace().skip(1);
     let (hex, port) = fields.next()?.split_once(':')?;
     fields.next().filter(|remote| remote.ends_with(":0000"))?;

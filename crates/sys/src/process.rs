@@ -66,7 +66,7 @@ pub fn fork_task(keep: &impl AsRawFd, task: impl FnOnce()) -> io::Result<()> {
 
 /// Lets a process of [`fork_task`] run on when its parent has ended. It needs another way to notice
 /// when it must end.
-pub fn outlive_parent() {
+pub(crate) fn outlive_parent() {
     let _ = nix::sys::prctl::set_pdeathsig(None);
 }
 
@@ -135,13 +135,13 @@ impl AsFd for SignalReader {
 }
 
 /// Blocks all signals in this thread. Only SIGKILL and SIGSTOP still work.
-pub fn block_all_signals() {
+pub(crate) fn block_all_signals() {
     let _ = SigSet::all().thread_set_mask();
 }
 
 /// Makes `command` start without blocked signals. Otherwise it would inherit those that this thread
 /// blocks.
-pub fn unblock_signals_for(command: &mut Command) {
+pub(crate) fn unblock_signals_for(command: &mut Command) {
     // SAFETY: only async-signal-safe functions are allowed between fork and exec, and this is one.
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
 }

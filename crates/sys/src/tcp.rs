@@ -78,7 +78,7 @@ pub fn reserve_port(address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-pub(super) fn set_freebind(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+fn set_freebind(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     if address.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }
 }
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Maximum number of checks that run at once, each with a descriptor. Others wait.
 ///
 /// With a thousand dead backends, checking all of them once takes 16 × `timeout`.
-pub const MAX_PARALLEL_CHECKS: usize = 64;
+pub(crate) const MAX_PARALLEL_CHECKS: usize = 64;
 
 /// The first checks of new backends are spread over this time per backend, at most over
 /// [`MAX_START_SPREAD`].
@@ -120,7 +120,7 @@ impl HealthChecker {
     /// Checks these backends from now on, and no others. Backends without a check are skipped.
     ///
     /// Checks that haven't changed continue. New ones start soon.
-    pub fn check_backends(&self, backends: Vec<CheckedBackend>) {
+    pub(crate) fn check_backends(&self, backends: Vec<CheckedBackend>) {
         let request_check = |backend: CheckedBackend| {
             let build_probe = |check| {
                 let probe = HealthProbe::new(check, backend.address, &backend.target);
@@ -146,7 +146,7 @@ impl HealthChecker {
     }
 
     /// Runs these checks from now on, and no others. Checks that haven't changed continue.
-    pub fn set_checks(&self, requested: Vec<RequestedCheck>) {
+    pub(crate) fn set_checks(&self, requested: Vec<RequestedCheck>) {
         let (mut running, mut checks) = (self.checks.take(), HashMap::new());
         let start_spread = START_SPREAD_PER_CHECK
             .saturating_mul(u32::try_from(requested.len()).unwrap_or(u32::MAX))
@@ -174,7 +174,7 @@ impl HealthChecker {
     }
 
     /// Runs the next round of all checks now.
-    pub fn check_now(&self) {
+    pub(crate) fn check_now(&self) {
         self.context.hurry.notify(usize::MAX);
     }
 

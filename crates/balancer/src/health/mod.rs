@@ -21,11 +21,12 @@ mod tests;
 mod tls;
 mod vip;
 
+pub(crate) use checker::MAX_PARALLEL_CHECKS;
 pub use checker::{
-    CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding,
-    MAX_PARALLEL_CHECKS, RequestedCheck,
+    CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };
 pub use client::{ClientPort, visit_balancer};
 pub(crate) use probe::ONLY_AT_NODE_ADDRESS;
 pub use protocol::judge_response;
-pub use vip::{build_vip_checks, probe_services_once};
+pub(crate) use vip::build_vip_checks;
+pub use vip::probe_services_once;

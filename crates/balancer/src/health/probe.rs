@@ -19,7 +19,7 @@ use std::time::Duration;
 const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
 
 /// Begins the reason if a service works on the holder, but not where its clients arrive.
-pub const ONLY_AT_NODE_ADDRESS: &str = "it runs, but doesn't answer at the VIP";
+pub(crate) const ONLY_AT_NODE_ADDRESS: &str = "it runs, but doesn't answer at the VIP";
 
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Returns the checks of the services that `address` follows on this node.
 ///
 /// `was_up` returns true if the service with this key has worked so far.
-pub fn build_vip_checks(
+pub(crate) fn build_vip_checks(
     address: IpAddr,
     health_check: &VipHealthCheck,
     node_address: IpAddr,

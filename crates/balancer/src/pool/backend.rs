@@ -9,16 +9,16 @@ use std::time::Duration;
 
 /// How long a backend comes last after a failed connect. So a dead backend delays one connection
 /// per second instead of all.
-pub const CONNECT_BACKOFF: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_BACKOFF: Duration = Duration::from_secs(1);
 /// The same for UDP, where it takes this long to learn whether a backend can be reached.
-pub const UDP_BACKOFF: Duration = Duration::from_secs(5);
+pub(crate) const UDP_BACKOFF: Duration = Duration::from_secs(5);
 /// How often failed connects may log that a backend is down, because its state may change with
 /// every client.
-pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the health checks say about a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckState {
+pub(crate) enum CheckState {
     /// There is no result yet, so it gets no clients.
     Pending,
     /// Also if the load balancer has no checks.
@@ -30,7 +30,7 @@ pub enum CheckState {
 ///
 /// A host name with several addresses becomes several of these.
 #[derive(Debug)]
-pub struct PoolBackend {
+pub(crate) struct PoolBackend {
     pub address: SocketAddr,
     /// The address or host name in the configuration.
     pub target: BackendTarget,
@@ -57,7 +57,7 @@ pub struct PoolBackend {
 }
 
 impl PoolBackend {
-    pub fn new(address: SocketAddr, backend: &BackendConfig) -> Self {
+    pub(crate) fn new(address: SocketAddr, backend: &BackendConfig) -> Self {
         Self {
             address,
             target: backend.target.clone(),
@@ -79,14 +79,14 @@ impl PoolBackend {
     }
 
     /// Applies a changed configuration.
-    pub fn configure(&mut self, backend: &BackendConfig) {
+    pub(crate) fn configure(&mut self, backend: &BackendConfig) {
         (self.weight, self.max_connections, self.backup) =
             (backend.weight, backend.max_connections, backend.backup);
         self.target.clone_from(&backend.target);
         self.draining = false;
     }
 
-    pub fn state(&self) -> BackendState {
+    pub(crate) fn state(&self) -> BackendState {
         if self.draining {
             BackendState::Draining
         } else if self.is_down() {
@@ -99,22 +99,22 @@ impl PoolBackend {
     }
 
     /// Returns true if the backend is configured, and passes its checks.
-    pub fn is_usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         !self.draining && self.checks == CheckState::Passing
     }
 
     /// Returns true if the backend can get connections, apart from its `maxConnections` and failed
     /// connects.
-    pub fn can_take_connections(&self) -> bool {
+    pub(crate) fn can_take_connections(&self) -> bool {
         self.is_usable() && self.weight > 0
     }
 
     /// Returns true if the backend comes last because a connect failed.
-    pub fn is_backing_off(&self, now: Instant) -> bool {
+    pub(crate) fn is_backing_off(&self, now: Instant) -> bool {
         self.backoff_until.is_some_and(|until| now < until)
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.max_connections.is_some_and(|max| self.open_connections >= u64::from(max))
     }
 
@@ -122,7 +122,7 @@ impl PoolBackend {
     ///
     /// After a backoff, only one connection tries the backend again. The others wait for its
     /// result, so this extends the backoff.
-    pub fn on_connect_started(&mut self, backoff_end: Instant) {
+    pub(crate) fn on_connect_started(&mut self, backoff_end: Instant) {
         self.open_connections += 1;
         if let Some(until) = &mut self.backoff_until {
             *until = (*until).max(backoff_end);
@@ -130,13 +130,13 @@ impl PoolBackend {
     }
 
     /// Returns true if this is the first failure since the last success.
-    pub fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
+    pub(crate) fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
         self.connect_failures += 1;
         self.backoff_until.replace(backoff_end).is_none()
     }
 
     /// Returns true if failed connects may be logged now, and remembers that they were.
-    pub fn can_log_down(&mut self, now: Instant) -> bool {
+    pub(crate) fn can_log_down(&mut self, now: Instant) -> bool {
         let can_log = self.logged_state != BackendState::Down
             && self.down_logged_at.is_none_or(|at| now.since(at) >= DOWN_LOG_INTERVAL);
         if can_log {
@@ -147,7 +147,7 @@ impl PoolBackend {
 
     /// Must be called when health checks succeed, or when they are removed from the configuration.
     /// Returns true if checks failed before. Then earlier failed connects don't count any more.
-    pub fn mark_healthy(&mut self) -> bool {
+    pub(crate) fn mark_healthy(&mut self) -> bool {
         let was_failing =
             std::mem::replace(&mut self.checks, CheckState::Passing) == CheckState::Failing;
         if was_failing {
@@ -157,20 +157,20 @@ impl PoolBackend {
     }
 
     /// Returns true if health checks or the last connect failed.
-    pub fn is_down(&self) -> bool {
+    pub(crate) fn is_down(&self) -> bool {
         self.checks == CheckState::Failing || self.backoff_until.is_some()
     }
 
     /// Ends the effect of a failed connect if the backoff is over. For a good health check of a
     /// backend whose checks didn't fail.
-    pub fn on_check_passed(&mut self, now: Instant) {
+    pub(crate) fn on_check_passed(&mut self, now: Instant) {
         if self.backoff_until.is_some_and(|until| now >= until) {
             self.clear_failure();
         }
     }
 
     /// Forgets that a connect failed.
-    pub fn clear_failure(&mut self) {
+    fn clear_failure(&mut self) {
         (self.down_reason, self.backoff_until) = (None, None);
     }
 }

@@ -9,11 +9,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 /// The latest addresses of host names, or why a name has none.
-pub type ResolvedHosts = BTreeMap<String, io::Result<Vec<IpAddr>>>;
+pub(crate) type ResolvedHosts = BTreeMap<String, io::Result<Vec<IpAddr>>>;
 
 /// The differences between the old and the new configuration of a pool.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PoolChanges {
+pub(crate) struct PoolChanges {
     pub joined: Vec<SocketAddr>,
     /// Backends that were removed from the configuration, each with its number of open connections.
     pub left: Vec<(SocketAddr, u64)>,
@@ -22,7 +22,11 @@ pub struct PoolChanges {
 impl BackendPool {
     /// Applies a load balancer's configuration. Connections to backends that are no longer in it
     /// continue.
-    pub fn configure(&mut self, balancer: &BalancerConfig, hosts: &ResolvedHosts) -> PoolChanges {
+    pub(crate) fn configure(
+        &mut self,
+        balancer: &BalancerConfig,
+        hosts: &ResolvedHosts,
+    ) -> PoolChanges {
         (self.balance, self.has_checks) = (balancer.balance, !balancer.health_checks.is_empty());
         self.is_udp = balancer.udp;
         self.serving_tier =

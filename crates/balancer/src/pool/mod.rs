@@ -26,10 +26,10 @@ mod random_walk;
 mod tests;
 
 use backend::CheckState;
-pub use backend::PoolBackend;
+pub(crate) use backend::PoolBackend;
 use kube_vip_status::BackendState;
-pub use merge::{PoolChanges, ResolvedHosts};
-pub use policy::hash_client;
+pub(crate) use merge::{PoolChanges, ResolvedHosts};
+pub(crate) use policy::hash_client;
 
 use super::client_address::ClientAddress;
 use kube_vip_config::{BackendTarget, BalancePolicy};
@@ -38,11 +38,11 @@ use policy::{BackendCandidate, pick_candidate};
 use std::net::SocketAddr;
 
 /// A slot number that no backend has.
-pub const NO_BACKEND_SLOT: u16 = u16::MAX;
+pub(crate) const NO_BACKEND_SLOT: u16 = u16::MAX;
 
 /// The connection that needs a backend.
 #[derive(Debug)]
-pub struct PickRequest<'a> {
+pub(crate) struct PickRequest<'a> {
     pub now: Instant,
     pub client: &'a ClientAddress,
     /// Backends that this connection has tried. The chosen one is added.
@@ -54,25 +54,25 @@ pub struct PickRequest<'a> {
 /// Slots from 64 on share these bits. So with more than 64 backends, a connection fails after at
 /// most 64 tries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TriedBackends(u64);
+pub(crate) struct TriedBackends(u64);
 
 impl TriedBackends {
-    pub const fn contains(self, slot: usize) -> bool {
+    pub(crate) const fn contains(self, slot: usize) -> bool {
         self.0 & (1 << (slot % 64)) != 0
     }
 
-    pub const fn insert(&mut self, slot: usize) {
+    pub(crate) const fn insert(&mut self, slot: usize) {
         self.0 |= 1 << (slot % 64);
     }
 
-    pub const fn is_empty(self) -> bool {
+    pub(crate) const fn is_empty(self) -> bool {
         self.0 == 0
     }
 }
 
 /// A new state of a backend, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackendChange {
+pub(crate) struct BackendChange {
     pub address: SocketAddr,
     /// The host name in the configuration, if there is one. Several names may have this address.
     pub host: Option<String>,
@@ -95,7 +95,7 @@ struct PoolTier {
 
 /// The backends of one balancer.
 #[derive(Debug, Default)]
-pub struct BackendPool {
+pub(crate) struct BackendPool {
     slots: Vec<Option<PoolBackend>>,
     /// Slots in the order of the configuration, followed by draining backends.
     order: Vec<u16>,
@@ -115,7 +115,7 @@ impl BackendPool {
     ///
     /// Backends whose latest connect failed come last. With health checks they still come before
     /// the backups, so that one lost connect doesn't move everybody to a backup.
-    pub fn pick_backend(&mut self, request: &mut PickRequest<'_>) -> Option<u16> {
+    pub(crate) fn pick_backend(&mut self, request: &mut PickRequest<'_>) -> Option<u16> {
         let attempts = match self.has_checks {
             true => [(0, false), (0, true), (1, false), (1, true)],
             false => [(0, false), (1, false), (0, true), (1, true)],
@@ -142,7 +142,7 @@ impl BackendPool {
     /// checks count against a backend, so that one lost connect doesn't reset everybody.
     ///
     /// [stand by]: Self::is_standing_by
-    pub fn choose_tier(&mut self, now: Instant) -> bool {
+    pub(crate) fn choose_tier(&mut self, now: Instant) -> bool {
         let Some(old) = self.serving_tier.filter(|_| !self.awaits_checks()) else { return false };
         let has = |tier: usize, condition: &dyn Fn(&PoolBackend) -> bool| {
             self.tiers[tier].ring.iter().filter_map(|&slot| self.get(slot)).any(condition)
@@ -162,24 +162,24 @@ impl BackendPool {
     }
 
     /// Returns true if the backend may have no clients, because the other tier serves.
-    pub fn is_standing_by(&self, backend: &PoolBackend) -> bool {
+    pub(crate) fn is_standing_by(&self, backend: &PoolBackend) -> bool {
         self.serving_tier.is_some_and(|tier| tier != usize::from(backend.backup))
     }
 
     /// Returns true if new clients should wait: no normal backend works yet, and one hasn't been
     /// checked.
-    pub fn awaits_checks(&self) -> bool {
+    pub(crate) fn awaits_checks(&self) -> bool {
         self.tiers[0].ring.is_empty() && self.backends().any(|it| it.checks == CheckState::Pending)
     }
 
     /// Returns true if a backend may get connections, according to its checks.
-    pub fn has_usable_backend(&self) -> bool {
+    pub(crate) fn has_usable_backend(&self) -> bool {
         self.tiers.iter().any(|tier| !tier.ring.is_empty())
     }
 
     /// Returns true if a new connection should wait, because all backends that could take it have
     /// reached their `maxConnections`.
-    pub fn is_full(&self, now: Instant) -> bool {
+    pub(crate) fn is_full(&self, now: Instant) -> bool {
         let mut usable = self
             .tiers
             .iter()
@@ -226,7 +226,7 @@ impl BackendPool {
     }
 
     /// Must be called when the connect to the backend in `slot` has succeeded.
-    pub fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
+    pub(crate) fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
         let backend = self.get_mut(slot)?;
         backend.connect_successes += 1;
         if backend.backoff_until.take().is_some() && backend.checks != CheckState::Failing {
@@ -238,7 +238,7 @@ impl BackendPool {
     /// Must be called instead of [`BackendPool::on_connection_closed`] when a connect has failed.
     ///
     /// Returns changes only from time to time if connects alternately fail and succeed.
-    pub fn on_connect_failed(
+    pub(crate) fn on_connect_failed(
         &mut self,
         slot: u16,
         now: Instant,
@@ -257,7 +257,7 @@ impl BackendPool {
     }
 
     /// Must be called when a connection has ended, or when its connect was cancelled.
-    pub fn on_connection_closed(&mut self, slot: u16) {
+    pub(crate) fn on_connection_closed(&mut self, slot: u16) {
         let Some(backend) = self.get_mut(slot) else { return };
         backend.open_connections -= 1;
         if backend.draining && backend.open_connections == 0 {
@@ -269,7 +269,7 @@ impl BackendPool {
     ///
     /// It applies to all backends with this address and target. Another host name with the same
     /// address has its own checks.
-    pub fn on_health_result(
+    pub(crate) fn on_health_result(
         &mut self,
         (address, target): (SocketAddr, &BackendTarget),
         is_up: bool,
@@ -313,12 +313,12 @@ impl BackendPool {
         })
     }
 
-    pub fn get(&self, slot: u16) -> Option<&PoolBackend> {
+    pub(crate) fn get(&self, slot: u16) -> Option<&PoolBackend> {
         self.slots.get(usize::from(slot))?.as_ref()
     }
 
     /// Returns the slots of the backends that fulfil a condition.
-    pub fn find_slots(&self, condition: impl Fn(&PoolBackend) -> bool) -> Vec<u16> {
+    pub(crate) fn find_slots(&self, condition: impl Fn(&PoolBackend) -> bool) -> Vec<u16> {
         let is_match = |slot: &u16| self.get(*slot).is_some_and(&condition);
         self.order.iter().copied().filter(is_match).collect()
     }
@@ -328,7 +328,7 @@ impl BackendPool {
     }
 
     /// Returns all backends in the order of the configuration, followed by draining ones.
-    pub fn backends(&self) -> impl Iterator<Item = &PoolBackend> {
+    pub(crate) fn backends(&self) -> impl Iterator<Item = &PoolBackend> {
         self.order.iter().filter_map(|&slot| self.get(slot))
     }
 

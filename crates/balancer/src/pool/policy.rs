@@ -10,14 +10,14 @@ use std::net::SocketAddr;
 
 /// A backend that can take the connection.
 #[derive(Clone, Copy, Debug)]
-pub struct BackendCandidate {
+pub(crate) struct BackendCandidate {
     pub ring_index: usize,
     pub slot: usize,
     /// At least 1.
     pub weight: u64,
 }
 
-pub fn pick_candidate(
+pub(crate) fn pick_candidate(
     balance: BalancePolicy,
     slots: &mut [Option<PoolBackend>],
     candidates: &[BackendCandidate],
@@ -110,12 +110,12 @@ fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
 }
 
 /// Hashes a client's address without its port.
-pub fn hash_client(ip: &[u8; 16]) -> u64 {
+pub(crate) fn hash_client(ip: &[u8; 16]) -> u64 {
     hash_bytes(*ip)
 }
 
 /// Hashes a backend's address and port.
-pub fn hash_backend(address: SocketAddr) -> u64 {
+pub(crate) fn hash_backend(address: SocketAddr) -> u64 {
     hash_bytes(ipv6_mapped_octets(address.ip()).into_iter().chain(address.port().to_be_bytes()))
 }
 

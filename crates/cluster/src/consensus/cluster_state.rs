@@ -43,7 +43,7 @@ impl ClusterState {
     }
 
     /// Applies the next log entry.
-    pub fn apply_entry(&mut self, entry: &LogEntry) {
+    pub(crate) fn apply_entry(&mut self, entry: &LogEntry) {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => self.apply_command(&entry.log_id, command.clone()),
@@ -54,7 +54,7 @@ impl ClusterState {
         }
     }
 
-    pub fn apply_command(&mut self, id: &LogId, command: ClusterCommand) {
+    pub(crate) fn apply_command(&mut self, id: &LogId, command: ClusterCommand) {
         match command {
             ClusterCommand::Handover { address, to, node, ordered_by } => {
                 self.handovers.insert(address, Handover { number: id.index, to, node, ordered_by });
@@ -78,7 +78,7 @@ impl ClusterState {
 }
 
 /// Converts openraft's id of a log entry to the one that the rest of the program uses.
-pub fn entry_id(id: &LogId) -> EntryId {
+pub(crate) fn entry_id(id: &LogId) -> EntryId {
     EntryId { term: id.leader_id.term, leader: id.leader_id.node_id.clone(), index: id.index }
 }
 

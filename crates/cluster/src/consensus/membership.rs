@@ -64,7 +64,7 @@ impl MembershipHistory {
 
 impl RaftSupervisor {
     /// Runs until this node stops.
-    pub async fn maintain_membership(self: Rc<Self>) {
+    pub(crate) async fn maintain_membership(self: Rc<Self>) {
         let (mut history, mut interval) = (None, FIRST_MEMBERSHIP_INTERVAL);
         while !self.is_stopping() {
             let pause = if self.client.store.is_empty() {
@@ -83,7 +83,7 @@ impl RaftSupervisor {
     }
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
-    pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
+    pub(crate) async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
         let mut ids = self.configured_ids();
         ids.extend(
             self.client

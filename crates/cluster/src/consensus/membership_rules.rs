@@ -19,7 +19,7 @@ const MAX_CHOSEN_VOTERS: usize = 5;
 /// - a quorum of the bootstrap nodes answered (including `me`),
 /// - no node that answered has a log, and all have the same bootstrap nodes in their configuration, and
 /// - `me` has the lowest id of them.
-pub fn is_bootstrap_node(
+pub(crate) fn is_bootstrap_node(
     me: &NodeId,
     configured: &ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
@@ -36,7 +36,7 @@ pub fn is_bootstrap_node(
 
 /// A change to the list of members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
+pub(crate) enum MembershipChange {
     /// Finishes a change that an earlier leader began.
     FinishChange(BTreeSet<NodeId>),
     /// The nodes get the log, but no vote yet.
@@ -51,7 +51,7 @@ pub enum MembershipChange {
 /// Returns the leader's next change, if one is needed. `answers`: what the nodes reported just now,
 /// including this one. `index`: that of the list's entry. `lost`: the nodes that have been silent for
 /// a long time.
-pub fn next_change<'a>(
+pub(crate) fn next_change<'a>(
     me: &NodeId,
     index: u64,
     list: &Membership,
@@ -93,7 +93,7 @@ pub fn next_change<'a>(
 }
 
 /// Returns true if the list is what the configuration asks for, as long as no node fails.
-pub fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
+pub(crate) fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
     let voters: BTreeSet<NodeId> = list.voter_ids().collect();
     match configured.voter_choice.as_ref() {
         None => voters == configured.ids,
@@ -233,12 +233,12 @@ fn has_quorum_with(
 /// A member that lost its state doesn't know how the list has changed since. So it accepts a leader
 /// or candidate only if the voters are the nodes in its own configuration. A member without a vote
 /// may accept any.
-pub fn voters_fingerprint_for(list: &Membership, id: &NodeId) -> Option<u64> {
+pub(crate) fn voters_fingerprint_for(list: &Membership, id: &NodeId) -> Option<u64> {
     list.voter_ids().any(|voter| voter == *id).then(|| node_set_fingerprint(list.voter_ids()))
 }
 
 /// Returns a fingerprint that differs for different sets of nodes.
-pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
+pub(crate) fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
     let ids: BTreeSet<NodeId> = ids.into_iter().collect();
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
@@ -247,7 +247,7 @@ pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
 ///
 /// A node that has missed a change of `lease` may have a lease that only some voters know of. But
 /// every quorum that answers includes one of them.
-pub fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
+pub(crate) fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
     let longest = answers.values().map(|info| info.longest_lease).max();
     longest.unwrap_or(MAX_LEASE).min(MAX_LEASE) * 5 / 4
 }

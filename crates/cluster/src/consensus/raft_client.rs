@@ -24,7 +24,7 @@ use std::time::Duration;
 /// Minimum duration of a failed request. openraft repeats some of them immediately.
 const RPC_FAILURE_DELAY: Duration = Duration::from_millis(20);
 /// What is needed to reach the other members.
-pub struct RaftClient {
+pub(crate) struct RaftClient {
     pub me: NodeId,
     pub transport: Rc<dyn ConsensusTransport>,
     pub store: RaftStore,
@@ -38,20 +38,20 @@ pub struct RaftClient {
 impl RaftClient {
     /// Returns false if the log belongs to another bootstrap than the configured one. It must not be
     /// sent to other nodes then.
-    pub fn has_current_log(&self) -> bool {
+    pub(crate) fn has_current_log(&self) -> bool {
         self.configured.borrow().voter_choice.as_ref().is_none_or(|choice| {
             choice.bootstrap.is_some() && choice.bootstrap == self.store.saved().bootstrap
         })
     }
 
     /// Returns true if this node is the only voter of a new cluster.
-    pub fn bootstraps_alone(&self) -> bool {
+    pub(crate) fn bootstraps_alone(&self) -> bool {
         self.configured.borrow().bootstrap_nodes().iter().eq([&self.me])
     }
 }
 
 /// Logs refused data once per member and reason.
-pub struct RefusalLog(LogOnce<(NodeId, RaftRefusal)>);
+pub(crate) struct RefusalLog(LogOnce<(NodeId, RaftRefusal)>);
 
 impl Default for RefusalLog {
     fn default() -> Self {
@@ -61,7 +61,7 @@ impl Default for RefusalLog {
 
 impl RefusalLog {
     /// Logs a refusal if it is new. Returns the text for the sender.
-    pub fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
+    pub(crate) fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
         if self.0.should_log(now(), (from.clone(), reason)) {
             warn!(
                 "refused data for the members' log from {from}: {reason} (is its state directory damaged?)"
@@ -72,9 +72,9 @@ impl RefusalLog {
 }
 
 /// Creates a [`RaftPeer`] for each member. Never blocks, because openraft waits for it.
-pub struct RaftPeerFactory(pub Rc<RaftClient>);
+pub(crate) struct RaftPeerFactory(pub Rc<RaftClient>);
 
-pub struct RaftPeer {
+pub(crate) struct RaftPeer {
     client: Rc<RaftClient>,
     target: NodeId,
 }

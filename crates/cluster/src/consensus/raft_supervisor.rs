@@ -40,7 +40,7 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node's member, whether or not raft is running.
-pub struct RaftSupervisor {
+pub(crate) struct RaftSupervisor {
     pub client: Rc<RaftClient>,
     /// Notified when other nodes are configured.
     pub reconfigured: Notify,
@@ -62,7 +62,7 @@ pub struct RaftSupervisor {
 }
 
 impl RaftSupervisor {
-    pub async fn start(
+    pub(crate) async fn start(
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
     ) -> Result<Rc<Self>, StorageError> {
@@ -98,7 +98,7 @@ impl RaftSupervisor {
     }
 
     /// Writes the state to the disk and starts raft with it.
-    pub async fn start_raft(&self) -> Result<(), StorageError> {
+    async fn start_raft(&self) -> Result<(), StorageError> {
         let store = &self.client.store;
         store.save_all().await?;
         let new_raft = || {
@@ -128,7 +128,7 @@ impl RaftSupervisor {
     }
 
     /// Starts raft whenever it isn't running, until this node stops.
-    pub async fn keep_running(self: Rc<Self>) {
+    pub(crate) async fn keep_running(self: Rc<Self>) {
         while !self.stopping.get() {
             let Some(raft) = self.raft.borrow().clone() else {
                 self.start_raft_or_wait().await;
@@ -257,14 +257,14 @@ impl RaftSupervisor {
     }
 
     /// Restarts raft after changing the log in this way.
-    pub fn restart(&self, action: RecoveryAction) {
+    pub(crate) fn restart(&self, action: RecoveryAction) {
         self.recovery.set(Some(action));
         if let Some(raft) = self.raft() {
             runtime::spawn(async move { raft.shutdown().await }); // then `keep_running` continues
         }
     }
 
-    pub async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         self.stopping.set(true);
         self.client.membership_wakeup.notify();
         if let Some(raft) = self.raft() {
@@ -274,11 +274,11 @@ impl RaftSupervisor {
         self.client.store.flush().await;
     }
 
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.get()
     }
 
-    pub fn raft(&self) -> Option<Raft> {
+    pub(crate) fn raft(&self) -> Option<Raft> {
         self.raft.borrow().clone().filter(|_| self.client.has_current_log())
     }
 
@@ -286,7 +286,7 @@ impl RaftSupervisor {
         self.raft().map(|raft| raft.metrics().borrow_watched().clone())
     }
 
-    pub fn raft_status(&self) -> RaftStatus {
+    pub(crate) fn raft_status(&self) -> RaftStatus {
         let metrics = self.metrics().filter(|m| m.running_state.is_ok());
         let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
         RaftStatus {
@@ -300,7 +300,7 @@ impl RaftSupervisor {
     }
 
     /// Returns what this node reports about itself to the others.
-    pub fn member_info(&self) -> MemberInfo {
+    pub(crate) fn member_info(&self) -> MemberInfo {
         let (store, configured) = (&self.client.store, self.client.configured.borrow());
         let bootstrap_nodes =
             configured.voter_choice.as_ref().map(|choice| choice.bootstrap_nodes.clone());
@@ -319,7 +319,7 @@ impl RaftSupervisor {
     /// Returns how long ago this node followed a leader, or was one with a quorum.
     ///
     /// An elected leader that can't commit anything doesn't count.
-    pub fn leaderless_time(&self) -> Duration {
+    pub(crate) fn leaderless_time(&self) -> Duration {
         let last_acked = |m: RaftMetrics| {
             // The only voter gets no replies, so openraft doesn't update that time.
             let is_alone = m.membership_config.voter_ids().count() == 1;
@@ -329,11 +329,11 @@ impl RaftSupervisor {
         now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
     }
 
-    pub fn has_leader(&self) -> bool {
+    pub(crate) fn has_leader(&self) -> bool {
         self.leaderless_time() < LEADER_TIMEOUT
     }
 
-    pub fn configured_ids(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn configured_ids(&self) -> BTreeSet<NodeId> {
         self.client.configured.borrow().ids.clone()
     }
 
@@ -349,7 +349,7 @@ impl RaftSupervisor {
     ///
     /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
     /// accepts the machine that this one replaces, and then two machines could vote in one name.
-    pub fn must_stay_out(&self) -> bool {
+    pub(crate) fn must_stay_out(&self) -> bool {
         !self.client.store.has_caught_up() && self.client.transport.may_be_refused()
     }
 
@@ -378,7 +378,10 @@ impl RaftSupervisor {
     }
 
     /// Writes a command on the leader.
-    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
+    pub(crate) async fn write_command(
+        &self,
+        command: ClusterCommand,
+    ) -> Result<EntryId, WriteError> {
         self.client.store.check_command(&command)?;
         let written = runtime::timeout(LOG_WRITE_TIMEOUT, self.try_write_command(command)).await;
         written.unwrap_or(Err(WriteError::Unconfirmed))
@@ -400,7 +403,7 @@ impl RaftSupervisor {
         }
     }
 
-    pub async fn handle_request(
+    pub(crate) async fn handle_request(
         &self,
         from: &NodeId,
         request: ConsensusRequest,
@@ -509,7 +512,7 @@ fn has_all_committed(m: &RaftMetrics) -> bool {
 ///
 /// If a call were dropped while openraft ends, the next caller would panic
 /// (`RaftInner::join_core_task`).
-pub fn run_to_completion<T: 'static>(
+pub(crate) fn run_to_completion<T: 'static>(
     call: impl Future<Output = T> + 'static,
 ) -> runtime::JoinHandle<T> {
     runtime::spawn(call)

@@ -104,7 +104,7 @@ fn plan_without_quorum(
 
 /// Returns true if both nodes of a pair have gone on alone, and this one did so first. Raft can't
 /// join their logs, so this one has to copy the other's.
-pub fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
+pub(crate) fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
     let writer = |info: &MemberInfo| info.last_entry.as_ref().map(|entry| entry.leader_id.clone());
     answers.get(me).filter(|own| own.is_sole_voter).is_some_and(|own| {
         answers.values().any(|other| other.is_sole_voter && writer(other) > writer(own))
@@ -113,7 +113,7 @@ pub fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
 
 /// Returns true if every quorum of `configured` has a node in common with every quorum of the
 /// list.
-pub fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
     let overlaps = |set: &BTreeSet<NodeId>| {
         set.len() / 2 + configured.len() / 2 + 2 > set.union(configured).count()
     };
@@ -123,7 +123,7 @@ pub fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool
 impl RaftSupervisor {
     /// Returns the voters after a recovery: the listed nodes, or the same as before if the leader
     /// chooses them.
-    pub fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
         let configured = self.client.configured.borrow();
         match self.client.store.newest_membership() {
             Some(list) if configured.voter_choice.is_some() => {
@@ -133,7 +133,7 @@ impl RaftSupervisor {
         }
     }
 
-    pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
+    pub(crate) async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let (voters, members) = (self.voters_after_recovery(), self.client.store.members());
@@ -158,7 +158,7 @@ impl RaftSupervisor {
         )
     }
 
-    pub async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
+    pub(crate) async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
         let list = self.client.store.newest_membership();
         if action == RecoveryAction::ContinueLog {
             // after this, no node holds a VIP according to an older list

@@ -252,7 +252,7 @@ pub struct MemberInfo {
 
 impl MemberInfo {
     /// Returns the fingerprint of the only voters that the node accepts before it has the log.
-    pub fn accepted_voters(&self) -> u64 {
+    pub(crate) fn accepted_voters(&self) -> u64 {
         self.bootstrap_nodes_fingerprint.unwrap_or(self.configured_fingerprint)
     }
 }

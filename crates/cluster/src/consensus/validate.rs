@@ -15,7 +15,7 @@ use openraft::EntryPayload;
 const MAX_TERM_OR_INDEX: u64 = 1 << 52;
 
 /// Why something isn't passed on to openraft.
-pub type RaftRefusal = &'static str;
+pub(crate) type RaftRefusal = &'static str;
 
 const SELF_CONTRADICTION: RaftRefusal = "it contradicts itself";
 const LOG_CONFLICT: RaftRefusal = "it contradicts committed entries in this node's log (`kube-vip node recover` on this node discards its log)";
@@ -25,7 +25,7 @@ const LOG_CONFLICT: RaftRefusal = "it contradicts committed entries in this node
 ///
 /// # Errors
 /// The request must not be passed on.
-pub fn check_request(
+pub(crate) fn check_request(
     from: &NodeId,
     sent: &RaftRequest,
     saved: &SavedRaftState,
@@ -97,7 +97,7 @@ fn is_valid_append(rpc: &AppendEntriesRequest) -> bool {
 }
 
 /// Returns true if `entries` can follow `last` in a log.
-pub fn are_consecutive<'a>(mut last: Option<&'a LogId>, entries: &'a [LogEntry]) -> bool {
+pub(crate) fn are_consecutive<'a>(mut last: Option<&'a LogId>, entries: &'a [LogEntry]) -> bool {
     let follows = |last: Option<&LogId>, next: &LogId| match last {
         None => next.index == 0,
         Some(last) => {
@@ -108,7 +108,7 @@ pub fn are_consecutive<'a>(mut last: Option<&'a LogId>, entries: &'a [LogEntry])
 }
 
 /// Returns true if a leader can be elected with this list of members.
-pub fn is_valid_membership(list: &Membership) -> bool {
+pub(crate) fn is_valid_membership(list: &Membership) -> bool {
     let sets = list.get_joint_config();
     let is_known = |id: &NodeId| list.get_node(id).is_some();
     (1..=2).contains(&sets.len())
@@ -116,7 +116,7 @@ pub fn is_valid_membership(list: &Membership) -> bool {
 }
 
 /// Returns true if the snapshot is consistent.
-pub fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
+pub(crate) fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
     let Some(last) = &meta.last_log_id else { return false };
     let members = &meta.last_membership;
     let is_before = |id: &LogId| id.index <= last.index && id.leader_id <= last.leader_id;
@@ -129,7 +129,7 @@ pub fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
 ///
 /// # Errors
 /// The response must not be passed on.
-pub fn check_append_response(
+pub(crate) fn check_append_response(
     request: &AppendEntriesRequest,
     response: &AppendEntriesResponse,
 ) -> Result<(), RaftRefusal> {
@@ -148,7 +148,7 @@ pub fn check_append_response(
 ///
 /// # Errors
 /// The response must not be passed on.
-pub fn check_vote_response(response: &VoteResponse) -> Result<(), RaftRefusal> {
+pub(crate) fn check_vote_response(response: &VoteResponse) -> Result<(), RaftRefusal> {
     if can_know_entry(response.last_log_id.as_ref(), &response.vote) {
         check_vote(&response.vote)
     } else {
@@ -160,6 +160,6 @@ pub fn check_vote_response(response: &VoteResponse) -> Result<(), RaftRefusal> {
 ///
 /// # Errors
 /// The response must not be passed on.
-pub fn check_vote(vote: &Vote) -> Result<(), RaftRefusal> {
+pub(crate) fn check_vote(vote: &Vote) -> Result<(), RaftRefusal> {
     if vote.leader_id.term < MAX_TERM_OR_INDEX { Ok(()) } else { Err(SELF_CONTRADICTION) }
 }

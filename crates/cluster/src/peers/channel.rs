@@ -15,7 +15,7 @@ const YIELD_AFTER_BYTES: usize = 2048;
 const NO_SECRET: Challenge = [0; 32];
 
 /// A stream whose other end has proved that it knows the secret, if there is one.
-pub struct Channel<S> {
+pub(crate) struct Channel<S> {
     pub stream: S,
     /// Received, but not parsed yet.
     buffer: RefCell<Vec<u8>>,
@@ -28,7 +28,10 @@ impl<S: PeerStream> Channel<S> {
     ///
     /// # Errors
     /// Among others: the two ends have no secret in common, unless neither has any.
-    pub async fn call(stream: S, secrets: &[ClusterSecret]) -> Result<Self, ConnectionError> {
+    pub(crate) async fn call(
+        stream: S,
+        secrets: &[ClusterSecret],
+    ) -> Result<Self, ConnectionError> {
         let (mut channel, _, challenge) = Self::greet(stream, secrets).await?;
         if secrets.is_empty() {
             return Ok(channel);
@@ -46,7 +49,10 @@ impl<S: PeerStream> Channel<S> {
     ///
     /// # Errors
     /// The same as [`Self::call`].
-    pub async fn answer(stream: S, secrets: &[ClusterSecret]) -> Result<Self, ConnectionError> {
+    pub(crate) async fn answer(
+        stream: S,
+        secrets: &[ClusterSecret],
+    ) -> Result<Self, ConnectionError> {
         let (mut channel, challenge, theirs) = Self::greet(stream, secrets).await?;
         if secrets.is_empty() {
             return Ok(channel);
@@ -82,7 +88,7 @@ impl<S: PeerStream> Channel<S> {
     }
 
     /// Sends a frame for each of the bodies. Only one task may do that at a time.
-    pub async fn send(&self, bodies: &[FrameBody]) -> Result<(), ConnectionError> {
+    pub(crate) async fn send(&self, bodies: &[FrameBody]) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         for body in bodies {
             bytes.extend(frame::make_frame(&match &self.cipher {
@@ -94,7 +100,7 @@ impl<S: PeerStream> Channel<S> {
     }
 
     /// Receives one frame. If this is cancelled or fails, part of the frame may be lost.
-    pub async fn receive(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
+    pub(crate) async fn receive(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
         let frame = self.read_frame(max_bytes).await?;
         Ok(FrameBody::decode(&match &self.cipher {
             Some(cipher) => cipher.open_frame(&frame)?,
@@ -103,7 +109,10 @@ impl<S: PeerStream> Channel<S> {
     }
 
     /// Receives the answer to the first frame.
-    pub async fn receive_answer(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
+    pub(crate) async fn receive_answer(
+        &self,
+        max_bytes: usize,
+    ) -> Result<FrameBody, ConnectionError> {
         match self.receive(max_bytes).await? {
             FrameBody::Refused { why, is_excluded } => {
                 Err(ProtocolError::Refused { why: to_printable(&why), is_excluded }.into())

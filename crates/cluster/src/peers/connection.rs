@@ -37,7 +37,7 @@ const MAX_QUEUED_MESSAGES: usize = 100_000;
 const MAX_BATCH: usize = 64;
 
 /// The state of a connection, without its socket.
-pub struct PeerConnection {
+pub(crate) struct PeerConnection {
     /// The peer's process.
     pub run: RunId,
     pub opened_at: Instant,
@@ -57,7 +57,7 @@ pub struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub fn new(run: RunId, is_from_lower: bool, cipher: Option<Rc<Cipher>>) -> Self {
+    pub(crate) fn new(run: RunId, is_from_lower: bool, cipher: Option<Rc<Cipher>>) -> Self {
         Self {
             run,
             opened_at: now(),
@@ -75,7 +75,7 @@ impl PeerConnection {
     }
 
     /// Adds a message to the send queue. None is left out: if the queue is full, the connection ends.
-    pub fn queue(&self, body: FrameBody) {
+    pub(crate) fn queue(&self, body: FrameBody) {
         let is_answer = matches!(
             body,
             FrameBody::Pong | FrameBody::Response(..) | FrameBody::Message(PeerMessage::Ack(_))
@@ -94,7 +94,10 @@ impl PeerConnection {
     }
 
     /// Sends a request. The receiver fails if the connection ends, but has no time limit.
-    pub fn send_request(&self, request: ConsensusRequest) -> oneshot::Receiver<ConsensusResponse> {
+    pub(crate) fn send_request(
+        &self,
+        request: ConsensusRequest,
+    ) -> oneshot::Receiver<ConsensusResponse> {
         self.last_request_number.update(|number| number + 1);
         let (number, (sender, receiver)) = (self.last_request_number.get(), oneshot::channel());
         self.queue(FrameBody::Request(number, request.into()));
@@ -105,7 +108,7 @@ impl PeerConnection {
     }
 
     /// Returns a datagram from the node `me` that is only valid while this connection lasts.
-    pub fn seal_datagram(&self, me: &NodeId, message: &PeerMessage) -> Option<Vec<u8>> {
+    pub(crate) fn seal_datagram(&self, me: &NodeId, message: &PeerMessage) -> Option<Vec<u8>> {
         let payload = encoding::encode(message).ok()?;
         let payload = match &self.cipher {
             Some(cipher) => cipher.seal_datagram(&payload)?,
@@ -115,7 +118,7 @@ impl PeerConnection {
     }
 
     /// Returns the message in the rest of such a datagram, if the peer has sent it.
-    pub fn open_datagram(&self, sealed: &[u8]) -> Option<PeerMessage> {
+    pub(crate) fn open_datagram(&self, sealed: &[u8]) -> Option<PeerMessage> {
         let payload = match &self.cipher {
             Some(cipher) => &cipher.open_datagram(sealed)?,
             None => sealed,
@@ -124,19 +127,19 @@ impl PeerConnection {
     }
 
     /// Returns true if this connection would be accepted with these secrets.
-    pub fn is_valid_with(&self, secrets: &[ClusterSecret]) -> bool {
+    pub(crate) fn is_valid_with(&self, secrets: &[ClusterSecret]) -> bool {
         self.cipher.as_ref().map_or(secrets.is_empty(), |cipher| secrets.contains(&cipher.secret))
     }
 
     /// Ends the connection. Nothing more is delivered from it. The reason is for the log.
-    pub fn shut_down(&self, reason: &'static str) {
+    pub(crate) fn shut_down(&self, reason: &'static str) {
         self.shutdown_reason.update(|first| first.or(Some(reason)));
         self.pending_requests.take();
         self.shutdown_requested.notify();
     }
 
     /// Sends and receives frames until the connection breaks or the peer stops answering.
-    pub async fn run(
+    pub(crate) async fn run(
         self: &Rc<Self>,
         network: &PeerNetwork,
         peer: &Rc<RemotePeer>,
@@ -263,7 +266,7 @@ impl PeerConnection {
 }
 
 /// Runs `work`, and fails if it takes longer than `limit`.
-pub async fn with_timeout<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, ConnectionError>>,
 ) -> Result<T, ConnectionError> {

@@ -22,7 +22,7 @@ pub type Challenge = [u8; 32];
 /// Maximum length of a frame without its length field. The bids for 20,000 addresses fit.
 pub const MAX_FRAME_BYTES: usize = 16 << 20;
 /// The same until the other node is accepted.
-pub const MAX_HELLO_BYTES: usize = 4 << 10;
+pub(crate) const MAX_HELLO_BYTES: usize = 4 << 10;
 const LENGTH_FIELD_BYTES: usize = 4;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

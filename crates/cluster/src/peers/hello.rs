@@ -35,7 +35,7 @@ impl PeerHello {
 /// Why a node may not connect. The text is logged on both nodes, so it doesn't say "this node".
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{caller}\" at {from} {}", self.describe())]
-pub struct HelloRefusal {
+pub(crate) struct HelloRefusal {
     caller: NodeId,
     from: IpAddr,
     called: NodeId,
@@ -56,7 +56,7 @@ enum Mismatch {
 }
 
 impl HelloRefusal {
-    pub fn is_exclusion(&self) -> bool {
+    pub(crate) fn is_exclusion(&self) -> bool {
         matches!(self.mismatch, Mismatch::NotListed | Mismatch::OtherAddress(_))
     }
 
@@ -95,7 +95,7 @@ impl HelloRefusal {
 /// If one of both nodes has no log yet, both must have the same nodes in their
 /// configuration, or two clusters could form. Later, the lists may differ while nodes are added or
 /// removed, because the list in the log counts.
-pub fn check_hello(
+pub(crate) fn check_hello(
     hello: &PeerHello,
     from: IpAddr,
     settings: &PeerNetworkSettings,

@@ -35,7 +35,7 @@ const DATAGRAM_PAUSE: Duration = Duration::from_millis(1);
 const MAX_DATAGRAM_BYTES: usize = 512;
 
 /// Accepts connections from other nodes forever.
-pub async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
+pub(crate) async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     for count in (1..=MAX_ACCEPT_BURST).cycle() {
         match transport.accept().await {
             Ok((stream, from)) => {
@@ -124,7 +124,7 @@ fn log_refusal(network: &PeerNetwork, from: IpAddr, why: &str) {
 ///
 /// Anybody can send datagrams, with any sender address. So handling one has to be cheap, and its
 /// sender address proves nothing.
-pub async fn receive_datagrams(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
+pub(crate) async fn receive_datagrams(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     let mut buffer = [0; MAX_DATAGRAM_BYTES];
     let mut burst = 0;
     loop {

@@ -117,7 +117,7 @@ impl Cipher {
     }
 
     /// Encrypts the payload of the next frame.
-    pub fn seal_frame(&self, payload: &[u8]) -> Result<Vec<u8>, ProtocolError> {
+    pub(crate) fn seal_frame(&self, payload: &[u8]) -> Result<Vec<u8>, ProtocolError> {
         let parts = payload.chunks(MAX_MESSAGE_BYTES - TAG_BYTES);
         let sealed = parts.map(|part| self.seal(next_nonce(&self.sent_frames), part));
         Ok(sealed.collect::<Result<Vec<_>, _>>()?.concat())
@@ -135,7 +135,7 @@ impl Cipher {
     }
 
     /// Returns the nonce (`u64`, big endian) and the encrypted payload.
-    pub fn seal_datagram(&self, payload: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn seal_datagram(&self, payload: &[u8]) -> Option<Vec<u8>> {
         let nonce = next_nonce(&self.sent_datagrams);
         Some([&nonce.to_be_bytes()[..], &self.seal(nonce, payload).ok()?].concat())
     }

@@ -23,7 +23,7 @@ const RECONNECT_BACKOFF: (Duration, Duration) =
 /// TCP, which repeats a lost SYN only after 1 s.
 const CONNECT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(60), Duration::from_secs(1));
 /// Connects to all peers, including those that are added later.
-pub async fn connect_to_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
+pub(crate) async fn connect_to_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     let mut known_peers: Vec<Rc<RemotePeer>> = Vec::new();
     loop {
         let peers = network.peers.borrow().clone();

@@ -15,13 +15,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// A problem that continues is logged again after this time.
-pub const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A peer is gone if nothing has arrived from it for so many ping intervals. Holds don't depend on it.
 const MAX_SILENT_INTERVALS: u32 = 3;
 
 /// A connection is new for this long. If it ends by then, it counts as a failed attempt.
-pub const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
+const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
 
 /// What this node knows about a peer.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ pub struct PeerView {
     pub problem: Option<String>,
 }
 
-pub struct RemotePeer {
+pub(crate) struct RemotePeer {
     pub member: MemberAddress,
     connection: RefCell<Option<Rc<PeerConnection>>>,
     /// This node connects to it. Otherwise, only the peer may connect.
@@ -60,7 +60,7 @@ pub struct RemotePeer {
 }
 
 impl RemotePeer {
-    pub fn new(member: MemberAddress) -> Self {
+    pub(crate) fn new(member: MemberAddress) -> Self {
         Self {
             member,
             connection: RefCell::default(),
@@ -75,14 +75,14 @@ impl RemotePeer {
         }
     }
 
-    pub fn connection(&self) -> Option<Rc<PeerConnection>> {
+    pub(crate) fn connection(&self) -> Option<Rc<PeerConnection>> {
         self.connection.borrow().clone()
     }
 
     /// Makes a channel the connection to this peer, and uses it until it ends or is replaced.
     ///
     /// If both nodes connect at the same time, both keep the one that the lower id has opened.
-    pub async fn use_channel(
+    pub(crate) async fn use_channel(
         self: &Rc<Self>,
         network: &PeerNetwork,
         channel: Channel<impl PeerStream>,
@@ -118,7 +118,7 @@ impl RemotePeer {
     }
 
     /// Ends the connection. Returns false if there is none.
-    pub fn disconnect(&self, network: &PeerNetwork, reason: &'static str) -> bool {
+    pub(crate) fn disconnect(&self, network: &PeerNetwork, reason: &'static str) -> bool {
         let Some(connection) = self.connection.take() else { return false };
         connection.shut_down(reason);
         self.problem.replace(ConnectionError::Closed(reason.to_owned()));
@@ -128,25 +128,25 @@ impl RemotePeer {
     }
 
     /// Returns true if it has refused this node's `Hello`, and accepted none since.
-    pub fn has_refused(&self) -> bool {
+    pub(crate) fn has_refused(&self) -> bool {
         self.connection().is_none() && self.problem.borrow().is_refusal()
     }
 
     /// Returns true if it has refused this node, or hasn't been asked yet.
-    pub fn may_refuse(&self) -> bool {
+    pub(crate) fn may_refuse(&self) -> bool {
         let is_untried = matches!(*self.problem.borrow(), ConnectionError::NotTried);
         self.has_refused() || is_untried && self.connection().is_none()
     }
 
-    pub fn record_contact(&self) {
+    pub(crate) fn record_contact(&self) {
         self.last_contact.set(Some(now()));
     }
 
-    pub fn last_contact(&self) -> Option<Instant> {
+    pub(crate) fn last_contact(&self) -> Option<Instant> {
         self.last_contact.get()
     }
 
-    pub fn view(&self, network: &PeerNetwork) -> PeerView {
+    pub(crate) fn view(&self, network: &PeerNetwork) -> PeerView {
         let max_silence = network.ping_interval() * MAX_SILENT_INTERVALS;
         let MemberAddress { id, address } = self.member.clone();
         let (is_connected, problem) = (self.connection().is_some(), self.problem.borrow());

@@ -24,7 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub const PORT: Limits<u16> = between(1, u16::MAX);
-pub const NODE_WEIGHT: Limits<u8> = between(1, 100);
+pub(crate) const NODE_WEIGHT: Limits<u8> = between(1, 100);
 pub const BACKEND_WEIGHT: Limits<u16> = between(0, 256);
 pub const CONNECTIONS: Limits<u32> = between(1, 1_000_000);
 pub const CHECK_COUNT: Limits<u32> = between(1, 100);
@@ -32,9 +32,9 @@ pub const CHECK_INTERVAL: Limits<Duration> = between(millis(100), HOUR);
 pub const CHECK_TIMEOUT: Limits<Duration> = between(millis(10), HOUR);
 pub const CONNECT_TIMEOUT: Limits<Duration> = between(SECOND, Duration::from_secs(300));
 pub const IDLE_TIMEOUT: Limits<Duration> = between(SECOND, HOUR.saturating_mul(30 * 24));
-pub const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(600));
+pub(crate) const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(600));
 pub const LEASE: Limits<Duration> = between(millis(50), MAX_LEASE);
-pub const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);
+pub(crate) const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);
 
 impl<T: Copy + Display + FromStr + Ord> Limits<T> {
     /// Refuses `010`, which is eight in YAML 1.1 and ten elsewhere.

@@ -59,19 +59,19 @@ pub(super) struct Granted {
 }
 
 impl Address {
-    pub fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         matches!(self.state, AddressState::Acquired | AddressState::Added)
     }
 
-    pub fn anchor(&self) -> Option<IpAddr> {
+    pub(crate) fn anchor(&self) -> Option<IpAddr> {
         self.offer?.anchor
     }
 
-    pub fn needs_partner(&self) -> bool {
+    pub(crate) fn needs_partner(&self) -> bool {
         self.offer.is_some_and(|offer| offer.needs_partner)
     }
 
-    pub fn fitness(&self) -> Fitness {
+    pub(crate) fn fitness(&self) -> Fitness {
         self.offer.unwrap_or_default().fitness
     }
 
@@ -84,7 +84,7 @@ impl Address {
         quorum.members.has_quorum(agrees) || quorum.tie_broken_by.is_some_and(agrees)
     }
 
-    pub fn should_acquire(&self, quorum: Quorum, view: &QuorumView) -> bool {
+    pub(crate) fn should_acquire(&self, quorum: Quorum, view: &QuorumView) -> bool {
         self.state == AddressState::Idle
             && self.fitness() >= Fitness::Poor
             && view.urgency == Urgency::Calm
@@ -92,7 +92,7 @@ impl Address {
     }
 
     /// Returns a new reason to release the VIP.
-    pub fn find_release(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
+    pub(crate) fn find_release(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
         let is_granted = self.is_granted(quorum, view, |_| false);
         let is_lost = match view.urgency {
             Urgency::Calm => false,
@@ -126,7 +126,7 @@ impl Address {
         })
     }
 
-    pub fn start_release(&mut self, reason: Reason) {
+    pub(crate) fn start_release(&mut self, reason: Reason) {
         if self.is_held() {
             self.was_cut_off = reason == Reason::NoQuorum;
         }
@@ -136,7 +136,7 @@ impl Address {
         self.state = AddressState::Releasing(reason);
     }
 
-    pub fn finish_release(&mut self) {
+    pub(crate) fn finish_release(&mut self) {
         if self.state != AddressState::Idle {
             self.state = AddressState::Idle;
             self.grants.values_mut().for_each(|grant| grant.recall = Some(Recall::Unused));
@@ -151,7 +151,7 @@ impl Address {
     /// Returns the newest departure that a voter knows.
     ///
     /// Only fresh grants count. Others may have waited for long while this process was frozen.
-    pub fn previous(&self, view: &QuorumView, now: Instant) -> Option<Departure> {
+    pub(crate) fn previous(&self, view: &QuorumView, now: Instant) -> Option<Departure> {
         let known = view.fresh.iter().filter_map(|voter| {
             let Granted { previous, arrived_at, .. } = self.grants.get(voter)?;
             let departure = previous.clone()?;
@@ -160,7 +160,7 @@ impl Address {
         known.min_by_key(|departure| departure.ago)
     }
 
-    pub fn update_readiness(&mut self, view: &QuorumView, now: Instant) {
+    pub(crate) fn update_readiness(&mut self, view: &QuorumView, now: Instant) {
         let is_ready = view.has_quorum && self.fitness() >= Fitness::Poor;
         self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(now));
         self.was_cut_off &= !self.has_passed_probation(now);
@@ -173,12 +173,12 @@ impl Address {
     }
 
     /// Returns when the bid changes by itself.
-    pub fn next_change(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_change(&self, now: Instant) -> Option<Instant> {
         [self.probation_end(), self.handover_end].into_iter().flatten().filter(|at| *at > now).min()
     }
 
     /// Starts the probation again if the fitness has changed.
-    pub fn set_offer(&mut self, offer: Option<Offer>) {
+    pub(crate) fn set_offer(&mut self, offer: Option<Offer>) {
         let fitness = offer.unwrap_or_default().fitness;
         if fitness < self.fitness() {
             self.record_failure();
@@ -198,7 +198,7 @@ impl Address {
         self.probation_end().is_some_and(|end| end <= now)
     }
 
-    pub fn current_bid(&self, id: IpAddr, has_anchor: bool, now: Instant) -> Option<Bid> {
+    pub(crate) fn current_bid(&self, id: IpAddr, has_anchor: bool, now: Instant) -> Option<Bid> {
         let Offer { fitness, anchor, handover, preference, .. } = self.offer.unwrap_or_default();
         let stance = match self.state {
             AddressState::Acquired => Stance::Acquiring,

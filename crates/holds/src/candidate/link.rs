@@ -32,7 +32,7 @@ pub(super) enum LinkState {
 }
 
 impl Link {
-    pub fn session(&self) -> Option<SessionId> {
+    pub(crate) fn session(&self) -> Option<SessionId> {
         match self.state {
             LinkState::Open(session) => Some(session),
             LinkState::Closed | LinkState::Unused | LinkState::Opening => None,
@@ -40,13 +40,13 @@ impl Link {
     }
 
     /// Returns true if the voter has got this node's bids, and needs their changes.
-    pub fn has_bids(&self) -> bool {
+    pub(crate) fn has_bids(&self) -> bool {
         matches!(self.state, LinkState::Opening | LinkState::Open(_))
     }
 
     /// Returns how often the acknowledged lease has to be renewed. If it is too short to hold an
     /// VIP with, the session is only kept alive.
-    pub fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
+    pub(crate) fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
         let lease = self.session().and(self.lease)?;
         let to_hold = lease.saturating_sub(removal_time * 5 / 4) / 4;
         Some(if to_hold >= MIN_INTERVAL { to_hold } else { MIN_INTERVAL.max(lease / 4) })
@@ -54,7 +54,7 @@ impl Link {
 
     /// The session counts from when the heartbeat was sent. A fifth of the lease allows for clocks
     /// that run 10 % fast or slow.
-    pub fn handle_ack(&mut self, ack: &Ack) {
+    pub(crate) fn handle_ack(&mut self, ack: &Ack) {
         if self.session() == Some(ack.session) && ack.sent_at >= self.acked_at {
             let lease = ack.lease.min(MAX_LEASE);
             self.valid_until = self.valid_until.max(ack.sent_at + lease * 4 / 5);

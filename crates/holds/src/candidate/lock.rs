@@ -84,24 +84,24 @@ enum ReadState {
 }
 
 impl Lock {
-    pub fn new(router: Router, asker: u64, now: Instant) -> Self {
+    pub(crate) fn new(router: Router, asker: u64, now: Instant) -> Self {
         let (keep_until, won_at, read_at, attempt) = Default::default();
         Self { router, keep_until, won_at, asker, created_at: now, read_at, attempt }
     }
 
     /// Returns how long an answered read counts. A fifth of the lease allows for clocks that run 10 %
     /// fast or slow.
-    pub fn hold_time(&self) -> Duration {
+    pub(crate) fn hold_time(&self) -> Duration {
         self.router.lease * 4 / 5
     }
 
     /// Ends the attempt. The next one begins with a write.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.attempt = Attempt::default();
     }
 
     /// Returns when [`Self::act`] is due, while the partner's vote is missing.
-    pub fn next_deadline(&self) -> Instant {
+    pub(crate) fn next_deadline(&self) -> Instant {
         let Attempt { read, named_since, .. } = self.attempt;
         let pause = self.router.read_interval() / if read == ReadState::Sent { 2 } else { 1 };
         let wait_end = named_since.map(|at| at + self.router.lease).filter(|at| *at > self.read_at);
@@ -109,7 +109,7 @@ impl Lock {
     }
 
     /// Returns the frames to send now, in order.
-    pub fn act(&mut self, rank: Rank, now: Instant) -> Vec<RouterFrame> {
+    pub(crate) fn act(&mut self, rank: Rank, now: Instant) -> Vec<RouterFrame> {
         let is_late = now >= self.read_at + self.router.read_interval();
         let read = RouterFrame::Read(Echo { asker: self.asker, sent_at: now, rank: Some(rank) });
         if self.attempt.read == ReadState::Sent && !is_late {
@@ -137,7 +137,7 @@ impl Lock {
         true
     }
 
-    pub fn handle_echo(&mut self, Echo { asker, sent_at, rank }: Echo, now: Instant) {
+    pub(crate) fn handle_echo(&mut self, Echo { asker, sent_at, rank }: Echo, now: Instant) {
         let lease = self.router.lease;
         if asker != self.asker {
             // This ends before a deaf partner's pause does, and leaves a lease of that for the wait.

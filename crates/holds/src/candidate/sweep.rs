@@ -21,16 +21,16 @@ pub(super) struct Sweep {
 
 impl Sweep {
     /// A pass that has begun ends first, so that the last VIPs get their turn, too.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.passes = if self.position.is_some() { 2 } else { 1 };
     }
 
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.passes > 0
     }
 
     /// Returns the next VIPs to review.
-    pub fn take_some<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
+    pub(crate) fn take_some<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
         if !self.is_running() {
             return Vec::new();
         }

@@ -20,18 +20,18 @@ struct Tenure {
 }
 
 impl Holders {
-    pub fn holder(&self, address: IpAddr) -> Option<&NodeId> {
+    pub(crate) fn holder(&self, address: IpAddr) -> Option<&NodeId> {
         self.0.get(&address).filter(|tenure| tenure.ended_at.is_none()).map(|tenure| &tenure.node)
     }
 
     /// Returns how the last hold has ended. If it seems to go on, another voter will know better.
-    pub fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
+    pub(crate) fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
         let Tenure { node, reason, ended_at, .. } = self.0.get(&address)?;
         Some(Departure { node: node.clone(), reason: *reason, ago: now - (*ended_at)? })
     }
 
     /// Follows the bids for a VIP. If two contradict, the node that was heard last is right.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         address: IpAddr,
         bidders: &[Bidder],
@@ -64,7 +64,7 @@ impl Holders {
     }
 
     /// Ends the holds of a process that was last known to run at `at`. Returns their VIPs.
-    pub fn end_run(&mut self, run: RunId, at: Instant) -> Vec<IpAddr> {
+    pub(crate) fn end_run(&mut self, run: RunId, at: Instant) -> Vec<IpAddr> {
         let own = self.0.iter_mut().filter(|(_, it)| it.run == run && it.ended_at.is_none());
         let end = |(address, tenure): (&IpAddr, &mut Tenure)| {
             tenure.ended_at = Some(at);
@@ -73,7 +73,7 @@ impl Holders {
         own.map(end).collect()
     }
 
-    pub fn keep_only(&mut self, is_known: impl Fn(&IpAddr) -> bool) {
+    pub(crate) fn keep_only(&mut self, is_known: impl Fn(&IpAddr) -> bool) {
         self.0.retain(|address, tenure| tenure.ended_at.is_none() || is_known(address));
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct Validity {
 }
 
 impl Session {
-    pub fn new(id: SessionId, node: NodeId, now: Instant) -> Self {
+    pub(crate) fn new(id: SessionId, node: NodeId, now: Instant) -> Self {
         Self {
             id,
             node,
@@ -46,7 +46,7 @@ impl Session {
 
     /// Extends the session, but never shortens it. Returns true if that changes which of its
     /// bids are valid.
-    pub fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
+    pub(crate) fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
         let is_news = self.validity.is_none() || self.can_acquire != heartbeat.can_acquire;
         let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
         self.validity = self.validity.max(Some(validity));
@@ -55,7 +55,7 @@ impl Session {
         is_news
     }
 
-    pub fn set_bid(&mut self, address: IpAddr, bid: Option<Bid>) {
+    pub(crate) fn set_bid(&mut self, address: IpAddr, bid: Option<Bid>) {
         self.bids.remove(&address);
         if let Some(bid) = bid.filter(|_| self.bids.len() < MAX_ADDRESSES) {
             self.bids.insert(address, bid);
@@ -63,7 +63,7 @@ impl Session {
     }
 
     /// Returns the bid for a VIP, if the candidate holds it or could get a quorum for it.
-    pub fn valid_bid(&self, address: IpAddr) -> Option<Bid> {
+    pub(crate) fn valid_bid(&self, address: IpAddr) -> Option<Bid> {
         let bid = self.validity.and(self.bids.get(&address))?;
         (self.can_acquire || bid.is_holding()).then_some(*bid)
     }

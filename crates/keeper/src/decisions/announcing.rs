@@ -181,7 +181,7 @@ impl AddressKeeper {
     }
 
     /// Sends no frames before this time, because many other addresses are being announced.
-    pub fn delay_frames(&mut self, until: Instant) {
+    pub(crate) fn delay_frames(&mut self, until: Instant) {
         self.frames_from = until;
     }
 

@@ -21,7 +21,7 @@ const fn ms(n: u64) -> Duration {
 /// deadline of the default lease.
 const RENEWAL_RULES: u32 = 32;
 /// With the kernel's coarsest tick (100 Hz), a shorter timeout could become 0, which means none.
-pub const MIN_TIMEOUT: Duration = ms(10);
+pub(crate) const MIN_TIMEOUT: Duration = ms(10);
 /// How much later than the deadline the timer may end. The daemon allows for a bit more.
 const MAX_TIMER_DELAY: Duration = ms(5);
 /// How much earlier than requested the kernel may end a timer, because of its ticks.
@@ -37,7 +37,7 @@ const CLEARING_INTERVAL: Duration = ms(50);
 pub type PerSource<T> = [T; HoldSource::ALL.len()];
 
 /// Returns for how long the timer of a source can be renewed: equal steps up to its `max_hold`.
-pub fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Duration> {
+pub(crate) fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Duration> {
     let step = ms((max_hold / RENEWAL_RULES).as_millis() as u64).max(MIN_TIMEOUT);
     (1..=RENEWAL_RULES).map(move |count| step * count).take_while(move |time| *time <= max_hold)
 }
@@ -157,7 +157,7 @@ impl Deadlines {
     }
 
     /// A longer deadline of the daemon is still followed to its end, but has to be read more often.
-    pub const fn set_max_holds(&mut self, max_holds: PerSource<Duration>) {
+    pub(crate) const fn set_max_holds(&mut self, max_holds: PerSource<Duration>) {
         self.max_holds = max_holds;
     }
 
@@ -273,7 +273,7 @@ impl Deadlines {
 
     /// Returns for how long the fence has blocked the addresses of a source although their holds went
     /// on, since the last call.
-    pub fn take_silence(&mut self, source: HoldSource) -> Duration {
+    pub(crate) fn take_silence(&mut self, source: HoldSource) -> Duration {
         std::mem::take(&mut self.sources[source as usize].silence)
     }
 

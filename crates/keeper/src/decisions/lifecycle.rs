@@ -55,7 +55,7 @@ impl KeeperLifecycle {
     }
 
     /// Returns true if further reports could soon be dropped.
-    pub fn is_backed_up(&self) -> bool {
+    pub(crate) fn is_backed_up(&self) -> bool {
         self.reports.queue.len() + 2 > MAX_QUEUED_REPORTS && !self.reports.is_closed
     }
 

@@ -9,18 +9,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 /// How long an address that was given up stays at most, so that its connections can be closed.
-pub const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
+pub(crate) const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
 
 /// Lifetime that the kernel gives an address while its fence works.
 ///
 /// Every renewal is an event that wakes other programs, so it should be rare. The lifetime only
 /// matters if the keeper is dead or frozen and another program deletes its fence at the same time.
-pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
+pub(crate) const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
 /// Lifetime that the kernel gives an address without a fence.
-pub const UNFENCED_ADDRESS_LIFETIME: Duration = Duration::from_secs(2);
+pub(crate) const UNFENCED_ADDRESS_LIFETIME: Duration = Duration::from_secs(2);
 /// The keeper renews an address this long before its lifetime ends, in case the machine is
 /// overloaded.
-pub const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
+pub(crate) const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 
 /// How much later than possible the kernel may remove a VIP (measured on Linux 6.18).
 const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);

@@ -72,7 +72,7 @@ pub fn build_for_router(
 }
 
 /// Returns the reply in a frame, if it is one.
-pub fn parse_router_reply(frame: &[u8]) -> Option<RouterReply> {
+pub(crate) fn parse_router_reply(frame: &[u8]) -> Option<RouterReply> {
     let (_, reply_type, start) = layout(frame.get(12..14)? == IPV6_ETHERTYPE);
     let icmp = frame.get(start..).filter(|icmp| icmp.first() == Some(&reply_type))?;
     let echo = encoding::decode(icmp.get(8..)?.strip_prefix(&ECHO_MAGIC)?).ok()?;

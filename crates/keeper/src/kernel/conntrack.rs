@@ -41,7 +41,7 @@ impl Conntrack {
 
     /// Returns the address that the client of a socket has connected to. It differs from the local
     /// one if the connection was redirected. `None` if the kernel doesn't track it.
-    pub fn requested_address(&mut self, connection: &Connection) -> Option<IpAddr> {
+    pub(crate) fn requested_address(&mut self, connection: &Connection) -> Option<IpAddr> {
         let ends = [connection.local, connection.remote];
         let found = self.0.list(request(IPCTNL_MSG_CT_GET, CTA_TUPLE_REPLY, ends), parse);
         Some(found.ok()?.pop()?.server.ip())
@@ -49,12 +49,12 @@ impl Conntrack {
 
     /// Begins a list of all connections in the family of an address. Nothing else can be asked until
     /// it has ended.
-    pub fn start_list(&mut self, like: IpAddr) -> nix::Result<()> {
+    pub(crate) fn start_list(&mut self, like: IpAddr) -> nix::Result<()> {
         self.0.send(&[netfilter_request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, family_of(like), &[])])
     }
 
     /// Passes the next connections of the list to `each`. Returns true if they were the last ones.
-    pub fn continue_list(&self, mut each: impl FnMut(Tracked)) -> nix::Result<bool> {
+    pub(crate) fn continue_list(&self, mut each: impl FnMut(Tracked)) -> nix::Result<bool> {
         self.0.receive_part(&mut |message| parse(message).into_iter().for_each(&mut each))
     }
 

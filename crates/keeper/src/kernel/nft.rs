@@ -70,7 +70,12 @@ impl Chain {
     }
 
     /// `type kind hook hook priority priority; policy accept`
-    pub const fn hooked(name: &'static str, kind: &'static str, hook: i32, priority: i32) -> Self {
+    pub(crate) const fn hooked(
+        name: &'static str,
+        kind: &'static str,
+        hook: i32,
+        priority: i32,
+    ) -> Self {
         Self { name, hook: Some((kind, hook, priority)), rules: Vec::new() }
     }
 
@@ -136,12 +141,18 @@ impl Transaction {
         self.0.extend(requests.map(|kind| id.request(kind, 0, &[])));
     }
 
-    pub fn flush_set(&mut self, id: &TableId, set: &str) {
+    pub(crate) fn flush_set(&mut self, id: &TableId, set: &str) {
         self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
     }
 
     /// `add element id set { key timeout timeout expires left }`
-    pub fn add_expiring(&mut self, id: &TableId, set: &str, key: &[u8], times: [Duration; 2]) {
+    pub(crate) fn add_expiring(
+        &mut self,
+        id: &TableId,
+        set: &str,
+        key: &[u8],
+        times: [Duration; 2],
+    ) {
         let [timeout, left] = times;
         let element = [
             data(NFTA_SET_ELEM_KEY, key),
@@ -300,7 +311,7 @@ impl Nft {
     }
 
     /// Returns `None` if the element doesn't exist. Waits for no transaction, and allocates no memory.
-    pub fn time_left(&mut self, question: &ExpiryQuestion) -> Option<Duration> {
+    pub(crate) fn time_left(&mut self, question: &ExpiryQuestion) -> Option<Duration> {
         let parse = |message: Message<'_>| {
             let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_EXPIRATION];
             let time = find(netfilter_attributes(message)?, &path)?.first_chunk()?;

@@ -32,9 +32,9 @@ const ROUTE_HEADER_LEN: usize = 12;
 
 /// The IFA_PROTO number that marks our addresses: ASCII `k`, which iproute2 shows as `proto 107`.
 /// Kernels before 5.18 ignore the attribute and never report it.
-pub const OUR_ADDRESS_PROTO: u8 = b'k';
+pub(crate) const OUR_ADDRESS_PROTO: u8 = b'k';
 /// Lifetime of an address that the kernel never removes.
-pub const INFINITE_LIFETIME: u32 = u32::MAX;
+pub(crate) const INFINITE_LIFETIME: u32 = u32::MAX;
 
 /// Addresses that are in nobody's network, so only a default route leads there.
 const FAR_ADDRESSES: [IpAddr; 2] = [
@@ -84,12 +84,12 @@ impl HostAddress {
     }
 
     /// Returns true if programs go on using it as their source until somebody removes it.
-    pub const fn is_permanent(&self) -> bool {
+    pub(crate) const fn is_permanent(&self) -> bool {
         self.preferred_seconds == INFINITE_LIFETIME
     }
 
     /// Returns true if programs on this host use the address as their source by default.
-    pub fn is_usable_source(&self) -> bool {
+    pub(crate) fn is_usable_source(&self) -> bool {
         self.preferred_seconds > 0 && !is_ipv6_link_local(self.network.addr())
     }
 }
@@ -157,7 +157,7 @@ impl Route {
 
     /// Removes an address that may be the first one of its network. The kernel would remove the
     /// others with it, unless `promote_secondaries` is on. So it is on for that moment.
-    pub fn remove_alone(&mut self, address: &HostAddress) -> nix::Result<()> {
+    pub(crate) fn remove_alone(&mut self, address: &HostAddress) -> nix::Result<()> {
         let HostAddress { network, interface_index, .. } = *address;
         if network.addr().is_ipv6()
             || is_single_address(network)

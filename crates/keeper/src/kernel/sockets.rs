@@ -41,7 +41,7 @@ impl Sockets {
     }
 
     /// Returns false if the kernel lacks CONFIG_INET_DIAG_DESTROY. This also loads its module.
-    pub fn can_close(&mut self) -> bool {
+    pub(crate) fn can_close(&mut self) -> bool {
         let no_connection = request(SOCK_DESTROY, NLM_F_ACK, AF_INET as u8, &[0; _]);
         matches!(self.0.ask(&[no_connection], &mut |_| {}), Ok(()) | Err(Errno::ENOENT))
     }

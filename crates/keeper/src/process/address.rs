@@ -25,13 +25,13 @@ pub(super) struct AddressRow {
 }
 
 impl AddressRow {
-    pub fn tell(&mut self, input: KeeperInput) {
+    pub(crate) fn tell(&mut self, input: KeeperInput) {
         self.decisions.handle_input(input, clock::now());
     }
 
     /// Handles the state of its interface. That may have been removed, or replaced by another one
     /// with the same name.
-    pub fn set_link(&mut self, link: Option<&Link>) {
+    pub(crate) fn set_link(&mut self, link: Option<&Link>) {
         let (index, mac) = link.map_or((0, None), |link| (link.index, link.mac));
         let old_index = std::mem::replace(&mut self.ownership.interface_index, index);
         if index != old_index {
@@ -47,7 +47,7 @@ impl AddressRow {
     }
 
     /// Handles a new dump of the addresses in its family.
-    pub fn read_situation(&mut self, host: &Host) {
+    pub(crate) fn read_situation(&mut self, host: &Host) {
         self.situation = host.situation(self.ownership);
         let Situation { ours, foreign, has_copy, .. } = self.situation;
         // For IPv6, the kernel only answers for addresses of the interface that was asked.
@@ -57,7 +57,7 @@ impl AddressRow {
     }
 
     /// Our address is removed from the interface that has it, even if that was renamed or replaced.
-    pub fn change(&mut self, route: &mut Route, change: AddressChange) -> nix::Result<()> {
+    pub(crate) fn change(&mut self, route: &mut Route, change: AddressChange) -> nix::Result<()> {
         let (wanted, Situation { ours, has_secondaries, .. }) = (self.wanted(), self.situation);
         if change != AddressChange::Remove {
             let address = HostAddress { network: ours.unwrap_or(wanted).network, ..wanted };
@@ -95,7 +95,7 @@ impl AddressRow {
 
     /// Returns true if the address has to be added again, behind the host's node address or with
     /// another prefix.
-    pub fn must_move_back(&self) -> bool {
+    pub(crate) fn must_move_back(&self) -> bool {
         let wanted = self.wanted();
         let ours =
             self.situation.ours.filter(|ours| ours.interface_index == wanted.interface_index);
@@ -104,12 +104,12 @@ impl AddressRow {
     }
 
     /// Returns the ports whose connections continue when the VIP moves.
-    pub fn lasting_ports(&self) -> &[SpreadPort] {
+    pub(crate) fn lasting_ports(&self) -> &[SpreadPort] {
         if self.decisions.is_configured() { &self.place.spread.ports } else { &[] }
     }
 
     /// Returns `None` without `spread` and `redirect`.
-    pub fn served(&self, host: &Host) -> Option<ServedAddress> {
+    pub(crate) fn served(&self, host: &Host) -> Option<ServedAddress> {
         let Situation { own, has_copy, .. } = self.situation;
         // If there is a copy, the program that added it handles the traffic.
         let redirect = if has_copy { &[][..] } else { &self.place.redirect };
@@ -126,7 +126,7 @@ impl AddressRow {
         })
     }
 
-    pub fn ending_connections(&self) -> EndingConnections {
+    pub(crate) fn ending_connections(&self) -> EndingConnections {
         let has_nat = has_own_nat(&self.place.spread) || !self.place.redirect.is_empty();
         let own = self.situation.own.filter(|_| has_nat && !self.situation.has_copy);
         let lasting = self.lasting_ports().iter().filter(|port| !port.is_udp);

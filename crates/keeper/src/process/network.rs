@@ -29,14 +29,14 @@ pub(super) struct FrameSockets {
 }
 
 impl FrameSockets {
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         let listeners =
             [FrameListener::open_for_claims(false)?, FrameListener::open_for_claims(true)?];
         Ok(Self { sender: FrameSender::open()?, listeners, paused_until: None })
     }
 
     /// Replaces the addresses whose claims arrive.
-    pub fn listen_for(&self, addresses: impl Iterator<Item = IpAddr>) {
+    pub(crate) fn listen_for(&self, addresses: impl Iterator<Item = IpAddr>) {
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
         for (listener, addresses) in self.listeners.iter().zip([ipv4, ipv6]) {
             // After an error, claims go unnoticed until the next change. Nothing depends on them.
@@ -51,7 +51,7 @@ pub(super) struct ExitSender {
 }
 
 impl ExitSender {
-    pub fn open(from: IpAddr, secret: &ExitSecret) -> io::Result<Self> {
+    pub(crate) fn open(from: IpAddr, secret: &ExitSecret) -> io::Result<Self> {
         // At boot, an IPv6 address may not be usable yet.
         let socket = tcp::bind_socket(Type::DGRAM, (from, 0).into(), true)?;
         Ok(Self { socket: socket.into(), secret: secret.clone() })

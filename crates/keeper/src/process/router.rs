@@ -22,7 +22,7 @@ pub(super) struct RouterReplies {
 }
 
 impl RouterReplies {
-    pub fn paused_until(&self) -> Option<Instant> {
+    pub(crate) fn paused_until(&self) -> Option<Instant> {
         (self.count >= MAX_REPLIES && clock::now() < self.interval_end).then_some(self.interval_end)
     }
 }

@@ -42,7 +42,7 @@ const INET: u8 = libc::NFPROTO_INET as u8;
 const ARP_REQUEST: u16 = 1;
 
 /// The elements that make up a timer, for ARP, IPv4 and IPv6: a table's family and an Ethernet type.
-pub const TIMER_ELEMENTS: [(u8, u16); 3] =
+pub(crate) const TIMER_ELEMENTS: [(u8, u16); 3] =
     [(ARP, libc::ETH_P_ARP as u16), (INET, libc::ETH_P_IP as u16), (INET, libc::ETH_P_IPV6 as u16)];
 
 /// What the rules of a fence depend on. Its addresses only change the elements of sets.
@@ -63,7 +63,7 @@ pub struct FenceRules {
 }
 
 /// Returns the name of the set with the timer of a source.
-pub fn timer_set(source: HoldSource) -> String {
+pub(crate) fn timer_set(source: HoldSource) -> String {
     set_name("alive", source)
 }
 
@@ -102,7 +102,7 @@ impl FenceRules {
 
     /// Returns the token of the frames that renew a timer. It contains the timeout, so that the rules
     /// of an earlier lease can't choose a longer one.
-    pub fn renewal_token(&self, source: HoldSource, timeout: Duration) -> RenewalToken {
+    pub(crate) fn renewal_token(&self, source: HoldSource, timeout: Duration) -> RenewalToken {
         let ([a, b, c, d, e], [f, g, h, i]) =
             (self.token, (timeout.as_millis() as u32).to_be_bytes());
         [a, b, c, d, e, source as u8, f, g, h, i]

@@ -21,13 +21,13 @@ use std::time::Duration;
 
 /// Hop limits with which packets arrive at a server. All from here down to `LOWEST_MARK` are
 /// marks: hosts begin with 64, 128 or 255, rarely with a few more.
-pub const FOR_OWNER: u8 = 171;
+pub(crate) const FOR_OWNER: u8 = 171;
 const COPY: u8 = 170;
 const LOWEST_MARK: u8 = 160;
 /// The hop limit of a probe on its way back. A router would return it with `COPY`.
-pub const RETURNED_PROBE: u8 = 199;
+pub(crate) const RETURNED_PROBE: u8 = 199;
 /// Identifier and sequence number of the ICMP echo requests that are probes.
-pub const PROBE_MAGIC: [u8; 4] = *b"kvip";
+pub(crate) const PROBE_MAGIC: [u8; 4] = *b"kvip";
 
 /// A client gets a reset if it has sent the same data more often than this, which takes at least 3 s.
 /// Evidently no node has its connection any more.

@@ -94,7 +94,7 @@ impl ConnectionCloser {
 
     /// Closes some of the connections for which there was no time. Their clients no longer get a reset,
     /// but the service notices it. Returns true if more are left.
-    pub fn close_queued(&mut self) -> bool {
+    pub(crate) fn close_queued(&mut self) -> bool {
         if !self.queued.is_empty() {
             let some =
                 self.queued.split_off(self.queued.len().saturating_sub(CONNECTIONS_PER_STEP));

@@ -34,7 +34,7 @@ impl ApiRequest {
         Self::with_body("GET", path, String::new())
     }
 
-    pub fn with_body(method: &'static str, path: impl Into<String>, body: String) -> Self {
+    pub(crate) fn with_body(method: &'static str, path: impl Into<String>, body: String) -> Self {
         Self { method, path: path.into(), body }
     }
 

@@ -50,12 +50,12 @@ impl<E: Error + 'static> From<E> for ApiError {
 
 impl ApiError {
     /// There was no valid response, for this reason.
-    pub fn no_response(why: impl fmt::Display) -> Self {
+    pub(crate) fn no_response(why: impl fmt::Display) -> Self {
         Self { message: why.to_string(), status: 0, is_closed: false, retry_after: Duration::ZERO }
     }
 
     /// The server returned an error.
-    pub fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
+    pub(crate) fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
         let text = serde_json::from_slice::<Status>(body).map(|it| it.message).unwrap_or_default();
         Self {
             status: *status,

@@ -11,7 +11,7 @@ const RENEWAL_INTERVAL: Duration = SECOND;
 /// Between an answer and the next read.
 const READ_PAUSE: Duration = Duration::from_millis(500);
 /// The duration grows up to this while writes are slow.
-pub const MAX_DURATION: Duration = Duration::from_secs(15);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(15);
 /// How long a slow write makes the duration longer.
 const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(20);
 /// How long a node counts as connected after an answer.
@@ -62,7 +62,7 @@ pub enum LeaseResponse {
 
 /// What this node wants from the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeasePreference {
+pub(crate) struct LeasePreference {
     /// Renew the Lease if this node has it.
     pub keep: bool,
     /// Take the Lease after this extra delay, which lets a fitter node go first. `None`: never.
@@ -97,7 +97,7 @@ struct SeenLease {
 
 /// A node that had a VIP.
 #[derive(Clone, Debug)]
-pub struct LastHolder {
+pub(crate) struct LastHolder {
     pub node: NodeId,
     pub reason: Reason,
     /// When its hold ends at the latest.
@@ -106,7 +106,7 @@ pub struct LastHolder {
 
 /// One Lease, as this node sees it.
 #[derive(Debug)]
-pub struct LeaseClaim {
+pub(crate) struct LeaseClaim {
     settings: LeaseSettings,
     seen: Option<SeenLease>,
     hold: Option<Deadline>,
@@ -128,7 +128,7 @@ pub struct LeaseClaim {
 }
 
 impl LeaseClaim {
-    pub fn new(settings: LeaseSettings, now: Instant) -> Self {
+    pub(crate) fn new(settings: LeaseSettings, now: Instant) -> Self {
         Self {
             settings,
             seen: None,
@@ -147,31 +147,31 @@ impl LeaseClaim {
     }
 
     /// Returns until when this node may hold the VIPs.
-    pub fn current_hold(&self, now: Instant) -> Option<Deadline> {
+    pub(crate) fn current_hold(&self, now: Instant) -> Option<Deadline> {
         self.hold.filter(|hold| now < hold.until)
     }
 
     /// Returns true if the Lease names this run.
-    pub fn is_mine(&self) -> bool {
+    pub(crate) fn is_mine(&self) -> bool {
         self.holder() == Some(&self.settings.holder_identity)
     }
 
-    pub fn holder(&self) -> Option<&str> {
+    pub(crate) fn holder(&self) -> Option<&str> {
         self.seen.as_ref()?.record.holder.as_deref()
     }
 
     /// Returns the other process that is known to have had the VIPs last, or to have them.
-    pub fn last_holder(&self) -> Option<&LastHolder> {
+    pub(crate) fn last_holder(&self) -> Option<&LastHolder> {
         self.last_holder.as_ref()
     }
 
     /// Returns true if no renewal was seen in time. Only for `status`.
-    pub fn has_expired(&self, now: Instant) -> bool {
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
         self.seen.as_ref().is_some_and(|seen| now >= seen.seen_at + seen.wait)
     }
 
     /// Returns true if an API server has answered a moment ago.
-    pub fn has_contact(&self, now: Instant) -> bool {
+    pub(crate) fn has_contact(&self, now: Instant) -> bool {
         self.answered_at.is_some_and(|at| now < at + CONTACT_TIME)
     }
 
@@ -179,7 +179,7 @@ impl LeaseClaim {
     ///
     /// # Errors
     /// None is due. Call again at this time, or after a change.
-    pub fn next_request(
+    pub(crate) fn next_request(
         &mut self,
         now: Instant,
         wants: LeasePreference,
@@ -247,7 +247,7 @@ impl LeaseClaim {
     }
 
     /// Takes the answer to the last request.
-    pub fn on_response(&mut self, now: Instant, response: LeaseResponse) {
+    pub(crate) fn on_response(&mut self, now: Instant, response: LeaseResponse) {
         let write = self.pending_write.take();
         self.write_times.extend(write.as_ref().map(|write| (now, now - write.sent_at)));
         (self.is_asking, self.must_read, self.read_at) = (false, true, now + READ_PAUSE);
@@ -317,7 +317,7 @@ fn round_up(time: Duration) -> Duration {
 }
 
 /// Returns the node of a `holderIdentity`. This program appends its run to the name. Others don't.
-pub fn node_of(identity: &str) -> Option<NodeId> {
+pub(crate) fn node_of(identity: &str) -> Option<NodeId> {
     NodeId::new(identity.rsplit_once('_').map_or(identity, |(name, _)| name)).ok()
 }
 

@@ -29,6 +29,7 @@ mod lease_holds; // holds for the VIPs, as the claim allows
 mod record; // what a Lease says
 pub mod thread; // reads and writes the Lease on a thread of its own
 
-pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings, MAX_DURATION};
+pub(crate) use claim::MAX_DURATION;
+pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
 pub use lease_holds::LeaseHolds;
 pub use record::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};

@@ -151,7 +151,7 @@ struct LeaseSpec {
 
 impl LeaseObject {
     /// Returns the version and the content.
-    pub fn into_record(self) -> FoundLease {
+    pub(crate) fn into_record(self) -> FoundLease {
         let Self { metadata, spec } = self;
         let record = LeaseRecord {
             holder: spec.holder_identity.filter(|name| !name.is_empty()),

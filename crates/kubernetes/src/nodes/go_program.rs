@@ -27,7 +27,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// What a Lease says about the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseState {
+pub(crate) enum LeaseState {
     /// It may hold addresses.
     Taken,
     /// It isn't running any more.
@@ -38,14 +38,14 @@ pub enum LeaseState {
 
 /// One Lease, as this node has seen it so far.
 #[derive(Debug, Default)]
-pub struct LeaseObserver {
+pub(crate) struct LeaseObserver {
     /// The newest content, and when this node first saw it.
     seen: Option<(FoundLease, Instant)>,
 }
 
 impl LeaseObserver {
     /// Returns what the Lease says now. `found`: its content, if it exists.
-    pub fn observe(&mut self, now: Instant, found: FoundLease) -> LeaseState {
+    pub(crate) fn observe(&mut self, now: Instant, found: FoundLease) -> LeaseState {
         let Some((_, record)) = &found else { return LeaseState::Abandoned };
         if record.holder.as_deref() == Some(CLOSED_BY) {
             return LeaseState::Closed;
@@ -126,7 +126,7 @@ impl GoProgramLeases {
 }
 
 /// Returns the content of a Lease that the Go program can't take.
-pub fn closed_record() -> LeaseRecord {
+pub(crate) fn closed_record() -> LeaseRecord {
     LeaseRecord {
         holder: Some(CLOSED_BY.into()),
         duration: CLOSED_DURATION,

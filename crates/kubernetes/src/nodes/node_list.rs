@@ -18,7 +18,7 @@ const LEFT: &str = "left";
 const NODE_NAME: &str = "node=";
 
 /// The texts in a Secret.
-pub type SecretData = BTreeMap<String, String>;
+pub(crate) type SecretData = BTreeMap<String, String>;
 
 /// A node that has registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl FoundNodes {
     }
 
     /// Returns the texts that [`FoundNodes::parse`] reads.
-    pub fn to_data(&self) -> SecretData {
+    pub(crate) fn to_data(&self) -> SecretData {
         let nodes =
             self.nodes.iter().map(|(id, node)| (format!("{NODE_PREFIX}{id}"), node.to_text()));
         let voters: Vec<&str> = self.voters.names.iter().map(String::as_str).collect();

@@ -43,14 +43,14 @@ impl FoundNodes {
 /// Only the Secret proves that it is the same cluster. Until an API server answers, it is enough that
 /// the certificate authority is the same. All methods block.
 #[derive(Clone, Debug)]
-pub struct StateOwner {
+pub(crate) struct StateOwner {
     pub state_dir: PathBuf,
     pub source: ApiAccessSource,
 }
 
 impl StateOwner {
     /// Returns true if the cluster has none of the authorities that it had when the state was saved.
-    pub fn has_other_authority(&self) -> bool {
+    pub(crate) fn has_other_authority(&self) -> bool {
         let saved = read_owner(&self.state_dir);
         // While an authority is replaced, the cluster has both.
         let is_same = |current: String| saved.lines().any(|line| current.contains(line));
@@ -58,7 +58,7 @@ impl StateOwner {
     }
 
     /// Saves that the state belongs to the current cluster.
-    pub fn confirm(&self) {
+    pub(crate) fn confirm(&self) {
         let is_new = |text: &String| *text != read_owner(&self.state_dir);
         if let Some(text) = self.read_authorities().filter(is_new) {
             // raft reports a bad disk

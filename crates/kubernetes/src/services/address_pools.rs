@@ -20,7 +20,7 @@ impl AddressPools {
 
     /// Returns true if Services in this namespace may share addresses, also with those of other
     /// namespaces that may.
-    pub fn allows_sharing(&self, namespace: &str) -> bool {
+    pub(crate) fn allows_sharing(&self, namespace: &str) -> bool {
         self.get("allow-share", namespace)
             .is_some_and(|text| matches!(text.to_ascii_lowercase().as_str(), "true" | "t" | "1"))
     }
@@ -32,7 +32,7 @@ impl AddressPools {
     }
 
     /// Returns the ranges that aren't completely within `allowed`, as `key: value`.
-    pub fn ranges_outside(&self, allowed: &[AddressRange]) -> Vec<String> {
+    pub(crate) fn ranges_outside(&self, allowed: &[AddressRange]) -> Vec<String> {
         let is_allowed = |range: &AddressRange| {
             allowed.iter().any(|other| other.contains(range.first) && other.contains(range.last))
         };

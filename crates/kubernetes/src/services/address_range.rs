@@ -52,7 +52,7 @@ impl AddressRange {
     ///
     /// # Errors
     /// The same.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
+    pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
         Ok(parse_pools(text)?.into_iter().map(|(_, range)| range).collect())
     }
 
@@ -70,7 +70,7 @@ impl AddressRange {
     }
 
     /// Returns the addresses that are in both ranges.
-    pub fn intersect(&self, other: &Self) -> Option<Self> {
+    pub(crate) fn intersect(&self, other: &Self) -> Option<Self> {
         let (first, last) = (self.first.max(other.first), self.last.min(other.last));
         (self.first.is_ipv4() == other.first.is_ipv4() && first <= last).then_some(Self {
             first,
@@ -99,7 +99,7 @@ fn local_networks() -> Vec<AddressRange> {
 
 /// Returns the first and the last address of this machine's networks. They are for the whole network
 /// (RFC 919; RFC 4291, section 2.6.1).
-pub fn reserved_addresses() -> Vec<IpAddr> {
+pub(crate) fn reserved_addresses() -> Vec<IpAddr> {
     let is_large = |range: &AddressRange| to_number(range.last) - to_number(range.first) > 1;
     local_networks()
         .into_iter()

@@ -59,7 +59,7 @@ pub enum LastChoice {
 }
 
 /// The addresses of each Service.
-pub type AssignedAddresses = BTreeMap<String, Vec<IpAddr>>;
+pub(crate) type AssignedAddresses = BTreeMap<String, Vec<IpAddr>>;
 
 #[derive(Debug, Default)]
 pub struct AllocationPlan {
@@ -123,7 +123,10 @@ pub enum ServiceObstacle {
 }
 
 /// Decides which addresses to hold and what to write.
-pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) -> AllocationPlan {
+pub(crate) fn plan_allocation(
+    inventory: &ServiceInventory,
+    previous: &AllocationPlan,
+) -> AllocationPlan {
     let mut plan = AllocationPlan::default();
     let mut allocations =
         Allocations { inventory, services: BTreeMap::new(), free: BTreeMap::new() };

@@ -15,7 +15,7 @@ const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
 /// A Node, as the API server describes it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct KubernetesNode {
+pub(crate) struct KubernetesNode {
     metadata: NodeMeta,
     spec: NodeSpec,
     status: NodeStatus,
@@ -78,10 +78,10 @@ struct Machine {
 
 /// The machines of the cluster, by their names.
 #[derive(Clone, Debug, Default)]
-pub struct Machines(BTreeMap<String, Machine>);
+pub(crate) struct Machines(BTreeMap<String, Machine>);
 
 impl Machines {
-    pub fn handle_event(&mut self, event: ObjectEvent<KubernetesNode>) {
+    pub(crate) fn handle_event(&mut self, event: ObjectEvent<KubernetesNode>) {
         let entry = |node: KubernetesNode| (node.metadata.name.clone(), Machine::from(node));
         match event {
             ObjectEvent::Listed(all) => self.0 = all.into_iter().map(entry).collect(),
@@ -91,7 +91,7 @@ impl Machines {
     }
 
     /// Returns the machines' node addresses, and the further ones that they report.
-    pub fn addresses(&self) -> [BTreeSet<IpAddr>; 2] {
+    pub(crate) fn addresses(&self) -> [BTreeSet<IpAddr>; 2] {
         let own = self.0.values().flat_map(|machine| &machine.own);
         let further = self.0.values().flat_map(|machine| &machine.further);
         [own.copied().collect(), further.copied().collect()]
@@ -99,7 +99,7 @@ impl Machines {
 
     /// Returns the name of this machine: `expected` if there is such a Node, or the one with a
     /// local address.
-    pub fn find_name(&self, expected: &str, local: &[IpAddr]) -> Option<&String> {
+    pub(crate) fn find_name(&self, expected: &str, local: &[IpAddr]) -> Option<&String> {
         let is_here =
             |(_, machine): &(_, &Machine)| machine.own.iter().any(|ip| local.contains(ip));
         let (name, _) = self.0.get_key_value(expected).or_else(|| self.0.iter().find(is_here))?;
@@ -107,20 +107,24 @@ impl Machines {
     }
 
     /// Returns true if there is such a Node, and it isn't out of service.
-    pub fn is_in_service(&self, name: &str) -> bool {
+    pub(crate) fn is_in_service(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|machine| !machine.is_out_of_service)
     }
 
     /// Returns true if the machine belongs to the control plane, or if there are no such Nodes. The
     /// latter is the case while `kubeadm init` runs.
-    pub fn should_vote(&self, name: Option<&str>) -> bool {
+    pub(crate) fn should_vote(&self, name: Option<&str>) -> bool {
         name.and_then(|name| self.0.get(name)).is_some_and(|machine| machine.is_control_plane)
             || !self.0.values().any(|machine| machine.is_control_plane)
     }
 
     /// Returns why other machines are a better choice for Services than this one. Only `candidates`
     /// run kube-vip.
-    pub fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<ServiceObstacle> {
+    pub(crate) fn find_obstacle(
+        &self,
+        name: &str,
+        candidates: &[String],
+    ) -> Option<ServiceObstacle> {
         let machine = self.0.get(name)?;
         let others = || candidates.iter().filter_map(|name| self.0.get(name));
         let drawbacks = |it: &Machine| (it.is_cordoned, it.is_excluded);

@@ -14,9 +14,10 @@ mod updates; // writes to Services, and texts for their owners
 
 pub use address_pools::AddressPools;
 pub use address_range::{AddressRange, InvalidRange, parse_pools, parse_ranges};
+pub(crate) use allocation::plan_allocation;
 pub use allocation::{
     AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
-    ServiceInventory, ServiceObstacle, ServiceUpdate, plan_allocation,
+    ServiceInventory, ServiceObstacle, ServiceUpdate,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use refusal::Refusal;

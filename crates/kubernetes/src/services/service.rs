@@ -103,13 +103,13 @@ impl KubernetesService {
     }
 
     /// Returns true if the Service should be deleted, but still waits for a cloud provider.
-    pub fn waits_for_cleanup(&self) -> bool {
+    pub(crate) fn waits_for_cleanup(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
             && self.metadata.finalizers.iter().any(|name| name == CLEANUP_FINALIZER)
     }
 
     /// Returns true if the Service's type is LoadBalancer, whichever program serves it.
-    pub fn is_load_balancer(&self) -> bool {
+    pub(crate) fn is_load_balancer(&self) -> bool {
         self.spec.r#type == "LoadBalancer"
     }
 
@@ -117,7 +117,7 @@ impl KubernetesService {
     ///
     /// # Errors
     /// One of them is invalid.
-    pub fn requested_addresses(&self) -> Result<Vec<IpAddr>, Refusal> {
+    pub(crate) fn requested_addresses(&self) -> Result<Vec<IpAddr>, Refusal> {
         let text = self.annotation("loadBalancerIPs").or(self.spec.load_balancer_ip.as_deref());
         let parts = text.unwrap_or_default().split(',').map(str::trim);
         let mut addresses = Vec::new();
@@ -133,19 +133,19 @@ impl KubernetesService {
     }
 
     /// Returns the addresses in the Service's status.
-    pub fn status_addresses(&self) -> Vec<IpAddr> {
+    pub(crate) fn status_addresses(&self) -> Vec<IpAddr> {
         let addresses = self.status.load_balancer.ingress.iter().flatten();
         addresses.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
     }
 
     #[cfg(test)]
-    pub fn set_status_addresses(&mut self, addresses: &[IpAddr]) {
+    pub(crate) fn set_status_addresses(&mut self, addresses: &[IpAddr]) {
         let to_ingress = |ip: &IpAddr| LoadBalancerIngress { ip: Some(ip.to_string()) };
         self.status.load_balancer.ingress = Some(addresses.iter().map(to_ingress).collect());
     }
 
     /// Returns one element for each IP family of the Service: true for IPv6.
-    pub fn ip_families(&self) -> Vec<bool> {
+    pub(crate) fn ip_families(&self) -> Vec<bool> {
         if self.spec.ip_families.is_empty() {
             vec![false]
         } else {
@@ -154,7 +154,7 @@ impl KubernetesService {
     }
 
     /// Returns true if the Service is useless without an address of each family.
-    pub fn requires_dual_stack(&self) -> bool {
+    pub(crate) fn requires_dual_stack(&self) -> bool {
         self.spec.ip_family_policy == "RequireDualStack"
     }
 
@@ -164,7 +164,7 @@ impl KubernetesService {
     }
 
     /// Returns the annotations for the Go program kube-vip or MetalLB that have no effect.
-    pub fn ignored_annotations(&self) -> Vec<String> {
+    pub(crate) fn ignored_annotations(&self) -> Vec<String> {
         let is_ignored = |key: &&String| {
             key.split_once('/').is_some_and(|(prefix, name)| {
                 ANNOTATION_PREFIXES.contains(&prefix)
@@ -175,7 +175,7 @@ impl KubernetesService {
     }
 
     /// Returns the key that Services of different owners need to share an address.
-    pub fn sharing_key(&self) -> Option<&str> {
+    pub(crate) fn sharing_key(&self) -> Option<&str> {
         self.annotation("allow-shared-ip")
     }
 
@@ -184,7 +184,7 @@ impl KubernetesService {
     }
 
     /// Returns true if only machines with a ready Pod can serve the traffic.
-    pub fn needs_local_pod(&self) -> bool {
+    pub(crate) fn needs_local_pod(&self) -> bool {
         self.spec.external_traffic_policy == "Local"
     }
 
@@ -199,14 +199,14 @@ impl KubernetesService {
     }
 
     /// Returns true if both Services have the same Pods.
-    pub fn has_same_pods(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_pods(&self, other: &Self) -> bool {
         self.metadata.namespace == other.metadata.namespace
             && self.spec.selector == other.spec.selector
     }
 
     /// Removes fields that kube-vip never uses. With a thousand Services, these are most of their
     /// memory.
-    pub fn without_unused_fields(mut self) -> Self {
+    pub(crate) fn without_unused_fields(mut self) -> Self {
         let is_known =
             |key: &str| ANNOTATION_PREFIXES.contains(&key.split('/').next().unwrap_or(""));
         self.metadata.annotations.retain(|key, _| is_known(key));

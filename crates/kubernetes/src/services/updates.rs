@@ -12,10 +12,10 @@ use std::time::Duration;
 /// How long to wait for the response to a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If another controller overwrites a status, it is written again after this time.
-pub const STATUS_REWRITE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const STATUS_REWRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the text for the owner of a Service after an update, with its level and reason.
-pub fn describe_update(
+pub(crate) fn describe_update(
     service: &KubernetesService,
     update: &ServiceUpdate,
     count: u32,
@@ -75,7 +75,7 @@ pub fn describe_update(
 ///
 /// # Errors
 /// The request should be tried again.
-pub async fn write_status(
+pub(crate) async fn write_status(
     client: &mut ApiClient,
     service: &ObjectMeta,
     addresses: &[IpAddr],
@@ -114,7 +114,10 @@ async fn replace_status(
 ///
 /// # Errors
 /// The request should be tried again.
-pub async fn write_event(client: &mut ApiClient, event: &ApiRequest) -> Result<(), ApiError> {
+pub(crate) async fn write_event(
+    client: &mut ApiClient,
+    event: &ApiRequest,
+) -> Result<(), ApiError> {
     check_response(event, client.send_request(event, WRITE_TIMEOUT).await).await
 }
 
@@ -140,7 +143,7 @@ async fn check_response(
 }
 
 /// Creates the request for an event, which `kubectl describe` shows. `kind`: that of the object.
-pub fn event_request(
+pub(crate) fn event_request(
     kind: &str,
     object: &ObjectMeta,
     level: Level,

@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub network: Rc<PeerNetwork>,
     pub consensus: Consensus,
     /// When this node has last found that it has no quorum.
@@ -20,12 +20,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.consensus.raft_status().leading_term() > 0
     }
 
     /// Returns `None` if the peer doesn't answer in time.
-    pub fn ask_for_report(&self, id: &NodeId) -> impl Future<Output = Option<NodeReport>> + use<> {
+    pub(crate) fn ask_for_report(
+        &self,
+        id: &NodeId,
+    ) -> impl Future<Output = Option<NodeReport>> + use<> {
         let limit = self.network.request_timeout();
         let response = self.network.send_request(id, ConsensusRequest::GetReport, limit);
         async {

@@ -10,7 +10,7 @@ const DELAY_WINDOW: Duration = Duration::from_secs(60);
 /// How late this thread handles its deadlines. If heartbeats or acknowledgements are late, a hold
 /// may end although the lease hasn't.
 #[derive(Debug, Default)]
-pub struct LoopDelay {
+pub(crate) struct LoopDelay {
     pub last: Duration,
     /// When the longest delay occurred, and its length.
     longest: (Instant, Duration),
@@ -21,12 +21,12 @@ pub struct LoopDelay {
 
 impl LoopDelay {
     /// Returns true if a delay comes close to `margin`, with which a node loses its VIPs.
-    pub fn is_risky(delay: Duration, margin: Duration) -> bool {
+    pub(crate) fn is_risky(delay: Duration, margin: Duration) -> bool {
         delay > margin / 2
     }
 
     /// Records how late a deadline was handled, and warns if that is risky.
-    pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
+    pub(crate) fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
         self.last = delay;
         if delay >= self.longest(now) {
             self.longest = (now, delay);
@@ -47,7 +47,7 @@ impl LoopDelay {
     }
 
     /// Returns the longest delay of the last minute.
-    pub fn longest(&self, now: Instant) -> Duration {
+    pub(crate) fn longest(&self, now: Instant) -> Duration {
         let (at, longest) = self.longest;
         if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
     }

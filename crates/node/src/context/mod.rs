@@ -2,8 +2,8 @@
 //!
 //! A feature reads these, and acts by sending an [`Input`]. It can't reach another feature.
 
-pub mod cluster; // the Raft log, and the reports of the peers
-pub mod loop_delay; // how late this thread runs
+pub(crate) mod cluster; // the Raft log, and the reports of the peers
+pub(crate) mod loop_delay; // how late this thread runs
 
 use crate::core::address::AddressInput;
 use crate::core::{Core, Input};

@@ -25,7 +25,7 @@ use std::time::Duration;
 const FREE_TIME: Duration = Duration::from_secs(3);
 /// How long other hosts may take to answer a probe. The keeper asks twice in this time, because a
 /// frame can get lost and a host can be asleep.
-pub const PROBE_TIME: Duration = Duration::from_millis(900);
+pub(crate) const PROBE_TIME: Duration = Duration::from_millis(900);
 /// The same for a host that has answered before, and for the keeper's reply to the order.
 const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
 /// Pause before such a host is asked again.
@@ -46,7 +46,7 @@ const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// What the configuration says about a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AddressSettings {
+pub(crate) struct AddressSettings {
     pub address: IpAddr,
     pub source: HoldSource,
     /// For which [`Hook`]s a program is configured.
@@ -64,7 +64,7 @@ pub struct AddressSettings {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub(crate) enum Stage {
     Idle,
     /// It is acquired, and the network is asked whether another machine uses it.
     Probing,
@@ -82,7 +82,7 @@ pub enum Stage {
 
 /// When a configured program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hook {
+pub(crate) enum Hook {
     /// This node may hold the VIP. It is added after the program has ended.
     Gaining,
     Gained,
@@ -96,7 +96,7 @@ pub enum Hook {
 
 /// Something that happened to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AddressInput {
+pub(crate) enum AddressInput {
     /// With the longest lease: a holder that is lost may have had the VIP that much longer.
     Acquire(HoldId, Option<Departure>, Duration),
     Release(Release),
@@ -118,7 +118,7 @@ pub enum AddressInput {
 
 /// What has to be done for a VIP, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     Keeper(KeeperOrder),
     /// True: let the load balancer serve clients of the VIP. False: reset these clients, and report
     /// [`AddressInput::ClientsReset`] when that is done.
@@ -137,7 +137,7 @@ pub enum Action {
 
 /// Why a VIP was silent without a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Silence {
+pub(crate) enum Silence {
     /// The daemon or the keeper didn't run in time.
     Stall,
     NoQuorum,
@@ -150,7 +150,7 @@ pub enum Silence {
 
 impl Silence {
     /// Returns its label in the metrics, and a description.
-    pub fn names(self) -> (&'static str, &'static str) {
+    pub(crate) fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
             Self::NoQuorum => ("no_quorum", "no quorum of the nodes answered in time"),
@@ -163,7 +163,7 @@ impl Silence {
 
 /// One stay of the VIP on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hold {
+pub(crate) struct Hold {
     pub id: HoldId,
     /// The last holder, why it left, and when.
     pub previous: Option<(NodeId, Reason, Instant)>,
@@ -201,7 +201,7 @@ enum Timer {
 
 /// What has happened to a VIP since the start.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub(crate) struct Tally {
     pub gains: u64,
     /// How often other hosts claimed the VIP while this node held it, and when last.
     pub conflicts: (u64, Option<Instant>),
@@ -217,7 +217,7 @@ pub struct Tally {
 
 /// What this node knows and has decided about one VIP.
 #[derive(Debug)]
-pub struct Address {
+pub(crate) struct Address {
     pub settings: AddressSettings,
     pub stage: Stage,
     /// The current hold, or the last one.
@@ -240,7 +240,7 @@ pub struct Address {
 
 impl Address {
     /// Probes at once. That usually ends before the voters have chosen the first holder.
-    pub fn new(settings: AddressSettings, now: Instant) -> Self {
+    pub(crate) fn new(settings: AddressSettings, now: Instant) -> Self {
         let mut address = Self {
             settings,
             stage: Stage::Idle,
@@ -262,7 +262,7 @@ impl Address {
         address
     }
 
-    pub fn handle(&mut self, input: AddressInput, now: Instant) {
+    pub(crate) fn handle(&mut self, input: AddressInput, now: Instant) {
         match (input, self.stage) {
             (AddressInput::Acquire(id, departure, lease), Stage::Idle) => {
                 self.acquire(id, departure, lease, now)
@@ -301,16 +301,16 @@ impl Address {
     }
 
     /// Makes this node ask the network before it takes the VIP, until that has had a new holder.
-    pub fn require_probe(&mut self) {
+    pub(crate) fn require_probe(&mut self) {
         self.must_probe = self.stage == Stage::Idle && !self.is_leased();
     }
 
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.timers.values().copied().min()
     }
 
     /// Returns the node that has the VIP as far as this one knows, and since when.
-    pub fn known_holder(&self, me: &NodeId) -> Option<(NodeId, Instant)> {
+    pub(crate) fn known_holder(&self, me: &NodeId) -> Option<(NodeId, Instant)> {
         match (self.held_since(), &self.holder) {
             (Some(since), _) => Some((me.clone(), since)),
             (None, (holder, since)) => Some((holder.clone()?, *since)),
@@ -318,20 +318,20 @@ impl Address {
     }
 
     /// Returns when the VIP was added to this machine, if it is there.
-    pub fn held_since(&self) -> Option<Instant> {
+    pub(crate) fn held_since(&self) -> Option<Instant> {
         self.hold.added_at.filter(|_| self.stage != Stage::Idle)
     }
 
     /// Returns true if a Lease in Kubernetes chooses its holder.
-    pub fn is_leased(&self) -> bool {
+    pub(crate) fn is_leased(&self) -> bool {
         self.settings.source != HoldSource::Sessions
     }
 
-    pub fn has_link(&self) -> bool {
+    pub(crate) fn has_link(&self) -> bool {
         !self.obstacles.contains_key(&Obstacle::NoLink)
     }
 
-    pub fn run_hook(&mut self, hook: Hook) -> bool {
+    pub(crate) fn run_hook(&mut self, hook: Hook) -> bool {
         let is_configured = self.settings.hooks[hook as usize];
         if is_configured {
             self.actions.push(Action::RunHook(hook, self.hold.clone().into()));
@@ -340,7 +340,7 @@ impl Address {
     }
 
     /// Closes the connections that a lost VIP has left open.
-    pub fn close_old_connections(&mut self) {
+    pub(crate) fn close_old_connections(&mut self) {
         if self.clients == Clients::Waiting {
             self.stop_serving();
             self.actions.push(Action::Keeper(KeeperOrder::CloseConnections));
@@ -630,22 +630,22 @@ impl Address {
 }
 
 /// Returns a pause that doubles each time.
-pub fn backoff(range: RangeInclusive<Duration>, earlier_count: u32) -> Duration {
+pub(crate) fn backoff(range: RangeInclusive<Duration>, earlier_count: u32) -> Duration {
     (*range.start() * (1 << earlier_count.min(8))).min(*range.end())
 }
 
 impl Hook {
     /// In the order of the discriminants.
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
 
     /// Returns the hook's key in the configuration.
-    pub fn key(self) -> &'static str {
+    pub(crate) fn key(self) -> &'static str {
         ["gaining", "gained", "losing", "lost", "unable"][self as usize]
     }
 
     /// Returns the configured program with its arguments. Empty if there is none.
-    pub fn command(self, hooks: &Hooks) -> &[String] {
+    pub(crate) fn command(self, hooks: &Hooks) -> &[String] {
         [&hooks.gaining, &hooks.gained, &hooks.losing, &hooks.lost, &hooks.unable][self as usize]
     }
 }

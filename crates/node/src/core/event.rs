@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Something about a VIP that is worth a log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogEvent {
+pub(crate) enum LogEvent {
     /// This node may add the VIP.
     Taking(Box<Hold>),
     Releasing(Release),

@@ -53,13 +53,13 @@ pub enum Obstacle {
 
 /// When an obstacle counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// It is a reason not to take the VIP, but none to give it up: a doubt, for example.
     Taking,
     Always,
 }
 
-pub type Obstacles = BTreeMap<Obstacle, Scope>;
+pub(crate) type Obstacles = BTreeMap<Obstacle, Scope>;
 
 impl Obstacle {
     /// Returns its fixed name in JSON and in `KUBE_VIP_REASON`.

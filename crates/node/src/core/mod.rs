@@ -10,9 +10,9 @@
 //! A Kubernetes Lease can take the place of the sessions. It runs outside of the core, and
 //! exchanges the same [`HoldInput`]s and [`HoldEvent`]s with it.
 
-pub mod address; // the life of one VIP on this node
-pub mod event; // what the log is told
-pub mod fitness; // why a node can't serve a VIP, or not well
+pub(crate) mod address; // the life of one VIP on this node
+pub(crate) mod event; // what the log is told
+pub(crate) mod fitness; // why a node can't serve a VIP, or not well
 mod sessions; // this node's voter and candidate
 
 use crate::core::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
@@ -39,7 +39,7 @@ const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
 /// How long a preferred node must be ready before a VIP moves there from another node.
 const PROBATION: Duration = Duration::from_secs(10);
 
-pub enum Input {
+pub(crate) enum Input {
     Peer(NodeId, PeerEvent),
     /// The keeper of this process has proved that it has ended.
     Exited(RunId),
@@ -68,7 +68,7 @@ pub enum Input {
     Timeout,
 }
 
-pub enum Output {
+pub(crate) enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
     /// Write this to disk, and report [`Input::Saved`].
@@ -79,7 +79,7 @@ pub enum Output {
 
 /// What the log and the history say about a VIP on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Placement {
+pub(crate) struct Placement {
     /// Number of the handover that names this process, or 0.
     pub handover: u64,
     /// How often in a row this node has failed with the VIP.
@@ -90,7 +90,7 @@ pub struct Placement {
 
 /// Whether the kernel silences this node's addresses at their deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FenceState {
+pub(crate) enum FenceState {
     Untried,
     Armed,
     Unavailable { errno: i32 },
@@ -98,12 +98,12 @@ pub enum FenceState {
 
 /// Without a fence, a VIP takes longer to go, so the node needs a longer lease.
 #[derive(Clone, Copy, Debug)]
-pub struct Timings {
+pub(crate) struct Timings {
     pub fenced: Timing,
     pub unfenced: Timing,
 }
 
-pub struct CoreSettings {
+pub(crate) struct CoreSettings {
     pub me: NodeId,
     pub run: RunId,
     pub timing: Timings,
@@ -136,7 +136,7 @@ struct Entry {
 }
 
 /// The state of all VIPs on this node.
-pub struct Core {
+pub(crate) struct Core {
     sessions: Option<Sessions>,
     timing: Timings,
     max_addresses: usize,
@@ -169,12 +169,12 @@ pub struct Core {
 }
 
 /// Returns how long a preferred node must be ready if it has failed this many times in a row.
-pub fn probation(failures: u32) -> Duration {
+pub(crate) fn probation(failures: u32) -> Duration {
     PROBATION * (1 << failures.saturating_sub(1).min(6))
 }
 
 impl Core {
-    pub fn new(settings: CoreSettings, now: Instant) -> Self {
+    pub(crate) fn new(settings: CoreSettings, now: Instant) -> Self {
         let CoreSettings { me, run, timing, saved_lease, max_addresses } = settings;
         Self {
             sessions: saved_lease.map(|saved| Sessions::new(me, run, timing.fenced, saved, now)),
@@ -202,7 +202,7 @@ impl Core {
 
     /// Handles one event at the time `now` of this machine's monotonic clock, and everything that
     /// follows from it. It performs no I/O and can't fail; [`Self::poll_output`] returns what to do.
-    pub fn handle(&mut self, input: Input, now: Instant) {
+    pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         let before = (self.is_quiet(), self.can_acquire());
         self.record_input(input, now);
         loop {
@@ -223,67 +223,67 @@ impl Core {
     }
 
     /// Returns the next action. Call it until it returns `None` after each input.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.urgent_outputs.pop_front().or_else(|| self.outputs.pop_front())
     }
 
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
-    pub fn next_deadline(&self) -> Instant {
+    pub(crate) fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
         let timers =
             [sessions, self.timers.first().map(|(at, _)| *at), self.duplicate.map(|it| it.until)];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
-    pub fn address(&self, address: IpAddr) -> Option<&Address> {
+    pub(crate) fn address(&self, address: IpAddr) -> Option<&Address> {
         self.entries.get(&address).map(|entry| &entry.address)
     }
 
-    pub fn addresses(&self) -> impl Iterator<Item = &Address> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
         self.entries.values().map(|entry| &entry.address)
     }
 
     /// Returns true if no VIP is held or being released.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.active.is_empty()
     }
 
     /// Returns until when this node may have a VIP that it has.
-    pub fn deadline(&self, address: &Address) -> Instant {
+    pub(crate) fn deadline(&self, address: &Address) -> Instant {
         self.deadlines.get(&address.settings.source).copied().unwrap_or_default()
     }
 
-    pub fn voter(&self) -> Option<&Voter> {
+    pub(crate) fn voter(&self) -> Option<&Voter> {
         self.sessions.as_ref().map(|sessions| &sessions.voter)
     }
 
     /// Returns true if a quorum of the voters has answered within the last lease.
-    pub fn can_acquire(&self) -> bool {
+    pub(crate) fn can_acquire(&self) -> bool {
         self.sessions.as_ref().is_some_and(|sessions| sessions.candidate.can_acquire())
     }
 
     /// Returns true if this obstacle concerns all VIPs.
-    pub fn has_obstacle(&self, obstacle: Obstacle) -> bool {
+    pub(crate) fn has_obstacle(&self, obstacle: Obstacle) -> bool {
         self.obstacles.contains_key(&obstacle)
     }
 
-    pub fn is_quiet(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         self.voter().is_some_and(Voter::is_quiet)
     }
 
     /// Returns the processes that hold the VIP or could get it. Only voters know them.
-    pub fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
+    pub(crate) fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
         self.voter().map_or(Vec::new(), |voter| voter.bidders(address))
     }
 
     /// Returns the MAC address of the machine that claims this node's address.
-    pub fn duplicate(&self) -> Option<MacAddress> {
+    pub(crate) fn duplicate(&self) -> Option<MacAddress> {
         self.duplicate.map(|duplicate| duplicate.mac)
     }
 
     /// Returns what keeps this node from taking the VIP, or from keeping it, without regard to
     /// its group.
-    pub fn obstacles<'a>(
+    pub(crate) fn obstacles<'a>(
         &'a self,
         address: &'a Address,
         scope: Scope,
@@ -312,21 +312,21 @@ impl Core {
     }
 
     /// Returns the worst of them that counts now.
-    pub fn obstacle(&self, address: &Address) -> Option<Obstacle> {
+    pub(crate) fn obstacle(&self, address: &Address) -> Option<Obstacle> {
         let scope = if address.stage > Stage::Probing { Scope::Always } else { Scope::Taking };
         self.obstacles(address, scope).min()
     }
 
     /// Returns another VIP of the group that has an obstacle. The others don't move because of
     /// one that no node can have.
-    pub fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
+    pub(crate) fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
         let group = self.groups.get(&address.settings.anchor?)?;
         let found = group.iter().filter_map(|ip| Some((*ip, self.obstacle(self.address(*ip)?)?)));
         found.filter(|(_, it)| *it != Obstacle::AddressConflict).min_by_key(|(_, it)| *it)
     }
 
     /// Returns what is broken on this machine, so that another node should have the VIP.
-    pub fn fault(&self, address: &Address) -> Option<Obstacle> {
+    pub(crate) fn fault(&self, address: &Address) -> Option<Obstacle> {
         let foreign = self.obstacle(address).filter(|it| *it == Obstacle::Foreign);
         self.obstacles(address, Scope::Always).chain(foreign).filter(|it| it.is_fault()).min()
     }
@@ -501,7 +501,7 @@ impl Core {
     }
 
     /// Returns the longest lease that this node may have acknowledged. Zero without a voter.
-    pub fn longest_lease(&self) -> Duration {
+    pub(crate) fn longest_lease(&self) -> Duration {
         self.voter().map(Voter::longest_lease).unwrap_or_default()
     }
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub enum SessionOutput {
+pub(crate) enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
     Save(Duration),
@@ -18,7 +18,7 @@ pub enum SessionOutput {
     Holder(IpAddr, Option<NodeId>),
 }
 
-pub struct Sessions {
+pub(crate) struct Sessions {
     me: NodeId,
     pub voter: Voter,
     pub candidate: Candidate,
@@ -29,24 +29,30 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Duration, now: Instant) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        run: RunId,
+        timing: Timing,
+        saved: Duration,
+        now: Instant,
+    ) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
         candidate.handle(CandidateInput::Connected(me.clone()), now);
         let (voter, max_lease) = (Voter::new(run, saved, now), timing.lease);
         Self { me, voter, candidate, max_lease, outputs: VecDeque::new() }
     }
 
-    pub fn handle_voter(&mut self, input: VoterInput, now: Instant) {
+    pub(crate) fn handle_voter(&mut self, input: VoterInput, now: Instant) {
         self.voter.handle(input, now);
         self.exchange(Route::Datagram, now);
     }
 
-    pub fn handle_candidate(&mut self, input: CandidateInput, now: Instant) {
+    pub(crate) fn handle_candidate(&mut self, input: CandidateInput, now: Instant) {
         self.candidate.handle(input, now);
         self.exchange(Route::Datagram, now);
     }
 
-    pub fn handle_peer(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
+    pub(crate) fn handle_peer(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
         match event {
             PeerEvent::Connected => self.handle_candidate(CandidateInput::Connected(peer), now),
             PeerEvent::Disconnected => {
@@ -60,21 +66,21 @@ impl Sessions {
         }
     }
 
-    pub fn set_members(&mut self, members: Members, now: Instant) {
+    pub(crate) fn set_members(&mut self, members: Members, now: Instant) {
         self.voter.handle(VoterInput::Members(members.clone()), now);
         self.handle_candidate(CandidateInput::Members(members), now);
     }
 
-    pub fn handle_timeout(&mut self, now: Instant) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.voter.handle(VoterInput::Timeout, now);
         self.handle_candidate(CandidateInput::Timeout, now);
     }
 
-    pub fn poll_output(&mut self) -> Option<SessionOutput> {
+    pub(crate) fn poll_output(&mut self) -> Option<SessionOutput> {
         self.outputs.pop_front()
     }
 
-    pub fn next_deadline(&self) -> Instant {
+    pub(crate) fn next_deadline(&self) -> Instant {
         self.candidate.next_deadline().min(self.voter.next_deadline().unwrap_or(Instant::NEVER))
     }
 

@@ -124,7 +124,7 @@ async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
 }
 
 /// The node and everything else in this process.
-pub struct Daemon {
+pub(crate) struct Daemon {
     /// The running configuration, without the VIPs of Services.
     pub config: RefCell<Rc<Config>>,
     pub started: Instant,
@@ -207,7 +207,7 @@ impl Daemon {
         })
     }
 
-    pub fn config(&self) -> Rc<Config> {
+    pub(crate) fn config(&self) -> Rc<Config> {
         self.config.borrow().clone()
     }
 
@@ -262,12 +262,12 @@ impl Daemon {
     }
 
     /// Tells the node which services fail here.
-    pub fn report_service_fitness(&self) {
+    fn report_service_fitness(&self) {
         self.node.set_failing_services(&self.failing_services.borrow(), self.service_obstacles());
     }
 
     /// Returns the complete status, with new reports of all machines.
-    pub async fn status_snapshot(&self) -> NodeStatus {
+    async fn status_snapshot(&self) -> NodeStatus {
         let _ = runtime::timeout(STATUS_REPORT_TIMEOUT, report::peers::update_reports(&self.node))
             .await;
         let mut status = self.node_snapshot();
@@ -283,7 +283,7 @@ impl Daemon {
     }
 
     /// Returns the status without waiting for anything.
-    pub fn node_snapshot(&self) -> NodeStatus {
+    fn node_snapshot(&self) -> NodeStatus {
         let is_lost = |address: &IpAddr| {
             self.had_node_address
                 && !self.node.has_quorum()

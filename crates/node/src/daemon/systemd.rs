@@ -89,7 +89,7 @@ impl NotifierState {
 
 /// Sends reports to systemd.
 #[derive(Debug)]
-pub struct SystemdNotifier {
+pub(crate) struct SystemdNotifier {
     manager: Option<ServiceManager>,
     state: RefCell<NotifierState>,
     alarm: RefCell<HolderAlarm>,
@@ -97,13 +97,13 @@ pub struct SystemdNotifier {
 
 impl SystemdNotifier {
     /// Without a `manager`, only the log gets reports.
-    pub fn new(manager: Option<ServiceManager>) -> Self {
+    pub(crate) fn new(manager: Option<ServiceManager>) -> Self {
         Self { manager, state: RefCell::new(NotifierState::new(now())), alarm: RefCell::default() }
     }
 
     /// Reports what has changed to systemd, and logs if a VIP has no holder. Returns when to do
     /// that again at the earliest, and when even if nothing changes.
-    pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> std::ops::Range<Instant> {
+    pub(crate) fn report(&self, is_stopping: bool, node: &NodeStatus) -> std::ops::Range<Instant> {
         let now = now();
         let watchdog_interval =
             self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
@@ -127,7 +127,7 @@ impl SystemdNotifier {
     }
 
     /// Asks for this much more time to stop.
-    pub fn extend_timeout(&self, time: Duration) {
+    pub(crate) fn extend_timeout(&self, time: Duration) {
         if let Some(manager) = &self.manager {
             manager.send_lines(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros() as u64));
         }
@@ -136,7 +136,7 @@ impl SystemdNotifier {
     /// Reports that a reload begins, and when the returned value is dropped, that it has ended.
     ///
     /// Does nothing before the first READY=1: the end of a reload is reported with the same line.
-    pub fn notify_reload(&self) -> ReloadNotice<'_> {
+    pub(crate) fn notify_reload(&self) -> ReloadNotice<'_> {
         let manager = self.manager.as_ref().filter(|_| self.state.borrow().is_ready);
         if let Some(manager) = manager {
             manager.send_lines(&format!("RELOADING=1\nMONOTONIC_USEC={}", monotonic_usec()));
@@ -147,7 +147,7 @@ impl SystemdNotifier {
 
 /// Reports the end of a reload when it is dropped.
 #[derive(Debug)]
-pub struct ReloadNotice<'a>(Option<(&'a ServiceManager, &'a RefCell<NotifierState>)>);
+pub(crate) struct ReloadNotice<'a>(Option<(&'a ServiceManager, &'a RefCell<NotifierState>)>);
 
 impl Drop for ReloadNotice<'_> {
     fn drop(&mut self) {

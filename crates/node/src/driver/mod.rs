@@ -1,7 +1,7 @@
 //! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
 //! carries out its outputs.
 
-pub mod peers; // messages of other nodes, and the Raft log
+pub(crate) mod peers; // messages of other nodes, and the Raft log
 
 use crate::components::FailedComponents;
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};

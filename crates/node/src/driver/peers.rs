@@ -24,13 +24,16 @@ use std::time::Duration;
 const REPORT_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(300)..=Duration::from_secs(5);
 
-pub fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
+pub(crate) fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
     let settings = settings::peer_network_settings(&node.config(), node.run);
     PeerNetwork::start(transport, settings, Rc::new(Handler(Rc::downgrade(node))))
 }
 
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
-pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), StorageError> {
+pub(crate) async fn join(
+    node: &Rc<Node>,
+    transport: impl PeerTransport,
+) -> Result<(), StorageError> {
     let (config, network) = (node.config(), start_network(node, transport));
     let network = node.network.get_or_init(|| network).clone();
     let settings = ConsensusSettings {
@@ -59,7 +62,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
 ///
 /// A node that has left `nodes` stays connected until it has left the log, too. Until then a
 /// failover may need its vote, and the other files may still list it for a long time.
-pub fn configure_network(node: &Node, cluster: &Cluster) {
+pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
     let (mut settings, members) =
         (settings::peer_network_settings(&node.config(), node.run), cluster.consensus.members());
     for PeerView { id, address, .. } in cluster.network.peers() {

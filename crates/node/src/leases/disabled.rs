@@ -19,7 +19,7 @@ impl Leases {
         Ok(())
     }
 
-    pub fn could_break_ties(&self, _: &Context) -> bool {
+    pub(crate) fn could_break_ties(&self, _: &Context) -> bool {
         false
     }
 
@@ -37,5 +37,5 @@ impl Leases {
         Err(HandoverError::NoHolder(address))
     }
 
-    pub async fn wait_for_release(&self, _: &Context) {}
+    pub(crate) async fn wait_for_release(&self, _: &Context) {}
 }

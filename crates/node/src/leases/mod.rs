@@ -43,7 +43,7 @@ const TIEBREAKER_SPAN: Duration = Duration::from_secs(3);
 
 /// The Lease for the VIPs of the configuration, and the one for those of Services. Each is
 /// missing if these holders are chosen in another way.
-pub struct Leases {
+pub(crate) struct Leases {
     sources: Vec<Rc<Lease>>,
     /// Only after the nodes have been a pair.
     tiebreaker: OnceCell<Rc<Lease>>,
@@ -58,7 +58,7 @@ struct Lease {
 }
 
 impl Leases {
-    pub fn new(config: &Config, run: RunId) -> Self {
+    pub(crate) fn new(config: &Config, run: RunId) -> Self {
         let has_services = config.holder_choice == HolderChoice::Lease && config.services.is_some();
         let sources =
             [(HoldSource::Lease, config.has_lease()), (HoldSource::ServicesLease, has_services)];
@@ -73,7 +73,7 @@ impl Leases {
     }
 
     /// Starts the threads that talk to the API server.
-    pub fn start(&self, node: &Rc<Context>, config: &Config) -> Result<(), NodeError> {
+    pub(crate) fn start(&self, node: &Rc<Context>, config: &Config) -> Result<(), NodeError> {
         for (lease, name) in self.all().zip(LEASE_NAMES) {
             lease.start_thread(node, name, config)?;
             runtime::spawn(lease.clone().drive(node.clone()));
@@ -86,7 +86,7 @@ impl Leases {
     ///
     /// # Errors
     /// Its thread can't be started.
-    pub async fn break_ties(&self, node: Rc<Context>) -> Result<(), NodeError> {
+    pub(crate) async fn break_ties(&self, node: Rc<Context>) -> Result<(), NodeError> {
         node.wait_for(|| is_pair(&node).then_some(())).await;
         let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run);
         lease.start_thread(&node, TIEBREAKER_NAME, &node.config())?;
@@ -113,7 +113,7 @@ impl Leases {
     }
 
     /// Returns true if this node is one of two, and could get the Lease that is their tiebreaker.
-    pub fn could_break_ties(&self, node: &Context) -> bool {
+    pub(crate) fn could_break_ties(&self, node: &Context) -> bool {
         let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
         self.tiebreaker.get().is_some_and(has_api_server) && is_pair(node)
     }
@@ -126,31 +126,31 @@ impl Leases {
         self.all().find(|lease| lease.source == source)
     }
 
-    pub fn handle(&self, source: HoldSource, input: HoldInput) {
+    pub(crate) fn handle(&self, source: HoldSource, input: HoldInput) {
         if let Some(lease) = self.find(source) {
             lease.update(|holds| holds.handle(input, now()));
         }
     }
 
     /// Returns the node that has the Lease of the first VIP.
-    pub fn first_holder(&self) -> Option<NodeId> {
+    pub(crate) fn first_holder(&self) -> Option<NodeId> {
         self.all().find_map(|lease| lease.holder())
     }
 
     /// Returns `None` unless a Lease is this source.
-    pub fn status(&self, source: HoldSource) -> Option<LeaseStatus> {
+    pub(crate) fn status(&self, source: HoldSource) -> Option<LeaseStatus> {
         let has_api_server = self.find(source)?.holds.borrow().has_api_server(now());
         Some(if has_api_server { LeaseStatus::Watched } else { LeaseStatus::NoApiServer })
     }
 
     /// Returns true if this node has the Lease of Services.
-    pub fn has_services(&self) -> bool {
+    pub(crate) fn has_services(&self) -> bool {
         self.find(HoldSource::ServicesLease).is_some_and(|lease| lease.holds.borrow().is_mine())
     }
 
     /// Hands over a VIP, with all others of its Lease, to the first node that acquires the
     /// Lease. Returns that node.
-    pub async fn hand_over(
+    pub(crate) async fn hand_over(
         &self,
         node: &Context,
         address: IpAddr,
@@ -170,7 +170,7 @@ impl Leases {
 
     /// Waits until the Leases are released, so that the other nodes don't have to wait until they
     /// expire.
-    pub async fn wait_for_release(&self, node: &Context) {
+    pub(crate) async fn wait_for_release(&self, node: &Context) {
         self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
         let all = || self.all().chain(self.tiebreaker.get());
         let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());

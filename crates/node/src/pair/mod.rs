@@ -29,13 +29,13 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The file in the state directory with the [`Agreement`].
-pub const FILE_NAME: &str = "pair";
+pub(crate) const FILE_NAME: &str = "pair";
 /// Shortest and longest pause between two reports, while the nodes don't agree.
 const REPORT_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(50)..=Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct Pair {
+pub(crate) struct Pair {
     negotiator: RefCell<Negotiator>,
     /// The result of the last test, on the node that runs them.
     test: RefCell<Option<Result<Router, RouterProblem>>>,
@@ -45,7 +45,7 @@ pub struct Pair {
 }
 
 /// Returns the other node, if there are two members, and the configuration lists its nodes.
-pub fn partner(node: &Context) -> Option<NodeId> {
+pub(crate) fn partner(node: &Context) -> Option<NodeId> {
     let is_listed = node.config().holder_choice == HolderChoice::ListedNodes;
     let members = node.cluster().filter(|_| is_listed)?.consensus.members();
     let is_pair = members.is_pair() && members.has_vote(&node.me);
@@ -70,7 +70,7 @@ fn is_steady(node: &Context) -> bool {
 
 impl Pair {
     /// Keeps the agreement on the disk, in force, and in line with the tests.
-    pub async fn keep_agreeing(&self, node: &Context) {
+    pub(crate) async fn keep_agreeing(&self, node: &Context) {
         let path = node.config().state_dir.join(FILE_NAME);
         self.use_saved(node, stored::read(&path));
         let (mut sent, mut calm_since) = (None, now());
@@ -108,7 +108,7 @@ impl Pair {
 
     /// For a node that stops: waits until its partner has the VIPs and an epoch in force. It needs
     /// this node for both.
-    pub async fn wait_for_partner(&self, node: &Context) {
+    pub(crate) async fn wait_for_partner(&self, node: &Context) {
         let is_done = || {
             let core = node.core();
             let is_taken = |address| {
@@ -176,7 +176,7 @@ impl Pair {
         Some(proposal)
     }
 
-    pub fn report(&self, node: &Context) -> PairReport {
+    pub(crate) fn report(&self, node: &Context) -> PairReport {
         let (members, proposal) = (members_version(node), self.proposal(node));
         PairReport {
             statement: self.negotiator.borrow().statement(members, proposal, now()),
@@ -185,18 +185,18 @@ impl Pair {
         }
     }
 
-    pub fn on_report(&self, node: &Context, report: PairReport) {
+    pub(crate) fn on_report(&self, node: &Context, report: PairReport) {
         if self.theirs.replace(Some(report.clone())) != Some(report) {
             node.notify_change();
         }
     }
 
     /// Forgets the partner's report, because that node may have lost its disk since.
-    pub fn on_connection_changed(&self) {
+    pub(crate) fn on_connection_changed(&self) {
         self.theirs.take();
     }
 
-    pub fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
+    pub(crate) fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
         self.counts.borrow_mut().writes += u64::from(frame == RouterFrame::Write);
         let interface = router.interfaces.get(&node.me);
         if let Some(index) = interface.and_then(|name| host::find_interface_index(name)) {
@@ -205,7 +205,7 @@ impl Pair {
     }
 
     /// Handles a reply that claims to be from a router.
-    pub fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
+    pub(crate) fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
         if echo.rank.is_none() {
             self.count_reply(node, echo);
         } else if self.saved_router().is_some_and(|it| it.entry.mac == from) {
@@ -214,7 +214,7 @@ impl Pair {
     }
 
     /// Returns `None` unless this node is one of a pair.
-    pub fn status(&self, node: &Context) -> Option<TiebreakerStatus> {
+    pub(crate) fn status(&self, node: &Context) -> Option<TiebreakerStatus> {
         let version = partner(node).map(|_| members_version(node))?;
         let epoch = self.agreed_epoch().filter(|it| it.members == version);
         let their_test = || self.theirs.borrow().as_ref()?.test;

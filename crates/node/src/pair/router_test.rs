@@ -38,7 +38,7 @@ fn lock_address(node: &Context) -> IpAddr {
 
 impl Pair {
     /// Tests the router regularly, after each new connection, and after a change of its settings.
-    pub async fn keep_testing(&self, node: &Context) {
+    pub(crate) async fn keep_testing(&self, node: &Context) {
         let situation = || {
             let partner = partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
             let theirs = self.theirs.borrow().as_ref()?.settings;
@@ -191,7 +191,7 @@ impl Pair {
     }
 
     /// Does this node's part of a test.
-    pub async fn do_step(&self, node: &Context, step: TestStep) -> ConsensusResponse {
+    pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> ConsensusResponse {
         let send = |router: &Router, frame| self.send_to_router(node, router, frame);
         match step {
             // Without the fence, an address needs longer to go than the lock lasts.

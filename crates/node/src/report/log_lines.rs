@@ -99,7 +99,7 @@ fn to_millis(duration: Duration) -> String {
 }
 
 /// Says why this node gives up a VIP.
-pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
+fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
     let obstacle = machine::find_obstacle(node, address)
         .map(|it| it.reason)
         .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
@@ -131,14 +131,14 @@ fn name_with_interface(node: &Node, address: IpAddr) -> String {
 
 /// Writes the lines about VIPs, but not thousands of them.
 #[derive(Default)]
-pub struct AddressLog {
+pub(crate) struct AddressLog {
     /// The events of both kinds since the window began.
     counts: [u32; 2],
     window_end: Instant,
 }
 
 impl AddressLog {
-    pub fn write(&mut self, node: &Node, address: IpAddr, event: &LogEvent) {
+    pub(crate) fn write(&mut self, node: &Node, address: IpAddr, event: &LogEvent) {
         self.report_skipped(now());
         if self.counts == [0; 2] {
             self.window_end = now() + LINE_WINDOW;
@@ -152,7 +152,7 @@ impl AddressLog {
     }
 
     /// At the end of a window, says how many lines were left out.
-    pub fn report_skipped(&mut self, now: Instant) {
+    pub(crate) fn report_skipped(&mut self, now: Instant) {
         if now >= self.window_end {
             let counts = std::mem::take(&mut self.counts).into_iter().zip(MAX_LINES);
             let skipped: u64 =
@@ -165,7 +165,7 @@ impl AddressLog {
 }
 
 /// Logs that the kernel fence works (0), or why it doesn't.
-pub fn log_fence_change(errno: i32) {
+pub(crate) fn log_fence_change(errno: i32) {
     if errno == 0 {
         info!(
             "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
@@ -181,11 +181,11 @@ pub fn log_fence_change(errno: i32) {
 }
 
 /// Limits how often the log repeats that a machine claims this node's address.
-pub fn duplicate_log() -> LogOnce<MacAddress> {
+pub(crate) fn duplicate_log() -> LogOnce<MacAddress> {
     LogOnce::new(Duration::from_secs(3600), 16)
 }
 
-pub fn log_duplicate(mac: MacAddress, node_address: IpAddr) {
+pub(crate) fn log_duplicate(mac: MacAddress, node_address: IpAddr) {
     warn!(
         "another machine ({}) has the same address as this node, {node_address}. If it is a copy of \
          this machine (an SD card or disk image used twice), give the copy another address and id",

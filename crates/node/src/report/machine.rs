@@ -30,7 +30,7 @@ fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
     backends.filter(|address| address.parse().is_ok_and(is_own)).cloned().collect()
 }
 
-pub fn describe(node: &Rc<Node>) -> MachineStatus {
+pub(crate) fn describe(node: &Rc<Node>) -> MachineStatus {
     let config = node.config();
     let obstacle =
         |vip: &VipConfig| Some((vip.address.to_string(), find_obstacle(node, vip.address)?));
@@ -52,7 +52,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
 }
 
 /// Returns why this node can't serve the VIP, or not well.
-pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
+pub(crate) fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let core = node.core();
     let local = core.address(address)?;
     // On the holder, it matters more that clients get no answer than that it is cordoned.
@@ -108,12 +108,12 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
     status
 }
 
-pub fn is_interface_missing(name: &str) -> bool {
+pub(crate) fn is_interface_missing(name: &str) -> bool {
     !name.is_empty() && host::find_interface_name(name).is_none()
 }
 
 /// Returns why the kernel can't disable the VIPs if this program crashes.
-pub fn find_fence_problem(node: &Node) -> Option<String> {
+pub(crate) fn find_fence_problem(node: &Node) -> Option<String> {
     let FenceState::Unavailable { errno } = node.core().fence else { return None };
     Some(std::io::Error::from_raw_os_error(errno).to_string())
 }

@@ -10,7 +10,7 @@ use kube_vip_sys::runtime::{self, now};
 use std::collections::BTreeMap;
 
 /// Asks all peers for their reports. Of a peer that doesn't answer, it keeps the VIPs.
-pub async fn update_reports(node: &Node) {
+pub(crate) async fn update_reports(node: &Node) {
     let Some(cluster) = node.cluster() else { return node.services.refresh(node).await };
     let peers: Vec<NodeId> = cluster.network.peers().into_iter().map(|peer| peer.id).collect();
     cluster.reports.borrow_mut().retain(|id, _| peers.contains(id));
@@ -46,7 +46,7 @@ pub async fn update_reports(node: &Node) {
 
 /// Returns a line for each peer that may still need this node's file, according to the last
 /// reports.
-pub fn list_outdated_peers(node: &Node, cluster: &Cluster) -> Vec<String> {
+pub(crate) fn list_outdated_peers(node: &Node, cluster: &Cluster) -> Vec<String> {
     let (config, reports) = (node.config(), cluster.reports.borrow());
     let describe = |peer: &ClusterNode| {
         let report = reports.get(&settings::node_id(&peer.id)).map(|(report, _)| report);
@@ -62,7 +62,11 @@ pub fn list_outdated_peers(node: &Node, cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns what to do if a peer runs with other settings than this node.
-pub fn explain_other_settings(config: &Config, peer: &str, report: &NodeReport) -> Option<String> {
+pub(crate) fn explain_other_settings(
+    config: &Config,
+    peer: &str,
+    report: &NodeReport,
+) -> Option<String> {
     let (keys, me) = (config.digest.differences(&report.settings).join(", "), &config.local.id);
     // A file with `localPeer` only fits its own machine.
     let fix = if config.is_shared { "Copy the right one to" } else { "Make the same change on" };

@@ -38,7 +38,7 @@ use std::time::Duration;
 const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub struct Units {
+pub(crate) struct Units {
     /// How many were started and haven't been stopped.
     running_count: Cell<u32>,
     /// Why each one doesn't work on this node.
@@ -46,12 +46,12 @@ pub struct Units {
 }
 
 impl Units {
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.running_count.get() == 0
     }
 
     /// Manages the units that `old`, the VIPs before, didn't have.
-    pub fn manage_new_units(self: &Rc<Self>, node: &Rc<Context>, old: &[VipConfig]) {
+    pub(crate) fn manage_new_units(self: &Rc<Self>, node: &Rc<Context>, old: &[VipConfig]) {
         for vip in node.config().vips.iter().filter(|_| node.parts.keeper.is_some()) {
             let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
             if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
@@ -75,7 +75,7 @@ impl Units {
 
     /// Returns what is wrong with the VIP's unit on this node, and what to do. Unless the unit is
     /// only starting or restarting, the VIP also has [`Obstacle::Unit`].
-    pub fn find_problem(&self, node: &Context, address: IpAddr) -> Option<String> {
+    pub(crate) fn find_problem(&self, node: &Context, address: IpAddr) -> Option<String> {
         let problem = self.problems.borrow().get(&address).cloned()?;
         let core = node.core();
         let local = core.address(address)?;

@@ -96,7 +96,12 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// A restart may take up to `timeout`.
-    pub fn handle(&mut self, input: UnitInput, timeout: Duration, now: Instant) -> UnitAction {
+    pub(crate) fn handle(
+        &mut self,
+        input: UnitInput,
+        timeout: Duration,
+        now: Instant,
+    ) -> UnitAction {
         let action = match input {
             UnitInput::Hold(hold) => {
                 (self.hold, self.retry_at) = (hold, now);

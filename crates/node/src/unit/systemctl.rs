@@ -282,33 +282,33 @@ pub(super) struct WholeUnit<'a> {
 
 impl<'a> WholeUnit<'a> {
     /// The parts are known after the first [`Self::refresh`].
-    pub fn new(unit: &str, run_program: &'a ProgramRunner) -> Self {
+    pub(crate) fn new(unit: &str, run_program: &'a ProgramRunner) -> Self {
         Self { run_program, graph: UnitGraph { unit: unit.to_owned(), known: BTreeMap::new() } }
     }
 
     /// Returns the real names of the unit and its parts, as far as they exist.
-    pub fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         let loaded = self.graph.properties().into_iter().filter(|member| member.is_loaded());
         loaded.map(|member| member.get("Id").to_owned()).collect()
     }
 
     /// Returns those of them that also start without the VIP.
-    pub fn find_enabled(&self) -> Vec<String> {
+    pub(crate) fn find_enabled(&self) -> Vec<String> {
         self.graph.find_enabled()
     }
 
     /// Returns one of them that is a slice, a scope or transient, or has no unit file.
-    pub fn find_without_file(&self) -> Option<String> {
+    pub(crate) fn find_without_file(&self) -> Option<String> {
         self.graph.find_without_file()
     }
 
     /// Returns what the last [`Self::refresh`] has found.
-    pub fn observe(&self) -> Observation {
+    pub(crate) fn observe(&self) -> Observation {
         self.graph.observe()
     }
 
     /// Asks systemd for the parts and their states. One command is enough if there is no new part.
-    pub async fn refresh(&mut self) -> Result<(), UnitError> {
+    pub(crate) async fn refresh(&mut self) -> Result<(), UnitError> {
         let keys = [&STOPS[..], &STARTS, &STARTED_BY, &[OTHER_PROPERTIES]].concat().join(",");
         let show = ["show", &format!("--property={keys}")];
         let mut graph = UnitGraph { unit: self.graph.unit.clone(), known: BTreeMap::new() };
@@ -328,21 +328,21 @@ impl<'a> WholeUnit<'a> {
     ///
     /// # Errors
     /// The unit must not be started: it is missing, or couldn't be stopped.
-    pub async fn prepare(&mut self) -> Result<(), UnitError> {
+    pub(crate) async fn prepare(&mut self) -> Result<(), UnitError> {
         self.refresh().await?;
         let _ = self.systemctl(&["reset-failed"], &self.graph.members(), COMMAND_TIMEOUT).await;
         self.graph.find_defect().map_or(Ok(()), Err)
     }
 
     /// Starts the unit, without waiting for it.
-    pub async fn start(&self) -> Result<(), UnitError> {
+    pub(crate) async fn start(&self) -> Result<(), UnitError> {
         let unit = std::slice::from_ref(&self.graph.unit);
         self.systemctl(&["start", "--no-block"], unit, COMMAND_TIMEOUT).await.map(drop)
     }
 
     /// Returns the first of these units that this user may not manage. Changes nothing: systemd
     /// asks polkit first, and then refuses the mode `isolate` for a stop.
-    pub async fn find_forbidden(&self, names: &[String]) -> Option<UnitError> {
+    pub(crate) async fn find_forbidden(&self, names: &[String]) -> Option<UnitError> {
         for name in names {
             let stop = ["stop", "--job-mode=isolate"];
             let result = self.systemctl(&stop, std::slice::from_ref(name), COMMAND_TIMEOUT).await;
@@ -354,7 +354,7 @@ impl<'a> WholeUnit<'a> {
     }
 
     /// Stops the unit, and waits until all its parts have ended.
-    pub async fn stop(&mut self, timeout: Duration) -> Result<(), UnitError> {
+    pub(crate) async fn stop(&mut self, timeout: Duration) -> Result<(), UnitError> {
         let deadline = runtime::now() + timeout;
         self.systemctl(&["stop"], &self.graph.to_stop(), timeout).await?;
         loop {
@@ -371,7 +371,7 @@ impl<'a> WholeUnit<'a> {
 
     /// Kills the known parts. systemd doesn't restart them (`Restart=`), because it is already
     /// stopping them. The commands also fail if there is nothing to kill, so they have no result.
-    pub async fn kill(&self) {
+    pub(crate) async fn kill(&self) {
         let (to_stop, members) = (self.graph.to_stop(), self.graph.members());
         let _ = self.systemctl(&["stop", "--no-block"], &to_stop, COMMAND_TIMEOUT).await;
         let _ = self.systemctl(&["kill", "--signal=KILL"], &members, COMMAND_TIMEOUT).await;

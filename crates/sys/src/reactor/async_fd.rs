@@ -192,7 +192,7 @@ impl<T: AsFd> AsyncFd<T> {
     ///
     /// # Errors
     /// Returns the error of `op`.
-    pub async fn write_with<R>(&self, mut op: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
+    async fn write_with<R>(&self, mut op: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
         poll_fn(|cx| self.poll_write_with(cx, &mut op)).await
     }
 

@@ -94,7 +94,7 @@ impl TimerQueue {
 
     /// Sets the task that the timer wakes, and returns the replaced waker, if any. Returns None if
     /// the timer was due and is gone.
-    pub(super) fn update_waker(
+    fn update_waker(
         &mut self,
         deadline: Instant,
         key: u64,

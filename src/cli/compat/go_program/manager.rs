@@ -33,7 +33,7 @@ const VARIABLE_PREFIXES: [&str; 9] =
 ///
 /// The process replaces itself by `kube-vip start`, so the rest of the program doesn't know about
 /// these settings, and a list of processes shows what they mean.
-pub fn run(args: &[String]) -> ProgramExit {
+pub(crate) fn run(args: &[String]) -> ProgramExit {
     let (mut values, other_args) = parse_flags(args);
     let variables = settings().map(|(variable, ..)| variable);
     let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));

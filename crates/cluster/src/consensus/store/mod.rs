@@ -10,7 +10,8 @@ mod saved_state;
 mod state_dir;
 
 pub use raft_storage::Raft;
-pub use saved_state::{AppliedState, RETAINED_LOG_ENTRIES, SavedRaftState};
+pub(crate) use saved_state::RETAINED_LOG_ENTRIES;
+pub use saved_state::{AppliedState, SavedRaftState};
 
 use super::cluster_state::entry_id;
 use super::runtime::AsyncMutex;
@@ -89,7 +90,7 @@ impl RaftStore {
     /// Starts a log with these members. The bootstrap nodes vote.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
-    pub fn create_log(&self, members: &ConfiguredNodes) {
+    pub(crate) fn create_log(&self, members: &ConfiguredNodes) {
         let unix_secs = clock::wall_time().as_secs();
         drop(self.0.change(|saved| saved.create_log(members, unix_secs)));
     }
@@ -98,7 +99,7 @@ impl RaftStore {
     /// newer than the logs of all other nodes.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
-    pub async fn continue_log(&self, members: &BTreeSet<NodeId>, term_step: u64) {
+    pub(crate) async fn continue_log(&self, members: &BTreeSet<NodeId>, term_step: u64) {
         // `save_all` reports an error
         let _ = self.0.change_durably(|saved| saved.continue_log(members, term_step)).await;
     }
@@ -145,7 +146,7 @@ impl RaftStore {
     }
 
     /// Uses the result of another member's log, until this node's own has got as far.
-    pub fn borrow_decisions(&self, decisions: AppliedState) {
+    pub(crate) fn borrow_decisions(&self, decisions: AppliedState) {
         if decisions.last > self.decisions().last && decisions.is_valid() {
             self.0.borrowed.replace(decisions);
             self.notify_change();
@@ -163,17 +164,17 @@ impl RaftStore {
     }
 
     /// Returns the newest list of members, committed or not.
-    pub fn newest_membership(&self) -> Option<StoredMembership> {
+    pub(crate) fn newest_membership(&self) -> Option<StoredMembership> {
         self.saved().newest_membership()
     }
 
     /// Returns true if the log has contained all committed entries at least once.
-    pub fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.saved().caught_up
     }
 
     /// Records permanently that the log has contained all committed entries.
-    pub async fn mark_caught_up(&self) {
+    pub(crate) async fn mark_caught_up(&self) {
         if !self.has_caught_up() {
             // after an error, the next heartbeat tries again
             let _ = self.0.change_durably(|saved| saved.caught_up = true).await;

@@ -16,7 +16,7 @@ use std::rc::Rc;
 
 /// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
 /// many are there before the next ones are purged. Each change rewrites the whole file.
-pub const RETAINED_LOG_ENTRIES: u64 = 16;
+pub(crate) const RETAINED_LOG_ENTRIES: u64 = 16;
 /// More entries than another node may have that nobody followed.
 const RECOVERY_INDEX_GAP: u64 = 1 << 16;
 
@@ -31,12 +31,12 @@ pub struct RaftLog {
 
 impl RaftLog {
     /// Creates a log in which everything up to this entry has been purged.
-    pub fn starting_after(purged: LogId) -> Self {
+    fn starting_after(purged: LogId) -> Self {
         Self { purged: Some(purged), entries: Vec::new() }
     }
 
     /// Returns the last purged entry.
-    pub fn last_purged(&self) -> Option<&LogId> {
+    pub(crate) fn last_purged(&self) -> Option<&LogId> {
         self.purged.as_ref()
     }
 
@@ -61,7 +61,7 @@ impl RaftLog {
 
     /// Returns the id of the entry at this index, if it hasn't been purged or was the last purged
     /// one.
-    pub fn id_at(&self, index: u64) -> Option<&LogId> {
+    pub(crate) fn id_at(&self, index: u64) -> Option<&LogId> {
         let purged = self.purged.as_ref().filter(|purged| purged.index == index);
         let first = self.entries.first().map_or(u64::MAX, |entry| entry.log_id.index);
         let at = index.checked_sub(first).and_then(|at| usize::try_from(at).ok());
@@ -69,7 +69,7 @@ impl RaftLog {
     }
 
     /// Returns the lists of members in the log, the newest first.
-    pub fn memberships(&self) -> impl Iterator<Item = StoredMembership> {
+    fn memberships(&self) -> impl Iterator<Item = StoredMembership> {
         self.entries.iter().rev().filter_map(|entry| match &entry.payload {
             EntryPayload::Membership(list) => {
                 Some(StoredMembership::new(Some(entry.log_id.clone()), list.clone()))
@@ -83,12 +83,12 @@ impl RaftLog {
     }
 
     /// Removes all entries after this index. `None`: removes all.
-    pub fn truncate_after(&mut self, last: Option<u64>) {
+    pub(crate) fn truncate_after(&mut self, last: Option<u64>) {
         self.entries.retain(|entry| last.is_some_and(|last| entry.log_id.index <= last));
     }
 
     /// Removes the entries up to this one. Members that lack them get a snapshot.
-    pub fn purge(&mut self, upto: LogId) {
+    pub(crate) fn purge(&mut self, upto: LogId) {
         self.entries.retain(|entry| entry.log_id.index > upto.index);
         self.purged = self.purged.take().max(Some(upto));
     }
@@ -118,7 +118,7 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
-    pub fn apply_entry(&mut self, entry: LogEntry) {
+    pub(crate) fn apply_entry(&mut self, entry: LogEntry) {
         Rc::make_mut(&mut self.state).apply_entry(&entry);
         if let EntryPayload::Membership(list) = entry.payload {
             self.members = StoredMembership::new(Some(entry.log_id.clone()), list);
@@ -162,7 +162,7 @@ impl SavedRaftState {
     }
 
     /// Returns the result of the whole log, committed or not.
-    pub fn newest_state(&self) -> ClusterState {
+    pub(crate) fn newest_state(&self) -> ClusterState {
         let mut state = ClusterState::clone(&self.applied.state);
         self.uncommitted_entries().for_each(|entry| state.apply_entry(entry));
         state
@@ -172,7 +172,7 @@ impl SavedRaftState {
     ///
     /// It may come from a snapshot that is newer than the whole log, until openraft removes that
     /// log.
-    pub fn newest_membership(&self) -> Option<StoredMembership> {
+    pub(crate) fn newest_membership(&self) -> Option<StoredMembership> {
         let applied = Some(&self.applied.members).filter(|list| list.log_id().is_some()).cloned();
         self.log
             .memberships()
@@ -183,7 +183,7 @@ impl SavedRaftState {
     }
 
     /// Returns the last entry that can't be replaced any more.
-    pub fn last_committed(&self) -> Option<LogId> {
+    pub(crate) fn last_committed(&self) -> Option<LogId> {
         // A new list is written only after the previous one was committed.
         let before_last = self.log.memberships().nth(1).and_then(|list| list.log_id().clone());
         self.applied.last.clone().max(before_last)
@@ -194,7 +194,7 @@ impl SavedRaftState {
     /// The term of the first election comes from the clock, and its last digits are random. Raft
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
     /// may still have the log of an earlier cluster.
-    pub fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
+    pub(crate) fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
         let next_term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
         let from_clock = u64::from(unix_secs as u32) << 16 | runtime::random_u64() >> 48;
         let term = next_term.max(from_clock);
@@ -207,7 +207,7 @@ impl SavedRaftState {
 
     /// Replaces the log by its result, committed or not, with these members. It then counts as
     /// newer than the logs of all other nodes. The term becomes the next multiple of `term_step`.
-    pub fn continue_log(&mut self, members: &BTreeSet<NodeId>, term_step: u64) {
+    pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>, term_step: u64) {
         let term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
         let vote = Vote::new(term.next_multiple_of(term_step), self.node.clone());
         let index = self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP);

@@ -13,14 +13,14 @@ pub(super) fn explain(action: &'static str, path: &Path, error: io::Error) -> St
 }
 
 /// The state directory, locked for this process until dropped.
-pub struct StateDir {
+pub(crate) struct StateDir {
     path: PathBuf,
     _lock: Flock<File>,
 }
 
 impl StateDir {
     /// Locks the directory. Creates it with mode 0700 if it doesn't exist.
-    pub fn open(path: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, StorageError> {
         if !path.is_dir() {
             create_directory(path)?;
         }
@@ -35,16 +35,16 @@ impl StateDir {
     }
 
     /// Creates the directory again if somebody has deleted it. The new one isn't locked.
-    pub fn restore(&self) -> Result<(), StorageError> {
+    pub(crate) fn restore(&self) -> Result<(), StorageError> {
         if self.path.is_dir() { Ok(()) } else { create_directory(&self.path) }
     }
 
-    pub fn file_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn file_path(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
     /// Returns a file's contents, or `None` if it doesn't exist.
-    pub fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+    pub(crate) fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         let path = self.file_path(name);
         match std::fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),

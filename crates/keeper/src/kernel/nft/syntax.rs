@@ -101,7 +101,7 @@ enum Place {
 }
 
 /// `@nh,offset,len`, in bytes: a part of the network header.
-pub const fn nh(offset: i32, len: i32) -> Field {
+pub(crate) const fn nh(offset: i32, len: i32) -> Field {
     payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, [false; 2])
 }
 
@@ -118,44 +118,44 @@ const fn field(place: Place, len: i32) -> Field {
     Field { place, len }
 }
 
-pub const IIF: Field = field(Place::Meta(libc::NFT_META_IIF), 4);
-pub const IIFNAME: Field = field(Place::Meta(libc::NFT_META_IIFNAME), 16);
-pub const META_L4PROTO: Field = field(Place::Meta(libc::NFT_META_L4PROTO), 1);
-pub const META_MARK: Field = field(Place::Meta(libc::NFT_META_MARK), 4);
-pub const META_NFPROTO: Field = field(Place::Meta(libc::NFT_META_NFPROTO), 1);
+pub(crate) const IIF: Field = field(Place::Meta(libc::NFT_META_IIF), 4);
+pub(crate) const IIFNAME: Field = field(Place::Meta(libc::NFT_META_IIFNAME), 16);
+pub(crate) const META_L4PROTO: Field = field(Place::Meta(libc::NFT_META_L4PROTO), 1);
+pub(crate) const META_MARK: Field = field(Place::Meta(libc::NFT_META_MARK), 4);
+pub(crate) const META_NFPROTO: Field = field(Place::Meta(libc::NFT_META_NFPROTO), 1);
 /// The Ethernet type.
-pub const META_PROTOCOL: Field = field(Place::Meta(libc::NFT_META_PROTOCOL), 2);
-pub const CT_DIRECTION: Field = field(Place::Ct(libc::NFT_CT_DIRECTION), 1);
-pub const CT_STATE: Field = field(Place::Ct(libc::NFT_CT_STATE), 4);
+pub(crate) const META_PROTOCOL: Field = field(Place::Meta(libc::NFT_META_PROTOCOL), 2);
+pub(crate) const CT_DIRECTION: Field = field(Place::Ct(libc::NFT_CT_DIRECTION), 1);
+pub(crate) const CT_STATE: Field = field(Place::Ct(libc::NFT_CT_STATE), 4);
 /// In host byte order.
-pub const CT_ORIGINAL_ZONE: Field = field(Place::CtOriginal(libc::NFT_CT_ZONE), 2);
-pub const FIB_DADDR_TYPE: Field = field(Place::FibDaddrType, 4);
+pub(crate) const CT_ORIGINAL_ZONE: Field = field(Place::CtOriginal(libc::NFT_CT_ZONE), 2);
+pub(crate) const FIB_DADDR_TYPE: Field = field(Place::FibDaddrType, 4);
 /// Skips the rest of the rule if no socket would receive the packet.
-pub const SOCKET_WILDCARD: Field = field(Place::SocketWildcard, 1);
-pub const ARP_OPERATION: Field = nh(6, 2);
-pub const ARP_SADDR_IP: Field = nh(14, 4);
-pub const TH_SPORT: Field = th(0, 2);
-pub const TH_DPORT: Field = th(2, 2);
-pub const TCP_SEQUENCE: Field = th(4, 4);
-pub const TCP_ACKSEQ: Field = th(8, 4);
-pub const TCP_FLAGS: Field = th(13, 1);
-pub const ICMP_TYPE: Field = th(0, 1);
-pub const ICMP_CODE: Field = th(1, 1);
-pub const ICMP_ID: Field = th(4, 2);
-pub const ICMP_SEQUENCE: Field = th(6, 2);
+pub(crate) const SOCKET_WILDCARD: Field = field(Place::SocketWildcard, 1);
+pub(crate) const ARP_OPERATION: Field = nh(6, 2);
+pub(crate) const ARP_SADDR_IP: Field = nh(14, 4);
+pub(crate) const TH_SPORT: Field = th(0, 2);
+pub(crate) const TH_DPORT: Field = th(2, 2);
+pub(crate) const TCP_SEQUENCE: Field = th(4, 4);
+pub(crate) const TCP_ACKSEQ: Field = th(8, 4);
+pub(crate) const TCP_FLAGS: Field = th(13, 1);
+pub(crate) const ICMP_TYPE: Field = th(0, 1);
+pub(crate) const ICMP_CODE: Field = th(1, 1);
+pub(crate) const ICMP_ID: Field = th(4, 2);
+pub(crate) const ICMP_SEQUENCE: Field = th(6, 2);
 
 // Values of these fields.
-pub const LO: u32 = 1;
+pub(crate) const LO: u32 = 1;
 pub const TCP: u8 = libc::IPPROTO_TCP as u8;
 pub const UDP: u8 = libc::IPPROTO_UDP as u8;
-pub const SYN: u8 = 0x02;
-pub const RST: u8 = 0x04;
-pub const PSH: u8 = 0x08;
-pub const ACK: u8 = 0x10;
-pub const INVALID: u32 = 1;
-pub const NEW: u32 = 8;
-pub const REPLY: u8 = 1;
-pub const LOCAL: u32 = libc::RTN_LOCAL as u32;
+pub(crate) const SYN: u8 = 0x02;
+pub(crate) const RST: u8 = 0x04;
+pub(crate) const PSH: u8 = 0x08;
+pub(crate) const ACK: u8 = 0x10;
+pub(crate) const INVALID: u32 = 1;
+pub(crate) const NEW: u32 = 8;
+pub(crate) const REPLY: u8 = 1;
+pub(crate) const LOCAL: u32 = libc::RTN_LOCAL as u32;
 
 /// What differs between `ip` and `ip6`.
 #[derive(Debug)]
@@ -185,7 +185,7 @@ pub const IP: Ip = Ip {
     echo_request: 8,
 };
 
-pub const IP6: Ip = Ip {
+pub(crate) const IP6: Ip = Ip {
     family: libc::NFPROTO_IPV6 as u8,
     addr_type: DataType { id: 8, len: 16 },
     saddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16, [false, true]),
@@ -210,12 +210,12 @@ pub struct DataType {
     pub(super) len: i32,
 }
 
-pub const INTEGER: DataType = DataType { id: 4, len: 4 };
-pub const ETHER_TYPE: DataType = DataType { id: 10, len: 2 };
-pub const INET_PROTO: DataType = DataType { id: 12, len: 1 };
-pub const INET_SERVICE: DataType = DataType { id: 13, len: 2 };
-pub const MARK: DataType = DataType { id: 19, len: 4 };
-pub const IFNAME: DataType = DataType { id: 41, len: 16 };
+pub(crate) const INTEGER: DataType = DataType { id: 4, len: 4 };
+pub(crate) const ETHER_TYPE: DataType = DataType { id: 10, len: 2 };
+pub(crate) const INET_PROTO: DataType = DataType { id: 12, len: 1 };
+pub(crate) const INET_SERVICE: DataType = DataType { id: 13, len: 2 };
+pub(crate) const MARK: DataType = DataType { id: 19, len: 4 };
+pub(crate) const IFNAME: DataType = DataType { id: 41, len: 16 };
 
 impl DataType {
     /// `self . next`. Each part fills whole registers.
@@ -243,7 +243,7 @@ impl Field {
         self.compare(libc::NFT_CMP_EQ, &value)
     }
 
-    pub fn is_not(self, value: impl Value) -> Statement {
+    pub(crate) fn is_not(self, value: impl Value) -> Statement {
         self.compare(libc::NFT_CMP_NEQ, &value)
     }
 
@@ -332,7 +332,7 @@ pub fn load(fields: &[Field]) -> Statement {
 }
 
 /// A value for another statement.
-pub fn constant(value: impl Value) -> Statement {
+pub(crate) fn constant(value: impl Value) -> Statement {
     immediate(REGISTER, data(NFTA_IMMEDIATE_DATA, &value.bytes()))
 }
 
@@ -342,17 +342,22 @@ pub fn map(key: &[Field], name: &str) -> Statement {
 }
 
 /// `key @set`
-pub fn in_set(key: &[Field], set: &str) -> Statement {
+pub(crate) fn in_set(key: &[Field], set: &str) -> Statement {
     load(key).and(lookup(set, &[]))
 }
 
 /// `key != @set`
-pub fn not_in_set(key: &[Field], set: &str) -> Statement {
+pub(crate) fn not_in_set(key: &[Field], set: &str) -> Statement {
     load(key).and(lookup(set, &[(NFTA_LOOKUP_FLAGS, libc::NFT_LOOKUP_F_INV)]))
 }
 
 /// `jhash field mod modulus seed seed { results }`
-pub fn jhash_is_one_of(field: Field, modulus: u32, seed: u32, results: Vec<u32>) -> Statement {
+pub(crate) fn jhash_is_one_of(
+    field: Field,
+    modulus: u32,
+    seed: u32,
+    results: Vec<u32>,
+) -> Statement {
     let hash = numbers(&[
         (NFTA_HASH_SREG, REGISTER),
         (NFTA_HASH_DREG, REGISTER),
@@ -374,7 +379,7 @@ pub fn update(set: &str, key: &[Field], time: Duration) -> Statement {
 }
 
 /// `update @set { key timeout time limit rate over 1/hour burst count packets }`
-pub fn update_over_limit(set: &str, key: &[Field], time: Duration, count: i32) -> Statement {
+pub(crate) fn update_over_limit(set: &str, key: &[Field], time: Duration, count: i32) -> Statement {
     let limit = [
         attribute(NFTA_LIMIT_RATE, &1u64.to_be_bytes()),
         attribute(NFTA_LIMIT_UNIT, &3600u64.to_be_bytes()),
@@ -386,25 +391,25 @@ pub fn update_over_limit(set: &str, key: &[Field], time: Duration, count: i32) -
 }
 
 /// `dup to neighbour`: sends a copy there, with one hop less.
-pub fn dup_to(neighbour: Statement) -> Statement {
+pub(crate) fn dup_to(neighbour: Statement) -> Statement {
     neighbour.and(expression("dup", &[numbers(&[(NFTA_DUP_SREG_ADDR, REGISTER)])]))
 }
 
 /// `dnat to address`
-pub fn dnat_to(ip: &Ip, address: Statement) -> Statement {
+pub(crate) fn dnat_to(ip: &Ip, address: Statement) -> Statement {
     address.and(nat(libc::NFT_NAT_DNAT, ip))
 }
 
 /// `snat to address`
-pub fn snat_to(ip: &Ip, address: Statement) -> Statement {
+pub(crate) fn snat_to(ip: &Ip, address: Statement) -> Statement {
     address.and(nat(libc::NFT_NAT_SNAT, ip))
 }
 
-pub fn notrack() -> Statement {
+pub(crate) fn notrack() -> Statement {
     expression("notrack", &[])
 }
 
-pub fn reject_with_tcp_reset() -> Statement {
+pub(crate) fn reject_with_tcp_reset() -> Statement {
     expression("reject", &[numbers(&[(NFTA_REJECT_TYPE, libc::NFT_REJECT_TCP_RST)])])
 }
 
@@ -418,7 +423,7 @@ pub fn discard() -> Statement {
 }
 
 /// Continues with the first rule of another chain, and doesn't return.
-pub fn goto(chain: &str) -> Statement {
+pub(crate) fn goto(chain: &str) -> Statement {
     verdict(libc::NFT_GOTO, text(NFTA_VERDICT_CHAIN, chain))
 }
 

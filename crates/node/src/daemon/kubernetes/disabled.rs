@@ -9,11 +9,11 @@ use std::net::IpAddr;
 pub struct KubernetesState {}
 
 impl Daemon {
-    pub fn with_service_addresses(&self, config: &Config) -> Config {
+    pub(crate) fn with_service_addresses(&self, config: &Config) -> Config {
         config.clone()
     }
 
-    pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
+    pub(crate) fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
         Vec::new()
     }
 }

@@ -32,7 +32,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The connection to the thread that keeps this node registered.
 #[derive(Default)]
-pub struct Registration {
+pub(crate) struct Registration {
     outbox: OnceCell<Rc<ThreadOutbox<NodesInput>>>,
     /// What the Secret says.
     pub found: RefCell<FoundNodes>,
@@ -41,7 +41,7 @@ pub struct Registration {
 
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
-    pub async fn follow_found_nodes(self: Rc<Self>) {
+    pub(crate) async fn follow_found_nodes(self: Rc<Self>) {
         if self.config().voter_names().is_none() {
             return;
         }
@@ -122,7 +122,7 @@ impl Daemon {
     }
 
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
-    pub async fn leave_found_nodes(&self) {
+    pub(crate) async fn leave_found_nodes(&self) {
         if let Some(outbox) = self.kubernetes.registration.outbox.get() {
             outbox.push(NodesInput::Leave);
             let _ =
@@ -132,7 +132,7 @@ impl Daemon {
 
     /// If no quorum is possible without this node's vote, gives it up before this node stops. The
     /// Lease of a pair would only help while an API server runs, which may stop with this machine.
-    pub async fn pass_on_only_vote(&self) {
+    pub(crate) async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.cluster().map(|it| &it.consensus) else { return };
         let voters = || consensus.members().voters();
         if self.config().voter_names().is_none()

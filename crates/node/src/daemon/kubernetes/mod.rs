@@ -1,7 +1,7 @@
 //! What a node does in a Kubernetes cluster. In the plain program, `disabled.rs` replaces all of it.
 
-pub mod found_nodes; // nodes that find each other through a Secret
-pub mod services; // addresses of Services
+pub(crate) mod found_nodes; // nodes that find each other through a Secret
+pub(crate) mod services; // addresses of Services
 
 use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
 use kube_vip_kubernetes::services::ServiceAddresses;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// What the daemon knows from Kubernetes.
 #[derive(Default)]
-pub struct KubernetesState {
+pub(crate) struct KubernetesState {
     service_addresses: RefCell<ServiceAddresses>,
     registration: found_nodes::Registration,
 }

@@ -149,7 +149,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
 
 impl Daemon {
     /// Returns the configuration with the VIPs of Services added.
-    pub fn with_service_addresses(&self, config: &Config) -> Config {
+    pub(crate) fn with_service_addresses(&self, config: &Config) -> Config {
         let mut config = config.clone();
         let services = service_vips(&config, &self.kubernetes.service_addresses.borrow());
         config.vips.extend(services);
@@ -157,7 +157,7 @@ impl Daemon {
     }
 
     /// Watches Services, if that is configured.
-    pub async fn follow_kubernetes_services(self: Rc<Self>) {
+    pub(crate) async fn follow_kubernetes_services(self: Rc<Self>) {
         if self.config().services.is_none() {
             return;
         }
@@ -247,7 +247,7 @@ impl Daemon {
     }
 
     /// Returns the addresses that other nodes should have, each with the reason.
-    pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
+    pub(crate) fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
         // With a Lease, one node holds all VIPs.
         if self.config().holder_choice == HolderChoice::Lease {
             return Vec::new();
@@ -261,7 +261,7 @@ impl Daemon {
     }
 
     /// Returns true if the address needs a Pod on its holder, and this node has none that serves.
-    pub fn lacks_pod(&self, address: IpAddr) -> bool {
+    fn lacks_pod(&self, address: IpAddr) -> bool {
         let addresses = self.kubernetes.service_addresses.borrow();
         addresses.get(&address).is_some_and(|it| it.obstacle == Some(ServiceObstacle::NoPod))
     }
