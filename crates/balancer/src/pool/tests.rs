@@ -7,17 +7,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const T0: Instant = Instant::from_nanos(1_000_000_000_000);
-pub const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 fn address(i: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, i as u8], 8000 + (i / 256) as u16))
 }
 
-pub fn client(i: u32) -> ClientAddress {
+pub(crate) fn client(i: u32) -> ClientAddress {
     SocketAddr::from(([198, 51, (i >> 8) as u8, i as u8], (i * 7) as u16)).into()
 }
 
-pub fn backend(i: usize, weight: u16) -> BackendConfig {
+pub(crate) fn backend(i: usize, weight: u16) -> BackendConfig {
     BackendConfig { weight, ..address(i).into() }
 }
 
@@ -31,14 +31,14 @@ fn balancer(backends: Vec<BackendConfig>) -> BalancerConfig {
 }
 
 /// A pool with its configuration and a clock.
-pub struct Rig {
+pub(crate) struct Rig {
     pub pool: BackendPool,
     pub balancer: BalancerConfig,
     pub now: Instant,
 }
 
 impl Rig {
-    pub fn new(balance: BalancePolicy, backends: Vec<BackendConfig>) -> Self {
+    pub(crate) fn new(balance: BalancePolicy, backends: Vec<BackendConfig>) -> Self {
         let balancer = BalancerConfig { balance, ..balancer(backends) };
         let mut pool = BackendPool::default();
         pool.configure(&balancer, &ResolvedHosts::new());
@@ -49,7 +49,7 @@ impl Rig {
         Self::new(balance, (0..n).map(|i| backend(i, 1)).collect())
     }
 
-    pub fn pick(&mut self, client: ClientAddress, tried: &mut TriedBackends) -> Option<u16> {
+    pub(crate) fn pick(&mut self, client: ClientAddress, tried: &mut TriedBackends) -> Option<u16> {
         self.pool.pick_backend(&mut PickRequest { now: self.now, client: &client, tried })
     }
 
@@ -91,7 +91,7 @@ impl Rig {
         change
     }
 
-    pub fn report_check(&mut self, i: usize, up: bool) -> Vec<BackendChange> {
+    pub(crate) fn report_check(&mut self, i: usize, up: bool) -> Vec<BackendChange> {
         self.pool.on_health_result(
             (address(i), &BackendTarget::Address(address(i))),
             up,
@@ -100,7 +100,7 @@ impl Rig {
         )
     }
 
-    pub fn configure(&mut self, backends: Vec<BackendConfig>) -> PoolChanges {
+    pub(crate) fn configure(&mut self, backends: Vec<BackendConfig>) -> PoolChanges {
         self.balancer.backends = backends;
         self.pool.configure(&self.balancer, &ResolvedHosts::new())
     }

@@ -32,7 +32,7 @@ fn random_faults_break_no_rule() {
 }
 
 #[test]
-fn no_order_of_messages_leads_to_two_holders() {
+fn no_order_of_messages_leads_to_split_brain() {
     for (ticks, faults) in [(0, 4), (1, 1), (2, 0)] {
         let explored = explore(ticks, faults).unwrap();
         assert!(explored.after_a_move > 0, "{ticks} ticks, {faults} faults: {explored:?}");

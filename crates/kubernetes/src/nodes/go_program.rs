@@ -208,7 +208,7 @@ mod tests {
     /// stop one after the other, while two nodes observe the Lease. Returns true if a Pod had the
     /// address when a node closed the Lease, or got it later. `is_impatient`: the nodes close a Lease
     /// as soon as it is released.
-    fn has_two_holders(seed: u64, is_impatient: bool) -> bool {
+    fn has_split_brain(seed: u64, is_impatient: bool) -> bool {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut one_in = |n: u64| random.u64(..n) == 0;
         let (mut lease, mut version): (FoundLease, u64) = (None, 0);
@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_never_has_two_holders() {
-        assert_eq!((0..500).find(|seed| has_two_holders(*seed, false)), None);
-        assert!((0..500).any(|seed| has_two_holders(seed, true)), "the delay isn't needed");
+    fn a_migration_never_has_split_brain() {
+        assert_eq!((0..500).find(|seed| has_split_brain(*seed, false)), None);
+        assert!((0..500).any(|seed| has_split_brain(seed, true)), "the delay isn't needed");
     }
 }

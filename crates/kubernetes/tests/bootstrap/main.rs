@@ -298,7 +298,7 @@ fn simulate(seed: u64) -> usize {
 }
 
 #[test]
-fn no_fault_makes_two_holders_or_none() {
+fn no_fault_causes_split_brain_or_none() {
     let worlds = std::env::var("WORLDS").map_or(300, |count| count.parse().expect("a number"));
     let bootstraps: usize = (0..worlds).map(simulate).sum();
     assert!(bootstraps as u64 > worlds * 2, "only {bootstraps} bootstraps");

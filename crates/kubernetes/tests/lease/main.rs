@@ -15,12 +15,12 @@ fn hours() -> u64 {
 }
 
 #[test]
-fn no_fault_makes_two_holders() {
+fn no_fault_causes_split_brain() {
     let mut held = 0.0;
     for seed in 0..hours() {
-        let Outcome { two_holders, held: share, .. } = run(seed, Scene::Bad);
-        assert_eq!(two_holders, None, "seed {seed}");
-        assert_eq!(run(seed, Scene::Worst).two_holders, None, "seed {seed}, the worst");
+        let Outcome { split_brain, held: share, .. } = run(seed, Scene::Bad);
+        assert_eq!(split_brain, None, "seed {seed}");
+        assert_eq!(run(seed, Scene::Worst).split_brain, None, "seed {seed}, the worst");
         held += share / hours() as f64;
     }
     println!(
@@ -35,7 +35,7 @@ fn no_fault_makes_two_holders() {
 fn without_faults_there_is_always_one_holder() {
     for seed in 0..5 {
         let outcome = run(seed, Scene::Good);
-        assert_eq!((&outcome.two_holders, outcome.gains), (&None, 1), "seed {seed}");
+        assert_eq!((&outcome.split_brain, outcome.gains), (&None, 1), "seed {seed}");
         assert!(outcome.held > 0.998, "{outcome:?}");
         assert!(outcome.writes < 4000, "a write each second: {outcome:?}");
     }
@@ -74,5 +74,5 @@ fn one_hour() {
         Ok("gives") => Scene::Gives,
         _ => Scene::Bad,
     };
-    assert_eq!(run(seed, scene).two_holders, None);
+    assert_eq!(run(seed, scene).split_brain, None);
 }

@@ -35,7 +35,7 @@ pub enum Scene {
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// When two nodes answered for the VIP.
-    pub two_holders: Option<String>,
+    pub split_brain: Option<String>,
     /// Fraction of the time in which a node answered.
     pub held: f64,
     /// The longest time in ms without a holder, after the first one.
@@ -104,7 +104,7 @@ pub fn run(seed: u64, scene: Scene) -> Outcome {
     let end =
         if matches!(scene, Scene::Good | Scene::Bad | Scene::Worst) { HOUR } else { 150 * SEC };
     while let Some(((at, _), (node, event))) = world.queue.pop_first() {
-        if at > end || world.outcome.two_holders.is_some() {
+        if at > end || world.outcome.split_brain.is_some() {
             break;
         }
         world.now = at;
@@ -226,7 +226,7 @@ impl World {
         let answers = |node: &Node| node.answers_until(VIP).is_some_and(|until| until > self.now);
         if let Some(other) = (0..3).find(|other| *other != index && answers(&self.nodes[*other])) {
             let seconds = self.now as f64 / SEC as f64;
-            self.outcome.two_holders =
+            self.outcome.split_brain =
                 Some(format!("after {seconds:.3} s, by nodes {index} and {other}"));
         }
         let until = self.nodes[index].answers_until(VIP).unwrap_or_default();

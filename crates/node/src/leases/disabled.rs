@@ -8,14 +8,14 @@ use kube_vip_keeper::HoldSource;
 use kube_vip_status::LeaseStatus;
 use std::net::IpAddr;
 
-pub struct Leases;
+pub(crate) struct Leases;
 
 impl Leases {
-    pub fn new(_: &Config, _: RunId) -> Self {
+    pub(crate) fn new(_: &Config, _: RunId) -> Self {
         Self
     }
 
-    pub fn start(&self, _: &Context, _: &Config) -> Result<(), NodeError> {
+    pub(crate) fn start(&self, _: &Context, _: &Config) -> Result<(), NodeError> {
         Ok(())
     }
 
@@ -23,17 +23,21 @@ impl Leases {
         false
     }
 
-    pub fn handle(&self, _: HoldSource, _: HoldInput) {}
+    pub(crate) fn handle(&self, _: HoldSource, _: HoldInput) {}
 
-    pub fn first_holder(&self) -> Option<NodeId> {
+    pub(crate) fn first_holder(&self) -> Option<NodeId> {
         None
     }
 
-    pub fn status(&self, _: HoldSource) -> Option<LeaseStatus> {
+    pub(crate) fn status(&self, _: HoldSource) -> Option<LeaseStatus> {
         None
     }
 
-    pub async fn hand_over(&self, _: &Context, address: IpAddr) -> Result<NodeId, HandoverError> {
+    pub(crate) async fn hand_over(
+        &self,
+        _: &Context,
+        address: IpAddr,
+    ) -> Result<NodeId, HandoverError> {
         Err(HandoverError::NoHolder(address))
     }
 

@@ -1,12 +1,12 @@
 use super::*;
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 
-pub const ADDRESS: &str = "10.0.0.100";
+pub(crate) const ADDRESS: &str = "10.0.0.100";
 const SAFE: &str = "survives the loss of any one machine";
 
 /// Returns the status of `a` in a healthy cluster, whose nodes are named by letters. `a` has the
 /// VIP. It isn't judged yet.
-pub fn healthy(nodes: &str) -> NodeStatus {
+pub(crate) fn healthy(nodes: &str) -> NodeStatus {
     let names = || nodes.chars().map(String::from);
     let machine = |(id, n): (String, u8)| MachineStatus {
         address: format!("10.0.0.{n}:10000"),
@@ -36,17 +36,17 @@ pub fn healthy(nodes: &str) -> NodeStatus {
     }
 }
 
-pub fn judged(s: &NodeStatus) -> NodeStatus {
+pub(crate) fn judged(s: &NodeStatus) -> NodeStatus {
     let mut s = s.clone();
     judge(&mut s, &|_| Vec::new());
     s
 }
 
-pub fn row<'a>(s: &'a mut NodeStatus, id: &str) -> &'a mut MachineStatus {
+pub(crate) fn row<'a>(s: &'a mut NodeStatus, id: &str) -> &'a mut MachineStatus {
     s.peers.iter_mut().chain([&mut s.machine]).find(|it| it.id == id).expect("a machine")
 }
 
-pub fn obstruct(s: &mut NodeStatus, id: &str, impact: Impact, reason: &str) {
+pub(crate) fn obstruct(s: &mut NodeStatus, id: &str, impact: Impact, reason: &str) {
     row(s, id).obstacles.insert(ADDRESS.into(), ObstacleStatus::new(impact, "test", reason));
 }
 
@@ -61,7 +61,7 @@ fn disconnect(s: &mut NodeStatus, a: &str, b: &str) {
     }
 }
 
-pub fn stop(s: &mut NodeStatus, id: &str) {
+pub(crate) fn stop(s: &mut NodeStatus, id: &str) {
     s.voters.clone().iter().for_each(|other| disconnect(s, id, other));
 }
 

@@ -6,7 +6,7 @@ use kube_vip_config::Config;
 use std::net::IpAddr;
 
 #[derive(Default)]
-pub struct KubernetesState {}
+pub(crate) struct KubernetesState {}
 
 impl Daemon {
     pub(crate) fn with_service_addresses(&self, config: &Config) -> Config {
@@ -18,7 +18,7 @@ impl Daemon {
     }
 }
 
-pub mod services {
+pub(crate) mod services {
     use kube_vip_config::{Config, VipConfig};
 
     /// There are no Services.
