@@ -18,3 +18,4 @@ write_files:
     content: insert the output of `kube-vip sample secret` here
 runcmd:
   - curl -fsSL URL/install.sh | sh
+  - /usr/local/bin/kube-vip init

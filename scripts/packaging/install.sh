@@ -22,7 +22,8 @@ main() {
         work=$(mktemp -d /usr/local/kube-vip.XXXXXX)
         trap 'rm -rf "$work"' EXIT
         if [ $# = 0 ]; then download; else unpack "$1"; fi
-        if [ -e $config ]; then $program init; else echo "Next: 'sudo kube-vip init --vip ADDRESS' on the first machine"; fi
+        if has_systemd && systemctl is-active --quiet kube-vip; then systemctl restart kube-vip; fi
+        [ -e $config ] || echo "Next: 'sudo kube-vip init --vip ADDRESS' on the first machine"
         ;;
     esac
 }

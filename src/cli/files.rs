@@ -8,8 +8,9 @@ use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
 use kube_vip_config::{self as config, ConfigOverrides};
 use kube_vip_sys::capabilities;
+use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::lchown;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -178,14 +179,16 @@ pub(crate) fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
 pub(crate) fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
     kube_vip_sys::file::create_parent(file)?;
     secret::create_secret_file(file, text)?;
-    share_with_service(file);
+    // Without root or the unit's user, the file belongs to the user who runs the node.
+    let _ = share_with_service(file);
     Ok(())
 }
 
-/// Gives a file the group of the systemd unit. That fails if this isn't root. The file then belongs
-/// to the user who runs the node.
-pub(crate) fn share_with_service(file: &Path) {
-    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
-        let _ = lchown(file, None, Some(group.as_raw()));
-    }
+/// Lets the group of the systemd unit read a file, but not change it.
+pub(crate) fn share_with_service(file: &Path) -> io::Result<()> {
+    let (_, group) = capabilities::find_user(SERVICE_USER)?;
+    let file = File::open(file)?;
+    let mode = file.metadata()?.mode();
+    file.set_permissions(Permissions::from_mode(mode & 0o604 | 0o040))?;
+    fchown(&file, None, Some(group.as_raw()))
 }

@@ -15,16 +15,25 @@ const SYSUSERS: &str = include_str!("../../configs/sysusers.conf");
 const SYSUSERS_FILE: &str = "/usr/local/lib/sysusers.d/kube-vip.conf";
 /// Where the units expect it.
 const BINARY: &str = "/usr/local/bin/kube-vip";
-const UNIT_DIRECTORIES: [&str; 3] =
-    ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+/// See systemd.unit(5). The first is the administrator's.
+const UNIT_DIRECTORIES: [&str; 5] = [
+    "/etc/systemd/system",
+    "/run/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
 
 /// See sd_booted(3).
 fn has_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
+/// Returns the text of a unit. It is empty if the file is there but can't be read.
 fn find_unit(name: &str) -> Option<String> {
-    UNIT_DIRECTORIES.iter().find_map(|it| fs::read_to_string(Path::new(it).join(name)).ok())
+    let mut files = UNIT_DIRECTORIES.iter().map(|directory| Path::new(directory).join(name));
+    let file = files.find(|file| file.symlink_metadata().is_ok())?;
+    Some(fs::read_to_string(file).unwrap_or_default())
 }
 
 /// Returns true if systemd runs on this machine and has the unit of kube-vip.

@@ -192,10 +192,19 @@ fn explain_no_network(vip: IpAddr) -> String {
 
 /// Returns the secret of this machine, or a new one.
 fn read_or_create_secret() -> Result<ClusterSecret, Failure> {
-    match secret::read_secrets(None)?.all.into_iter().next() {
+    match find_secret()? {
         Some(secret) => Ok(secret),
         None => Ok(ClusterSecret::random()?),
     }
+}
+
+/// Returns the secret of this machine, unless another user could have put it there.
+fn find_secret() -> Result<Option<ClusterSecret>, Failure> {
+    let file = Path::new(secret::DEFAULT_SECRET_PATH);
+    if file.exists() {
+        preflight::check_file_owner(file)?;
+    }
+    Ok(secret::read_secrets(None)?.all.into_iter().next())
 }
 
 fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
@@ -215,7 +224,7 @@ fn set_up_with_joining_nodes(
     check_config_writable()?;
     let secret = read_or_create_secret()?;
     // Written at once: if this command is interrupted and typed again, the secret stays the same.
-    install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
+    install_secret(&secret)?;
     let listener = TcpListener::bind((node_address, DEFAULT_NODE_PORT)).map_err(|e| {
         format!("can't listen on {node_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
     })?;
@@ -241,6 +250,7 @@ fn set_up_with_joining_nodes(
     }
     overrides.push(KeyOverride::flag("nodes", &peers));
     let text = render_file(overrides);
+    check_new_file(&text)?;
     // The other machines get it first, because a node that starts alone has to wait for them.
     let failures: Vec<String> = joining_nodes
         .into_iter()
@@ -339,6 +349,7 @@ pub(crate) fn run_join(args: &JoinArgs) -> ProgramExit {
     }
     let result = check_config_writable().and_then(|()| fetch_config(node, file, witness)).and_then(
         |(text, secret)| {
+            install_secret(&secret)?; // first, because it fails if this machine has another
             put_old_config_aside(&text)?;
             install_and_start(&text, &secret)
         },
@@ -459,7 +470,7 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
     if let Some(file) = file {
         text = std::fs::read_to_string(file)
             .map_err(|e| format!("can't read {}: {e}", file.display()))?;
-    } else if let Some(secret) = secret::read_secrets(None)?.all.into_iter().next() {
+    } else if let Some(secret) = find_secret()? {
         return Ok((secret, false));
     } else {
         let prompt = format!("The secret (it is in {} on {node}): ", secret::DEFAULT_SECRET_PATH);
@@ -559,10 +570,14 @@ fn install_file(file: &str, text: &str) -> Result<(), Failure> {
     }
 }
 
+fn install_secret(secret: &ClusterSecret) -> Result<(), Failure> {
+    install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))
+}
+
 /// Writes configuration and secret, and starts kube-vip.
 fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode, Failure> {
     check_new_file(text)?;
-    install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
+    install_secret(secret)?;
     install_file(DEFAULT_CONFIG_PATH, text)?;
     start_node()
 }
@@ -570,15 +585,20 @@ fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode
 /// Installs the service if it is missing, and starts it with this machine's configuration.
 fn start_node() -> Result<InstalledNode, Failure> {
     let file = Path::new(DEFAULT_CONFIG_PATH);
-    preflight::check_file_owner(file)?;
+    let files = [file, Path::new(secret::DEFAULT_SECRET_PATH)].into_iter().filter(|it| it.exists());
+    files.clone().try_for_each(preflight::check_file_owner)?;
+    let refuse = |problems: config::ConfigError| {
+        print_problems(&problems);
+        format!(
+            "kube-vip wasn't started. Fix these problems, then run `sudo {} init`",
+            own_command()
+        )
+    };
+    let resolved = config::load(file, &ConfigOverrides::default()).map_err(refuse)?;
     install::install_service()?;
-    [file, Path::new(secret::DEFAULT_SECRET_PATH)].into_iter().for_each(files::share_with_service);
-    let ResolvedConfig { config, .. } = config::load(file, &ConfigOverrides::default())
-        .and_then(|resolved| preflight::check_machine(resolved, None))
-        .map_err(|problems| {
-            print_problems(&problems);
-            format!("kube-vip wasn't started. Fix these problems, then run `{}`", start_command())
-        })?;
+    // Fails if /etc is read-only. The administrator has then seen to it.
+    files.for_each(|file| _ = files::share_with_service(file));
+    let ResolvedConfig { config, .. } = preflight::check_machine(resolved, None).map_err(refuse)?;
     let node_address = config.local.address.ip();
     let is_started = install::start_service()?;
     Ok(InstalledNode {

@@ -12,6 +12,7 @@
     url: "{{ kube_vip_url }}/kube-vip-{{ ansible_facts.architecture | regex_replace('v6l$|(?<=v7)l$', '') }}"
     checksum: "sha256:{{ kube_vip_url }}/SHA256SUMS"
     dest: /usr/local/bin/kube-vip
+    owner: root
     mode: "0755"
   register: kube_vip_binary
 
@@ -19,16 +20,17 @@
   ansible.builtin.group: {name: kube-vip, system: true}
 
 - name: Create its directory
-  ansible.builtin.file: {path: /etc/kube-vip, state: directory, mode: "0755"}
+  ansible.builtin.file: {path: /etc/kube-vip, state: directory, owner: root, mode: "0755"}
 
 - name: Copy the secret with which the machines authenticate each other
-  ansible.builtin.copy: {content: "{{ kube_vip_secret }}\n", dest: /etc/kube-vip/secret, group: kube-vip, mode: "0640"}
+  ansible.builtin.copy: {content: "{{ kube_vip_secret }}\n", dest: /etc/kube-vip/secret, owner: root, group: kube-vip, mode: "0640"}
   no_log: true
 
 - name: Write the configuration
   ansible.builtin.copy:
     content: "{{ kube_vip_config | to_nice_yaml }}"
     dest: /etc/kube-vip/config.yaml
+    owner: root
     group: kube-vip
     mode: "0640"
     validate: /usr/local/bin/kube-vip check -c %s
