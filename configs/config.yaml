@@ -1,23 +1,22 @@
-# Configuration of kube-vip, the same on all nodes. After a change, copy it to each, and type `sudo kube-vip reload` there.
-#   kube-vip check -c config.yaml --here    finds problems, with their lines
-#   kube-vip start -c config.yaml           runs this node
-# All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
+# Edit `nodes` and `vip`, copy this file to each node, and run `sudo kube-vip start -c config.yaml` there.
+# `nodes` replaces the Go program's `localPeer` and `remotePeers`, which still work.
 
-# All nodes. Each one finds itself in the list by its own IP address. With only one entry, the node takes the shared
-# address without asking anybody
+# All nodes. Each finds itself by its IP address. A single one takes the VIP without asking
 nodes:
 - {id: server1, address: 192.168.0.1}
 - {id: server2, address: 192.168.0.2}
 - {id: server3, address: 192.168.0.3}
 
-# The VIP, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes' network
+# The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them
 vip: 192.168.0.100
+
+# All other keys are optional.
 
 # The network interface that gets the VIP. Without it, the one in the same network
 #interface:
 
-# Nodes that should have the VIP, the best one first, e.g. [pi1, pi2]. It moves to the first that has been ready
-# for 10s (longer after repeated failures), also after `kube-vip handover`. Without this key, it stays where it is
+# Nodes that should have the VIP, the best one first, e.g. [pi1, pi2]. It moves to the first that has been ready for
+# 10s (longer after repeated failures), also after `kube-vip handover`. Without this key, it stays where it is
 #prefer:
 
 # A service that must work on the node with the VIP, e.g. dns or {tcp: 443}. If it fails there, the VIP moves
@@ -26,12 +25,12 @@ vip: 192.168.0.100
 # Programs to run when the VIP moves, e.g. {gained: /usr/local/bin/start-it}
 #hooks:
 
-# A systemd unit that runs only on the node with the VIP, e.g. postgresql. kube-vip starts it after the VIP
-# has arrived, and stops it before the VIP leaves
-#runs:
+# A systemd unit that runs only on the node with the VIP, e.g. postgresql. kube-vip starts it after the VIP has
+# arrived, and stops it before the VIP leaves
+#systemdUnit:
 
-# Ports that NAT translates to the node's address, e.g. [53/udp], for a service that answers or listens only
-# there. firewalld lets everybody reach them
+# Ports that NAT translates to the node's address, e.g. [53/udp], for a service that answers or listens only there.
+# firewalld lets everybody reach them
 #redirect:
 
 # Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run on every node. Clients
@@ -44,12 +43,12 @@ vip: 192.168.0.100
 # With spread: how long a node that is stopped or cordoned waits for its open connections
 #drainTimeout: 30s
 
-# If the node with the VIP fails, another one takes over after this time. Pauses and lost packets of up to half of
-# it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least 5s
+# If the node with the VIP fails, another one takes over after this time. Pauses and lost packets of up to half of it
+# move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least 5s
 #lease: 2s
 
 # With two nodes, the tiebreaker: true (the default router), the address of a host in one of their networks, or false
-# (none, and so no failover). Without this key: true, but an address with `systemdUnit` doesn't fail over
+# (none, and so no failover). Without this key: true, but a VIP with `systemdUnit` doesn't fail over
 #tiebreaker:
 
 # With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP range. Its ARP entry is

@@ -31,7 +31,7 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("", "kube-vip sample config > config.yaml"),
         ("strat", "did you mean start?"),
         ("start", "kube-vip start -c config.yaml"),
-        ("start -c f --log many", "write a number"),
+        ("start -c f --log many", "write error, warn, info"),
         ("join --witnes 10.0.0.1", "did you mean --witness?"),
         ("start -c f -c g", "duplicate"),
         ("check config.yaml", "-c config.yaml"),
@@ -62,7 +62,7 @@ fn the_help_names_each_command_and_where_to_begin_in_kubernetes() {
     let shown: Vec<&str> = lines.map_while(|line| line.split_whitespace().next()).collect();
     let error = run(&["zzzzzzzz"]).2;
     assert!(error.contains(&format!("there are {}\n", shown.join(", "))), "{shown:?}: {error}");
-    assert!(help.contains("In Kubernetes, begin with `kube-vip sample manifest --help`"), "{help}");
+    assert!(help.contains("`kube-vip sample manifest --help`"), "{help}");
     let manifest = run(&["sample", "manifest", "--help"]).1;
     for example in ["sample manifest --vip", "sample manifest --daemonset"] {
         assert!(manifest.contains(example), "{manifest}");

@@ -1,9 +1,9 @@
-//! What an operator sees: the status table, clear errors and a useful log. Also the privileges and
-//! memory of the processes.
+//! What an operator sees: the status table, clear errors and a useful log. Also the privileges of
+//! the processes.
 
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
-use lab::process::{emulated, proc_status, rss_kib, threads};
+use lab::process::{emulated, proc_status, threads};
 use lab::{
     Backend, Cluster, Kind, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until,
 };
@@ -165,28 +165,6 @@ fn each_process_may_do_only_its_own_part() {
         assert_eq!(threads(keeper), 3, "its loop, the thread for the deadlines, and the worker");
         assert!(emulated(keeper) || proc_status(keeper, "Seccomp") == "2");
         assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
-    });
-}
-
-#[test]
-#[ignore = "needs KUBE_VIP_BIN"]
-fn the_processes_are_small() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let leader = cluster.wait_settled();
-        if emulated(cluster.nodes[0].keeper_pid()) {
-            return lab::skip("what is resident is the emulator's memory");
-        }
-        for (i, node) in cluster.nodes.iter().enumerate() {
-            let (keeper, daemon) = (rss_kib(node.keeper_pid()), rss_kib(node.daemon_pid()));
-            let threads = threads(node.daemon_pid());
-            println!(
-                "{}{}: keeper {keeper} KiB, daemon {daemon} KiB, {threads} threads",
-                node.id(),
-                if i == leader { " leads" } else { "" }
-            );
-            assert!(keeper.max(daemon) < 4 << 10, "{}: more than 4 MiB", node.id());
-        }
     });
 }
 

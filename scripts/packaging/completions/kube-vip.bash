@@ -21,7 +21,8 @@ _kube_vip() {
     'sample config '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'sample manifest '*) words='--image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'sample secret '*) words='--help' ;;
-    'sample '*) words='config manifest secret' ;;
+    'sample unit '*) words='--help' ;;
+    'sample '*) words='config manifest secret unit' ;;
     'import '*) words='--help' ;;
     esac
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "${COMP_WORDS[COMP_CWORD]}")

@@ -41,8 +41,10 @@ function __kube_vip
             set words --image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample secret *'
             set words --help
+        case 'sample unit *'
+            set words --help
         case 'sample *'
-            set words config manifest secret
+            set words config manifest secret unit
         case 'import *'
             set words --help
     end

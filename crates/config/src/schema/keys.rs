@@ -1,7 +1,7 @@
 //! The keys of the configuration file.
 //!
 //! A field is a key, and its comment goes into `docs/configuration.md` and `kube-vip sample config`:
-//! `BLESS=1 cargo test reference` writes these. [`read`] has the parsers for single values.
+//! `BLESS=1 scripts/test reference` writes these. [`read`] has the parsers for single values.
 
 use super::hosts::{Listen, ServerAddress};
 use super::read;
@@ -61,7 +61,7 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
     /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
-    /// networks, or false (none, and so no failover). Without this key: true, but an address with
+    /// networks, or false (none, and so no failover). Without this key: true, but a VIP with
     /// `systemdUnit` doesn't fail over.
     #[serde(deserialize_with = "read::router")]
     pub tiebreaker: TiebreakerChoice,
@@ -144,10 +144,10 @@ pub(crate) struct AddressKeys {
     /// like 203.0.113.10/29.
     #[serde(deserialize_with = "read::vip")]
     pub address: IpNet,
-    /// Any name. Addresses with the same one stay on the same node, e.g. the two of a router.
+    /// Any name. VIPs with the same one stay on the same node, e.g. the two of a router.
     #[serde(default)]
     pub group: String,
-    /// Replaces that of the file for this address. So do the following keys.
+    /// Replaces that of the file for this VIP. So do the following keys.
     #[serde(default, deserialize_with = "read::interface")]
     pub interface: Option<String>,
     #[serde(default, deserialize_with = "read::node_ids")]
@@ -177,7 +177,8 @@ pub(crate) struct CheckKeys {
     #[serde(deserialize_with = "read::port_or_own")]
     pub tcp: Option<PortOrOwn>,
     /// The server must answer a request for this path or URL. The host of a URL goes into the
-    /// Host header, and localhost also sets the key of that name. https needs kube-vip-kubernetes, and accepts any certificate.
+    /// Host header, and localhost also sets the key of that name. https needs kube-vip-kubernetes,
+    /// and accepts any certificate.
     #[serde(deserialize_with = "read::http_target")]
     pub http: Option<String>,
     /// Only for a VIP: this systemd unit must be active.
@@ -236,14 +237,14 @@ pub(crate) struct CheckKeys {
 pub struct Hooks {
     /// Runs before the node gets the VIP, which waits for it.
     pub gaining: Vec<String>,
-    /// Runs whenever the address has been added, and up to ten more times until it succeeds. So it
+    /// Runs whenever the VIP has been added, and up to ten more times until it succeeds. So it
     /// must be safe to repeat. It is stopped when the VIP leaves.
     pub gained: Vec<String>,
     /// Runs before the VIP leaves, which waits for it. Doesn't run if the node fails.
     pub losing: Vec<String>,
-    /// Runs when the address is gone from the node.
+    /// Runs when the VIP is gone from the node.
     pub lost: Vec<String>,
-    /// Runs when a fault, such as a broken link, keeps the address from the node.
+    /// Runs when a fault, such as a broken link, keeps the VIP from the node.
     pub unable: Vec<String>,
     /// Run the programs as this user. Works only if root starts kube-vip.
     #[serde(deserialize_with = "read::account")]

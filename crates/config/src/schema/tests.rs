@@ -1,5 +1,5 @@
 //! Generates `docs/configuration.md` and the sample from the comments in `keys.rs`:
-//! `BLESS=1 cargo test reference` writes them.
+//! `BLESS=1 scripts/test reference` writes them.
 
 use crate::{Config, ConfigOverrides, KeyOverride, check_text, diff};
 use kube_vip_common::text::{join_all, wrap_line};
@@ -124,7 +124,7 @@ fn the_reference_and_the_sample_are_up_to_date() {
             std::fs::write(&file, &wanted).expect("it can be written");
         }
         let found = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(found == wanted, "{name} is out of date: run BLESS=1 cargo test reference");
+        assert!(found == wanted, "{name} is out of date: run BLESS=1 scripts/test reference");
     }
 }
 

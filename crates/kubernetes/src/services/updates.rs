@@ -55,7 +55,7 @@ pub(crate) fn describe_update(
         ServiceUpdate::ReportPod(_, false) => {
             let text = format!(
                 "{current} doesn't answer: its externalTrafficPolicy is Local, but no node that can have \
-                 the address has a ready Pod of it. Start one, run kube-vip on the nodes that have one \
+                 the VIP has a ready Pod of it. Start one, run kube-vip on the nodes that have one \
                  (without `election: lease`), or use externalTrafficPolicy: Cluster"
             );
             (Level::Warn, "NoReadyPod", text)
