@@ -11,7 +11,7 @@
 services:
   kube-vip:
     image: localhost/kube-vip:0.1.0 # a release names its published image here
-    # kube-vip adds the address to the machine's own network interface.
+    # kube-vip adds the VIP to the machine's own network interface.
     network_mode: host
     command: [start, -c, /etc/kube-vip/config.yaml, --user, "65534"]
     restart: always
@@ -21,7 +21,7 @@ services:
     # SYS_NICE and IPC_LOCK: real-time priority and locked memory, for heartbeats on a busy machine.
     # KILL: pass signals on to the daemon. The last four are dropped when the daemon has become its user.
     cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK, KILL, SETUID, SETGID, CHOWN, DAC_OVERRIDE]
-    # Enough time to hand the address over.
+    # Enough time to hand the VIP over.
     stop_grace_period: 15s
     # Mount the whole configuration directory, because editors replace the file in it. The other two
     # contain the node's state: without them, a new container waits before it votes.

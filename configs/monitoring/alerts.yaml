@@ -69,4 +69,4 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "Another machine uses {{ $labels.address }}"
-      description: "Clients reach either of the two. `kube-vip status` on {{ $labels.instance }} shows the other machine's MAC address. Remove the address from it."
+      description: "Clients reach either of the two. `kube-vip status` on {{ $labels.instance }} shows the other machine's MAC address. Remove the VIP from it."
