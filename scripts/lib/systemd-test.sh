@@ -558,9 +558,10 @@ as_pair() {
     program='./kube-vip' directory=/tmp init_and_join
     [[ $(on a stat -c %U:%a /usr/local/bin/kube-vip) == root:755 ]] || fail "the binary isn't root's"
     on a kube-vip sample unit | cmp - <(on a cat /etc/systemd/system/kube-vip.service) || fail 'sample unit prints another unit'
-    on a sh -c 'echo "# edited" >>/etc/systemd/system/kube-vip.service'
+    on a sh -c "echo '# edited' >>/etc/systemd/system/kube-vip.service; chown :root $config; chmod 600 $config"
     on a kube-vip init >/dev/null
     on a grep -q edited /etc/systemd/system/kube-vip.service || fail 'init has replaced an edited unit'
+    [[ $(on a stat -c %G:%a "$config") == kube-vip:640 ]] || fail "the daemon can't read the configuration"
     grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "init ends with: $(tail -n3 "$box_home/typed.a")"
     typed a 'kube-vip status'
     tutorial

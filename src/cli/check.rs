@@ -1,7 +1,7 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{ProgramExit, allow, install, print, print_problems};
+use super::{ProgramExit, install, print, print_problems};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_common::text::join_all;
@@ -49,15 +49,8 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     }
     let mut resolved = checked.resolve_here()?;
     let is_service = args.config == default_config_path() && install::has_service();
-    if is_service && !allow::may_start_as_root() {
-        if !resolved.config.programs_with_user().is_empty() {
-            print_warning(
-                "the systemd unit can't run programs as their `user`. Run `sudo kube-vip allow`",
-            );
-        } else if capabilities::can_change_user() {
-            // Root only types this command. systemd starts the node as this user.
-            resolved.config.user.get_or_insert(allow::SERVICE_USER.to_owned());
-        }
+    if is_service {
+        install::assume_service_user(&mut resolved.config).unwrap_or_else(print_warning);
     }
     if !resolved.config.witness {
         let problems = balancer::health::probe_services_once(&resolved.config);

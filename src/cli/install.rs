@@ -1,8 +1,9 @@
 //! Installs this binary as a systemd service, for `init` and `join`.
 
-use super::allow::{SERVICE_USER, run_command, set_file};
+use super::allow::{self, SERVICE_USER, run_command, set_file};
 use super::{Failure, print};
 use kube_vip_common::os_error::OsError;
+use kube_vip_config::Config;
 use kube_vip_sys::{capabilities, file};
 use nix::unistd::geteuid;
 use std::fs;
@@ -51,6 +52,25 @@ pub(super) fn start_command() -> String {
         true => "sudo systemctl start kube-vip".to_owned(),
         false => format!("sudo {} start", own_command()),
     }
+}
+
+/// Lets checks of `config` apply to the user as whom systemd starts the node, although root runs them.
+///
+/// # Errors
+/// A warning, if that user can't do what `config` needs.
+pub(super) fn assume_service_user(config: &mut Config) -> Result<(), &'static str> {
+    if allow::may_start_as_root() {
+        return Ok(());
+    }
+    if !config.programs_with_user().is_empty() {
+        return Err(
+            "the systemd unit can't run programs as their `user`. Run `sudo kube-vip allow`",
+        );
+    }
+    if capabilities::can_change_user() {
+        config.user.get_or_insert(SERVICE_USER.to_owned());
+    }
+    Ok(())
 }
 
 /// Returns how the user calls a binary that may not be installed.

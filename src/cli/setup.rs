@@ -594,10 +594,13 @@ fn start_node() -> Result<InstalledNode, Failure> {
             own_command()
         )
     };
-    let resolved = config::load(file, &ConfigOverrides::default()).map_err(refuse)?;
+    let mut resolved = config::load(file, &ConfigOverrides::default()).map_err(refuse)?;
     install::install_service()?;
     // Fails if /etc is read-only. The administrator has then seen to it.
     files.for_each(|file| _ = files::share_with_service(file));
+    if install::has_service() {
+        install::assume_service_user(&mut resolved.config).unwrap_or_else(|why| _ = print(why));
+    }
     let ResolvedConfig { config, .. } = preflight::check_machine(resolved, None).map_err(refuse)?;
     let node_address = config.local.address.ip();
     let is_started = install::start_service()?;

@@ -78,8 +78,8 @@ struct StartPrivileges {
 impl StartPrivileges {
     /// The first call is that of the `start` command. Processes that it forks inherit the result.
     fn get() -> Self {
-        static RBAC: OnceLock<StartPrivileges> = OnceLock::new();
-        *RBAC.get_or_init(|| Self {
+        static AT_START: OnceLock<StartPrivileges> = OnceLock::new();
+        *AT_START.get_or_init(|| Self {
             capabilities: capabilities::effective_capabilities().ok(),
             is_root: geteuid().is_root(),
             can_change_user: capabilities::can_change_user(),
