@@ -56,7 +56,7 @@ inside() {
 story() {
     local begun=$SECONDS
     settings >kubeadm.yaml
-    typed n1 'kube-vip sample manifest --set kubeconfig'
+    typed n1 'kube-vip sample manifest --set'
     on n1 kubeadm init --config "$work/kubeadm.yaml" --upload-certs --ignore-preflight-errors=all --skip-phases=addon/coredns >init.log 2>&1 || die "kubeadm init: $(tail -n 20 init.log; on n1 sh -c 'tail -n 20 /var/log/pods/*kube-vip*/*/*')"
     printf 'kubeadm init took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
     within 'the address is there' api_answers
