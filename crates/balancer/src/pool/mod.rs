@@ -21,8 +21,6 @@ mod backend;
 mod merge;
 mod policy;
 #[cfg(test)]
-mod random_walk;
-#[cfg(test)]
 mod tests;
 
 use backend::CheckState;

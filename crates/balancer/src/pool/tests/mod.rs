@@ -1,5 +1,7 @@
 //! Tests of the balancing policies and of the backends' states.
 
+mod random_walk;
+
 use super::*;
 use kube_vip_config::{self as config, BackendConfig, BackendTarget, BalancerConfig, HealthCheck};
 use std::collections::BTreeMap;
@@ -7,17 +9,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const T0: Instant = Instant::from_nanos(1_000_000_000_000);
-pub(crate) const SECOND: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
 
 fn address(i: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, i as u8], 8000 + (i / 256) as u16))
 }
 
-pub(crate) fn client(i: u32) -> ClientAddress {
+fn client(i: u32) -> ClientAddress {
     SocketAddr::from(([198, 51, (i >> 8) as u8, i as u8], (i * 7) as u16)).into()
 }
 
-pub(crate) fn backend(i: usize, weight: u16) -> BackendConfig {
+fn backend(i: usize, weight: u16) -> BackendConfig {
     BackendConfig { weight, ..address(i).into() }
 }
 
@@ -31,7 +33,7 @@ fn balancer(backends: Vec<BackendConfig>) -> BalancerConfig {
 }
 
 /// A pool with its configuration and a clock.
-pub(crate) struct Rig {
+struct Rig {
     pub pool: BackendPool,
     pub balancer: BalancerConfig,
     pub now: Instant,

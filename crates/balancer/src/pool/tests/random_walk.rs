@@ -1,7 +1,6 @@
 //! Random sequences of connections, checks and reloads, after each of which the pool must be
 //! consistent.
 
-use super::tests::*;
 use super::*;
 use fastrand::Rng;
 use kube_vip_config::BackendConfig;
