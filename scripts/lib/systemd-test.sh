@@ -585,6 +585,7 @@ as_pair() {
     settled 'one of two machines is replaced, and upgraded by scripts/install'
     move_to b
     unplug b
+    nodes=(c)
     wait_for 'the address answers without b' 10 answers
     "$here/scripts/install" --purge pi@192.168.0.3 >/dev/null </dev/null || fail 'scripts/install --purge'
     nothing_left c
