@@ -1,5 +1,5 @@
 //! A simulation of nodes that serve a VIP together. The slots change by the rules in
-//! `crates/common/src/spread`, while the log, the kernels and the clients are late by random times.
+//! `crates/spread`, while the log, the kernels and the clients are late by random times.
 
 use kube_vip_holds::NodeId;
 use kube_vip_spread::{
@@ -306,6 +306,10 @@ impl World {
         let slot = 1 << self.rng.below(SLOT_COUNT.into());
         let end = now + self.rng.spread(STEP, 10_000);
         let (owner, _) = self.route(entry, slot, entry);
+        // A known limit: a holder that takes no clients has no entry. If another node is lost then, it
+        // serves that one's slots without a record, and these connections don't survive a move.
+        let table = self.nodes[entry].kernel.table(ADDRESS);
+        let has_record = table.is_none_or(|table| table.server(&self.ids[owner]).is_some());
         let node = &mut self.nodes[owner];
         let for_longer = |since: Option<u64>, limit| since.is_some_and(|since| now > since + limit);
         // Three probes and the slowest kernel; or an election, a timeout and two slow steps.
@@ -315,7 +319,7 @@ impl World {
         {
             return Err(format!("n{owner} gets a new client, but can't serve it"));
         }
-        if node.cut_since.is_none() {
+        if node.cut_since.is_none() && has_record {
             node.connections.push((slot, end));
             self.connection_count += 1;
         }

@@ -52,15 +52,23 @@ impl Chaos {
         neglected.or_else(|| self.find_wrong_report())
     }
 
-    /// In the end, an address only moves to a more preferred node whose probation is over.
+    /// In the end, a VIP only moves to a more preferred node whose probation is over, or to a node
+    /// that was named by a handover and never learns of a later one, when that is spent.
     fn is_due(&self, Released { node, address, release }: &Released) -> bool {
         let World { machines, released, .. } = &self.world;
         let rank = |node: usize| machines[node].offers.get(address).map(|it| it.preference);
+        let is_outdated = |node: usize| {
+            let handover = machines[node].offers.get(address).map_or(0, |it| it.handover);
+            (1..self.placements.handover.0).contains(&handover)
+        };
         let is_only =
             released.iter().filter(|it| (it.node, it.address) == (*node, *address)).count() == 1;
         match (release.reason, &release.to) {
             (Reason::Preferred, Some(to)) => is_only && rank(number(to)) > rank(*node),
-            (Reason::Together, _) => is_only && self.placements.prefer != 0,
+            (Reason::Handover, Some(to)) => is_only && is_outdated(number(to)),
+            (Reason::Together, _) => {
+                is_only && (self.placements.prefer != 0 || (0..machines.len()).any(is_outdated))
+            }
             _ => false,
         }
     }
