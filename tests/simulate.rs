@@ -145,7 +145,10 @@ fn decisions_reach_a_node_whose_disk_is_full() {
 
 #[test]
 fn after_a_cold_start_an_address_returns_to_where_its_unit_ran() {
-    go_through(&["handover", COLD_START], Setup { units: true, ..plain(1) });
+    // In some worlds it would return by chance.
+    for seed in 1..4 {
+        go_through(&["handover", COLD_START], Setup { units: true, ..plain(seed) });
+    }
 }
 
 #[test]

@@ -77,12 +77,14 @@ fn a_joint_list_is_dropped_again() {
 
 #[test]
 fn the_lease_changes_to_3_s_and_back() {
-    for is_disk_full in [false, true] {
+    for (is_fenced, is_disk_full) in [(true, false), (true, true), (false, true)] {
         let mut world = scene((3, 3));
+        (0..3).for_each(|node| world.set_timing(node, timing(250, is_fenced)));
+        world.run_for(5 * SECOND);
         for lease_ms in [3000, 250, 3000, 250] {
             for node in 0..3 {
                 world.machines[node].is_disk_full = is_disk_full;
-                world.set_timing(node, timing(lease_ms, true));
+                world.set_timing(node, timing(lease_ms, is_fenced));
             }
             world.run_for(5 * SECOND);
         }

@@ -48,6 +48,45 @@ fn random_faults_of_a_pair_break_no_rule() {
 }
 
 #[test]
+fn the_lock_changes_while_the_holder_depends_on_it() {
+    for (seed, proposer) in (0..20).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        let mut world = calm_pair(seed, 1, Tiebreaker::Router(router(600)));
+        (0..2).for_each(|node| world.set_timing(node, timing(600, true)));
+        world.run_for(3 * SECOND);
+        let holder = world.holder(FIRST).expect("a holder");
+        world.cut_between(0, 1);
+        world.run_for(3 * SECOND + seed * 7 * MS);
+        // They can agree again, but get no sessions.
+        (0..2).for_each(|node| world.paths[node][1 - node].drops_datagrams = false);
+        let mut other = router(100);
+        other.entry.lock = address(0xfffc);
+        world.propose(proposer, Tiebreaker::Router(other));
+        world.run_for(seed * 20 * MS);
+        world.freeze(holder, 2 * SECOND);
+        world.run_for(3 * SECOND);
+    }
+}
+
+/// The lock's lease ends before the partner's last grant does.
+#[test]
+fn a_second_vip_is_taken_with_the_lock_and_its_holder_freezes() {
+    let (mut world, second) = (calm_pair(1, 1, Tiebreaker::Router(router(100))), address(1));
+    (0..2).for_each(|node| world.set_timing(node, timing(5000, true)));
+    world.set_fitness(1, Fitness::Unable);
+    world.run_for(10 * SECOND);
+    world.cut_between(0, 1);
+    (0..2).for_each(|node| world.set_offer(node, second, Some(FIT)));
+    let has_come = (0..5000).any(|_| {
+        world.run_for(MS);
+        world.holder(second) == Some(0)
+    });
+    assert!(has_come);
+    world.freeze(0, 5 * SECOND);
+    world.run_for(4 * SECOND);
+    assert_eq!(world.holder(second), Some(1));
+}
+
+#[test]
 fn a_calm_pair_leaves_the_router_alone() {
     let (mut world, ..) = pair(0);
     world.run_for(60 * SECOND);

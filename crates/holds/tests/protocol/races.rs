@@ -97,6 +97,7 @@ fn a_former_voter_restarts_and_has_no_list_yet() {
 /// Node 0 has the only vote, and node 1 holds the VIP.
 fn holder_without_a_vote() -> World {
     let mut world = scene((2, 1));
+    world.set_offer(0, FIRST, Some(FIT)); // or it returns when the handover is spent
     world.set_offer(1, FIRST, Some(Offer { handover: 1, ..FIT }));
     world.run_for(2 * SECOND);
     assert_eq!(world.holder(FIRST), Some(1));
