@@ -44,7 +44,7 @@ struct NameLookup {
 
 impl Resolver {
     /// Creates a resolver without names. Only tests use another `look_up` than
-    /// [`look_up_with_system`].
+    /// `look_up_with_system`.
     pub fn new(
         spawner: TaskSpawner,
         interval: Duration,

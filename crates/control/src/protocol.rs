@@ -29,7 +29,7 @@ pub type PlanResult = Result<Vec<DrillPlan>, Refusal>;
 /// What to show.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StatusQuery {
-    /// Everything, from a [`NodeStatus`](super::NodeStatus).
+    /// Everything, from a [`NodeStatus`](kube_vip_status::NodeStatus).
     Everything,
     /// The holder of this VIP, or of the only one.
     Holder(Option<IpAddr>),

@@ -153,7 +153,7 @@ impl Drop for ControlSocket {
 
 /// Serves clients one after the other, until the [`ControlSocket`] is dropped.
 ///
-/// [`MAX_CONTROL_CLIENTS`] of these run at the same time, each with its own descriptor of the same
+/// `MAX_CONTROL_CLIENTS` of these run at the same time, each with its own descriptor of the same
 /// listener, so that a slow command doesn't block `status`.
 pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler) {
     let listener = match AsyncFd::new(listener) {

@@ -75,7 +75,7 @@ pub struct TimerEnd {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
     pub source: HoldSource,
-    /// One of the [`renewal_timeouts`].
+    /// One of the `renewal_timeouts`.
     pub timeout: Duration,
     /// The source has IPv4 addresses, and IPv6 addresses.
     pub families: [bool; 2],
@@ -308,7 +308,7 @@ impl Deadlines {
     }
 
     /// Returns the next transaction, if one is due and the last has ended. The addresses must know the
-    /// newest [`Self::terms`] before they choose their entries.
+    /// newest [`Self::limits`] before they choose their entries.
     ///
     /// `has_changes` returns true if a kind of transaction would change one of them.
     pub fn start_transaction(

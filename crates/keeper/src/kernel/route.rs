@@ -63,7 +63,7 @@ pub struct HostAddress {
     pub is_secondary: bool,
     /// IFA_PROTO. `None` if the address has no owner or the kernel is older than 5.18.
     pub proto: Option<u8>,
-    /// Remaining seconds until the kernel removes the address, or [`INFINITE_LIFETIME`].
+    /// Remaining seconds until the kernel removes the address, or `INFINITE_LIFETIME`.
     pub valid_seconds: u32,
     /// Remaining seconds until new connections no longer use it as their source.
     pub preferred_seconds: u32,

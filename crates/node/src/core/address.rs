@@ -111,7 +111,7 @@ pub(crate) enum AddressInput {
     Obstacle(Obstacle, Option<Scope>),
     /// It was silent for this time without a move.
     Silent(Duration, Silence),
-    /// Ask the network anew. After [`PROBE_TIME`], [`Tally::stranger`] is the answer.
+    /// Ask the network anew. After [`PROBE_TIME`], [`Tally::conflicting_mac`] is the answer.
     Probe,
     Timeout,
 }

@@ -31,7 +31,7 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// Continues with another statement. Only the last one may be [`jhash_is_one_of`].
+    /// Continues with another statement. Only the last one may be `jhash_is_one_of`.
     pub fn and(self, next: Self) -> Self {
         Self { expressions: [self.expressions, next.expressions].concat(), ..next }
     }
@@ -265,7 +265,7 @@ impl Field {
         load(&[self]).and(expression("bitwise", &mask)).and(compare(libc::NFT_CMP_NEQ, &zero))
     }
 
-    /// Writes the field, with a [`constant`] or what [`load`] reads.
+    /// Writes the field, with a `constant` or what `load` reads.
     pub fn set(self, to: Statement) -> Statement {
         to.and(self.access(REGISTER, true))
     }
