@@ -24,7 +24,7 @@ commands() {
 keys() {
     local word others='autoAssign externalTrafficPolicy livenessProbe loadBalancerClass loadBalancerIPs server sessionAffinity raftRole fenceArmed'
     grep -ohP '`\K([a-z]+[A-Z][A-Za-z]*(?=[`:])|[a-z]+(?=: ))' "${pages[@]}" | sort -u | while read -r word; do
-        [[ " $others " == *" $word "* ]] || grep -qE "\`$word[\`:]" docs/configuration.md || echo "there is no key $word"
+        [[ " $others " == *" $word "* ]] || grep -qE "\`${word}[\`:]" docs/configuration.md || echo "there is no key $word"
     done
 }
 
