@@ -173,7 +173,8 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
                 "{signal}: told between {:?} and {:?} after it, with holds of {HOLD:?}",
                 told[0], told[7]
             );
-            assert!(told[7] < patient(HOLD + ms(50)), "{told:?}");
+            // The client allows 20 ms for the fence, and the keeper has 50 ms for the last order.
+            assert!(told[7] < patient(HOLD + ms(200)), "{told:?}");
             if signal == Signal::SIGSTOP {
                 k.signal(Signal::SIGCONT);
                 k.order(k.vip, KeeperOrder::Probe);
