@@ -37,6 +37,7 @@ fn check_here_as(name: &str, nodes: &str, more: &str) -> (i32, String, String) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn check_here_tries_what_an_address_follows() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a listener");
     let port = listener.local_addr().expect("bound").port();
@@ -57,6 +58,7 @@ fn check_here_tries_what_an_address_follows() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn check_here_reports_missing_hook_programs() {
     let (code, _, err) = check_here(
         "hooks",
@@ -89,6 +91,7 @@ fn check_here_knows_users() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn check_here_verifies_the_users_of_hooks() {
     let (code, _, err) =
         check_here("program-user", "hooks: {gained: [sh, -c, ''], user: no-such-user}\n");

@@ -21,7 +21,7 @@ fn an_address_is_taken_over_while_the_disks_are_full() {
         sh("mount -t tmpfs tmpfs /run/kube-vip");
         an_address_is_taken_over_after(
             "for disk in /run/kube-vip /var/lib/kube-vip; do
-                mount -o remount,size=1m $disk
+                mount --options-mode ignore -o remount,size=1m $disk
                 ! head -c 2m /dev/zero > $disk/full
              done",
         );
@@ -38,7 +38,7 @@ fn a_node_starts_and_votes_while_the_disks_are_full() {
         let restarted = &cluster.nodes[(first + 1) % 3];
         restarted.stop(Signal::SIGTERM);
         sh("for disk in /run/kube-vip /var/lib/kube-vip; do
-                mount -o remount,size=1m $disk
+                mount --options-mode ignore -o remount,size=1m $disk
                 ! head -c 2m /dev/zero > $disk/full
             done");
         restarted.restart();

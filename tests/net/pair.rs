@@ -612,6 +612,7 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         pair.power_off(holder);
         pair.wait_holder(standby);
         pair.wait_status(standby, "is already missing");
+        pair.wait_status(standby, "not seen"); // its connection has timed out, too
         let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
         pair.add_routes(&host);
         let replace = |text| lab::node::with_node(text, &id, &host);

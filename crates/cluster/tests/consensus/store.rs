@@ -205,18 +205,18 @@ fn full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later() {
             })
         };
         assert!(refusal().contains("free some space"));
-        lab::sh(&format!("rm -r {mount}/*; mount -o remount,ro {mount}"));
+        lab::sh(&format!("rm -r {mount}/*; mount --options-mode ignore -o remount,ro {mount}"));
         assert!(refusal().contains("remount"));
-        lab::sh(&format!("mount -o remount,rw {mount}"));
+        lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
         world.start("a", "a");
         world.until("it has written its list", |w| w.members("a") == "a");
         world.kill("a");
         // A memory card that has become read-only: the node starts and knows what was agreed.
-        lab::sh(&format!("mount -o remount,ro {mount}"));
+        lab::sh(&format!("mount --options-mode ignore -o remount,ro {mount}"));
         world.start("a", "a");
         assert_eq!(world.members("a"), "a");
         world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
-        lab::sh(&format!("mount -o remount,rw {mount}"));
+        lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
         world.until_leader();
         world.kill("a");
         lab::sh(&format!("umount -l {mount}"));
