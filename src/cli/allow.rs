@@ -2,7 +2,7 @@
 //! those that it no longer needs.
 
 use super::args::DEFAULT_CONFIG_PATH;
-use super::{install, load_config, print};
+use super::{ProgramExit, install, load_config, print};
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::preflight::{self, UntrustedFile};
 use kube_vip_config::{Config, ConfigError, STATE_ROOT};
@@ -94,7 +94,7 @@ pub(crate) fn may_start_as_root() -> bool {
 }
 
 /// Allows what the configuration needs, and prints each change that it makes.
-pub(crate) fn run() -> Result<(), AllowError> {
+pub(crate) fn run() -> Result<ProgramExit, AllowError> {
     if !geteuid().is_root() {
         return Err(AllowError::NotRoot);
     }
@@ -143,8 +143,7 @@ pub(crate) fn run() -> Result<(), AllowError> {
     for (user, command) in programs {
         print(&format!("kube-vip may run as {user}: {command:?}"));
     }
-    print("Done. Run `sudo kube-vip reload` to apply the configuration.");
-    Ok(())
+    Ok(print("Done. Run `sudo kube-vip reload` to apply the configuration."))
 }
 
 /// Checks that the node would start with the programs that have a `user`.

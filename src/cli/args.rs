@@ -185,7 +185,7 @@ pub(crate) struct CheckArgs {
     /// the configuration. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
-    /// also check this machine: its interfaces, VIPs and privileges
+    /// also check this machine: its interfaces, addresses and privileges
     #[argh(switch)]
     pub here: bool,
 }

@@ -1,37 +1,38 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{ProgramExit, install, print, print_problems};
+use super::{Outcome, ProgramExit, install, print};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_common::text::join_all;
-use kube_vip_config::preflight;
 use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig,
+    self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig, preflight,
 };
-use kube_vip_keeper_client::{check_spread, describe_conflict};
+use kube_vip_keeper_client::describe_conflict;
 use kube_vip_node::{self as node, UnitFacts};
 use kube_vip_sys::capabilities;
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+/// Exists if firewalld has run since the machine was started.
+pub(super) const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 
 /// Checks the file, and with `--here` also whether this machine can run it.
-pub(crate) fn run(args: &CheckArgs) -> ProgramExit {
-    if let (true, Err(reason)) = (args.here, preflight::check_file_owner(&args.config)) {
-        return super::print_untrusted(&reason);
+pub(crate) fn run(args: &CheckArgs) -> Outcome {
+    if args.here {
+        preflight::check_file_owner(&args.config)?;
     }
     match check_config(args) {
-        Err(problems) => {
-            let exit = print_problems(&problems);
-            if LastConfig::find(&args.config).is_some() {
-                eprintln!(
-                    "Until you correct that, this node continues with the last configuration that worked, even after a restart."
-                );
-            }
-            exit
+        Err(problems) if LastConfig::find(&args.config).is_some() => {
+            eprintln!(
+                "{problems}\nUntil you correct that, this node continues with the last configuration that worked, even after a restart."
+            );
+            Ok(ProgramExit::for_failure(&problems.into()))
         }
-        Ok(None) => ProgramExit::BadConfig,
-        Ok(Some(summary)) => print(&format!("{}: {summary}", args.config.display())),
+        result => Ok(result?.map_or(ProgramExit::BadConfig, |summary| {
+            print(&format!("{}: {summary}", args.config.display()))
+        })),
     }
 }
 
@@ -65,13 +66,11 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     conflicts.for_each(|conflict| print_warning(&conflict));
     let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
     warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
-    let servers = config.remotes.iter().filter(|node| !node.witness);
-    let servers: Vec<IpAddr> = servers.map(|node| node.address.ip()).collect();
-    for place in super::start::interface_addresses(&config) {
-        if config.can_hold() && !place.spread.ports.is_empty() {
-            let warnings = check_spread(&place, config.local.address.ip(), &servers);
-            warnings.iter().for_each(|warning| print_warning(warning));
-        }
+    let is_spread = config.vips.iter().any(|vip| !vip.spread.ports.is_empty());
+    if is_spread && Path::new(FIREWALLD_DIRECTORY).exists() {
+        print_warning(
+            "firewalld lets the ports in `spread` pass for everybody who reaches the VIP, whatever its zones say, because it accepts all that NAT has redirected. Only name ports that may be open",
+        );
     }
     if let Some(ports) = find_missing_redirects(&config) {
         eprintln!(

@@ -2,13 +2,11 @@
 //! `cordon`, `uncordon`, `reload` and `node`.
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
-use super::install;
 use super::{
-    ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
-    print_result, print_untrusted, setup,
+    ExitError, Failure, Outcome, ProgramExit, install, load_config, load_running_config, print,
+    setup,
 };
-use kube_vip_config::preflight;
-use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
+use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT, preflight};
 use kube_vip_control::protocol::{
     ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
 };
@@ -23,25 +21,18 @@ use std::path::{Path, PathBuf};
 ///
 /// `file` is the node's configuration, or the socket itself. Without it, only one node may run on
 /// this machine.
-///
-/// # Errors
-/// The exit code, after the reason was printed.
-fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
+fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
     match file {
         Some(file) if is_socket(file) => Ok(file.to_owned()),
-        Some(file) => load_running_config(file)
-            .map(|resolved| resolved.config.control_socket)
-            .map_err(|problems| print_problems(&problems)),
+        Some(file) => Ok(load_running_config(file)?.config.control_socket),
         None => match &list_running_sockets()[..] {
             [socket] => Ok(socket.clone()),
-            [] => Err(print_failure(&explain_no_socket())),
+            [] => Err(explain_no_socket().into()),
             sockets => {
                 let options: BTreeSet<String> =
                     sockets.iter().map(|socket| format!("-c {}", socket.display())).collect();
-                Err(print_failure(&format!(
-                    "several nodes run on this machine. Choose one with {}",
-                    Vec::from_iter(options).join(" or ")
-                )))
+                let options = Vec::from_iter(options).join(" or ");
+                Err(format!("several nodes run on this machine. Choose one with {options}").into())
             }
         },
     }
@@ -83,37 +74,28 @@ fn list_running_sockets() -> Vec<PathBuf> {
 }
 
 /// Sends a command to the running node, and prints the result.
-pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramExit {
-    match find_socket(file.as_deref()) {
-        Ok(socket) => print_result(socket::send_command(&socket, command)),
-        Err(exit) => exit,
-    }
+pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Outcome {
+    Ok(print(&socket::send_command(&find_socket(file.as_deref())?, command)?))
 }
 
 /// `node recover`: asks for the administrator's promise, if the node needs one.
-pub(crate) fn recover(args: &RecoverArgs) -> ProgramExit {
-    let socket = match find_socket(args.config.as_deref()) {
-        Ok(socket) => socket,
-        Err(exit) => return exit,
-    };
+pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
+    let socket = find_socket(args.config.as_deref())?;
     let send = |is_promised| socket::send_command(&socket, ControlCommand::Recover { is_promised });
     match send(args.yes) {
         Err(question) if question.to_string().ends_with(PROMISE_QUESTION) => {
             match setup::ask(&format!("kube-vip: {question} Type yes:")).as_str() {
-                "yes" => print_result(send(true)),
-                _ => print_failure("nothing was changed. In a script, add --yes"),
+                "yes" => Ok(print(&send(true)?)),
+                _ => Err("nothing was changed. In a script, add --yes".into()),
             }
         }
-        result => print_result(result),
+        result => Ok(print(&result?)),
     }
 }
 
 /// `status`: prints what the running node knows. Exits with the code that the node returns.
-pub(crate) fn show_status(args: &StatusArgs) -> ProgramExit {
-    let socket = match find_socket(args.config.as_deref()) {
-        Ok(socket) => socket,
-        Err(exit) => return exit,
-    };
+pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
+    let socket = find_socket(args.config.as_deref())?;
     let only_holder = args.holder || args.address.is_some();
     let query = match (args.ready, only_holder) {
         (true, _) => StatusQuery::Ready,
@@ -121,18 +103,15 @@ pub(crate) fn show_status(args: &StatusArgs) -> ProgramExit {
         (false, false) => StatusQuery::Everything,
     };
     let format = if args.json { OutputFormat::Json } else { OutputFormat::Table };
-    match socket::query_status(&socket, query, format) {
-        Ok((reason, EXIT_NO_ANSWER)) if only_holder => {
-            // Standard output stays empty for scripts that expect the name of a node.
-            eprintln!("kube-vip: {reason}");
-            ProgramExit::NoAnswer
-        }
-        Ok((text, code)) => match print(format_for_terminal(&text).trim_end()) {
-            ProgramExit::Success => ProgramExit::from_code(code),
-            exit => exit,
-        },
-        Err(reason) => print_failure(&reason),
+    let (text, code) = socket::query_status(&socket, query, format)?;
+    if only_holder && code == EXIT_NO_ANSWER {
+        // Standard output stays empty for scripts that expect the name of a node.
+        return Err(ExitError(ProgramExit::NoAnswer, text).into());
     }
+    Ok(match print(&format_for_terminal(&text)) {
+        ProgramExit::Success => ProgramExit::from_code(code),
+        exit => exit,
+    })
 }
 
 /// On a terminal, breaks long lines, and colours problems red unless NO_COLOR is set
@@ -159,27 +138,22 @@ fn format_for_terminal(text: &str) -> String {
 }
 
 /// `reload`: checks the file, then has this node use it.
-pub(crate) fn reload(args: &ReloadArgs) -> ProgramExit {
+pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
     let default = Some(Path::new(DEFAULT_CONFIG_PATH)).filter(|file| file.exists());
     let Some(file) = args.config.as_deref().or(default) else {
         return send_command(None, ControlCommand::Reload { fingerprint: None });
     };
-    if let Err(reason) = preflight::check_file_owner(file) {
-        return print_untrusted(&reason);
-    }
-    let resolved = match load_config(file) {
-        Ok(resolved) => resolved,
-        Err(problems) => return print_problems(&problems),
-    };
+    preflight::check_file_owner(file)?;
+    let resolved = load_config(file)?;
     let unreachable = preflight::find_unreachable_vips(&resolved);
     let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
     warnings.iter().chain(&unreachable).for_each(|warning| eprintln!("{warning}"));
     let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
     match socket::send_command(&config.control_socket, command) {
-        Ok(text) => print(&text),
-        Err(reason) if !config.control_socket.exists() => print_failure(&format!(
-            "{reason}. If you changed this node's id in the file, restart kube-vip"
-        )),
-        Err(reason) => print_failure(&reason),
+        Err(reason) if !config.control_socket.exists() => {
+            Err(format!("{reason}. If you changed this node's id in the file, restart kube-vip")
+                .into())
+        }
+        result => Ok(print(&result?)),
     }
 }

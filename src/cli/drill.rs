@@ -2,7 +2,7 @@
 //! machine asks at its ports, while a client on this one measures how long it had to wait.
 
 use super::args::DrillArgs;
-use super::{Failure, ProgramExit, load_config, print, print_problems, print_result};
+use super::{Failure, Outcome, load_config, print};
 use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
 use kube_vip_control::protocol::{ControlCommand, DrillPlan};
@@ -26,19 +26,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A refused move is tried again for this time, because an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) fn run(args: &DrillArgs) -> ProgramExit {
-    let resolved = match load_config(&args.config) {
-        Ok(resolved) => resolved,
-        Err(problems) => return print_problems(&problems),
-    };
-    print_result(run_drills(args, &resolved.config))
-}
-
-/// Prints each move, and returns the reports. A signal stops the drill early.
+/// Prints each move, and then the reports. A signal stops the drill early.
 ///
 /// # Errors
 /// What went wrong, followed by the reports so far.
-fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, Failure> {
+pub(crate) fn run(args: &DrillArgs) -> Outcome {
+    let config = &load_config(&args.config)?.config;
     let signals =
         SignalReader::open(&CONTROL_SIGNALS).map_err(|e| format!("can't receive signals: {e}"))?;
     let (mut reports, mut faults) = (Vec::new(), Vec::new());
@@ -55,7 +48,7 @@ fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, Failure> {
     }
     let is_good = faults.is_empty();
     let text = [faults, reports].concat().join("\n");
-    if is_good { Ok(text) } else { Err(text.into()) }
+    if is_good { Ok(print(&text)) } else { Err(text.into()) }
 }
 
 /// A drill of one VIP.
@@ -73,15 +66,11 @@ struct AddressDrill {
     answers: AtomicU64,
 }
 
-/// What the client and the probes have measured.
+/// What the client has measured.
 #[derive(Default)]
-struct DrillResults {
+struct ClientResults {
     requests: u64,
     longest_wait: Duration,
-    /// How often two machines had the VIP at the same time.
-    double_owners: u64,
-    /// How often that was checked.
-    owner_checks: u64,
 }
 
 impl AddressDrill {
@@ -118,28 +107,37 @@ impl AddressDrill {
     }
 
     fn run(&self, signals: &SignalReader) -> Result<String, Failure> {
-        let timeout = self.measure_timeout().map_err(|Failure(reason)| {
+        let timeout = self.measure_timeout().map_err(|reason| {
             format!("{} doesn't answer, even before anything moves: {reason}", self.address)
         })?;
         let is_finished = AtomicBool::new(false);
-        let ((moves, outcome), client_results, owner_results) = thread::scope(|scope| {
+        let ((moves, outcome), results, (doubles, checks)) = thread::scope(|scope| {
             let client = scope.spawn(|| self.measure_waits(timeout, &is_finished));
             let owners = scope.spawn(|| self.count_owners(&is_finished));
             let visit = self.visit_nodes(signals);
             is_finished.store(true, Ordering::Relaxed);
             (visit, client.join().unwrap_or_default(), owners.join().unwrap_or_default())
         });
-        let (double_owners, owner_checks) = owner_results;
-        let results = DrillResults { double_owners, owner_checks, ..client_results };
-        let report = self.format_results(moves, &results);
-        let double_owner = (results.double_owners > 0).then(|| {
+        let owners = match (doubles, checks) {
+            (_, 0) => String::new(),
+            (0, _) => format!(", never on two machines at once ({checks} checks)"),
+            _ => format!(", ON TWO MACHINES AT ONCE in {doubles} of {checks} checks"),
+        };
+        let report = format!(
+            "{}: {} nodes, {moves} moves, {} requests, longest wait {} ms{owners}",
+            self.address,
+            self.nodes.len(),
+            results.requests,
+            results.longest_wait.as_millis()
+        );
+        let double_owner = (doubles > 0).then(|| {
             format!(
-                "two machines answered for {} at once. Look for one that has it as its node address, or that belongs to another cluster",
+                "two machines answered for {} at once. Look for one that has it as its own address, or that belongs to another cluster",
                 self.address
             )
         });
         let failures: Vec<String> =
-            double_owner.into_iter().chain(outcome.err().map(|it| it.0)).collect();
+            double_owner.into_iter().chain(outcome.err().map(|it| it.to_string())).collect();
         if failures.is_empty() {
             Ok(report)
         } else {
@@ -224,8 +222,8 @@ impl AddressDrill {
     }
 
     /// Sends one request after the other, and measures the time from one success to the next.
-    fn measure_waits(&self, timeout: Duration, is_finished: &AtomicBool) -> DrillResults {
-        let (mut results, mut last_success) = (DrillResults::default(), now());
+    fn measure_waits(&self, timeout: Duration, is_finished: &AtomicBool) -> ClientResults {
+        let (mut results, mut last_success) = (ClientResults::default(), now());
         while !is_finished.load(Ordering::Relaxed) {
             results.requests += 1;
             if self.ask(timeout).is_ok() {
@@ -251,25 +249,6 @@ impl AddressDrill {
             earlier = owners;
         }
         (doubles, checks)
-    }
-
-    fn format_results(&self, moves: u32, results: &DrillResults) -> String {
-        let owners = match results {
-            DrillResults { owner_checks: 0, .. } => String::new(),
-            DrillResults { double_owners: 0, owner_checks: checks, .. } => {
-                format!(", never on two machines at once ({checks} checks)")
-            }
-            DrillResults { double_owners: count, owner_checks: checks, .. } => {
-                format!(", ON TWO MACHINES AT ONCE in {count} of {checks} checks")
-            }
-        };
-        format!(
-            "{}: {} nodes, {moves} moves, {} requests, longest wait {} ms{owners}",
-            self.address,
-            self.nodes.len(),
-            results.requests,
-            results.longest_wait.as_millis()
-        )
     }
 }
 

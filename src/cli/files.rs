@@ -3,10 +3,9 @@
 use super::allow::SERVICE_USER;
 use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag};
 use super::compat::with_environment;
-use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
+use super::{Outcome, print, usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
-use kube_vip_config::KeyOverride;
-use kube_vip_config::{self as config, ConfigOverrides};
+use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
 use kube_vip_sys::capabilities;
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
@@ -34,38 +33,32 @@ pub(crate) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
-pub(crate) fn print_config(args: &SampleConfigArgs) -> ProgramExit {
+pub(crate) fn print_config(args: &SampleConfigArgs) -> Outcome {
     let text = config::render_sample(&with_environment(args.flags()));
-    match (
-        print(text.trim_end()),
-        config::check_text(Path::new("sample"), &text, &ConfigOverrides::default()),
-    ) {
-        (ProgramExit::Success, Err(problems)) => print_problems(&problems),
-        (exit, _) => exit,
-    }
+    let exit = print(&text);
+    config::check_text(Path::new("sample"), &text, &ConfigOverrides::default())?;
+    Ok(exit)
 }
 
 /// `sample manifest`: prints a Kubernetes static Pod.
-pub(crate) fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
+pub(crate) fn print_manifest(args: &SampleManifestArgs) -> Outcome {
     let default_image = format!("{IMAGE}:{}", env!("CARGO_PKG_VERSION"));
     let image = config::quote_yaml(args.image.as_deref().unwrap_or(&default_image));
-    let Some(path) = args.config.to_str().filter(|path| path.starts_with('/')) else {
-        return print_usage_error(
-            "--config must be an absolute path on the node, e.g. /etc/kube-vip/config.yaml",
-        );
-    };
+    let path = args.config.to_str().filter(|path| path.starts_with('/')).ok_or_else(|| {
+        usage_error("--config must be an absolute path on the node, e.g. /etc/kube-vip/config.yaml")
+    })?;
     if args.rbac || args.daemonset || !args.flags().is_empty() {
         return if !kube_vip_config::HAS_KUBERNETES {
-            print_usage_error(config::BUILT_WITHOUT_KUBERNETES)
+            Err(usage_error(config::BUILT_WITHOUT_KUBERNETES))
         } else if args.rbac {
-            print(RBAC.trim_end())
+            Ok(print(RBAC))
         } else {
             print_manifest_from_flags(&image, args.flags(), args.daemonset)
         };
     }
     let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
     let args = format!("\"start\", \"-c\", {}", config::quote_yaml(path));
-    print(render_pod(&image, &args, &config::quote_yaml(directory), "Directory", "").trim_end())
+    Ok(print(&render_pod(&image, &args, &config::quote_yaml(directory), "Directory", "")))
 }
 
 /// Fills in the template. `path` is what the Pod needs of the node, and `path_type` its hostPath
@@ -87,7 +80,7 @@ fn print_manifest_from_flags(
     image: &str,
     mut values: Vec<KeyOverride>,
     is_daemonset: bool,
-) -> ProgramExit {
+) -> Outcome {
     let admin_kubeconfig = KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG);
     if !is_daemonset && !values.iter().any(|item| item.sets("nodes") || item.sets("kubeconfig")) {
         values.push(admin_kubeconfig.clone());
@@ -106,16 +99,14 @@ fn print_manifest_from_flags(
         let args = format!("\"start\"{args}");
         render_pod(image, &args, &config::quote_yaml(path), path_type, ", readOnly: true")
     };
-    let exit = print(manifest.trim_end());
+    let exit = print(&manifest);
     if is_daemonset {
         // It has a service account instead. Without either, the configuration would need `nodes`.
         values.push(admin_kubeconfig);
     }
     let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
-    match config::check_text(Path::new("flags"), "", &overrides) {
-        Err(problems) if exit == ProgramExit::Success => print_problems(&problems),
-        _ => exit,
-    }
+    config::check_text(Path::new("flags"), "", &overrides)?;
+    Ok(exit)
 }
 
 /// Returns the permissions and the DaemonSet of `configs/kubernetes`, with flags instead of a
@@ -142,36 +133,30 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
 }
 
 /// `import`: runs the program that converts files of other programs.
-pub(crate) fn import_config(files: &[PathBuf]) -> ProgramExit {
+pub(crate) fn import_config(files: &[PathBuf]) -> Outcome {
     let installed = std::env::current_exe()
         .ok()
         .map(|program| program.with_file_name(IMPORT_PROGRAM))
         .filter(|program| program.exists());
     let error = Command::new(installed.unwrap_or_else(|| IMPORT_PROGRAM.into())).args(files).exec();
-    match error.kind() {
-        ErrorKind::NotFound => print_failure(&format!(
+    let reason = match error.kind() {
+        ErrorKind::NotFound => format!(
             "{IMPORT_PROGRAM} is not installed. Copy it from a release to /usr/local/bin, or run scripts/import in a clone of kube-vip's repository"
-        )),
-        _ => print_failure(&format!("can't run {IMPORT_PROGRAM}: {error}")),
-    }
+        ),
+        _ => format!("can't run {IMPORT_PROGRAM}: {error}"),
+    };
+    Err(reason.into())
 }
 
 /// `sample secret`: prints a new secret, or writes it to a new file.
-pub(crate) fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
-    let secret = match ClusterSecret::random() {
-        Ok(secret) => secret,
-        Err(reason) => return print_failure(&reason),
-    };
-    let Some(file) = &args.file else { return print(&secret.to_hex()) };
+pub(crate) fn create_secret(args: &SampleSecretArgs) -> Outcome {
+    let secret = ClusterSecret::random()?;
+    let Some(file) = &args.file else { return Ok(print(&secret.to_hex())) };
     let name = file.display();
     match write_secret_file(file, &format!("{}\n", secret.to_hex())) {
-        Ok(()) => print(&format!(
-            "Created {name}. Copy it to the same place on all nodes, and run `sudo kube-vip reload` on each."
-        )),
-        Err(e) if e.kind() == ErrorKind::AlreadyExists => print_failure(&format!(
-            "{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`"
-        )),
-        Err(e) => print_failure(&format!("can't write {name}: {e}")),
+        Ok(()) => Ok(print(&format!("Created {name}. Copy it to the same place on all nodes, and run `sudo kube-vip reload` on each."))),
+        Err(e) if e.kind() == ErrorKind::AlreadyExists => Err(format!("{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`").into()),
+        Err(e) => Err(format!("can't write {name}: {e}").into()),
     }
 }
 

@@ -116,7 +116,7 @@ mod tests {
     /// Returns the arguments for argh, or the error message.
     fn run(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let args = crate::cli::compat::translate(&args).map_err(|failure| failure.0)?;
+        let args = crate::cli::compat::translate(&args).map_err(|failure| failure.to_string())?;
         let words: Vec<&str> = args.iter().map(String::as_str).collect();
         match CliArgs::from_args(&["kube-vip"], &words) {
             Err(early) if early.status.is_err() => Err(explain_error(&words, &early.output)),

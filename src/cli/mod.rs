@@ -19,6 +19,7 @@ use control::send_command;
 use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
 use kube_vip_control::protocol::ControlCommand;
+use kube_vip_keeper::{KeeperOpenError, KeeperOpenErrorKind};
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
@@ -50,7 +51,7 @@ Commands:
   handover   move a VIP to another node
   drill      test the setup: move each VIP through all nodes and back
   cordon     move all VIPs away from a node, e.g. for maintenance
-  uncordon   let that node have addresses again
+  uncordon   let that node have VIPs again
   node       list the nodes; recover, drain or clean up this one
   allow      let kube-vip manage the unit in `systemdUnit`, or run programs as root
   sample     print a config, a unit, a secret, or a manifest for Kubernetes
@@ -67,40 +68,38 @@ Exit codes: 0 success, 2 clients get no answer, 3 something needs attention,
 
 /// Runs the command named in argv.
 pub fn main() -> ExitCode {
-    run(std::env::args_os().skip(1)).into()
+    let exit = run().unwrap_or_else(|failure| {
+        let prefix = if failure.is::<ConfigError>() { "" } else { "kube-vip: " };
+        eprintln!("{prefix}{failure}");
+        ProgramExit::for_failure(&failure)
+    });
+    ExitCode::from(exit as u8)
 }
 
-fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
-    let args: Result<Vec<String>, _> = args.map(std::ffi::OsString::into_string).collect();
-    let Ok(args) = args else { return print_usage_error("an argument is not valid UTF-8") };
-    if let Some(exit) = compat::run_manager(&args) {
-        return exit;
-    }
-    let args = match compat::translate(&args) {
-        Ok(args) => args,
-        Err(Failure(reason)) => return print_usage_error(&reason),
-    };
-    match args.first().map(String::as_str) {
-        None => {
-            eprintln!("{HELP_TEXT}");
-            ProgramExit::Usage
-        }
-        Some("--help") => print(HELP_TEXT),
-        Some("--version") => print(&version()),
-        Some(_) => parse_and_run(&args),
-    }
-}
-
-fn parse_and_run(args: &[String]) -> ProgramExit {
+fn run() -> Outcome {
+    let args = std::env::args_os().skip(1).map(std::ffi::OsString::into_string);
+    let args: Vec<String> = args
+        .collect::<Result<_, _>>()
+        .map_err(|_| usage_error("an argument is not valid UTF-8"))?;
+    compat::run_manager(&args)?;
+    let args = compat::translate(&args).map_err(usage_error)?;
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match CliArgs::from_args(&["kube-vip"], &words) {
-        Ok(top) => run_command(top.command),
-        Err(exit) if exit.status.is_ok() => print(exit.output.trim_end()),
-        Err(exit) => print_usage_error(flags::explain_error(&words, &exit.output).trim_end()),
+    match words[..] {
+        [] => {
+            eprintln!("{HELP_TEXT}");
+            Ok(ProgramExit::Usage)
+        }
+        ["--help", ..] => Ok(print(HELP_TEXT)),
+        ["--version", ..] => Ok(print(&version())),
+        _ => match CliArgs::from_args(&["kube-vip"], &words) {
+            Ok(top) => run_command(top.command),
+            Err(exit) if exit.status.is_ok() => Ok(print(&exit.output)),
+            Err(exit) => Err(usage_error(flags::explain_error(&words, &exit.output).trim_end())),
+        },
     }
 }
 
-fn run_command(command: CliCommand) -> ProgramExit {
+fn run_command(command: CliCommand) -> Outcome {
     match command {
         CliCommand::Start(args) => start::run(&args),
         CliCommand::Status(args) => control::show_status(&args),
@@ -118,13 +117,11 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Reload(args) => control::reload(&args),
         CliCommand::Node(node) => run_node_command(node.what),
         CliCommand::Check(args) => check::run(&args),
-        CliCommand::Allow(_) => {
-            allow::run().map_or_else(|why| print_failure(&why), |()| ProgramExit::Success)
-        }
+        CliCommand::Allow(_) => Ok(allow::run()?),
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
             SampleCommand::Manifest(args) => files::print_manifest(&args),
-            SampleCommand::Unit(_) => print(install::UNIT.trim_end()),
+            SampleCommand::Unit(_) => Ok(print(install::UNIT)),
             SampleCommand::Secret(args) => files::create_secret(&args),
         },
         CliCommand::Init(args) => setup::run_init(&args),
@@ -133,7 +130,7 @@ fn run_command(command: CliCommand) -> ProgramExit {
     }
 }
 
-fn run_node_command(command: NodeCommand) -> ProgramExit {
+fn run_node_command(command: NodeCommand) -> Outcome {
     match command {
         NodeCommand::List(args) => send_command(args.config, ControlCommand::ListNodes),
         NodeCommand::Recover(args) => control::recover(&args),
@@ -157,58 +154,24 @@ fn load_running_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
     })
 }
 
-/// Why a command has failed, and what to do. It is only printed, so any error or text becomes one.
-#[derive(Debug)]
-struct Failure(String);
+/// Why a command has failed, and what to do. Its type decides the exit code.
+type Failure = Box<dyn std::error::Error>;
+type Outcome = Result<ProgramExit, Failure>;
 
-impl<E: Display> From<E> for Failure {
-    fn from(reason: E) -> Self {
-        Self(reason.to_string())
-    }
-}
+/// A failure with its own exit code.
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
+struct ExitError(ProgramExit, String);
 
-impl Failure {
-    fn print(self) -> ProgramExit {
-        print_failure(&self.0)
-    }
-}
-
-/// Prints what a command has done, or why it failed.
-fn print_result(result: Result<String, impl Into<Failure>>) -> ProgramExit {
-    result.map_or_else(|reason| reason.into().print(), |text| print(&text))
-}
-
-/// Prints why a command failed.
-fn print_failure(reason: &(impl Display + ?Sized)) -> ProgramExit {
-    eprintln!("kube-vip: {reason}");
-    ProgramExit::Failed
-}
-
-/// Prints all problems, and returns the exit code.
-fn print_problems(problems: &ConfigError) -> ProgramExit {
-    eprintln!("{problems}");
-    if problems.lacks_only_privileges() {
-        ProgramExit::MissingPrivilege
-    } else {
-        ProgramExit::BadConfig
-    }
-}
-
-fn print_untrusted(reason: &UntrustedFile) -> ProgramExit {
-    eprintln!("kube-vip: {reason}");
-    ProgramExit::BadConfig
-}
-
-fn print_usage_error(reason: &str) -> ProgramExit {
-    eprintln!("kube-vip: {reason}\n`kube-vip --help` lists all commands.");
-    ProgramExit::Usage
+fn usage_error(reason: impl Display) -> Failure {
+    ExitError(ProgramExit::Usage, format!("{reason}\n`kube-vip --help` lists all commands.")).into()
 }
 
 /// Prints to standard output. A closed pipe (`| head`) isn't reported.
 fn print(text: &str) -> ProgramExit {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
+    match writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()) {
         Ok(()) => ProgramExit::Success,
         Err(e) => {
             if e.kind() != std::io::ErrorKind::BrokenPipe {
@@ -251,22 +214,24 @@ pub enum ProgramExit {
 }
 
 impl ProgramExit {
+    fn for_failure(failure: &Failure) -> Self {
+        if let Some(ExitError(exit, _)) = failure.downcast_ref() {
+            return *exit;
+        }
+        let problems = failure.downcast_ref::<ConfigError>();
+        match failure.downcast_ref().map(|error: &KeeperOpenError| error.kind) {
+            Some(KeeperOpenErrorKind::Privileges) => Self::MissingPrivilege,
+            Some(KeeperOpenErrorKind::Interface) => Self::BadConfig,
+            _ if problems.is_some_and(ConfigError::lacks_only_privileges) => Self::MissingPrivilege,
+            _ if problems.is_some() || failure.is::<UntrustedFile>() => Self::BadConfig,
+            _ => Self::Failed,
+        }
+    }
+
     /// Converts another process's exit code. Unknown codes become [`ProgramExit::Failed`].
     fn from_code(code: u8) -> Self {
-        let known = [
-            ProgramExit::Success,
-            ProgramExit::NoAnswer,
-            ProgramExit::Degraded,
-            ProgramExit::Usage,
-            ProgramExit::MissingPrivilege,
-            ProgramExit::BadConfig,
-        ];
-        known.into_iter().find(|exit| *exit as u8 == code).unwrap_or(ProgramExit::Failed)
-    }
-}
-
-impl From<ProgramExit> for ExitCode {
-    fn from(exit: ProgramExit) -> Self {
-        ExitCode::from(exit as u8)
+        use ProgramExit::{BadConfig, Degraded, Failed, MissingPrivilege, NoAnswer, Success};
+        let known = [Success, NoAnswer, Degraded, MissingPrivilege, BadConfig];
+        known.into_iter().find(|exit| *exit as u8 == code).unwrap_or(Failed)
     }
 }

@@ -4,15 +4,15 @@
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{
-    CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
-    print_untrusted, print_usage_error,
+    CleanupArgs, ExitError, Failure, Outcome, ProgramExit, StartArgs, load_config, logger, print,
+    usage_error,
 };
 use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
-use kube_vip_config::preflight;
 use kube_vip_config::{
     self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
-    VipConfig,
+    VipConfig, preflight,
 };
 use kube_vip_control::socket;
 use kube_vip_keeper::{
@@ -31,22 +31,18 @@ use nix::unistd::Pid;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
-pub(crate) fn run(args: &StartArgs) -> ProgramExit {
+pub(crate) fn run(args: &StartArgs) -> Outcome {
     let threads = process::count_threads().unwrap_or(1);
     let overrides = args.overrides();
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let Some(file) = args.config.as_deref().or_else(|| choose_file(default, &overrides)) else {
-        return print_usage_error(&format!(
+        return Err(usage_error(format!(
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
-        ));
+        )));
     };
-    let config = match choose_config(args, file) {
-        Ok(config) => config,
-        Err(exit) => return exit,
-    };
-    start_processes(config, threads).unwrap_or_else(|(exit, reason)| {
-        error!("{reason}");
-        exit
+    start_processes(choose_config(args, file)?, threads).or_else(|failure| {
+        error!("{failure}");
+        Ok(ProgramExit::for_failure(&failure))
     })
 }
 
@@ -60,21 +56,18 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
     (default.exists() || LastConfig::find(default).is_some()).then_some(default).or(no_file)
 }
 
-/// Loads the configuration, and checks that this machine can run it. Prints why if it can't.
-fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
-    preflight::check_file_owner(file).map_err(|reason| print_untrusted(&reason))?;
+/// Loads the configuration, and checks that this machine can run it.
+fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
+    preflight::check_file_owner(file)?;
     let overrides = args.overrides();
     let resolved = config::load(file, &overrides);
-    if let Ok(ResolvedConfig { config, .. }) = &resolved
-        && let Err(reason) = socket::check_not_running(&config.control_socket)
-    {
-        return Err(print_failure(&reason));
+    if let Ok(ResolvedConfig { config, .. }) = &resolved {
+        socket::check_not_running(&config.control_socket)?;
     }
     let usable = resolved
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));
-    let ResolvedConfig { config, warnings, .. } =
-        usable.map_err(|problems| print_problems(&problems))?;
+    let ResolvedConfig { config, warnings, .. } = usable?;
     logger::start(args.log.unwrap_or(log::LevelFilter::Info));
     log_summary(&config);
     if let Some(problem) = &config.file_problem {
@@ -98,10 +91,8 @@ fn find_last_config(
     preflight::check_machine(last, None).ok()
 }
 
-type StartFailure = (ProgramExit, String);
-
-fn failed_to(what: &str) -> impl FnOnce(io::Error) -> StartFailure + '_ {
-    move |e| (ProgramExit::Failed, format!("can't {what}: {e}"))
+fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {
+    move |e| OsError::new(what, e).into()
 }
 
 /// Logs the most important settings in one line.
@@ -145,14 +136,14 @@ fn log_summary(config: &Config) {
 }
 
 /// Becomes the keeper and starts the daemon. A node that never has a VIP is only a daemon.
-fn start_processes(config: Config, threads: usize) -> Result<ProgramExit, StartFailure> {
+fn start_processes(config: Config, threads: usize) -> Outcome {
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
     let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
         log::warn!("{reason}");
         None
     });
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
+        .map_err(|e| ExitError(ProgramExit::BadConfig, e.to_string()))?;
     preflight::make_directories(&config, uid, gid);
     if !config.can_hold() {
         return run_daemon(config, None, &secret, manager);
@@ -173,7 +164,7 @@ fn start_processes(config: Config, threads: usize) -> Result<ProgramExit, StartF
 }
 
 /// Starts the process that runs programs as their own `user`, if the configuration has any.
-fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailure> {
+fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, Failure> {
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
     let read_programs = move || {
         preflight::check_file_owner(&file).ok()?;
@@ -193,13 +184,12 @@ fn run_keeper(
     (mut ready, link): (PipeWriter, KeeperLinkEnd),
     secret: &ExitSecret,
     pid: Pid,
-) -> Result<ProgramExit, StartFailure> {
+) -> Outcome {
     let (first, other_user) = (keeper_config(&config), config.user.is_some());
     let Config { file, overrides, .. } = config;
     let read_again =
         Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
-    let keeper = Keeper::open(first, secret, read_again)
-        .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
+    let keeper = Keeper::open(first, secret, read_again)?;
     let _ = ready.write_all(&[0]); // if the daemon has ended, the keeper notices it
     drop(ready);
     let exit = keeper.run(link, Some(DaemonProcess { pid, other_user }));
@@ -229,7 +219,7 @@ fn run_daemon(
     keeper: Option<(PipeReader, KeeperLinkEnd)>,
     secret: &ExitSecret,
     service_manager: Option<ServiceManager>,
-) -> Result<ProgramExit, StartFailure> {
+) -> Outcome {
     let signals = SignalReader::open(&CONTROL_SIGNALS).map_err(failed_to("open a signalfd"))?;
     let link = match keeper {
         Some((mut ready, link)) => {
@@ -243,7 +233,7 @@ fn run_daemon(
     };
     raise_priority();
     capabilities::drop_privileges(config.user.as_deref())
-        .map_err(|e| (ProgramExit::MissingPrivilege, e.to_string()))?;
+        .map_err(|e| ExitError(ProgramExit::MissingPrivilege, e.to_string()))?;
     let keeper_link =
         link.map(KeeperLink::new).transpose().map_err(failed_to("use the socket to the keeper"))?;
     let parts = DaemonParts { keeper_link, signals, run: secret.run(), service_manager };
@@ -267,7 +257,7 @@ fn raise_priority() {
 
 /// Returns the file in which the keeper records its addresses. It is beside the control socket,
 /// because like the addresses it must not survive a reboot.
-pub(crate) fn state_file(config: &Config) -> PathBuf {
+fn state_file(config: &Config) -> PathBuf {
     config.control_socket.with_extension("vip")
 }
 
@@ -300,7 +290,7 @@ fn read_keeper_config(
 }
 
 /// Returns the addresses that this node may have, and their interfaces.
-pub(crate) fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
+fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
     config.vips.iter().map(interface_address).collect()
 }
 
@@ -309,21 +299,10 @@ fn interface_address(vip: &VipConfig) -> InterfaceAddress {
     InterfaceAddress { address, prefix_len, interface, spread, redirect }
 }
 
-/// Returns the exit code for an error of the keeper.
-fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
-    match kind {
-        KeeperOpenErrorKind::Privileges => ProgramExit::MissingPrivilege,
-        KeeperOpenErrorKind::Interface => ProgramExit::BadConfig,
-        KeeperOpenErrorKind::OtherKeeper | KeeperOpenErrorKind::Other => ProgramExit::Failed,
-    }
-}
-
 /// `node cleanup`: removes VIPs that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
-pub(crate) fn clean_up(args: &CleanupArgs) -> ProgramExit {
-    if let Err(reason) = preflight::check_file_owner(&args.config) {
-        return print_untrusted(&reason);
-    }
+pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
+    preflight::check_file_owner(&args.config)?;
     // If the file is invalid, the last configuration that worked names the units.
     let load_last = || {
         let last = LastConfig::find(&args.config)?;
@@ -332,10 +311,7 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> ProgramExit {
         }
         last.resolve(&ConfigOverrides::default(), "")
     };
-    let config = match load_config(&args.config).or_else(|problems| load_last().ok_or(problems)) {
-        Ok(resolved) => resolved.config,
-        Err(problems) => return print_problems(&problems),
-    };
+    let config = load_config(&args.config).or_else(|problems| load_last().ok_or(problems))?.config;
     // systemd sets this variable after it has stopped the program. The clients stay connected.
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
     let removed =
@@ -344,13 +320,7 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> ProgramExit {
         Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
         _ => node::kill_units(&config),
     };
-    let report = match removed {
-        Ok(report) => report,
-        Err(e) => {
-            eprintln!("kube-vip: {e}");
-            return exit_for_error(e.kind);
-        }
-    };
+    let report = removed?;
     let mut lines: Vec<String> =
         report.removed.iter().map(|address| format!("removed {address}")).collect();
     lines.extend(
@@ -373,7 +343,7 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> ProgramExit {
         let vips = join_all(config.vips.iter().map(|vip| vip.address));
         lines.push(format!("nothing to do: {vips} isn't on this machine"));
     }
-    print(&lines.join("\n"))
+    Ok(print(&lines.join("\n")))
 }
 
 #[cfg(test)]

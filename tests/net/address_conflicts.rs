@@ -189,7 +189,7 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
     });
     remove(&copy, node.config.address);
     wait_until("status forgets it", secs(60), || {
-        node.status().is_some_and(|s| s.duplicate_node.is_none())
+        node.status().is_some_and(|s| s.machine.problems.iter().all(|it| it.topic != "copy"))
     });
     assert_eq!(node.log().matches("has the same address").count(), 1, "{}", node.log());
     assert_eq!(cluster.nodes[before].wait_status().vips[0].gains, 1, "the address stayed");

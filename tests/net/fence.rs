@@ -78,7 +78,9 @@ fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
         others.iter().for_each(|node| node.signal(Signal::SIGCONT));
         cluster.wait_holder_other_than(first);
         for node in others {
-            wait_until("each of them is fit", secs(10), || node.wait_status().vips[0].fit);
+            wait_until("each of them is fit", secs(10), || {
+                node.wait_status().vips[0].obstacle.is_none()
+            });
         }
     });
 }

@@ -5,7 +5,6 @@ use kube_vip_keeper::frames::{build_packet, build_ping};
 use kube_vip_status::ServerStatus;
 use kube_vip_status::metrics::render_metrics;
 use lab::net::{VIP4, VIP6};
-use lab::node::{kube_vip, write_config};
 use lab::packet::PacketSocket;
 use lab::process::find_program;
 use lab::sessions::{
@@ -635,38 +634,6 @@ fn a_probe_is_only_returned_to_a_neighbour() {
     });
 }
 
-#[test]
-#[ignore = "needs root"]
-fn check_finds_what_would_keep_a_node_from_serving() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let lab = Lab::new();
-        let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
-        let mut config = NodeConfig::member(&hosts[0], &hosts, false);
-        config.extra = vec![format!("spread: [{PORT}]")];
-        let file = write_config("n1", &config.yaml());
-        let check = || {
-            hosts[1].sh("ip neigh flush all");
-            let output = hosts[0].run(kube_vip().args(["check", "--here", "-c"]).arg(&file));
-            let text = String::from_utf8_lossy(&output.stderr);
-            text.lines().filter(|line| line.contains("spread of")).collect::<Vec<_>>().join("\n")
-        };
-        assert!(check().contains("port 80 doesn't answer at 10.99.0.1"));
-        let _service = NameService::start(&hosts[0], PORT);
-        assert!(check().contains("port 80 doesn't answer at 10.99.0.2"));
-        let _others = [&hosts[1], &hosts[2]].map(|host| NameService::start(host, PORT));
-        assert_eq!((check(), hosts[0].sh("nft list ruleset")), Default::default());
-        filter_shared_addresses("p1");
-        hosts[2].detach();
-        let warnings = check();
-        assert!(warnings.contains("seems to filter them"), "{warnings}");
-        assert!(warnings.contains("10.99.0.3 doesn't answer on eth0"), "{warnings}");
-    });
-}
-
 /// Recent kernels don't let such a container change packets.
 #[test]
 #[ignore = "only for a kernel that refuses these rules in a user namespace"]
@@ -680,14 +647,14 @@ fn without_rules_the_holder_serves_alone() {
             cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
         let node = &cluster.nodes[0];
         let is_refused = wait_for("the kernel has answered", secs(30), || {
-            let address = node.status()?.vips.remove(0);
-            let is_refused = address.spread_problem.is_some_and(|why| why.contains("refuses"));
+            let status = node.status()?;
+            let address = &status.vips[0];
+            let is_refused = status.machine.problems.iter().any(|it| it.text.contains("refuses"));
             (is_refused || !address.servers.is_empty()).then_some(is_refused)
         });
         if !is_refused {
             panic!("this kernel accepts the rules in a user namespace");
         }
-        assert!(node.run_command(&["check", "--here"]).2.contains("refuses the rules"));
         let holder = &cluster.nodes[cluster.wait_settled()];
         let open = |_| Session::open(&cluster.client, (VIP4, PORT)).map(|session| session.node);
         wait_until("it serves", secs(20), || {

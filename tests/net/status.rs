@@ -44,9 +44,9 @@ fn status_shows_leader_holder_and_traffic() {
                 "VIP:80 is served by the holder alone"
             );
             assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
-            assert!(json.loop_delay_ms.is_some());
+
             assert!(
-                vip.fence_armed != vip.fence_problem.is_some(),
+                vip.fence_armed != json.machine.problems.iter().any(|it| it.topic == "fence"),
                 "fenced, or the reason why not: {json:?}"
             );
             assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");

@@ -93,7 +93,7 @@ fn a_taken_port_turns_off_only_the_page() {
         );
         drop(other);
         wait_until("the page is off no more", LONG, || {
-            node.wait_status().failed_components.is_empty()
+            node.wait_status().machine.problems.iter().all(|it| it.topic != "off")
         });
         assert_eq!(get(&desk, &node, "/healthz").0, "200");
     });

@@ -164,29 +164,6 @@ fn a_single_node_notifies_its_manager_until_it_hangs() {
 }
 
 #[test]
-fn a_reload_is_reported_from_start_to_end() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut manager = Manager::listen("n1");
-        let mut config = NodeConfig::single(&host);
-        let keeper = manager.start(&host, &config, None);
-        manager.wait_for("STATUS=10.99.0.100 is on n1", secs(10));
-        manager.wait_for("READY=1", secs(10));
-        let before = manager.heard.len();
-        config.extra.push("hooks: {lost: 'true'}".into());
-        write_config(&config.id, &config.yaml());
-        keeper.signal(Signal::SIGHUP);
-        wait_until("it is ready again", secs(10), || manager.count("READY=1") == 2);
-        let heard: Vec<_> = manager.heard[before..]
-            .iter()
-            .map(|h| h.line.split('=').next().unwrap_or_default())
-            .collect();
-        assert_eq!(heard, ["RELOADING", "MONOTONIC_USEC", "READY"]);
-        keeper.wait_for_log("was applied: hooks", secs(1));
-    });
-}
-
-#[test]
 fn a_watchdog_of_another_process_is_not_fed() {
     isolated(|| {
         let host = Lab::new().host("n1");

@@ -85,9 +85,11 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
         servers[first] = None;
         wait_answer_of(&cluster, other);
         println!("killed: clients have an answer again after {:?}", begun.elapsed());
-        assert!(cluster.nodes[first].log().contains(
-            "follows a service that fails on this node: dns: no answer: Connection refused"
-        ));
+        assert!(
+            cluster.nodes[first].log().contains(
+                "the health check fails on this node: dns: no answer: Connection refused"
+            )
+        );
 
         // The service fails there too. No other node is better, and the status says so.
         servers[other].take().expect("it runs").signal(Signal::SIGKILL);
@@ -130,7 +132,7 @@ fn an_address_stays_while_all_dns_servers_are_slow() {
         let first = cluster.wait_settled();
         std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
         let failures =
-            || cluster.nodes[first].log().matches("service that fails on this node").count();
+            || cluster.nodes[first].log().matches("health check fails on this node").count();
         let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
         for slow in [3000, 9000] {
             // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.

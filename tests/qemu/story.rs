@@ -105,7 +105,8 @@ impl TestRun {
         for board in &mut self.boards {
             let status = wait_for("kube-vip status answers", STEP_TIMEOUT, || board.status());
             let address = &status.vips[0];
-            let what = match (&address.fence_problem, address.fence_armed) {
+            let problem = status.machine.problems.iter().find(|it| it.topic == "fence");
+            let what = match (problem.map(|it| &it.text), address.fence_armed) {
                 (_, true) => "kernel fence in place".to_owned(),
                 (Some(why), _) => format!("no kernel fence: {why}"),
                 (None, _) => "no kernel fence".to_owned(),

@@ -1,16 +1,13 @@
 //! Accepts clients: a few from each socket per turn, and none while a resource is exhausted.
 
-use super::client_address::ClientAddress;
-use super::connection::{
-    CONNECT_RETRIES, ConnectionSide, ConnectionStage, ForwardedConnection, NO_VIP,
-};
+use super::connection::{CONNECT_RETRIES, ConnectionSide, ConnectionStage, ForwardedConnection};
 use super::engine::ForwardingEngine;
 use super::listener::{ListenSocket, ListenerState};
 use super::pool::{BackendPool, NO_BACKEND_SLOT, TriedBackends};
 use super::transfer::ConnectionHalf;
 use kube_vip_sys::tcp;
 use std::io::ErrorKind::WouldBlock;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 /// Maximum number of connections accepted per turn and socket. Each takes about 20 µs, including
@@ -84,7 +81,7 @@ impl ForwardingEngine {
     pub(super) fn close_socket(&mut self, s: usize) {
         if let Some(socket) = self.sockets[s].take() {
             // UDP sessions send their answers through this socket.
-            self.end_sessions_where(|session| usize::from(session.flow.socket) == s);
+            self.end_sessions_where(|session| session.flow.socket == s);
             self.free_drained_listener(socket.listener);
         }
     }
@@ -102,8 +99,7 @@ impl ForwardingEngine {
     }
 
     /// Updates the counters after a connection or UDP session has ended.
-    pub(super) fn on_client_ended(&mut self, listener: u16, backend_slot: u16) {
-        let i = usize::from(listener);
+    pub(super) fn on_client_ended(&mut self, i: usize, backend_slot: u16) {
         self.listeners[i].counters.open -= 1;
         if backend_slot != NO_BACKEND_SLOT {
             self.listeners[i].pool.on_connection_closed(backend_slot);
@@ -116,17 +112,16 @@ impl ForwardingEngine {
         let listener = &mut self.listeners[i];
         listener.counters.accepted += 1;
         listener.counters.open += 1;
-        let vip = self.find_client_vip(vip, || {
-            tcp::local_address(&client).map(|local| local.ip().to_canonical())
-        });
+        let local_address =
+            vip.or_else(|| tcp::local_address(&client).map(|local| local.ip().to_canonical()));
         let conn = ForwardedConnection {
             client: ConnectionHalf::new(Some(client)),
             backend: ConnectionHalf::new(None),
             tried: TriedBackends::default(),
-            last_active_ms: self.elapsed_ms(),
-            client_address: ClientAddress::from(peer),
-            listener: i as u16,
-            vip,
+            last_active: self.now,
+            client_address: peer,
+            listener: i,
+            local_address,
             backend_slot: NO_BACKEND_SLOT,
             stage: ConnectionStage::Connecting,
             flags: 0,
@@ -139,27 +134,9 @@ impl ForwardingEngine {
         }
     }
 
-    /// Returns the index of the VIP that a client connected to, or [`NO_VIP`] if the client can
-    /// stay when the VIP moves.
-    ///
-    /// `socket_vip` is the address of the listening socket. `local_address` is called if it has
-    /// none.
-    pub(super) fn find_client_vip(
-        &self,
-        socket_vip: Option<IpAddr>,
-        local_address: impl FnOnce() -> Option<IpAddr>,
-    ) -> u16 {
-        if self.serve_vip_always {
-            return NO_VIP;
-        }
-        let address = socket_vip.or_else(local_address);
-        let index = self.vips.iter().position(|vip| Some(vip.address) == address);
-        index.and_then(|index| u16::try_from(index).ok()).unwrap_or(NO_VIP)
-    }
-
     /// Returns true if this node currently serves the address of socket `s`.
     pub(super) fn is_served(&self, s: usize) -> bool {
-        let is_held = |address| self.vips.iter().any(|vip| vip.address == address && vip.held);
+        let is_held = |vip| self.held_vips.contains(&vip);
         self.sockets[s]
             .as_ref()
             .is_some_and(|socket| self.serve_vip_always || socket.vip.is_none_or(is_held))

@@ -1,6 +1,5 @@
 //! A TCP connection from a client to a backend: connecting, forwarding, timeouts and its end.
 
-use super::client_address::ClientAddress;
 use super::engine::{ForwardingEngine, SWEEP_INTERVAL, event_token};
 use super::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
 use super::proxy_protocol;
@@ -9,8 +8,10 @@ use super::transfer::{
     ConnectionHalf, DEAD, FIN_SENT, READABLE, ScratchBuffers, TransferStep, WRITABLE,
 };
 use kube_vip_config::BalancerTimeouts;
+use kube_vip_sys::clock::Instant;
 use kube_vip_sys::tcp;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -45,9 +46,6 @@ const CONN_TUNED: u8 = 1 << 4;
 /// clients wait through a restart.
 pub(crate) const CONNECT_RETRIES: u8 = 3;
 
-/// The [`ForwardedConnection::vip`] of a client that doesn't depend on a VIP.
-pub(crate) const NO_VIP: u16 = u16::MAX;
-
 /// A client's connection and its connection to a backend.
 ///
 /// Kept small, because there can be very many idle connections. A test checks the size.
@@ -58,14 +56,13 @@ pub(crate) struct ForwardedConnection {
     /// The backend's socket and the data received from it.
     pub backend: ConnectionHalf,
     pub tried: TriedBackends,
-    /// Time of the last activity, see [`ForwardingEngine::elapsed_ms`].
-    pub last_active_ms: u32,
-    pub client_address: ClientAddress,
+    pub last_active: Instant,
+    pub client_address: SocketAddr,
+    /// The address that the client connected to. If that is a VIP, the connection is reset when
+    /// this node loses it.
+    pub local_address: Option<IpAddr>,
     /// Index of the listener.
-    pub listener: u16,
-    /// Index of the VIP that the client connected to, or [`NO_VIP`]. The connection is reset when
-    /// this node loses the address.
-    pub vip: u16,
+    pub listener: usize,
     /// The backend whose connection count includes this connection, or [`NO_BACKEND_SLOT`].
     pub backend_slot: u16,
     pub stage: ConnectionStage,
@@ -93,7 +90,7 @@ impl ForwardedConnection {
     }
 
     /// Returns true if a backend has accepted the connection.
-    pub(crate) const fn is_open(&self) -> bool {
+    const fn is_open(&self) -> bool {
         matches!(self.stage, ConnectionStage::Open)
     }
 
@@ -146,14 +143,13 @@ impl ForwardedConnection {
 
     /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
     /// the connection needs a turn for them.
-    fn mark_due_work(&mut self, now_ms: u32, timeouts: &BalancerTimeouts) -> bool {
-        let inactive_ms = u128::from(now_ms.wrapping_sub(self.last_active_ms));
+    fn mark_due_work(&mut self, now: Instant, timeouts: &BalancerTimeouts) -> bool {
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
             ConnectionStage::Refused => Duration::ZERO,
             ConnectionStage::Open => timeouts.idle,
         };
-        if inactive_ms >= timeout.as_millis() {
+        if now >= self.last_active + timeout {
             self.flags |= CONN_EXPIRED;
         }
         // Most short connections end before the first sweep, and so avoid the system calls.
@@ -169,9 +165,12 @@ impl ForwardingEngine {
     /// none, the client waits for a retry, or is reset.
     pub(super) fn connect_next_backend(&mut self, key: SlabKey) {
         while let Some(conn) = self.connections.get_mut(key) {
-            let listener = &mut self.listeners[usize::from(conn.listener)];
-            let mut request =
-                PickRequest { now: self.now, client: &conn.client_address, tried: &mut conn.tried };
+            let listener = &mut self.listeners[conn.listener];
+            let mut request = PickRequest {
+                now: self.now,
+                client: conn.client_address.ip(),
+                tried: &mut conn.tried,
+            };
             let Some(slot) = listener.pool.pick_backend(&mut request) else {
                 if conn.retries_left > 0 && listener.pool.has_usable_backend() {
                     (conn.stage, conn.tried) = (ConnectionStage::Refused, TriedBackends::default());
@@ -192,7 +191,7 @@ impl ForwardingEngine {
     /// another backend should be tried.
     fn start_connect(&mut self, key: SlabKey, slot: u16) -> bool {
         let Some(conn) = self.connections.get_mut(key) else { return true };
-        let pool = &mut self.listeners[usize::from(conn.listener)].pool;
+        let pool = &mut self.listeners[conn.listener].pool;
         let Some(address) = pool.get(slot).map(|backend| backend.address) else { return false };
         let connected = match tcp::connect(address) {
             Err(e) if tcp::is_local_shortage(&e) && self.spare_fd.take().is_some() => {
@@ -224,10 +223,9 @@ impl ForwardingEngine {
     }
 
     fn on_connect_started(&mut self, key: SlabKey, fd: OwnedFd) {
-        let now_ms = self.elapsed_ms();
         if let Some(conn) = self.connections.get_mut(key) {
             conn.backend = ConnectionHalf::new(Some(fd));
-            conn.last_active_ms = now_ms;
+            conn.last_active = self.now;
         }
         if let Err(e) = self.register_side(key, ConnectionSide::Backend) {
             self.pause_and_reset(key, &format!("can't add a socket to epoll: {e}"));
@@ -248,7 +246,7 @@ impl ForwardingEngine {
             conn.retries_left = 0;
         }
         let slot = std::mem::replace(&mut conn.backend_slot, NO_BACKEND_SLOT);
-        self.listeners[usize::from(conn.listener)].on_backend_failed(slot, self.now, e);
+        self.listeners[conn.listener].on_backend_failed(slot, self.now, e);
     }
 
     pub(super) fn pause_and_reset(&mut self, key: SlabKey, reason: &str) {
@@ -306,10 +304,9 @@ impl ForwardingEngine {
     /// The kernel delays the last ACK of the handshake, so that it leaves together with the
     /// client's first data. If there is no data yet, the ACK is sent alone.
     fn on_backend_connected(&mut self, key: SlabKey) -> usize {
-        let now_ms = self.elapsed_ms();
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
-        (conn.stage, conn.last_active_ms) = (ConnectionStage::Open, now_ms);
-        self.listeners[usize::from(conn.listener)].on_backend_connected(conn.backend_slot);
+        (conn.stage, conn.last_active) = (ConnectionStage::Open, self.now);
+        self.listeners[conn.listener].on_backend_connected(conn.backend_slot);
         let sent_header = self.send_proxy_header(key);
         let bytes = self.run_open(key);
         match self.connections.get_mut(key).and_then(|conn| conn.backend.fd()) {
@@ -327,13 +324,13 @@ impl ForwardingEngine {
     /// The caller must call `tcp::flush_pending` after trying to send that data.
     fn send_proxy_header(&mut self, key: SlabKey) -> bool {
         let Some(conn) = self.connections.get_mut(key) else { return false };
-        let Some(version) = self.listeners[usize::from(conn.listener)].config.send_proxy else {
+        let Some(version) = self.listeners[conn.listener].config.send_proxy else {
             return false;
         };
         let destination = conn.client.fd().and_then(tcp::local_address);
         let header = proxy_protocol::proxy_header(
             version,
-            destination.map(|destination| [conn.client_address.socket_address(), destination]),
+            destination.map(|destination| [conn.client_address, destination]),
         );
         let more = conn.client.has_flag(READABLE);
         let sent = conn.backend.fd().map_or(0, |fd| tcp::send(fd, &header, more).unwrap_or(0));
@@ -344,15 +341,14 @@ impl ForwardingEngine {
     }
 
     fn run_open(&mut self, key: SlabKey) -> usize {
-        let now_ms = self.elapsed_ms();
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         let half_closed = conn.is_half_closed();
         let (outcome, [bytes_in, bytes_out]) = conn.transfer_once(&mut self.scratch);
         let bytes = bytes_in + bytes_out;
         if bytes > 0 || self.scratch.bytes_flushed > 0 || conn.is_half_closed() != half_closed {
-            conn.last_active_ms = now_ms;
+            conn.last_active = self.now;
         }
-        let counters = &mut self.listeners[usize::from(conn.listener)].counters;
+        let counters = &mut self.listeners[conn.listener].counters;
         counters.bytes_in += bytes_in as u64;
         counters.bytes_out += bytes_out as u64;
         match outcome {
@@ -383,11 +379,10 @@ impl ForwardingEngine {
         self.accept_paused = false;
         self.scratch.pipes.trim();
         self.sweep_sessions();
-        let now_ms = self.elapsed_ms();
         let mut due = Vec::new();
         for (key, conn) in self.connections.iter_mut() {
-            let timeouts = &self.listeners[usize::from(conn.listener)].config.timeouts;
-            if conn.mark_due_work(now_ms, timeouts) {
+            let timeouts = &self.listeners[conn.listener].config.timeouts;
+            if conn.mark_due_work(self.now, timeouts) {
                 due.push(key);
             }
         }
@@ -403,9 +398,7 @@ mod tests {
 
     #[test]
     fn an_idle_connection_is_small() {
-        // The client's address takes 18 bytes. It saves a system call when a policy or a PROXY
-        // header needs it.
         let size = size_of::<ForwardedConnection>();
-        assert!(size <= 96, "{size} bytes");
+        assert!(size <= 160, "{size} bytes");
     }
 }

@@ -1,26 +1,26 @@
 //! The forwarder's event loop: handles events, accepts clients, and gives connections their turns.
 
 use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
-use super::forwarder_handle::{AddressHoldChange, ForwarderInbox};
+use super::forwarder_handle::AddressHoldChange;
 use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
 use super::pool::{PoolBackend, ResolvedHosts};
 use super::slab::{Slab, SlabKey};
 use super::transfer::ScratchBuffers;
 use super::udp_sessions::{SESSION_TOKEN_KIND, UdpSessionTable};
 use super::{ForwarderLimits, ListenError};
+use futures_channel::mpsc::UnboundedReceiver;
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_config::{BackendConfig, BalancePolicy};
+use kube_vip_config::BackendConfig;
 use kube_vip_status::{BackendState, BackendStatus, BalancerStatus};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{MAX_EVENTS_PER_WAIT, ReadyEvent};
 use kube_vip_sys::process;
 use kube_vip_sys::reactor::{self, Reactor};
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Approximate time limit for a batch of connections, so that health checks and messages get their
@@ -54,26 +54,19 @@ pub struct ForwardingEngine {
     pub(super) max_connections: usize,
     /// A reserved descriptor: an accepted client can always get a socket to its backend.
     pub(super) spare_fd: Option<OwnedFd>,
-    /// Connections refer to a VIP by its index, so none is ever removed.
-    pub(super) vips: Vec<VipState>,
+    pub(super) vips: Vec<IpAddr>,
+    /// The VIPs that this node has, or is about to add.
+    pub(super) held_vips: HashSet<IpAddr>,
     pub(super) node_addresses: Vec<IpAddr>,
     pub(super) serve_vip_always: bool,
     /// The forwarder is shutting down and accepts no more connections.
     pub(super) stopped: bool,
-    inbox: Arc<ForwarderInbox>,
-    started_at: Instant,
+    hold_changes: UnboundedReceiver<AddressHoldChange>,
     pub(super) now: Instant,
     pub(super) next_sweep: Instant,
     pub(super) accept_paused: bool,
     pub(super) accept_pauses: u64,
     pub(super) log_once: LogOnce<&'static str>,
-}
-
-#[derive(Debug)]
-pub(crate) struct VipState {
-    pub address: IpAddr,
-    /// This node has the address, or is about to add it.
-    pub held: bool,
 }
 
 /// The epoll token of a connection's socket or a UDP session.
@@ -89,14 +82,14 @@ impl ForwardingEngine {
     pub(super) fn open(
         limits: ForwarderLimits,
         serve_vip_always: bool,
-        inbox: Arc<ForwarderInbox>,
+        hold_changes: UnboundedReceiver<AddressHoldChange>,
     ) -> Result<Self, ListenError> {
         let max_fds =
             process::raise_fd_limit().map_or(1024, |n| usize::try_from(n).unwrap_or(usize::MAX));
         let now = clock::now();
         Ok(Self {
             reactor: reactor::current_reactor()?,
-            connections: Slab::new(),
+            connections: Slab::default(),
             sessions: UdpSessionTable::default(),
             ready_queue: VecDeque::new(),
             listeners: Vec::new(),
@@ -110,11 +103,11 @@ impl ForwardingEngine {
             limits,
             spare_fd: None,
             vips: Vec::new(),
+            held_vips: HashSet::new(),
             node_addresses: Vec::new(),
             serve_vip_always,
             stopped: false,
-            inbox,
-            started_at: now,
+            hold_changes,
             now,
             next_sweep: now,
             accept_paused: false,
@@ -206,38 +199,22 @@ impl ForwardingEngine {
         }
     }
 
-    /// Milliseconds since the forwarder started. Wraps around after 49 days.
-    pub(super) fn elapsed_ms(&self) -> u32 {
-        self.now.since(self.started_at).as_millis() as u32
-    }
-
     /// Applies the daemon's messages about addresses that this node got or lost.
     pub(super) fn apply_hold_changes(&mut self) {
-        while let Some(AddressHoldChange { address, held, done }) = self.inbox.hold_changes.pop() {
-            let vip = self.find_or_add_vip(address);
-            let lost = self.vips[vip].held && !held && !self.serve_vip_always;
-            self.vips[vip].held = held;
-            if lost {
-                self.reset_vip_clients(vip as u16);
+        while let Ok(AddressHoldChange { address, held }) = self.hold_changes.try_recv() {
+            if held {
+                self.held_vips.insert(address);
+            } else if self.held_vips.remove(&address) && !self.serve_vip_always {
+                self.reset_vip_clients(address);
             }
-            drop(done);
         }
-    }
-
-    /// Returns the index of a VIP, after adding it if it is new.
-    pub(super) fn find_or_add_vip(&mut self, address: IpAddr) -> usize {
-        let known = self.vips.iter().position(|vip| vip.address == address);
-        known.unwrap_or_else(|| {
-            self.vips.push(VipState { address, held: false });
-            self.vips.len() - 1
-        })
     }
 
     /// Resets all clients of a lost address. If that takes more than [`MAX_RESET_TIME`], the rest
     /// are reset when they have their turn.
-    fn reset_vip_clients(&mut self, vip: u16) {
-        self.end_sessions_where(|session| session.vip == vip);
-        let lost = self.flag_connections(CONN_MUST_RESET, &|conn| conn.vip == vip);
+    fn reset_vip_clients(&mut self, vip: IpAddr) {
+        self.end_sessions_where(|session| session.local_address == vip);
+        let lost = self.flag_connections(CONN_MUST_RESET, &|conn| conn.local_address == Some(vip));
         let deadline = clock::now() + MAX_RESET_TIME;
         let mut late = false;
         for (i, key) in lost.into_iter().enumerate() {
@@ -295,7 +272,6 @@ impl ForwardingEngine {
                 listener.config.backends.iter().filter_map(|b| self.unresolved_status(b));
             BalancerStatus {
                 name: listener.config.name.clone(),
-                policy: policy_name(listener.config.balance).to_string(),
                 serving: (0..self.sockets.len())
                     .any(|s| self.is_socket_of(s, index) && self.is_served(s)),
                 backends: listener.pool.backends().map(backend_status).chain(unresolved).collect(),
@@ -319,15 +295,6 @@ impl ForwardingEngine {
             backup: backend.backup,
             ..BackendStatus::default()
         })
-    }
-}
-
-/// The policy's name in the configuration.
-const fn policy_name(balance: BalancePolicy) -> &'static str {
-    match balance {
-        BalancePolicy::RoundRobin => "roundRobin",
-        BalancePolicy::LeastConnections => "leastConnections",
-        BalancePolicy::SourceHash => "sourceHash",
     }
 }
 

@@ -1,92 +1,75 @@
-//! The daemon's interface to the forwarder's thread. Neither thread ever waits for the other.
+//! The daemon's interface to the forwarder's thread, which it never has to wait for.
 
-use super::forwarder::spawn_forwarder;
-use super::queue::BoundedQueue;
-use super::{FailingServices, Forwarder, ForwarderConfig, ForwarderOptions, ListenError};
+use crate::forwarder::{Forwarder, run_forwarder};
+use crate::{FailingServices, ForwarderConfig, ForwarderOptions, ListenError};
+use futures_channel::mpsc::{self, UnboundedSender};
+use futures_channel::oneshot;
 use kube_vip_status::BalancerStatus;
-use kube_vip_sys::epoll::EpollWaker;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
-use kube_vip_sys::reactor::{self, ReplyReceiver, ReplySender};
-
-use std::future::pending;
+use kube_vip_sys::reactor::relay;
+use kube_vip_sys::runtime::LocalFuture;
+use smol::future::{FutureExt, pending};
+use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
 
 /// Controls the forwarder. [`start_forwarder`] creates it.
 ///
-/// The forwarder has its own thread with normal priority. Health checks, DNS lookups and programs
-/// that addresses `healthCheck` run there too.
+/// The forwarder has its own thread with normal priority. Health checks, DNS lookups and hooks run
+/// there too.
 ///
-/// No method blocks: each puts a message into a bounded queue and wakes the forwarder. An `async`
-/// method completes when the reply arrives, and must be awaited in the [`reactor`]
-/// of the calling thread. If its future is dropped, the forwarder still does the work, except for
-/// [`ForwarderHandle::apply_config`] and [`ForwarderHandle::run_program`].
+/// No method blocks: each sends a message to the forwarder. An `async` method completes when the
+/// reply arrives, and must be awaited in the reactor of the calling thread. Dropping its future
+/// cancels the work.
 ///
-/// Messages about an address have to be sent in this order:
+/// Messages about a VIP have to be sent in this order:
 ///
-/// - before the keeper adds the address: `start_serving(address)`
+/// - before the keeper adds it: `start_serving(address)`
 /// - before the keeper removes it: wait up to 10 ms for `stop_serving(address)`
-/// - when another node has got a lost address: `stop_serving(address)`, without waiting
+/// - when another node has got a lost VIP: `stop_serving(address)`, without waiting
 ///
-/// Repeating a message costs nothing. There is no need to wait for `start_serving`, because clients
-/// can only connect after the keeper has added the address, and the forwarder checks for new
-/// messages before it refuses a client.
+/// There is no need to wait for `start_serving`, because clients can only connect after the keeper
+/// has added the VIP, and the forwarder checks for new messages before it refuses a client.
 ///
 /// Dropping the last handle resets all connections and waits until that is done.
 #[derive(Clone)]
 pub struct ForwarderHandle(Option<Arc<ForwarderThread>>);
 
 struct ForwarderThread {
-    inbox: Arc<ForwarderInbox>,
-    waker: Arc<EpollWaker>,
-    /// The addresses that the forwarder serves according to the messages sent so far.
-    served_addresses: Mutex<Vec<IpAddr>>,
+    /// The forwarder also reads these while it accepts clients.
+    hold_changes: UnboundedSender<AddressHoldChange>,
+    /// The thread ends when this is closed.
+    tasks: UnboundedSender<ForwarderTask>,
     join_handle: Option<JoinHandle<()>>,
 }
 
-/// A function to run on the forwarder's thread.
-pub(super) type ForwarderTask = Box<dyn FnOnce(&Forwarder) + Send>;
+/// Creates a task for the forwarder's thread.
+pub(super) type ForwarderTask = Box<dyn FnOnce(Rc<Forwarder>) -> LocalFuture<()> + Send>;
 
-/// Messages to the forwarder's thread.
-pub(super) struct ForwarderInbox {
-    /// The forwarder also checks this queue while it accepts clients.
-    pub hold_changes: BoundedQueue<AddressHoldChange>,
-    pub tasks: BoundedQueue<ForwarderTask>,
-    /// The last [`ForwarderHandle`] was dropped.
-    pub closed: AtomicBool,
-}
-
-/// Reports to the forwarder that this node got or lost an address.
+/// Reports to the forwarder that this node got or lost a VIP.
 #[derive(Debug)]
 pub(super) struct AddressHoldChange {
     pub address: IpAddr,
     pub held: bool,
-    /// Dropped after the clients of a lost address were reset.
-    pub done: Option<ReplySender<()>>,
 }
 
 /// Opens all listeners and starts the forwarder's thread. It runs until the last
-/// [`ForwarderHandle`] is dropped.
+/// [`ForwarderHandle`] is dropped. Listeners that can't be opened are tried again later.
 ///
 /// Raises the soft limit on open files to the hard limit.
 ///
 /// # Errors
-/// Returns an error if a listener can't be opened. It lists all of them, with the cause and a fix.
+/// The thread or its epoll instance can't be created.
 pub fn start_forwarder(options: ForwarderOptions) -> Result<ForwarderHandle, ListenError> {
-    let inbox = Arc::new(ForwarderInbox {
-        hold_changes: BoundedQueue::new(),
-        tasks: BoundedQueue::new(),
-        closed: AtomicBool::new(false),
-    });
-    let (waker, thread) = spawn_forwarder(options, inbox.clone())?;
-    Ok(ForwarderHandle(Some(Arc::new(ForwarderThread {
-        inbox,
-        waker,
-        served_addresses: Mutex::default(),
-        join_handle: Some(thread),
-    }))))
+    let (hold_changes, received_changes) = mpsc::unbounded();
+    let (tasks, received_tasks) = mpsc::unbounded();
+    let (reply, started) = std::sync::mpsc::channel();
+    let run = move || run_forwarder(options, received_changes, received_tasks, &reply);
+    let join_handle = Some(Builder::new().name("forwarder".into()).spawn(run)?);
+    started.recv().map_err(io::Error::other)??;
+    Ok(ForwarderHandle(Some(Arc::new(ForwarderThread { hold_changes, tasks, join_handle }))))
 }
 
 impl ForwarderHandle {
@@ -100,76 +83,49 @@ impl ForwarderHandle {
         self.set_held(address, true);
     }
 
-    /// Stops serving a VIP and resets its clients. Clients of other addresses aren't affected.
+    /// Stops serving a VIP and resets its clients. Clients of other VIPs aren't affected.
     ///
     /// Completes when the resets have been sent, which is only possible while this node has the
-    /// address. If that takes more than 3 ms, it completes early and the remaining resets follow.
-    pub fn stop_serving(&self, address: IpAddr) -> impl Future<Output = ()> + use<> {
-        let resets = self.set_held(address, false);
-        async move {
-            if let Some(resets) = resets {
-                resets.await;
-            }
-        }
+    /// VIP. If that takes more than 3 ms, it completes early and the remaining resets follow.
+    pub fn stop_serving(&self, address: IpAddr) -> impl Future<Output = Option<()>> + use<> {
+        self.set_held(address, false);
+        self.call(async |_| ()) // the forwarder applies all changes before it starts a task
     }
 
-    /// Sends a message if `held` has changed. If the queue is full, the next call tries again.
-    fn set_held(&self, address: IpAddr, held: bool) -> Option<ReplyReceiver<()>> {
-        let thread = self.0.as_ref()?;
-        let mut served = thread.served_addresses.lock().ok()?;
-        if served.contains(&address) == held {
-            return None;
+    fn set_held(&self, address: IpAddr, held: bool) {
+        if let Some(thread) = &self.0 {
+            let _ = thread.hold_changes.unbounded_send(AddressHoldChange { address, held });
         }
-        let (done, resets) = if held { None } else { reactor::reply_channel().ok() }.unzip();
-        thread.inbox.hold_changes.push(AddressHoldChange { address, held, done }).ok()?;
-        match held {
-            true => served.push(address),
-            false => served.retain(|other| *other != address),
-        }
-        thread.waker.notify();
-        resets
     }
 
     /// Applies a new configuration.
     ///
     /// Open connections continue, and unchanged listeners keep their sockets and counters. New host
-    /// names are looked up first, for at most 2 s. Dropping the future before that cancels the
-    /// change.
+    /// names are looked up first, for at most 2 s.
     ///
     /// # Errors
     /// Returns an error and changes nothing if a listener can't be opened. The error lists all of
     /// them, with the cause and a fix.
     pub async fn apply_config(&self, config: ForwarderConfig) -> Result<(), ListenError> {
-        if self.0.is_none() {
-            return Ok(());
-        }
-        let applied = self
-            .call_forwarder(move |forwarder, reply| forwarder.resolve_and_apply(config, reply))
-            .await;
-        applied.unwrap_or_else(|| {
-            Err(ListenError { problems: vec!["the forwarder did not answer; try again".into()] })
-        })
+        self.call(|forwarder| forwarder.resolve_and_apply(config)).await.unwrap_or(Ok(()))
     }
 
     /// Returns the status and counters of each load balancer, in the order of the configuration.
     pub async fn counters(&self) -> Vec<BalancerStatus> {
-        self.query_forwarder(Forwarder::counters).await.unwrap_or_default()
+        self.call(async |forwarder| forwarder.engine().counters()).await.unwrap_or_default()
     }
 
     /// Waits until the failing services differ from `known`, and returns them.
     pub async fn watch_failing_services(&self, known: FailingServices) -> FailingServices {
-        let changed = self
-            .call_forwarder(move |forwarder, reply| forwarder.watch_failing_services(&known, reply))
-            .await;
-        match changed {
+        match self.call(async move |it| it.service_monitor.wait_for_change(&known).await).await {
             Some(services) => services,
             None => pending().await, // no forwarder, so nothing will ever change
         }
     }
 
-    /// Checks the followed services now, because an address has arrived.
+    /// Runs the health checks of the VIPs now, because one has arrived.
     pub async fn check_services(&self) {
-        self.query_forwarder(Forwarder::check_services).await;
+        self.call(async |forwarder| forwarder.service_monitor.check_now()).await;
     }
 
     /// Runs a program with normal priority. Dropping the future kills it.
@@ -177,37 +133,39 @@ impl ForwarderHandle {
     /// # Errors
     /// Returns an error if the program can't be started or fails.
     pub async fn run_program(&self, program: ProgramSpec) -> Result<String, ProgramError> {
-        let ended = self
-            .call_forwarder(move |forwarder, reply| forwarder.run_program(program, reply))
-            .await;
-        ended.unwrap_or(Err(ProgramError::NoForwarder))
+        self.call(async move |_| program.run().await)
+            .await
+            .unwrap_or(Err(ProgramError::NoForwarder))
     }
 
-    /// Runs `query` on the forwarder's thread and returns its result, or None if there is no
-    /// forwarder or its queue is full.
-    pub async fn query_forwarder<T: Send + 'static>(
+    /// Starts a task on the forwarder's thread. Its result is None if there is no forwarder.
+    pub fn call<T: Send + 'static, F: Future<Output = T> + 'static, C>(
         &self,
-        query: impl FnOnce(&Forwarder) -> T + Send + 'static,
-    ) -> Option<T> {
-        self.call_forwarder(move |forwarder, reply| reply.send(query(forwarder))).await
-    }
-
-    async fn call_forwarder<T: Send + 'static>(
-        &self,
-        task: impl FnOnce(&Forwarder, ReplySender<T>) + Send + 'static,
-    ) -> Option<T> {
-        let (reply, receiver) = reactor::reply_channel().ok()?;
-        let thread = self.0.as_ref()?;
-        thread.inbox.tasks.push(Box::new(move |forwarder| task(forwarder, reply))).ok()?;
-        thread.waker.notify();
-        receiver.await
+        start: C,
+    ) -> impl Future<Output = Option<T>> + use<T, F, C>
+    where
+        C: FnOnce(Rc<Forwarder>) -> F + Send + 'static,
+    {
+        let (mut reply, receiver) = oneshot::channel();
+        let task: ForwarderTask = Box::new(|forwarder| {
+            Box::pin(async move {
+                let cancelled = async {
+                    relay(reply.cancellation()).await;
+                    None
+                };
+                if let Some(result) = cancelled.or(async { Some(start(forwarder).await) }).await {
+                    let _ = reply.send(result);
+                }
+            })
+        });
+        let is_sent = self.0.as_ref().is_some_and(|it| it.tasks.unbounded_send(task).is_ok());
+        async move { if is_sent { relay(receiver).await.ok() } else { None } }
     }
 }
 
 impl Drop for ForwarderThread {
     fn drop(&mut self) {
-        self.inbox.closed.store(true, Ordering::Release);
-        self.waker.notify();
+        self.tasks.close_channel();
         let ended = self.join_handle.take().map(JoinHandle::join);
         debug_assert!(
             std::thread::panicking() || matches!(ended, Some(Ok(()))),

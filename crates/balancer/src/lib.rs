@@ -5,7 +5,7 @@
 //!  daemon's thread │ forwarder's thread: one epoll loop, normal priority
 //!  ForwarderHandle ┼─▶ forwarder ─┬▶ resolve: addresses of host names
 //!                  │       │      ├▶ health: which backends work
-//!                  │       │      └▶ service_monitor: services that addresses follow
+//!                  │       │      └▶ service_monitor: health checks of the VIPs
 //!                  │       ▼
 //!                  │    engine ─┬▶ pool: picks a backend
 //!                  │            ├▶ accept ─▶ connection ─▶ transfer: copies or splices
@@ -19,7 +19,6 @@
 #![warn(unreachable_pub)]
 
 mod accept;
-mod client_address;
 mod connection;
 mod engine;
 mod forwarder;
@@ -29,7 +28,6 @@ mod listener;
 mod pipe_pool;
 mod pool;
 mod proxy_protocol;
-mod queue;
 mod reload;
 pub mod resolve;
 mod service_monitor;
@@ -69,9 +67,9 @@ pub struct ForwarderConfig {
     /// The addresses on which a load balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
     /// listens, even before this node holds them.
     pub vips: Vec<IpAddr>,
-    /// The services on this node that each VIP follows.
+    /// The health checks of each VIP, which run on this node.
     pub health_check: Vec<(IpAddr, VipHealthCheck)>,
-    /// The nodes' node addresses, beginning with this one's.
+    /// The addresses of the nodes, beginning with this one's.
     pub node_addresses: Vec<IpAddr>,
 }
 

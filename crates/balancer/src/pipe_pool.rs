@@ -7,8 +7,7 @@ use kube_vip_sys::splice::Pipe;
 #[derive(Debug)]
 pub(crate) struct PipePool {
     /// The pipe returned last is borrowed first.
-    #[allow(clippy::vec_box)] // a connection keeps the box: 8 bytes instead of 16
-    idle: Vec<Box<Pipe>>,
+    idle: Vec<Pipe>,
     borrowed: usize,
     limit: usize,
     /// Lowest number of idle pipes since the last [`PipePool::trim`].
@@ -24,10 +23,11 @@ impl PipePool {
     }
 
     /// Returns an empty pipe, or None if the limit or the quota is reached.
-    pub(crate) fn borrow_pipe(&mut self) -> Option<Box<Pipe>> {
-        let pipe = self.idle.pop().or_else(|| {
-            if self.borrowed < self.limit { Pipe::new().ok().map(Box::new) } else { None }
-        });
+    pub(crate) fn borrow_pipe(&mut self) -> Option<Pipe> {
+        let pipe = self
+            .idle
+            .pop()
+            .or_else(|| if self.borrowed < self.limit { Pipe::new().ok() } else { None });
         match pipe {
             Some(_) => self.borrowed += 1,
             None => self.refused += 1,
@@ -37,7 +37,7 @@ impl PipePool {
     }
 
     /// Takes a pipe back. Closes it if it still has data, which belongs to an ended connection.
-    pub(crate) fn return_pipe(&mut self, pipe: Box<Pipe>) {
+    pub(crate) fn return_pipe(&mut self, pipe: Pipe) {
         self.borrowed -= 1;
         if pipe.len == 0 && self.idle.len() + self.borrowed < self.limit {
             self.idle.push(pipe);

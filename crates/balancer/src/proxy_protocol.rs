@@ -1,7 +1,6 @@
 //! The PROXY protocol: a header in front of a connection's data that contains the client's address.
 //! HAProxy's `doc/proxy-protocol.txt` specifies it.
 
-use super::client_address::ipv6_mapped_octets;
 use kube_vip_config::ProxyVersion;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -19,6 +18,14 @@ pub(crate) fn proxy_header(version: ProxyVersion, addresses: Option<[SocketAddr;
     }
 }
 
+/// Returns an IPv6 address as it is, and an IPv4 address as `::ffff:a.b.c.d`.
+pub(crate) const fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    }
+}
+
 fn text_header(addresses: Option<[SocketAddr; 2]>) -> String {
     let Some([source, destination]) = addresses else { return "PROXY UNKNOWN\r\n".to_owned() };
     let ports = format!("{} {}\r\n", source.port(), destination.port());
@@ -27,8 +34,7 @@ fn text_header(addresses: Option<[SocketAddr; 2]>) -> String {
             format!("PROXY TCP4 {source} {destination} {ports}")
         }
         (source, destination) => {
-            let [source, destination] =
-                [source, destination].map(|ip| Ipv6Addr::from(ipv6_mapped_octets(ip)));
+            let [source, destination] = [source, destination].map(to_ipv6);
             format!("PROXY TCP6 {source} {destination} {ports}")
         }
     }
@@ -49,7 +55,7 @@ fn binary_header(addresses: Option<[SocketAddr; 2]>) -> Vec<u8> {
         }
         (source, destination) => {
             header.extend([0x21, 0x21, 0, 36]);
-            header.extend([ipv6_mapped_octets(source), ipv6_mapped_octets(destination)].concat());
+            header.extend([to_ipv6(source).octets(), to_ipv6(destination).octets()].concat());
         }
     }
     header.extend([source, destination].map(|address| address.port().to_be_bytes()).concat());

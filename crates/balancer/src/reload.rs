@@ -53,9 +53,7 @@ impl ForwardingEngine {
         let socket_count = sockets.iter().map(Vec::len).sum();
         self.max_connections = self.connection_limit(&balancers, socket_count);
         self.accept_paused = false; // the next accept checks the new limit
-        for vip in vips {
-            self.find_or_add_vip(vip);
-        }
+        self.vips = vips;
         self.host_addresses.retain(|host, _| balancers.iter().any(|b| has_backend_host(b, host)));
         for s in 0..self.sockets.len() {
             if !sockets.iter().flatten().any(|(used, _)| *used == s) {
@@ -257,9 +255,8 @@ impl ForwardingEngine {
             // An unfinished connect tries the next backend, unless that would blame a good one.
             let flag = if backend.is_usable() { CONN_MUST_RESET } else { CONN_EXPIRED };
             let is_down = backend.is_down();
-            let lost = self.flag_connections(flag, &|conn| {
-                (usize::from(conn.listener), conn.backend_slot) == (i, slot)
-            });
+            let lost = self
+                .flag_connections(flag, &|conn| (conn.listener, conn.backend_slot) == (i, slot));
             lost.into_iter().for_each(|key| self.enqueue_connection(key));
             self.take_sessions_from(i, slot, is_down);
         }
@@ -294,7 +291,7 @@ impl ForwardingEngine {
         };
         backend.target.host().is_some()
             && backend.address.port() == balancer.port
-            && (balancer.bind.includes(ip) && self.vips.iter().any(|vip| vip.address == ip)
+            && (balancer.bind.includes(ip) && self.vips.contains(&ip)
                 || balancer.bind == BindAddress::All && is_own())
     }
 

@@ -1,4 +1,4 @@
-//! Looks up the host names of backends at regular intervals. Each lookup gets its own thread,
+//! Looks up the host names of backends at regular intervals. Lookups run on other threads,
 //! because the system's resolver blocks.
 
 use super::task_spawner::TaskSpawner;
@@ -12,7 +12,6 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 /// Time between two lookups of a name.
@@ -105,13 +104,7 @@ impl NameLookup {
 
     async fn look_up_host(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let (look_up, host) = (self.look_up.clone(), host.to_owned());
-        let (reply, result) = reactor::reply_channel()?;
-        thread::Builder::new()
-            .name("look-up".into())
-            .spawn(move || reply.send(look_up(&host)))
-            .map_err(|e| io::Error::other(format!("can't start a thread: {e}")))?;
-        let mut addresses =
-            result.await.ok_or_else(|| io::Error::other("the lookup thread has ended"))??;
+        let mut addresses = reactor::relay(smol::unblock(move || look_up(&host))).await?;
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES_PER_NAME);

@@ -1,12 +1,12 @@
-//! Reports to the daemon which services fail on this node: those that an address follows, which are
+//! Reports to the daemon which services fail on this node: those in `healthCheck` of a VIP, which are
 //! checked here, and balancers that can't listen. Another node should then have the address.
 
 use super::health::{self, CheckSubject, HealthChecker, HealthFinding};
 use super::task_spawner::TaskSpawner;
+use event_listener::Event;
 use kube_vip_config::VipHealthCheck;
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::host;
-use kube_vip_sys::reactor::ReplySender;
 use log::{Level, info, log};
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ const RETRY_PAUSE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs
 
 pub type FailingServices = Vec<FailingService>;
 
-/// An address with a service that fails on this node.
+/// A VIP with a service that fails on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailingService {
     pub address: IpAddr,
@@ -34,54 +34,8 @@ pub struct FailingService {
     pub reason: Option<String>,
 }
 
-/// Reports changes of the failing services to the daemon.
-#[derive(Default)]
-pub(crate) struct ServiceNotifier {
-    followed: RefCell<FailingServices>,
-    balancers: RefCell<FailingServices>,
-    waiters: RefCell<Vec<ReplySender<FailingServices>>>,
-}
-
-impl ServiceNotifier {
-    fn update_followed(&self, services: FailingServices) {
-        if self.followed.replace(services.clone()) != services {
-            self.notify_waiters();
-        }
-    }
-
-    /// Replaces the load balancers that can't listen.
-    pub(crate) fn update_balancers(&self, services: FailingServices) {
-        if self.balancers.replace(services.clone()) != services {
-            self.notify_waiters();
-        }
-    }
-
-    fn notify_waiters(&self) {
-        self.waiters.take().into_iter().for_each(|reply| reply.send(self.all()));
-    }
-
-    fn all(&self) -> FailingServices {
-        [&self.followed.borrow()[..], &self.balancers.borrow()].concat()
-    }
-
-    /// Replies as soon as the failing services differ from `known`.
-    pub(crate) fn notify_on_change(
-        &self,
-        known: &FailingServices,
-        reply: ReplySender<FailingServices>,
-    ) {
-        let current = self.all();
-        if current != *known {
-            return reply.send(current);
-        }
-        let mut waiters = self.waiters.borrow_mut();
-        waiters.retain(ReplySender::is_awaited);
-        waiters.push(reply);
-    }
-}
-
-/// What an address follows.
-struct FollowedService {
+/// One health check of a VIP.
+struct CheckedService {
     address: IpAddr,
     /// The configuration key of the check.
     key: &'static str,
@@ -94,19 +48,23 @@ struct FollowedService {
     retry_at: Option<Instant>,
 }
 
-/// Checks the services that addresses follow.
+/// Runs the health checks of the VIPs.
 pub(crate) struct ServiceMonitor {
     /// Not the checker of the backends: a thousand dead backends would delay these checks.
     checker: HealthChecker,
-    services: Rc<RefCell<Vec<FollowedService>>>,
-    notifier: Rc<ServiceNotifier>,
+    services: Rc<RefCell<Vec<CheckedService>>>,
+    /// The load balancers that can't listen.
+    balancers: RefCell<FailingServices>,
+    /// The failing services may have changed.
+    changed: Rc<Event>,
     started: Cell<bool>,
 }
 
 impl ServiceMonitor {
-    pub(crate) fn new(spawner: TaskSpawner, notifier: Rc<ServiceNotifier>) -> Self {
-        let services = Rc::<RefCell<Vec<FollowedService>>>::default();
-        let (checked_services, result_notifier) = (services.clone(), notifier.clone());
+    pub(crate) fn new(spawner: TaskSpawner) -> Self {
+        let changed = Rc::new(Event::new());
+        let services = Rc::<RefCell<Vec<CheckedService>>>::default();
+        let (checked_services, on_change) = (services.clone(), changed.clone());
         let on_finding = move |subject: &CheckSubject, finding: HealthFinding<'_>| {
             if let CheckSubject::Service(address, key) = subject
                 && let Some(service) =
@@ -116,26 +74,45 @@ impl ServiceMonitor {
                     HealthFinding::InDoubt(in_doubt) => service.in_doubt = in_doubt,
                     HealthFinding::Up if service.must_wait() => {}
                     HealthFinding::Up if service.record_result(None) => {
-                        info!("{address} follows a service that works on this node: {key}")
+                        info!("{address}: the health check passes on this node: {key}")
                     }
                     HealthFinding::Down(reason) if service.record_result(Some(reason)) => {
                         // With `strict`, that is the normal state of a standby.
                         log!(
                             if service.strict { Level::Info } else { Level::Warn },
-                            "{address} follows a service that fails on this node: {key}: {reason}"
+                            "{address}: the health check fails on this node: {key}: {reason}"
                         )
                     }
                     HealthFinding::Up | HealthFinding::Down(_) => {}
                 }
             }
-            result_notifier.update_followed(failing_services(&checked_services.borrow()));
+            on_change.notify(usize::MAX);
         };
         Self {
             checker: HealthChecker::new(spawner, Box::new(on_finding)),
             services,
-            notifier,
+            balancers: RefCell::default(),
+            changed,
             started: Cell::default(),
         }
+    }
+
+    /// Waits until the failing services differ from `known`, and returns them.
+    pub(crate) async fn wait_for_change(&self, known: &FailingServices) -> FailingServices {
+        loop {
+            let mut failing = failing_services(&self.services.borrow());
+            failing.extend_from_slice(&self.balancers.borrow());
+            if failing != *known {
+                return failing;
+            }
+            self.changed.listen().await;
+        }
+    }
+
+    /// Replaces the load balancers that can't listen.
+    pub(crate) fn update_balancers(&self, services: FailingServices) {
+        self.balancers.replace(services);
+        self.changed.notify(usize::MAX);
     }
 
     pub(crate) fn check_now(&self) {
@@ -159,10 +136,10 @@ impl ServiceMonitor {
             let add_service = |key| {
                 let known = old_services.iter().position(|known| known.is(address, key));
                 let service = match known {
-                    Some(index) => FollowedService { strict, ..old_services.swap_remove(index) },
+                    Some(index) => CheckedService { strict, ..old_services.swap_remove(index) },
                     None => {
                         let failure = (!is_reload).then(|| NOT_CHECKED_YET.to_owned());
-                        FollowedService {
+                        CheckedService {
                             address,
                             key,
                             strict,
@@ -183,11 +160,11 @@ impl ServiceMonitor {
         }
         self.services.replace(services);
         self.checker.set_checks(checks);
-        self.notifier.update_followed(failing_services(&self.services.borrow()));
+        self.changed.notify(usize::MAX);
     }
 }
 
-impl FollowedService {
+impl CheckedService {
     fn is(&self, address: IpAddr, key: &str) -> bool {
         (self.address, self.key) == (address, key)
     }
@@ -218,9 +195,9 @@ impl FollowedService {
     }
 }
 
-fn failing_services(services: &[FollowedService]) -> FailingServices {
+fn failing_services(services: &[CheckedService]) -> FailingServices {
     let mut failing = Vec::new();
-    for FollowedService { address, key, strict, failure, in_doubt, .. } in services {
+    for CheckedService { address, key, strict, failure, in_doubt, .. } in services {
         let reason = failure.as_ref().map(|failure| format!("{key}: {failure}"));
         if reason.is_some() || *in_doubt {
             failing.push(FailingService { address: *address, strict: *strict, reason });

@@ -34,7 +34,7 @@ const HUP: u16 = 1 << 3;
 /// The connection is broken: sending fails, and the data that can still be read is incomplete.
 pub(crate) const DEAD: u16 = 1 << 4;
 /// All data up to the peer's FIN was read.
-pub(crate) const EOF: u16 = 1 << 5;
+const EOF: u16 = 1 << 5;
 pub(crate) const FIN_SENT: u16 = 1 << 6;
 const USE_SPLICE: u16 = 1 << 7;
 /// This direction has used splice at least once.
@@ -82,7 +82,7 @@ pub(crate) enum TransferStep {
 enum UnsentData {
     Nothing,
     Bytes(Box<UnsentBytes>),
-    Pipe(Box<Pipe>),
+    Pipe(Pipe),
 }
 
 #[derive(Debug)]

@@ -66,13 +66,7 @@ impl ForwardingEngine {
     }
 
     fn forward_to_backend(&mut self, s: usize, endpoints: Endpoints, datagram: &[u8]) {
-        let flow = FlowKey {
-            client: endpoints.peer.into(),
-            local_address: endpoints.local_address,
-            interface_index: udp::interface_index(endpoints.peer),
-            socket: s as u16,
-        };
-        let now_ms = self.elapsed_ms();
+        let flow = FlowKey { endpoints, socket: s };
         let Some(key) = self.find_or_start_session(flow) else { return };
         while let Some(session) = self.sessions.slab.get_mut(key) {
             let Some(fd) = &session.fd else { return };
@@ -83,9 +77,8 @@ impl ForwardingEngine {
                     if sent.is_err() {
                         udp::discard_errors(fd.as_fd());
                     }
-                    session.record_client_datagram(datagram, now_ms);
-                    self.listeners[usize::from(session.listener)].counters.bytes_in +=
-                        datagram.len() as u64;
+                    session.record_client_datagram(datagram, self.now);
+                    self.listeners[session.listener].counters.bytes_in += datagram.len() as u64;
                     return;
                 }
             }
@@ -94,7 +87,6 @@ impl ForwardingEngine {
 
     /// Passes a backend's answers to the client of one session.
     fn receive_from_backend(&mut self, key: SlabKey, buffer: &mut [u8]) {
-        let now_ms = self.elapsed_ms();
         for _ in 0..DATAGRAMS_PER_TURN {
             let Some(session) = self.sessions.slab.get_mut(key) else { return };
             let Some(fd) = &session.fd else { return };
@@ -108,12 +100,12 @@ impl ForwardingEngine {
                     continue;
                 }
             };
-            if let Some(Some(socket)) = self.sockets.get(usize::from(session.flow.socket)) {
+            if let Some(Some(socket)) = self.sockets.get(session.flow.socket) {
                 // An answer that can't be sent is lost.
-                let _ = udp::send(socket.fd.as_fd(), answer, session.flow.endpoints());
+                let _ = udp::send(socket.fd.as_fd(), answer, session.flow.endpoints);
             }
-            session.record_answer(answer, now_ms);
-            self.listeners[usize::from(session.listener)].counters.bytes_out += answer.len() as u64;
+            session.record_answer(answer, self.now);
+            self.listeners[session.listener].counters.bytes_out += answer.len() as u64;
             let is_finished = session.is_finished();
             self.confirm_session_backend(key, BackendContact::Answered);
             if is_finished {

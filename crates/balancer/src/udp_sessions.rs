@@ -5,24 +5,25 @@
 //! queries are answered. If a backend goes down, its sessions end too, because their clients would
 //! continue to use it.
 
-use super::client_address::ClientAddress;
 use super::engine::{ForwardingEngine, event_token};
 use super::listener::{ListenSocket, ListenerState};
 use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends, hash_client};
 use super::slab::{Slab, SlabKey};
+use kube_vip_sys::clock::Instant;
 use kube_vip_sys::udp::Endpoints;
 use kube_vip_sys::{tcp, udp};
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
 
 /// Maximum number of bytes that a session stores of its client's first datagrams. If the backend
 /// can't be reached, another one gets them.
 const MAX_REPLAY_BYTES: usize = 4 << 10;
-/// After this many ms without an error, a backend counts as reachable even if it hasn't answered.
+/// After this time without an error, a backend counts as reachable even if it hasn't answered.
 /// The kernel looks for its hardware address three times, for 1 s each, before it reports an error.
-const UNREACHABLE_DELAY_MS: u128 = 4000;
+const UNREACHABLE_DELAY: Duration = Duration::from_secs(4);
 
 /// Marks the epoll tokens of sessions. See [`event_token`].
 pub(crate) const SESSION_TOKEN_KIND: u32 = 2;
@@ -37,23 +38,9 @@ pub(crate) fn max_sessions(max_fds: usize) -> usize {
 /// Identifies a session by the addresses of its datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct FlowKey {
-    pub client: ClientAddress,
-    /// The address that the client sends to. Unspecified if the socket is bound to one address.
-    pub local_address: IpAddr,
-    /// The network interface if one of the addresses is link-local, otherwise 0.
-    pub interface_index: u32,
+    pub endpoints: Endpoints,
     /// Index of the listening socket.
-    pub socket: u16,
-}
-
-impl FlowKey {
-    pub(crate) fn endpoints(&self) -> Endpoints {
-        let mut peer = self.client.socket_address();
-        if let SocketAddr::V6(peer) = &mut peer {
-            peer.set_scope_id(self.interface_index);
-        }
-        Endpoints { peer, local_address: self.local_address }
-    }
+    pub socket: usize,
 }
 
 /// What a session knows about its backend.
@@ -61,7 +48,7 @@ impl FlowKey {
 pub(crate) enum BackendContact {
     /// It isn't known yet whether the backend can be reached.
     Unconfirmed,
-    /// There was no error for [`UNREACHABLE_DELAY_MS`]. Some services never answer.
+    /// There was no error for [`UNREACHABLE_DELAY`]. Some services never answer.
     Silent,
     Answered,
 }
@@ -76,14 +63,15 @@ pub(crate) struct UdpSession {
     /// `None` unless the load balancer is for DNS.
     dns_queries: Option<PendingDnsQueries>,
     tried: TriedBackends,
-    /// Time of the last datagram, see [`ForwardingEngine::elapsed_ms`].
-    last_active_ms: u32,
+    /// Time of the last datagram.
+    last_active: Instant,
     /// When the session was connected to its backend.
-    connected_at_ms: u32,
+    connected_at: Instant,
     /// Index of the listener.
-    pub listener: u16,
-    /// Index of the VIP, as in [`ForwardedConnection`](super::connection::ForwardedConnection).
-    pub vip: u16,
+    pub listener: usize,
+    /// The address that the client sends to. If that is a VIP, the session ends when this node
+    /// loses it.
+    pub local_address: IpAddr,
     pub backend_slot: u16,
     contact: BackendContact,
     /// The session is in the queue for its next turn.
@@ -104,16 +92,16 @@ impl UdpSession {
     }
 
     /// Records a datagram from the backend.
-    pub(crate) fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
-        self.last_active_ms = now_ms;
+    pub(crate) fn record_answer(&mut self, datagram: &[u8], now: Instant) {
+        self.last_active = now;
         if let Some(queries) = &mut self.dns_queries {
             queries.record_message(datagram, true);
         }
     }
 
     /// Records a datagram from the client.
-    pub(crate) fn record_client_datagram(&mut self, datagram: &[u8], now_ms: u32) {
-        self.last_active_ms = now_ms;
+    pub(crate) fn record_client_datagram(&mut self, datagram: &[u8], now: Instant) {
+        self.last_active = now;
         self.client_datagrams = self.client_datagrams.saturating_add(1);
         if let Some(queries) = &mut self.dns_queries {
             queries.record_message(datagram, false);
@@ -168,7 +156,7 @@ impl ForwardingEngine {
     pub(super) fn find_or_start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
         if let Some(&key) = self.sessions.by_flow.get(&flow) {
             let session = self.sessions.slab.get_mut(key)?;
-            let listener = &self.listeners[usize::from(session.listener)];
+            let listener = &self.listeners[session.listener];
             let backend = listener.pool.get(session.backend_slot);
             // Another session may have found out that the backend can't be reached any more.
             let is_trying = session.contact == BackendContact::Unconfirmed;
@@ -183,8 +171,7 @@ impl ForwardingEngine {
     }
 
     fn start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
-        let &ListenSocket { listener: i, vip, .. } =
-            self.sockets[usize::from(flow.socket)].as_ref()?;
+        let &ListenSocket { listener: i, vip, .. } = self.sockets[flow.socket].as_ref()?;
         if self.sessions.slab.len() >= max_sessions(self.max_fds).min(self.limits.max_connections) {
             self.evict_sessions();
         }
@@ -192,17 +179,16 @@ impl ForwardingEngine {
         listener.counters.accepted += 1;
         listener.counters.open += 1;
         let dns_queries = listener.config.is_for_dns().then(PendingDnsQueries::default);
-        let now_ms = self.elapsed_ms();
         let session = UdpSession {
             fd: None,
             flow,
             unanswered: Vec::new(),
             dns_queries,
             tried: TriedBackends::default(),
-            last_active_ms: now_ms,
-            connected_at_ms: now_ms,
-            listener: i as u16,
-            vip: self.find_client_vip(vip, || Some(flow.local_address)),
+            last_active: self.now,
+            connected_at: self.now,
+            listener: i,
+            local_address: vip.unwrap_or(flow.endpoints.local_address),
             backend_slot: NO_BACKEND_SLOT,
             contact: BackendContact::Unconfirmed,
             is_queued: false,
@@ -219,7 +205,7 @@ impl ForwardingEngine {
     /// Ends a 32nd of the sessions: first those of addresses that have more than an eighth of all,
     /// then those without a dialogue, then the others. Among equals, the longest idle go first.
     fn evict_sessions(&mut self) {
-        let (total, now_ms) = (self.sessions.slab.len(), self.elapsed_ms());
+        let total = self.sessions.slab.len();
         if self.log_once.should_log(self.now, "all sessions") {
             log::warn!(
                 "reached the limit of {total} UDP sessions; ending the least used ones (logged once a minute)"
@@ -227,23 +213,21 @@ impl ForwardingEngine {
         }
         let mut counts = vec![0; 1 << 14];
         let bucket =
-            |session: &UdpSession| (hash_client(session.flow.client.ip_bytes()) >> 50) as usize;
+            |session: &UdpSession| (hash_client(session.flow.endpoints.peer.ip()) >> 50) as usize;
         self.sessions.slab.iter_mut().for_each(|(_, session)| counts[bucket(session)] += 1);
         let rank = |session: &UdpSession| {
-            u64::from(counts[bucket(session)] > total / 8) << 33
-                | u64::from(!session.is_dialogue()) << 32
-                | u64::from(now_ms.wrapping_sub(session.last_active_ms))
+            (counts[bucket(session)] <= total / 8, session.is_dialogue(), session.last_active)
         };
-        let mut ranks: Vec<u64> = self.sessions.slab.iter_mut().map(|(_, s)| rank(s)).collect();
+        let mut ranks: Vec<_> = self.sessions.slab.iter_mut().map(|(_, s)| rank(s)).collect();
         ranks.sort_unstable();
-        let lowest = ranks.iter().rev().nth(total / 32).copied().unwrap_or_default();
-        self.end_sessions_where(|session| rank(session) >= lowest);
+        let last = ranks.get(total / 32).copied().unwrap_or_default();
+        self.end_sessions_where(|session| rank(session) <= last);
     }
 
     /// Ends the sessions of listener `i` with the backend in `slot`. If that is down, another one
     /// gets the sessions that it hasn't answered.
     pub(super) fn take_sessions_from(&mut self, i: usize, slot: u16, is_down: bool) {
-        let is_there = |s: &UdpSession| (usize::from(s.listener), s.backend_slot) == (i, slot);
+        let is_there = |s: &UdpSession| (s.listener, s.backend_slot) == (i, slot);
         for key in self.find_sessions(is_there) {
             let Some(session) = self.sessions.slab.get_mut(key).filter(|s| is_there(s)) else {
                 continue;
@@ -261,7 +245,7 @@ impl ForwardingEngine {
     /// Connects a session to the next backend that it hasn't tried. Ends it if there is none.
     fn connect_session_backend(&mut self, key: SlabKey) {
         while let Some(session) = self.sessions.slab.get_mut(key) {
-            let i = usize::from(session.listener);
+            let i = session.listener;
             let listener = &mut self.listeners[i];
             if listener.pool.choose_tier(self.now) {
                 self.close_lost_clients(i);
@@ -269,7 +253,7 @@ impl ForwardingEngine {
             }
             let mut request = PickRequest {
                 now: self.now,
-                client: &session.flow.client,
+                client: session.flow.endpoints.peer.ip(),
                 tried: &mut session.tried,
             };
             let Some(slot) = listener.pool.pick_backend(&mut request) else {
@@ -294,7 +278,6 @@ impl ForwardingEngine {
 
     /// Assigns a backend to a session, and sends it the datagrams that the last one didn't answer.
     fn on_session_connected(&mut self, key: SlabKey, slot: u16, fd: OwnedFd) {
-        let now_ms = self.elapsed_ms();
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         let mut unanswered = &session.unanswered[..];
         while let Some((len, rest)) = unanswered.split_first_chunk() {
@@ -302,13 +285,13 @@ impl ForwardingEngine {
             let _ = tcp::send(fd.as_fd(), datagram, false);
             unanswered = rest;
         }
-        (session.fd, session.backend_slot, session.connected_at_ms) = (Some(fd), slot, now_ms);
+        (session.fd, session.backend_slot, session.connected_at) = (Some(fd), slot, self.now);
         session.contact = BackendContact::Unconfirmed;
     }
 
     fn on_session_connect_failed(&mut self, key: SlabKey, slot: u16, e: &io::Error) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
-        let listener = &mut self.listeners[usize::from(session.listener)];
+        let listener = &mut self.listeners[session.listener];
         // connect(2) returns EAGAIN if there is no free local port.
         let no_port = e.kind() == ErrorKind::WouldBlock;
         if !no_port && !tcp::is_local_shortage(e) {
@@ -328,7 +311,7 @@ impl ForwardingEngine {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         session.fd = None;
         let slot = std::mem::replace(&mut session.backend_slot, NO_BACKEND_SLOT);
-        self.listeners[usize::from(session.listener)].on_backend_failed(slot, self.now, e);
+        self.listeners[session.listener].on_backend_failed(slot, self.now, e);
         self.connect_session_backend(key);
     }
 
@@ -337,8 +320,7 @@ impl ForwardingEngine {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         if session.contact == BackendContact::Unconfirmed {
             session.unanswered = Vec::new();
-            self.listeners[usize::from(session.listener)]
-                .on_backend_connected(session.backend_slot);
+            self.listeners[session.listener].on_backend_connected(session.backend_slot);
         }
         session.contact = contact;
     }
@@ -360,23 +342,16 @@ impl ForwardingEngine {
 
     /// Runs once a second: confirms backends and ends idle sessions.
     pub(super) fn sweep_sessions(&mut self) {
-        let now_ms = self.elapsed_ms();
-        let age = |since_ms: u32| u128::from(now_ms.wrapping_sub(since_ms));
+        let now = self.now;
         let is_reachable = |session: &UdpSession| {
             session.contact == BackendContact::Unconfirmed
-                && age(session.connected_at_ms) >= UNREACHABLE_DELAY_MS
+                && now >= session.connected_at + UNREACHABLE_DELAY
         };
         for key in self.find_sessions(is_reachable) {
             self.confirm_session_backend(key, BackendContact::Silent);
         }
-        let idle_timeouts: Vec<u128> = self
-            .listeners
-            .iter()
-            .map(|listener| listener.config.timeouts.idle.as_millis())
-            .collect();
-        self.end_sessions_where(|session| {
-            age(session.last_active_ms) >= idle_timeouts[usize::from(session.listener)]
-        });
+        let idle: Vec<_> = self.listeners.iter().map(|it| it.config.timeouts.idle).collect();
+        self.end_sessions_where(|session| now >= session.last_active + idle[session.listener]);
     }
 }
 
@@ -393,7 +368,7 @@ impl PendingDnsQueries {
     /// The session has other messages too, or too many queries.
     const NOT_DNS: u8 = u8::MAX;
 
-    pub(crate) fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
+    fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
         self.count = match *datagram {
             [a, b, flags, _, _, _, _, _, _, _, _, _, ..]
                 if (flags & 0x80 != 0) == is_answer && self.count != Self::NOT_DNS =>

@@ -165,7 +165,7 @@ impl Arrival {
             }
             (Reason::Removed, _) => format!("it was removed from the configuration of {from}"),
             (Reason::Cordoned, _) => format!("{from} was cordoned"),
-            (Reason::Together, None) => "the other addresses of its group are there".to_owned(),
+            (Reason::Together, None) => "the other VIPs of its group are there".to_owned(),
             (Reason::Preferred, _) => "preferred node".to_owned(),
         }
     }

@@ -226,7 +226,7 @@ impl CheckedFile {
             [index] => return Ok(Some(index)),
             [] => {
                 format!(
-                    "none of these nodes has an address of this machine. Unless it still waits for DHCP, correct its entry, or add a node with one of its addresses: {}",
+                    "none of these nodes has an address of this machine. Unless it still waits for DHCP, correct its entry or add one (its addresses: {})",
                     join_first(node_addresses, ", ")
                 )
             }

@@ -142,7 +142,7 @@ fn join_nodes(root: &mut Value, diagnostics: &mut Diagnostics) -> Result<(), Con
     match (&local, &others[..]) {
         (_, [_, ..]) if is_single => {
             // Samples from 2020 contain `remotePeers` even for a single node.
-            let text = "has no effect, because singleNode is true: this node takes the address without asking them. If they run kube-vip too, remove singleNode";
+            let text = "has no effect, because singleNode is true: this node takes the VIP without asking them. If they run kube-vip too, remove singleNode";
             diagnostics.add_warning("remotePeers", text);
             others.clear();
         }

@@ -4,7 +4,6 @@
 
 use kube_vip_common::text::printable_value;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 /// Why a value from the file or from a flag is invalid, and how to fix it. It is only shown to people.
@@ -95,13 +94,13 @@ fn ancestors(path: &str) -> impl Iterator<Item = &str> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfigProblem {
     /// Starts at 1. `None` if the problem isn't on a certain line.
-    pub(crate) line: Option<u64>,
+    pub line: Option<u64>,
     /// Empty for syntax errors.
-    pub(crate) key: String,
+    pub key: String,
     /// The value, what is wrong with it, and how to fix it.
-    pub(crate) text: String,
+    pub text: String,
     /// True if kube-vip lacks a privilege. The exit code is then 77 instead of 78.
-    pub(crate) is_missing_privilege: bool,
+    pub is_missing_privilege: bool,
 }
 
 impl ConfigProblem {
@@ -120,7 +119,8 @@ impl ConfigProblem {
 }
 
 /// All problems of a file. Displayed in the order of the file, one per line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", format_lines(problems, file, "").join("\n"))]
 pub struct ConfigError {
     file: PathBuf,
     problems: Vec<ConfigProblem>,
@@ -137,14 +137,6 @@ impl ConfigError {
     }
 }
 
-impl std::error::Error for ConfigError {}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format_lines(&self.problems, &self.file, "").join("\n"))
-    }
-}
-
 /// A formatted warning: the configuration works, but probably not as intended.
 pub type ConfigWarning = String;
 
@@ -154,9 +146,9 @@ const MAX_PROBLEMS: usize = 100;
 /// Collects problems, which prevent a start, and warnings, which don't.
 #[derive(Debug, Default)]
 pub(crate) struct Diagnostics {
-    pub(crate) places: Places,
-    pub(crate) problems: Vec<ConfigProblem>,
-    pub(crate) warnings: Vec<ConfigProblem>,
+    pub places: Places,
+    pub problems: Vec<ConfigProblem>,
+    pub warnings: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {

@@ -27,7 +27,7 @@ impl Config {
         });
     }
 
-    /// Returns this machine's API server, if the addresses of the file follow it. It is at the machine's
+    /// Returns this machine's API server, if it is the health check of the VIPs. It is at the machine's
     /// node address, because workers may have a proxy at 127.0.0.1.
     pub fn own_api_server(&self) -> Option<SocketAddr> {
         let own = find_node_address(self.vips.first().map(|vip| vip.address), None);

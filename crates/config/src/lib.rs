@@ -1,7 +1,7 @@
 //! Reads and checks the configuration.
 //!
 //! ```text
-//! text, flags ─ yaml, old, schema ─▶ keys ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
+//! text, flags ─ yaml, compat, schema ─▶ keys ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
 //! ```
 //!
 //! The first invalid value is reported, or else all keys that contradict each other, each with its

@@ -393,11 +393,11 @@ pub enum BalancePolicy {
     SourceHash,
 }
 
-/// How to check that a service works: a backend, or one that an address follows.
+/// How to check that a service works: a backend, or the service of a VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HealthCheck {
     pub kind: HealthCheckKind,
-    /// The port to check. `None`: the backend's own. Programs that an address follows have none.
+    /// The port to check. `None`: the backend's own. Programs that check a VIP have none.
     pub port: Option<u16>,
     /// Time between two checks, ± 10 %. 100 ms – 1 h.
     pub interval: Duration,

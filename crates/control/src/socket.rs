@@ -9,8 +9,7 @@ use super::protocol::{
     Refusal, StatusQuery,
 };
 use kube_vip_common::os_error::OsError;
-use kube_vip_config::MAX_LEASE;
-use kube_vip_config::STATE_ROOT;
+use kube_vip_config::{MAX_LEASE, STATE_ROOT};
 use kube_vip_spread::MAX_DRAIN_TIMEOUT;
 use kube_vip_status::cluster_status::Health;
 use kube_vip_status::{NodeStatus, VipStatus, explanation, metrics, table};

@@ -13,7 +13,9 @@ use std::rc::Rc;
 pub struct NodeId(Rc<str>);
 
 /// A random number that identifies one process of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct RunId(pub [u64; 2]);
 
 /// Identifies a session. A voter never uses the same one twice.

@@ -5,9 +5,7 @@ pub mod keeper_view; // what the daemon knows about the keeper
 mod link; // the daemon's end of the connection
 mod probe; // finds other hosts with a VIP
 mod router; // finds the router of a pair
-mod spread_check; // whether all nodes could serve a VIP
 
 pub use link::{KeeperClient, KeeperLink};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
 pub use router::{list_default_routers, locate_router, try_router};
-pub use spread_check::{check_spread, describe_spread_refusal};

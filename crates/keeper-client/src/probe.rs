@@ -16,7 +16,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns an error message if another host has the VIP, except for the cluster's own
-/// `members`. Blocks for up to `PROBE_TIMEOUT` for each VIP that it probes.
+/// `members`. Blocks for up to `PROBE_TIMEOUT` for each address that it probes.
 pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -> Option<String> {
     // If this process isn't allowed to probe, the address counts as free.
     let mac = find_owner(interface, address)?;
@@ -36,7 +36,7 @@ pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
 }
 
 /// Returns the first other host that answers for a VIP within `PROBE_TIMEOUT`.
-pub(super) fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
+fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
     let probe = OwnerProbe::open(interface, address).ok()?;
     probe.collect_answers(PROBE_TIMEOUT, 1).first().copied()
 }

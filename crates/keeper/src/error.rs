@@ -1,9 +1,9 @@
 //! The error that prevents the keeper or `kube-vip node cleanup` from starting.
 
-use std::fmt;
 use std::io;
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 pub struct KeeperOpenError {
     /// Decides the exit code.
     pub kind: KeeperOpenErrorKind,
@@ -35,11 +35,5 @@ impl KeeperOpenError {
             Some(capability) => Self::new(kind, format!("can't {task}: {e} (needs {capability})")),
             None => Self::new(kind, format!("can't {task}: {e}")),
         }
-    }
-}
-
-impl fmt::Display for KeeperOpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }

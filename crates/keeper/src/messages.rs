@@ -189,20 +189,31 @@ impl RemovalReason {
 }
 
 /// Why a hold did not begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefusalReason {
     /// Another program has added the address to this host.
+    #[error("another program has added it to this host; remove it first (`ip address del`)")]
     Foreign,
     /// This hold has ended. Only a newer one may begin.
+    #[error("this permission has already ended")]
     AlreadyEnded,
+    #[error("kube-vip is stopping")]
     Stopping,
+    #[error("the interface does not exist")]
     NoInterface,
     /// The address isn't in the configuration file that the keeper read last.
+    #[error(
+        "it isn't in the configuration that the keeper process has read; reload or restart kube-vip"
+    )]
     NotConfigured,
     /// The hold had begun, but the address disappeared and could not be put back for the length of a
     /// hold.
+    #[error(
+        "another program on this host keeps removing it, or the kernel refuses to add it again"
+    )]
     KeepsDisappearing,
     /// The kernel refused to add the VIP. Contains the OS error number, e.g. EPERM.
+    #[error("the kernel refused it: {}", io::Error::from_raw_os_error(*.0))]
     Kernel(i32),
 }
 
@@ -239,31 +250,9 @@ impl fmt::Display for RemovalReason {
             Self::Refused => "it could not be added",
             Self::NotConfigured => "it was removed from the configuration",
             Self::KeeperUnresponsive => {
-                "the keeper process doesn't respond, so the kernel blocked the address"
+                "the keeper process doesn't respond, so the kernel blocked the VIP"
             }
         })
-    }
-}
-
-impl fmt::Display for RefusalReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Foreign => f.write_str(
-                "another program has added it to this host; remove it first (`ip address del`)",
-            ),
-            Self::AlreadyEnded => f.write_str("this permission has already ended"),
-            Self::Stopping => f.write_str("kube-vip is stopping"),
-            Self::NoInterface => f.write_str("the interface does not exist"),
-            Self::NotConfigured => f.write_str(
-                "it isn't in the configuration that the keeper process has read; reload or restart kube-vip",
-            ),
-            Self::KeepsDisappearing => f.write_str(
-                "another program on this host keeps removing it, or the kernel refuses to add it again",
-            ),
-            Self::Kernel(errno) => {
-                write!(f, "the kernel refused it: {}", io::Error::from_raw_os_error(*errno))
-            }
-        }
     }
 }
 
@@ -271,7 +260,7 @@ impl fmt::Display for KernelTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Add => "add the VIP",
-            Self::Renew => "renew the lifetime of the address",
+            Self::Renew => "renew the lifetime of the VIP",
             Self::Remove => "remove the VIP",
             Self::Dump => "list the addresses of this host",
             Self::Redirect => "translate the ports of `redirect` (needs the kernel modules nft_nat, nft_ct, nft_fib and nft_socket)",

@@ -4,13 +4,13 @@
 //! be removed in time. The daemon logs its reports, and the [worker](crate::worker) writes the tables.
 
 mod actions; // carries out what the decisions return
-mod address;
+mod address; // one VIP
 mod events; // waits, and passes on what has happened
 mod fencing; // connects the addresses with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
-mod router; // frames to and from the router of a pair // one VIP
+mod router; // frames to and from the router of a pair
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
 use crate::deadline_thread::DeadlineKeeper;

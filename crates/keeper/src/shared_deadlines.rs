@@ -64,7 +64,7 @@ impl SharedDeadlines {
         Instant::from_nanos(self.words(source).followed.load(SeqCst) & !READING_BIT)
     }
 
-    /// Passes the deadline and the newest withdrawn hold to `healthCheck`, which returns the time that
+    /// Passes the deadline and the newest withdrawn hold to `follow`, which returns the time that
     /// the keeper follows from now on. For the keeper.
     pub fn read(&self, source: HoldSource, follow: impl FnOnce(Deadline, HoldId) -> Instant) {
         let words = self.words(source);

@@ -52,7 +52,7 @@ pub(crate) async fn ask_as_client(
 ) -> Option<String> {
     let config = node.config();
     let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
-        return Some("an address that its configuration lacks".to_owned());
+        return Some("a VIP that its configuration lacks".to_owned());
     };
     for port in ClientPort::list(&config, vip, chosen) {
         if let Err(why) = ask_patiently(&port, address).await {

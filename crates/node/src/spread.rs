@@ -11,7 +11,6 @@ use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
-use kube_vip_keeper_client::describe_spread_refusal;
 use kube_vip_spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
@@ -347,4 +346,13 @@ fn server_status(table: &SlotTable) -> Vec<ServerStatus> {
         servers.insert(servers.partition_point(|other| other.node < server.node), server);
     }
     servers
+}
+
+/// Explains why the kernel has refused the rules for `spread`.
+fn describe_spread_refusal(errno: u32) -> String {
+    format!(
+        "its kernel refuses the rules for `spread` ({}). They need the modules nft_dup_ipv4 or nft_dup_ipv6, \
+         nft_hash, nft_limit, nft_ct and nft_nat, and don't work in a container with its own users",
+        std::io::Error::from_raw_os_error(errno as i32)
+    )
 }

@@ -109,7 +109,7 @@ fn explain_isolation(s: &NodeStatus) -> Option<String> {
 /// Returns why this node can't take part although the others may run, and what to do.
 pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
     if let Some(address) = s.lost_address.as_ref().filter(|_| !s.quorum) {
-        // Network managers remove the VIPs of an interface without a link.
+        // Network managers remove the addresses of an interface without a link.
         if let Some(a) = s.vips.iter().find(|a| a.link_down && !a.interface_missing) {
             return Some(format!("{}. Another node may have the VIP", explain_no_link(a)));
         }

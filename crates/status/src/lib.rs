@@ -53,16 +53,8 @@ pub struct NodeStatus {
     pub witness: bool,
     /// This node's own IP address, if the machine doesn't have it any more.
     pub lost_address: Option<String>,
-    /// Parts of this node that don't work, such as the status page, each with the reason.
-    pub failed_components: Vec<String>,
-    /// MAC address of another machine that uses this node's own IP address.
-    pub duplicate_node: Option<String>,
-    /// How late the daemon reacted to a deadline at most in the last minute, in ms. `None` if it
-    /// isn't measured.
-    pub loop_delay_ms: Option<u64>,
-    /// How late it reacted to the latest deadline, in µs. On a leader, this is the delay of the
-    /// last heartbeat.
-    pub last_delay_us: Option<u64>,
+    /// How late the daemon reacted to a deadline at most in the last minute, in ms.
+    pub loop_delay_ms: u64,
     /// Milliseconds since the daemon started.
     pub uptime_ms: u64,
     /// False if the state directory can't be written.
@@ -125,23 +117,17 @@ pub struct VipStatus {
     pub gains: u64,
     /// For how many ms it was silent on this node without a move, by cause.
     pub silent_ms: BTreeMap<String, u64>,
-    /// True if this node could have it now.
-    pub fit: bool,
     /// Why this node can't have it.
     pub obstacle: Option<String>,
     /// True if its interface has no link on this node, or is missing.
     pub link_down: bool,
     /// True if there is no interface with this name any more.
     pub interface_missing: bool,
-    /// True if another program added it to this machine.
-    pub foreign: bool,
     /// Why its clients get no answer from this node, or would get none.
     pub service_problem: Option<String>,
     /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
     /// more.
     pub fence_armed: bool,
-    /// Why the kernel can't do that. `None` if it can, or if it wasn't tried yet.
-    pub fence_problem: Option<String>,
     /// How often another machine has claimed it.
     pub conflicts: u64,
     /// MAC address of that machine. Set if this node has the VIP, or if no node takes it
@@ -151,8 +137,6 @@ pub struct VipStatus {
     pub hook_failures: u64,
     /// With `spread`: the nodes that serve its clients, or want to. Sorted by name.
     pub servers: Vec<ServerStatus>,
-    /// Why this node can't serve clients while another node has the VIP. `None` without `spread`.
-    pub spread_problem: Option<String>,
     /// `None` unless a Lease in Kubernetes chooses its holder.
     pub lease: Option<LeaseStatus>,
 }
@@ -231,8 +215,6 @@ pub struct ChangeStatus {
 pub struct BalancerStatus {
     pub name: String,
     pub listen: String,
-    /// How backends are chosen: `roundRobin`, `leastConnections` or `sourceHash`.
-    pub policy: String,
     pub serving: bool,
     pub open: u64,
     /// Connections accepted since the start.
@@ -243,17 +225,17 @@ pub struct BalancerStatus {
     pub bytes_in: u64,
     /// Bytes from backends to clients.
     pub bytes_out: u64,
-    /// One entry per VIP of a backend, in the order of the configuration. After them come
+    /// One entry per address of a backend, in the order of the configuration. After them come
     /// backends that were removed but still have open connections.
     pub backends: Vec<BackendStatus>,
 }
 
-/// One VIP of a backend and its counters.
+/// One address of a backend and its counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackendStatus {
     pub address: String,
-    /// The host name in the configuration, if it isn't a VIP.
+    /// The host name in the configuration, if it isn't an IP address.
     pub host: Option<String>,
     pub state: BackendState,
     pub why: Option<String>,
@@ -270,7 +252,7 @@ pub struct BackendStatus {
 
 /// The state of a backend. Nodes send it to each other by its name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "String", into = "&str")]
+#[serde(rename_all = "camelCase")]
 pub enum BackendState {
     Up,
     /// Health checks fail, or the last connect failed.
@@ -278,6 +260,7 @@ pub enum BackendState {
     /// Removed from the configuration. Open connections continue.
     Draining,
     #[default]
+    #[serde(other, rename = "")]
     Unknown,
 }
 
@@ -289,19 +272,6 @@ impl BackendState {
             Self::Draining => "draining",
             Self::Unknown => "",
         }
-    }
-}
-
-impl From<BackendState> for &str {
-    fn from(state: BackendState) -> Self {
-        state.name()
-    }
-}
-
-impl From<String> for BackendState {
-    fn from(name: String) -> Self {
-        let known = [Self::Up, Self::Down, Self::Draining];
-        known.into_iter().find(|state| state.name() == name).unwrap_or_default()
     }
 }
 

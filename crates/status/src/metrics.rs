@@ -39,7 +39,7 @@ impl Metrics {
         add("quorum", s.quorum.into(), "More than half of the nodes are connected");
         add("cordoned", s.cordoned.into(), "This node gets no VIP until kube-vip uncordon");
         add("disk_writable", s.disk_ok.into(), "The state directory can be written");
-        add("delay_seconds", s.loop_delay_ms.unwrap_or_default(), "The longest delay of a timer in the last minute");
+        add("delay_seconds", s.loop_delay_ms, "The longest delay of a timer in the last minute");
         add("start_time_seconds", (s.at * 1000).saturating_sub(s.uptime_ms), "Start of this node, since 1970");
         if let Some(redundancy) = &s.redundancy {
             add("survives_failure", redundancy.is_safe.into(), "Clients get an answer at each VIP, whichever node fails");
@@ -148,7 +148,7 @@ mod tests {
             version: "0.1.0".into(),
             at: 1_000,
             uptime_ms: 1_500,
-            loop_delay_ms: Some(7),
+            loop_delay_ms: 7,
             redundancy: Some(Redundancy { is_safe: true, text: String::new() }),
             peers: vec![MachineStatus { id: "pi2".into(), ..Default::default() }],
             vips: vec![moved, address("fd00::100")],

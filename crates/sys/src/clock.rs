@@ -14,12 +14,8 @@ use std::time::{Duration, SystemTime};
 pub use kube_vip_holds::Instant;
 
 pub fn now() -> Instant {
-    Instant::from_nanos(read_nanos(time::ClockId::CLOCK_BOOTTIME))
-}
-
-fn read_nanos(clock: time::ClockId) -> u64 {
-    let time = clock.now().expect("these clocks exist since Linux 2.6.39");
-    Duration::from(time).as_nanos() as u64
+    let time = time::ClockId::CLOCK_BOOTTIME.now().expect("this clock exists since Linux 2.6.39");
+    Instant::from_nanos(Duration::from(time).as_nanos() as u64)
 }
 
 /// Returns the time since 1970 on the wall clock, only for people to read.
@@ -43,11 +39,6 @@ pub fn wall_time() -> Duration {
 /// Formats a time since 1970 like `2026-11-22T18:36:58.123Z`.
 pub fn format_utc(since_1970: Duration) -> String {
     humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since_1970).to_string()
-}
-
-/// Returns microseconds on CLOCK_MONOTONIC, which service managers use (sd_notify(3)).
-pub fn monotonic_usec() -> u64 {
-    read_nanos(time::ClockId::CLOCK_MONOTONIC) / 1000
 }
 
 /// A timer on CLOCK_BOOTTIME. If its instant passes while the machine is suspended, it fires right

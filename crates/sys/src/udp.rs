@@ -57,13 +57,8 @@ pub fn discard_errors(fd: BorrowedFd<'_>) {
     while recv(fd.as_raw_fd(), &mut [], MsgFlags::MSG_ERRQUEUE).is_ok() {}
 }
 
-/// Returns the interface index of a link-local address, or 0.
-pub fn interface_index(address: SocketAddr) -> u32 {
-    if let SocketAddr::V6(address) = address { address.scope_id() } else { 0 }
-}
-
 /// The two ends of a datagram that arrived at a socket from [`bind`], or of the reply to it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoints {
     /// The other machine. Its scope ID is set if either address is link-local.
     pub peer: SocketAddr,
@@ -115,7 +110,7 @@ pub fn send(fd: BorrowedFd<'_>, datagram: &[u8], endpoints: Endpoints) -> io::Re
         }
         IpAddr::V6(source) => {
             let ipi6_addr = libc::in6_addr { s6_addr: source.octets() };
-            let ipi6_ifindex = interface_index(endpoints.peer);
+            let ipi6_ifindex = peer.as_sockaddr_in6().map_or(0, |peer| peer.scope_id());
             send_with(&[ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo {
                 ipi6_addr,
                 ipi6_ifindex,

@@ -188,7 +188,9 @@ mod tests {
 
     fn translate_words(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        translate_manifest_args(&args).map(|flags| flags.join(" ")).map_err(|failure| failure.0)
+        translate_manifest_args(&args)
+            .map(|flags| flags.join(" "))
+            .map_err(|failure| failure.to_string())
     }
 
     #[test]

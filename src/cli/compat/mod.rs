@@ -4,7 +4,7 @@
 mod go_program; // the flags and environment variables of the Go program of the same name
 
 use super::args::format_flag;
-use super::{Failure, ProgramExit, flags};
+use super::{Failure, flags};
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConfig};
 use std::path::Path;
 
@@ -40,14 +40,14 @@ pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
 }
 
 /// If this is the command of a Pod of the Go program, replaces this process by the `start` that
-/// means the same. Returns the exit code if that fails.
-pub(super) fn run_manager(args: &[String]) -> Option<ProgramExit> {
-    match args.split_first()? {
+/// means the same.
+pub(super) fn run_manager(args: &[String]) -> Result<(), Failure> {
+    match args.split_first() {
         #[cfg(feature = "kubernetes")]
-        (command, args) if command == "manager" || command == "service" => {
-            Some(go_program::manager::run(args))
+        Some((command, args)) if command == "manager" || command == "service" => {
+            go_program::manager::run(args)
         }
-        _ => None,
+        _ => Ok(()),
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
 
     fn run(line: &str) -> Result<String, String> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let args = translate(&to_args(&words)).map_err(|failure| failure.0)?;
+        let args = translate(&to_args(&words)).map_err(|failure| failure.to_string())?;
         match CliArgs::from_args(&["kube-vip"], &as_words(&args)) {
             Err(exit) if exit.status.is_err() && args != ["--version"] => Err(exit.output),
             _ => Ok(args.join(" ")),

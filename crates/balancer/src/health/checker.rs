@@ -39,7 +39,7 @@ pub enum HealthFinding<'a> {
     Up,
     /// The service doesn't work, for this reason. Reported again when the reason changes.
     Down(&'a str),
-    /// `true` while the service is unreliable: an address that follows it may stay on this node,
+    /// `true` while the service is unreliable: its VIP may stay on this node,
     /// but none should move here. Reported after each check.
     InDoubt(bool),
 }
@@ -77,7 +77,7 @@ pub struct RequestedCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CheckSubject {
     Backend(CheckedBackendId),
-    /// A service on this node that an address follows: the address and the key in `healthCheck`.
+    /// A service on this node: its VIP, and the key in `healthCheck`.
     Service(IpAddr, &'static str),
 }
 

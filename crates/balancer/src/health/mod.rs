@@ -1,4 +1,4 @@
-//! Health checks: regularly tests each backend, and the services that an address follows on this
+//! Health checks: regularly tests each backend, and the services of the VIPs on this
 //! node, and reports changes.
 //!
 //! ```text

@@ -4,9 +4,8 @@ use super::protocol::{self, CheckVerdict};
 use crate::proxy_protocol;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_spread::SpreadPort;
-use kube_vip_sys::programs;
 use kube_vip_sys::reactor::{self, AsyncFd};
-use kube_vip_sys::{error_text, host, tcp, udp};
+use kube_vip_sys::{error_text, host, programs, tcp, udp};
 use smol::future::or;
 use smol::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use socket2::{Domain, Socket, Type};
@@ -24,13 +23,13 @@ pub(crate) const ONLY_AT_NODE_ADDRESS: &str = "it runs, but doesn't answer at th
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HealthProbe {
-    pub(super) check: HealthCheck,
+    pub check: HealthCheck,
     /// Port 0 for a program that needs no address.
-    pub(super) to: SocketAddr,
-    /// This node's address, for a service that an address follows.
-    pub(super) node_address: Option<IpAddr>,
+    pub to: SocketAddr,
+    /// This node's address, for a health check of a VIP.
+    pub node_address: Option<IpAddr>,
     /// Version of the PROXY protocol header that the service expects first.
-    pub(super) proxy_version: Option<ProxyVersion>,
+    pub proxy_version: Option<ProxyVersion>,
 }
 
 #[derive(Debug, PartialEq, Eq)]

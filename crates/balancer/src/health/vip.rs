@@ -1,4 +1,4 @@
-//! Checks of the services that addresses follow on this node.
+//! The health checks of VIPs, which test services on this node.
 
 use super::checker::{CheckSubject, RequestedCheck};
 use super::probe::{HealthProbe, ProbeOutcome};
@@ -8,7 +8,7 @@ use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-/// Returns the checks of the services that `address` follows on this node.
+/// Returns the health checks of the VIP `address`.
 ///
 /// `was_up` returns true if the service with this key has worked so far.
 pub(crate) fn build_vip_checks(
@@ -27,7 +27,7 @@ pub(crate) fn build_vip_checks(
     build_vip_probes(address, health_check, node_address).map(request_check).collect()
 }
 
-/// Checks once each service that an address follows, and returns the problems.
+/// Runs each health check of the VIPs once, and returns the problems.
 ///
 /// Skips programs, because the caller may have more permissions than they should run with. Stops after a
 /// few seconds, because the user waits.

@@ -29,11 +29,10 @@ use kube_vip_status::BackendState;
 pub(crate) use merge::{PoolChanges, ResolvedHosts};
 pub(crate) use policy::hash_client;
 
-use super::client_address::ClientAddress;
 use kube_vip_config::{BackendTarget, BalancePolicy};
 use kube_vip_sys::clock::Instant;
 use policy::{BackendCandidate, pick_candidate};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// A slot number that no backend has.
 pub(crate) const NO_BACKEND_SLOT: u16 = u16::MAX;
@@ -42,7 +41,7 @@ pub(crate) const NO_BACKEND_SLOT: u16 = u16::MAX;
 #[derive(Debug)]
 pub(crate) struct PickRequest<'a> {
     pub now: Instant,
-    pub client: &'a ClientAddress,
+    pub client: IpAddr,
     /// Backends that this connection has tried. The chosen one is added.
     pub tried: &'a mut TriedBackends,
 }
@@ -214,7 +213,7 @@ impl BackendPool {
         } else {
             candidates.clear();
             candidates.extend((0..len).filter_map(candidate));
-            pick_candidate(*balance, slots, candidates, *has_equal_weights, request.client)
+            pick_candidate(*balance, slots, candidates, request.client)
         };
         let picked = picked?;
         if tried.is_empty() {

@@ -47,7 +47,7 @@ fn a_reload_keeps_sockets_and_connections() {
     })
     .expect("the new port is free");
     echoes(&mut c);
-    let s = rig.ask(|c| c.counters());
+    let s = rig.ask(counters);
     assert_eq!(
         (s[0].listen.clone(), s[1].name.as_str()),
         (format!("[::]:{more}"), "renamed"),
@@ -66,7 +66,7 @@ fn a_reload_keeps_sockets_and_connections() {
     }
     drop(c);
     let end = Instant::now() + LONG;
-    while rig.ask(|c| c.counters()).remove(1).backends.len() > 1 {
+    while rig.ask(counters).remove(1).backends.len() > 1 {
         assert!(Instant::now() < end, "one that is empty is listed no more");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -77,7 +77,7 @@ fn a_reload_that_cannot_open_all_changes_nothing() {
     let rig = Rig::new(&[backend(echo)]);
     let taken = TcpListener::bind("[::]:0").expect("bind");
     let (port, free) = (taken.local_addr().expect("address").port(), free_port());
-    let before = rig.ask(|c| c.counters());
+    let before = rig.ask(counters);
     let both = vec![
         balancer(free, false, &[unused_address()]),
         balancer(port, false, &[unused_address()]),
@@ -88,7 +88,7 @@ fn a_reload_that_cannot_open_all_changes_nothing() {
         problem.starts_with(&format!("balancer b{port}: can't listen on [::]:{port}")),
         "{problem}"
     );
-    assert_eq!(rig.ask(|c| c.counters()), before);
+    assert_eq!(rig.ask(counters), before);
     assert!(TcpStream::connect(("127.0.0.1", free)).is_err(), "the free one is closed again");
     echoes(&mut rig.connect());
 }
@@ -116,7 +116,7 @@ fn connections_of_a_removed_balancer_continue() {
     rig.ask(|c| apply(c, Vec::new()).expect("nothing to open"));
     echoes(&mut old);
     assert!(TcpStream::connect(("127.0.0.1", rig.ports[0])).is_err(), "nobody listens there");
-    assert_eq!(rig.ask(|c| c.counters()), []);
+    assert_eq!(rig.ask(counters), []);
     drop(old);
     let end = Instant::now() + LONG;
     while rig.ask(|c| c.engine().open_connections()) > 0 {

@@ -8,12 +8,11 @@ use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::reactor;
-use smol::future::poll_once;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
-use std::pin::pin;
+use std::rc::Rc;
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -77,13 +76,17 @@ pub fn wanted(balancers: Vec<BalancerConfig>) -> ForwarderConfig {
 }
 
 /// Applies a configuration with these balancers, completely or not at all.
-pub fn apply(forwarder: &Forwarder, balancers: Vec<BalancerConfig>) -> Result<(), ListenError> {
+pub fn apply(forwarder: &Rc<Forwarder>, balancers: Vec<BalancerConfig>) -> Result<(), ListenError> {
     forwarder.apply_config(wanted(balancers)).map(|()| pass_first_checks(forwarder))
 }
 
+pub fn counters(forwarder: &Rc<Forwarder>) -> Vec<BalancerStatus> {
+    forwarder.engine().counters()
+}
+
 /// Lets all backends that wait for their first check pass it.
-pub fn pass_first_checks(forwarder: &Forwarder) {
-    for balancer in forwarder.counters() {
+pub fn pass_first_checks(forwarder: &Rc<Forwarder>) {
+    for balancer in counters(forwarder) {
         for backend in balancer.backends.iter().filter(|it| it.state.name().is_empty()) {
             let id = member(&balancer.name, backend.address.parse().expect("an address"));
             forwarder.engine().on_health_result(&id, true, "");
@@ -114,32 +117,36 @@ impl Rig {
             b.listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("an address")
         };
         rig.ask(pass_first_checks);
-        rig.ports = rig.ask(Forwarder::counters).iter().map(port).collect();
+        rig.ports = rig.ask(counters).iter().map(port).collect();
         rig
     }
 
     /// Runs `ask` on the forwarder's thread and returns its result.
-    pub fn ask<T: Send + 'static>(&self, ask: impl FnOnce(&Forwarder) -> T + Send + 'static) -> T {
-        reactor::block_on(self.control.query_forwarder(ask))
+    pub fn ask<T: Send + 'static>(
+        &self,
+        ask: impl FnOnce(&Rc<Forwarder>) -> T + Send + 'static,
+    ) -> T {
+        reactor::block_on(self.control.call(async |forwarder| ask(&forwarder)))
             .expect("epoll works")
             .expect("the forwarder answers")
     }
 
     /// Runs `work` on the forwarder's thread without waiting for it.
-    pub fn tell(&self, work: impl FnOnce(&Forwarder) + Send + 'static) {
-        smol::future::block_on(poll_once(pin!(self.control.query_forwarder(work))));
+    pub fn tell(&self, work: impl FnOnce(&Rc<Forwarder>) + Send + 'static) {
+        // Dropping it would cancel the work.
+        std::mem::forget(self.control.call(async |forwarder| work(&forwarder)));
     }
 
     /// Reports that the address is held from now on, or was lost.
     pub fn hold(&self, yes: bool) {
         match yes {
             true => self.control.start_serving(VIP),
-            false => reactor::block_on(self.control.stop_serving(VIP)).expect("epoll works"),
+            false => _ = reactor::block_on(self.control.stop_serving(VIP)).expect("epoll works"),
         }
     }
 
     pub fn counters(&self) -> BalancerStatus {
-        self.ask(Forwarder::counters).remove(0)
+        self.ask(counters).remove(0)
     }
 
     pub fn connect(&self) -> TcpStream {

@@ -1,6 +1,5 @@
 //! UDP: each client has a session with one backend, and replies come from the address that it used.
 use super::rig::*;
-use kube_vip_balancer::Forwarder;
 use kube_vip_config::{BalancePolicy, BalancerConfig, BindAddress, HealthCheck, HealthCheckKind};
 use kube_vip_status::BackendState;
 use std::collections::BTreeSet;
@@ -239,11 +238,7 @@ fn tcp_and_udp_share_a_port_and_a_reload_keeps_both() {
     let (c, t) = (client([127, 0, 0, 1], port), rig.connect());
     assert_eq!(ask(&c, b"x").0, 'u');
     rig.ask(move |f| apply(f, both())).expect("nothing is in the way");
-    assert_eq!(
-        (ask(&c, b"x").0, rig.ask(Forwarder::counters)[1].accepted),
-        ('u', 1),
-        "the session went on"
-    );
+    assert_eq!((ask(&c, b"x").0, rig.ask(counters)[1].accepted), ('u', 1), "the session went on");
     check_echo(&Pattern::new(3), t, 0, 1000);
     rig.ask(move |f| apply(f, vec![both().remove(0)])).expect("one less");
     let refused = || {

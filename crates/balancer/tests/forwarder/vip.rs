@@ -1,6 +1,6 @@
 //! Listeners on the VIP accept connections only while this node holds it.
 use super::rig::*;
-use kube_vip_balancer::{Forwarder, ForwarderConfig};
+use kube_vip_balancer::ForwarderConfig;
 use kube_vip_config::{BalancerConfig, BindAddress};
 use kube_vip_sys::reactor;
 use std::io::{ErrorKind, Read, Write};
@@ -115,7 +115,7 @@ fn each_address_has_its_own_clients() {
     while !refused(one) {
         assert!(Instant::now() < end, "nobody listens where nothing floats any more");
     }
-    let listen: Vec<_> = rig.ask(Forwarder::counters).into_iter().map(|b| b.listen).collect();
+    let listen: Vec<_> = rig.ask(counters).into_iter().map(|b| b.listen).collect();
     assert_eq!(listen[0], format!("127.0.0.2:{port}, 127.0.0.3:{port}"));
     assert!(listen[2].starts_with("127.0.0.2:") && !listen[2].contains(','), "{listen:?}");
 }

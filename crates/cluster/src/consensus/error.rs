@@ -15,11 +15,9 @@ pub enum StorageError {
     #[error("can't {action} {}: {error} ({})", path.display(), advice(error))]
     Io { action: &'static str, path: PathBuf, error: io::Error },
     #[error(
-        "the state directory {} is in use by {}: stop that one, or set stateDir to another directory",
-        path.display(),
-        pid.map_or("another process".into(), |pid| format!("process {pid}"))
+        "the state directory {0} is in use by another process: stop that one (`sudo fuser {0}` shows it), or set stateDir to another directory"
     )]
-    InUse { path: PathBuf, pid: Option<u32> },
+    InUse(PathBuf),
     #[error(
         "the state directory {} belongs to node {owner}, but this is node {node}: set stateDir to \
          another directory, or delete this one if {owner} no longer exists",

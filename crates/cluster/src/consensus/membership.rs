@@ -1,7 +1,7 @@
 //! Creates the list of members, and adapts it to the configuration.
 
 use super::membership_rules::{self, MembershipChange};
-use super::raft_supervisor::{RaftSupervisor, run_to_completion};
+use super::raft_supervisor::{Consensus, run_to_completion};
 use super::recovery::{RecoveryAction, must_yield};
 use super::store::Raft;
 use super::types::{
@@ -62,7 +62,7 @@ impl MembershipHistory {
     }
 }
 
-impl RaftSupervisor {
+impl Consensus {
     /// Runs until this node stops.
     pub(crate) async fn maintain_membership(self: Rc<Self>) {
         let (mut history, mut interval) = (None, FIRST_MEMBERSHIP_INTERVAL);
@@ -83,7 +83,7 @@ impl RaftSupervisor {
     }
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
-    pub(crate) async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
+    pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
         let mut ids = self.configured_ids();
         ids.extend(
             self.client

@@ -25,6 +25,7 @@ mod validate; // rejects data that would crash openraft
 
 pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
+pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
@@ -33,9 +34,8 @@ pub use types::{
 
 use kube_vip_holds::{EntryId, Instant, Members, NodeId};
 use kube_vip_status::RaftRole;
-use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
-use raft_supervisor::RaftSupervisor;
-use std::collections::{BTreeMap, BTreeSet};
+use kube_vip_sys::runtime::{LocalFuture, now, sleep};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -108,40 +108,10 @@ impl RaftStatus {
     }
 }
 
-/// This node's part in the consensus. Clones share the same state.
-#[derive(Clone)]
-pub struct Consensus(Rc<RaftSupervisor>);
-
 impl Consensus {
-    /// Opens the state directory and starts raft on the current executor.
-    ///
-    /// If there is a log already, this also succeeds if the disk can't be written. Until it can,
-    /// this node only reads what was agreed on.
-    ///
-    /// # Errors
-    /// The directory can't be used.
-    pub async fn start(
-        settings: ConsensusSettings,
-        transport: Rc<dyn ConsensusTransport>,
-    ) -> Result<Self, StorageError> {
-        let supervisor = RaftSupervisor::start(settings, transport).await?;
-        spawn(supervisor.clone().keep_running());
-        spawn(supervisor.clone().maintain_membership());
-        Ok(Self(supervisor))
-    }
-
-    /// Answers a member's request. Refuses requests that would crash openraft.
-    pub async fn handle_request(
-        &self,
-        from: &NodeId,
-        request: ConsensusRequest,
-    ) -> ConsensusResponse {
-        self.0.handle_request(from, request).await
-    }
-
     /// Returns the newest list of members, committed or not. It is empty until this node has the log.
     pub fn members(&self) -> Members {
-        let client = &self.0.client;
+        let client = &self.client;
         // The only bootstrap node keeps its addresses until it has continued its log.
         let may_use = client.has_current_log() || client.bootstraps_alone();
         if may_use { client.store.members() } else { Members::default() }
@@ -150,7 +120,7 @@ impl Consensus {
     /// Returns the bootstrap that the log belongs to. If the log has caught up, also the last committed
     /// voters with the index of their entry: none while they change.
     pub fn log_summary(&self) -> (Option<u64>, Option<(u64, BTreeSet<NodeId>)>) {
-        let store = &self.0.client.store;
+        let store = &self.client.store;
         let list = store.decisions().members;
         let voters = match list.membership().get_joint_config().as_slice() {
             [voters] => voters.clone(),
@@ -160,32 +130,23 @@ impl Consensus {
         (store.saved().bootstrap, store.has_caught_up().then_some((index, voters)))
     }
 
-    /// Asks all nodes for their state. Returns what those that answer report, including this one.
-    pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
-        self.0.query_members().await
-    }
-
     /// Returns the result of all committed log entries, also of those that only other members could
     /// write to their disks.
     pub fn state(&self) -> Rc<ClusterState> {
-        self.0.client.store.decisions().state
+        self.client.store.decisions().state
     }
 
     /// Waits until [`members`](Self::members), [`state`](Self::state) or
     /// [`raft_status`](Self::raft_status) may have changed since the last call. Only one task may
     /// use it.
     pub async fn wait_for_change(&self) {
-        self.0.client.store.wait_for_change().await;
-    }
-
-    pub fn raft_status(&self) -> RaftStatus {
-        self.0.raft_status()
+        self.client.store.wait_for_change().await;
     }
 
     /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
     pub fn is_permanent_learner(&self) -> bool {
-        self.0.client.configured.borrow().voter_choice.is_some()
-            && self.members().others.contains(&self.0.client.me)
+        self.client.configured.borrow().voter_choice.is_some()
+            && self.members().others.contains(&self.client.me)
     }
 
     /// Writes a command to the log and waits until a quorum has it. If another node is the
@@ -194,12 +155,11 @@ impl Consensus {
     /// # Errors
     /// There is no leader, or no quorum answered.
     pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
-        match self.0.raft_status().leader {
+        match self.raft_status().leader {
             None => Err(WriteError::NoLeader),
-            Some(leader) if leader == self.0.client.me => self.0.write_command(command).await,
+            Some(leader) if leader == self.client.me => self.write_as_leader(command).await,
             Some(leader) => {
                 match self
-                    .0
                     .client
                     .transport
                     .send_request(&leader, ConsensusRequest::Write(command), LOG_WRITE_TIMEOUT)
@@ -232,50 +192,29 @@ impl Consensus {
     /// The leader adapts the list of members, one node at a time, as soon as a quorum has the
     /// same nodes configured.
     pub fn set_configured_members(&self, members: impl Into<ConfiguredNodes>) {
-        self.0.client.configured.replace(members.into());
-        self.0.reconfigured.notify();
-        self.0.client.store.notify_change();
-        self.0.client.membership_wakeup.notify();
+        self.client.configured.replace(members.into());
+        self.reconfigured.notify();
+        self.client.store.notify_change();
+        self.client.membership_wakeup.notify();
     }
 
     /// If the leader chooses the voters, it chooses others as soon as it has asked this node. Returns
     /// how long that takes at most.
     pub fn give_up_vote(&self) -> Duration {
-        self.0.is_leaving.set(true);
-        self.0.client.membership_wakeup.notify();
-        self.0.longest_lease.get() * 3 + ELECTION_TIMEOUT
+        self.is_leaving.set(true);
+        self.client.membership_wakeup.notify();
+        self.longest_lease.get() * 3 + ELECTION_TIMEOUT
     }
 
     /// Changes [`ConsensusSettings::longest_lease`].
     pub fn set_longest_lease(&self, lease: Duration) {
-        self.0.longest_lease.set(lease);
-    }
-
-    /// Returns true if this node follows a leader, or is one that a quorum follows.
-    pub fn has_leader(&self) -> bool {
-        self.0.has_leader()
+        self.longest_lease.set(lease);
     }
 
     /// Returns true if the members can't agree on anything any more, although most of them have been
     /// running `since` then. Then [`recover`](Self::recover) is needed.
     pub fn is_stuck(&self, since: Instant) -> bool {
-        self.0.leaderless_time().min(now() - since) > STUCK_TIMEOUT
-    }
-
-    /// Returns what `kube-vip node recover` would do. Changes nothing.
-    ///
-    /// # Errors
-    /// Why it isn't possible, and what to do instead.
-    pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
-        self.0.plan_recovery().await
-    }
-
-    /// Carries out such a plan, and returns a description of it.
-    ///
-    /// # Errors
-    /// The plan is outdated, or the disk can't be written.
-    pub async fn recover(&self, plan: RecoveryAction) -> Result<String, RecoveryError> {
-        self.0.recover(plan).await
+        self.leaderless_time().min(now() - since) > STUCK_TIMEOUT
     }
 
     /// Writes the vote and the log again, after somebody has deleted them.
@@ -283,11 +222,6 @@ impl Consensus {
     /// # Errors
     /// The disk can't be written.
     pub async fn save_again(&self) -> Result<(), StorageError> {
-        self.0.client.store.save_all().await
-    }
-
-    /// Stops raft and waits until everything is on the disk.
-    pub async fn stop(&self) {
-        self.0.stop().await;
+        self.client.store.save_all().await
     }
 }

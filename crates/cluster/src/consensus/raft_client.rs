@@ -30,7 +30,7 @@ pub(crate) struct RaftClient {
     pub store: RaftStore,
     /// The nodes that should belong to the cluster.
     pub configured: RefCell<ConfiguredNodes>,
-    pub refusals: RefusalLog,
+    pub refusals: LogOnce<(NodeId, RaftRefusal)>,
     /// Wakes the task that maintains the list of members.
     pub membership_wakeup: Notify,
 }
@@ -50,19 +50,10 @@ impl RaftClient {
     }
 }
 
-/// Logs refused data once per member and reason.
-pub(crate) struct RefusalLog(LogOnce<(NodeId, RaftRefusal)>);
-
-impl Default for RefusalLog {
-    fn default() -> Self {
-        Self(LogOnce::new(Duration::from_secs(600), 64))
-    }
-}
-
-impl RefusalLog {
+impl RaftClient {
     /// Logs a refusal if it is new. Returns the text for the sender.
     pub(crate) fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
-        if self.0.should_log(now(), (from.clone(), reason)) {
+        if self.refusals.should_log(now(), (from.clone(), reason)) {
             warn!(
                 "refused data for the members' log from {from}: {reason} (is its state directory damaged?)"
             );
@@ -109,7 +100,7 @@ impl RaftPeer {
         let why = match result.map(|response| (response.refusal_reason(), parse_response(response)))
         {
             Ok((_, Ok(answer))) => return Ok(answer),
-            Ok((_, Err(Some(reason)))) => self.client.refusals.log_refusal(&self.target, reason),
+            Ok((_, Err(Some(reason)))) => self.client.log_refusal(&self.target, reason),
             Ok((Some(why), _)) => why,
             Ok((None, _)) => "the response does not match the request".to_string(),
             Err(why) => why.to_string(),

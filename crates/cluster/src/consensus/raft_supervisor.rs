@@ -2,7 +2,7 @@
 //! members' logs.
 
 use super::membership_rules::node_set_fingerprint;
-use super::raft_client::{RaftClient, RaftPeerFactory, RefusalLog};
+use super::raft_client::{RaftClient, RaftPeerFactory};
 use super::recovery::{RecoveryAction, quorums_overlap};
 use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
@@ -11,13 +11,14 @@ use super::types::{
     RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse, StoredMembership, Vote,
     VoteRequest,
 };
-use super::validate;
-use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
-use super::{StorageError, WriteError};
+use super::{
+    ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus, StorageError, WriteError,
+    validate,
+};
+use kube_vip_common::log_once::LogOnce;
 use kube_vip_status::RaftRole;
 use kube_vip_sys::clock::Instant;
-use kube_vip_sys::runtime::Notify;
-use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::runtime::{self, Notify, now};
 use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -39,17 +40,17 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A leader counts as lost if it was silent, or not confirmed by a quorum, for longer than this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node's member, whether or not raft is running.
-pub(crate) struct RaftSupervisor {
-    pub client: Rc<RaftClient>,
+/// This node's part in the consensus, whether or not raft is running.
+pub struct Consensus {
+    pub(super) client: Rc<RaftClient>,
     /// Notified when other nodes are configured.
-    pub reconfigured: Notify,
-    pub longest_lease: Cell<Duration>,
-    pub lost_voter_timeout: Duration,
+    pub(super) reconfigured: Notify,
+    pub(super) longest_lease: Cell<Duration>,
+    pub(super) lost_voter_timeout: Duration,
     /// This node is about to stop, and wants no vote.
-    pub is_leaving: Cell<bool>,
+    pub(super) is_leaving: Cell<bool>,
     /// The nodes that answered the last query of all members.
-    pub last_answered: RefCell<BTreeSet<NodeId>>,
+    pub(super) last_answered: RefCell<BTreeSet<NodeId>>,
     /// When this node last received something from a leader whose entries it has.
     last_followed: Cell<Instant>,
     raft: RefCell<Option<Raft>>,
@@ -61,8 +62,15 @@ pub(crate) struct RaftSupervisor {
     stopping: Cell<bool>,
 }
 
-impl RaftSupervisor {
-    pub(crate) async fn start(
+impl Consensus {
+    /// Opens the state directory and starts raft on the current executor.
+    ///
+    /// If there is a log already, this also succeeds if the disk can't be written. Until it can,
+    /// this node only reads what was agreed on.
+    ///
+    /// # Errors
+    /// The directory can't be used.
+    pub async fn start(
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
     ) -> Result<Rc<Self>, StorageError> {
@@ -72,7 +80,7 @@ impl RaftSupervisor {
             transport,
             store,
             configured: RefCell::new(settings.members),
-            refusals: RefusalLog::default(),
+            refusals: LogOnce::new(Duration::from_secs(600), 64),
             membership_wakeup: Notify::default(),
         });
         let supervisor = Rc::new(Self {
@@ -94,6 +102,8 @@ impl RaftSupervisor {
         if supervisor.client.store.is_empty() && supervisor.client.has_current_log() {
             supervisor.start_raft().await?;
         }
+        runtime::spawn(supervisor.clone().keep_running());
+        runtime::spawn(supervisor.clone().maintain_membership());
         Ok(supervisor)
     }
 
@@ -128,7 +138,7 @@ impl RaftSupervisor {
     }
 
     /// Starts raft whenever it isn't running, until this node stops.
-    pub(crate) async fn keep_running(self: Rc<Self>) {
+    async fn keep_running(self: Rc<Self>) {
         while !self.stopping.get() {
             let Some(raft) = self.raft.borrow().clone() else {
                 self.start_raft_or_wait().await;
@@ -264,7 +274,8 @@ impl RaftSupervisor {
         }
     }
 
-    pub(crate) async fn stop(&self) {
+    /// Stops raft and waits until everything is on the disk.
+    pub async fn stop(&self) {
         self.stopping.set(true);
         self.client.membership_wakeup.notify();
         if let Some(raft) = self.raft() {
@@ -286,7 +297,7 @@ impl RaftSupervisor {
         self.raft().map(|raft| raft.metrics().borrow_watched().clone())
     }
 
-    pub(crate) fn raft_status(&self) -> RaftStatus {
+    pub fn raft_status(&self) -> RaftStatus {
         let metrics = self.metrics().filter(|m| m.running_state.is_ok());
         let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
         RaftStatus {
@@ -329,7 +340,8 @@ impl RaftSupervisor {
         now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
     }
 
-    pub(crate) fn has_leader(&self) -> bool {
+    /// Returns true if this node follows a leader, or is one that a quorum follows.
+    pub fn has_leader(&self) -> bool {
         self.leaderless_time() < LEADER_TIMEOUT
     }
 
@@ -345,7 +357,7 @@ impl RaftSupervisor {
         })
     }
 
-    /// Returns true if this node is new, and a running node doesn't list it at its VIP.
+    /// Returns true if this node is new, and a running node doesn't list it at its address.
     ///
     /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
     /// accepts the machine that this one replaces, and then two machines could vote in one name.
@@ -378,7 +390,7 @@ impl RaftSupervisor {
     }
 
     /// Writes a command on the leader.
-    pub(crate) async fn write_command(
+    pub(crate) async fn write_as_leader(
         &self,
         command: ClusterCommand,
     ) -> Result<EntryId, WriteError> {
@@ -403,7 +415,8 @@ impl RaftSupervisor {
         }
     }
 
-    pub(crate) async fn handle_request(
+    /// Answers a member's request. Refuses requests that would crash openraft.
+    pub async fn handle_request(
         &self,
         from: &NodeId,
         request: ConsensusRequest,
@@ -436,7 +449,7 @@ impl RaftSupervisor {
                 ConsensusResponse::Decisions(newer, self.metrics().and_then(|m| m.current_leader))
             }
             ConsensusRequest::Write(command) => {
-                ConsensusResponse::Written(self.write_command(command).await)
+                ConsensusResponse::Written(self.write_as_leader(command).await)
             }
 
             ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {
@@ -496,7 +509,7 @@ impl RaftSupervisor {
         answer_outvoted(request, saved.vote.as_ref()).or_else(|| {
             let reason =
                 validate::check_request(from, request, &saved, committed.as_ref()).err()?;
-            Some(ConsensusResponse::Refused(self.client.refusals.log_refusal(from, reason)))
+            Some(ConsensusResponse::Refused(self.client.log_refusal(from, reason)))
         })
     }
 }

@@ -12,7 +12,7 @@
 //! others are off.
 
 use super::membership_rules::time_to_outlast_holds;
-use super::raft_supervisor::RaftSupervisor;
+use super::raft_supervisor::Consensus;
 use super::types::{MemberInfo, Membership, NodeId};
 use super::{LOG_WRITE_TIMEOUT, RecoveryError};
 use kube_vip_common::text::join_all;
@@ -120,7 +120,7 @@ pub(crate) fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) 
     list.get_joint_config().iter().all(overlaps)
 }
 
-impl RaftSupervisor {
+impl Consensus {
     /// Returns the voters after a recovery: the listed nodes, or the same as before if the leader
     /// chooses them.
     pub(crate) fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
@@ -133,7 +133,11 @@ impl RaftSupervisor {
         }
     }
 
-    pub(crate) async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
+    /// Returns what `kube-vip node recover` would do. Changes nothing.
+    ///
+    /// # Errors
+    /// Why it isn't possible, and what to do instead.
+    pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let (voters, members) = (self.voters_after_recovery(), self.client.store.members());
@@ -158,7 +162,11 @@ impl RaftSupervisor {
         )
     }
 
-    pub(crate) async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
+    /// Carries out such a plan, and returns a description of it.
+    ///
+    /// # Errors
+    /// The plan is outdated, or the disk can't be written.
+    pub async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
         let list = self.client.store.newest_membership();
         if action == RecoveryAction::ContinueLog {
             // after this, no node holds a VIP according to an older list

@@ -37,6 +37,7 @@ const MAX_QUEUED_MESSAGES: usize = 100_000;
 const MAX_BATCH: usize = 64;
 
 /// The state of a connection, without its socket.
+#[derive(Default)]
 pub(crate) struct PeerConnection {
     /// The peer's process.
     pub run: RunId,
@@ -58,20 +59,7 @@ pub(crate) struct PeerConnection {
 
 impl PeerConnection {
     pub(crate) fn new(run: RunId, is_from_lower: bool, cipher: Option<Rc<Cipher>>) -> Self {
-        Self {
-            run,
-            opened_at: now(),
-            is_from_lower,
-            cipher,
-            send_queue: RefCell::default(),
-            queued: Notify::default(),
-            last_request_number: Cell::new(0),
-            pending_requests: RefCell::default(),
-            unanswered_since: Cell::new(None),
-            answer_wanted: Notify::default(),
-            shutdown_reason: Cell::new(None),
-            shutdown_requested: Notify::default(),
-        }
+        Self { run, opened_at: now(), is_from_lower, cipher, ..Self::default() }
     }
 
     /// Adds a message to the send queue. None is left out: if the queue is full, the connection ends.

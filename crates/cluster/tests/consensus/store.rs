@@ -82,7 +82,7 @@ fn an_unusable_directory_is_refused_with_a_solution() {
     SmolRuntime::run(async {
         let store = open(&state).await;
         let text = refusal(&state, "a");
-        assert!(text.contains(&format!("in use by process {}", std::process::id())), "{text}");
+        assert!(text.contains("in use by another process"), "{text}");
         drop(store);
         let text = refusal(&state, "b");
         assert!(text.contains("belongs to node a, but this is node b"), "{text}");

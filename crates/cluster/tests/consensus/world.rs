@@ -133,9 +133,11 @@ impl RuntimeEnv for Run {
 }
 
 /// Connects the members.
+type RunningMember = (Rc<Consensus>, Rc<Run>);
+
 #[derive(Default)]
 struct Net {
-    members: RefCell<BTreeMap<NodeId, (Consensus, Rc<Run>)>>,
+    members: RefCell<BTreeMap<NodeId, RunningMember>>,
     cut: RefCell<BTreeSet<NodeId>>,
     /// Some running node refuses these.
     refused: RefCell<BTreeSet<NodeId>>,
@@ -310,7 +312,7 @@ impl World {
         seen[number % seen.len()].clone()
     }
 
-    pub fn agree(&self, name: &str) -> Consensus {
+    pub fn agree(&self, name: &str) -> Rc<Consensus> {
         self.net.members.borrow()[&id(name)].0.clone()
     }
 

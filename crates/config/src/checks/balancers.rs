@@ -16,8 +16,8 @@ const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Checks load balancers, and builds their configuration.
 pub(crate) struct BalancerChecker<'a> {
-    pub(crate) file: &'a FileKeys,
-    pub(crate) diagnostics: &'a mut Diagnostics,
+    pub file: &'a FileKeys,
+    pub diagnostics: &'a mut Diagnostics,
 }
 
 impl BalancerChecker<'_> {

@@ -2,6 +2,6 @@
 //! were read.
 
 pub(crate) mod balancers; // load balancers and their backends
-mod health; // health checks of backends, and services that addresses follow
+mod health; // health checks of backends and of VIPs
 pub(crate) mod nodes; // nodes, and how they decide who has a VIP
 pub(crate) mod vips; // VIPs

@@ -28,7 +28,7 @@ pub(crate) fn check_vips(
 ) -> Vec<VipConfig> {
     let vips = &file.vip;
     if vips.is_empty() && file.services.is_none() {
-        let text = "missing; write the address to share, an unused one from the nodes' network";
+        let text = "missing; write the virtual IP, an unused address of the nodes' network";
         diagnostics.add_problem("vip", text);
     }
     if vips.len() > MAX_VIPS {

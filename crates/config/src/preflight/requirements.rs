@@ -1,8 +1,7 @@
 //! Checks whether this machine fits the configuration. Everything it needs to know is in
 //! [`MachineFacts`].
 
-use super::MachineFacts;
-use super::lan;
+use super::{MachineFacts, lan};
 use crate::diagnostics::key_path;
 use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::secret::{self, ClusterSecrets};

@@ -25,8 +25,8 @@ pub(crate) enum ServerHost {
 /// A host, optionally with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerAddress {
-    pub(crate) host: ServerHost,
-    pub(crate) port: Option<u16>,
+    pub host: ServerHost,
+    pub port: Option<u16>,
 }
 
 impl ServerAddress {
@@ -237,7 +237,7 @@ fn explain_bad_address(text: &str) -> String {
         return "has a prefix length. Write only the address".to_owned();
     }
     if text.contains('%') {
-        return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local, or set `interface` for a shared one".to_owned();
+        return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local, or set `interface` for a VIP".to_owned();
     }
     let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if digits_only || text.contains(':') {

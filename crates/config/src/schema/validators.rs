@@ -56,8 +56,8 @@ impl PortOrOwn {
 /// `true`, `false`, or the host name that a TLS handshake asks for.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TlsChoice {
-    pub(crate) is_on: bool,
-    pub(crate) host: Option<String>,
+    pub is_on: bool,
+    pub host: Option<String>,
 }
 
 impl TlsChoice {

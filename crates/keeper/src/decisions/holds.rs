@@ -7,20 +7,20 @@ use kube_vip_sys::clock::Instant;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CurrentHold {
-    pub(super) id: HoldId,
-    pub(super) source: HoldSource,
-    pub(super) ordered_at: Instant,
+    pub id: HoldId,
+    pub source: HoldSource,
+    pub ordered_at: Instant,
     /// The kernel has added the address.
-    pub(super) is_held: bool,
-    pub(super) held_since: Instant,
-    pub(super) add_attempts: u8,
+    pub is_held: bool,
+    pub held_since: Instant,
+    pub add_attempts: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EndingHold {
-    pub(super) id: HoldId,
-    pub(super) why: RemovalReason,
-    pub(super) since: Instant,
+    pub id: HoldId,
+    pub why: RemovalReason,
+    pub since: Instant,
 }
 
 impl AddressKeeper {

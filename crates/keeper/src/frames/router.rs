@@ -43,7 +43,7 @@ pub fn listen_for_router(like: IpAddr) -> std::io::Result<FrameListener> {
 /// Builds a frame from the interface with this `mac`. Returns `None` if the entry's addresses are of
 /// different families.
 ///
-/// A write asks for the router's node address. Routers may ignore an announcement, but not that.
+/// A write asks for the router's own address. Routers may ignore an announcement, but not that.
 pub fn build_for_router(
     content: RouterFrame,
     mac: MacAddress,

@@ -1,10 +1,8 @@
 //! Tables of nf_tables as data, and the transactions that make the kernel's equal to them.
 
-mod attributes;
 pub mod syntax;
 
 use super::{netfilter_attributes, netfilter_request};
-use attributes::*;
 use kube_vip_sys::netlink::{
     Message, Netlink, Protocol, Request, attribute, find, nested, read_text, text,
 };
@@ -19,6 +17,39 @@ use syntax::{DataType, IFNAME, INTEGER, Statement};
 const MAX_ELEMENTS_PER_MESSAGE: usize = 1000;
 /// The kernel gives each set with this name a number, and deletes it together with its rule.
 const ANONYMOUS_SET: &str = "__set%d";
+
+// The attributes of messages, from linux/netfilter/nf_tables.h.
+/// In every kind of message: NFTA_TABLE_NAME, NFTA_CHAIN_TABLE and so on.
+const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_CHAIN_POLICY: u16 = 5;
+const NFTA_CHAIN_TYPE: u16 = 7;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_HOOK_PRIORITY: u16 = 2;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_SET_NAME: u16 = 2;
+const NFTA_SET_FLAGS: u16 = 3;
+const NFTA_SET_KEY_TYPE: u16 = 4;
+const NFTA_SET_KEY_LEN: u16 = 5;
+const NFTA_SET_DATA_TYPE: u16 = 6;
+const NFTA_SET_DATA_LEN: u16 = 7;
+const NFTA_SET_DESC: u16 = 9;
+const NFTA_SET_ID: u16 = 10;
+const NFTA_SET_USERDATA: u16 = 13;
+const NFTA_SET_DESC_SIZE: u16 = 1;
+const NFTA_SET_ELEM_LIST_SET: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_SET_ELEM_LIST_SET_ID: u16 = 4;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_SET_ELEM_DATA: u16 = 2;
+const NFTA_SET_ELEM_TIMEOUT: u16 = 4;
+const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
+const NFTA_LOOKUP_SET_ID: u16 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableId {
@@ -340,4 +371,18 @@ impl Nft {
     fn netlink(&mut self) -> Result<&mut Netlink, Errno> {
         self.0.as_mut().map_err(|errno| *errno)
     }
+}
+
+/// Encodes attributes with numbers of four bytes.
+fn numbers(attributes: &[(u16, i32)]) -> Vec<u8> {
+    attributes.iter().flat_map(|(kind, value)| attribute(*kind, &value.to_be_bytes())).collect()
+}
+
+fn milliseconds(kind: u16, time: Duration) -> Vec<u8> {
+    attribute(kind, &u64::try_from(time.as_millis()).unwrap_or(u64::MAX).to_be_bytes())
+}
+
+/// Encodes a value for a register or a set.
+fn data(kind: u16, value: &[u8]) -> Vec<u8> {
+    nested(kind, &[attribute(NFTA_DATA_VALUE, value)])
 }

@@ -104,7 +104,7 @@ impl SpreadWatch {
             };
             let sockets = &mut self.probe_sockets[usize::from(served.address.is_ipv6())];
             if sockets.is_none() {
-                *sockets = open_probe_sockets(served.address, PROBE_MAGIC).ok();
+                *sockets = open_probe_sockets(served.address).ok();
             }
             for &Server { ref node, address, .. } in &slots.servers {
                 if *node == orders.me || self.probed.contains_key(&address) {
@@ -233,13 +233,13 @@ const fn probe_offsets(like: IpAddr) -> (usize, usize) {
     if like.is_ipv4() { (14 + 8, 14 + 20 + 4) } else { (14 + 7, 14 + 40 + 4) }
 }
 
-/// Opens sockets that send pings, and receive those with this identifier and sequence number.
-pub fn open_probe_sockets(
-    like: IpAddr,
-    magic: [u8; 4],
-) -> io::Result<(PacketSender, FrameListener)> {
+/// Opens sockets that send and receive probes.
+fn open_probe_sockets(like: IpAddr) -> io::Result<(PacketSender, FrameListener)> {
     let ethertype = if like.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 };
-    let listener =
-        FrameListener::open_for_protocol(ethertype as u16, probe_offsets(like).1 as u32, magic)?;
+    let listener = FrameListener::open_for_protocol(
+        ethertype as u16,
+        probe_offsets(like).1 as u32,
+        PROBE_MAGIC,
+    )?;
     Ok((PacketSender::open(like)?, listener))
 }

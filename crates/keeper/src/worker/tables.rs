@@ -43,7 +43,7 @@ enum Content {
 }
 
 pub(super) struct Tables {
-    pub(super) nft: Nft,
+    pub nft: Nft,
     /// `None` if this kernel has no nf_tables.
     events: Option<Netlink>,
     locks: SharedLocks,

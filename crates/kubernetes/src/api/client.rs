@@ -75,11 +75,14 @@ impl ApiResponse {
 }
 
 /// A client for the API. It tries this machine's server and the configured one in turn.
+///
+/// Each clone of an unused client opens a connection of its own.
+#[derive(Clone)]
 pub struct ApiClient {
-    source: ApiAccessSource,
-    /// The addresses that kube-vip moves. Servers there are never used, because the response may
-    /// decide which node has the address.
-    floating: Vec<IpAddr>,
+    pub(crate) source: ApiAccessSource,
+    /// Servers at these addresses are never used, because the response may decide which node has
+    /// the VIP.
+    pub(crate) vips: Vec<IpAddr>,
     /// The only server to use, if it is set.
     pub only_server: Option<SocketAddr>,
     uses_local_server: bool,
@@ -88,9 +91,8 @@ pub struct ApiClient {
 
 impl ApiClient {
     /// Creates a client. It connects with the first request.
-    pub fn new(source: ApiAccessSource, floating: &[IpAddr]) -> Self {
-        let floating = floating.to_vec();
-        Self { source, floating, only_server: None, uses_local_server: true, client: None }
+    pub fn new(source: ApiAccessSource, vips: Vec<IpAddr>) -> Self {
+        Self { source, vips, only_server: None, uses_local_server: true, client: None }
     }
 
     /// Sends a request and waits up to `limit` for the whole response. The server may get it twice.
@@ -144,7 +146,7 @@ impl ApiClient {
         let mut config = self.source.read().await?;
         (config.connect_timeout, config.proxy_url) = (Some(CONNECT_TIMEOUT), None);
         config.default_retry = false; // callers have deadlines
-        if self.only_server.is_some() || self.uses_local_server || self.is_floating(&config).await {
+        if self.only_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await {
             config.cluster_url =
                 format!("https://{}", self.only_server.unwrap_or(LOCAL_SERVER)).parse()?;
             config.tls_server_name = Some(API_SERVER_NAME.to_owned());
@@ -152,10 +154,10 @@ impl ApiClient {
         Ok(self.client.insert(config.try_into()?).clone())
     }
 
-    async fn is_floating(&self, config: &Config) -> bool {
+    async fn is_at_vip(&self, config: &Config) -> bool {
         let host =
             config.cluster_url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
-        found.into_iter().flatten().flatten().any(|ip| self.floating.contains(&ip.to_canonical()))
+        found.into_iter().flatten().flatten().any(|ip| self.vips.contains(&ip.to_canonical()))
     }
 }

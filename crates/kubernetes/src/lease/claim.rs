@@ -124,7 +124,7 @@ pub(crate) struct LeaseClaim {
     /// The other process that had the VIPs, by the last change that this node has followed.
     last_holder: Option<LastHolder>,
     /// When a write of another process was last found.
-    pub(super) other_wrote_at: Instant,
+    pub other_wrote_at: Instant,
 }
 
 impl LeaseClaim {

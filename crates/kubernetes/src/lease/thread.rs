@@ -1,16 +1,16 @@
 //! A thread that reads and writes one Lease.
 
-use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::{ApiAccessSource, ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
+use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use crate::lease::{
     AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, MAX_DURATION,
     ResourceVersion,
 };
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
 use serde::Deserialize;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -21,14 +21,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(MAX_DURATION.as_secs() * 4 
 /// The same for other servers while the own one is off. It may return at any moment.
 const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Debug)]
 pub struct LeaseThreadSettings {
-    /// Who tells how to reach the cluster.
-    pub source: ApiAccessSource,
-
+    pub client: ApiClient,
     pub name: String,
-    /// VIPs at which nobody is asked, because they depend on the answer.
-    pub floating: Vec<IpAddr>,
     /// This machine's API server, if the Lease must only be taken and renewed through that.
     pub own_server: Option<SocketAddr>,
 }
@@ -54,14 +49,14 @@ pub fn start_lease_thread(
 }
 
 async fn send_lease_requests(
-    LeaseThreadSettings { source, name, floating, own_server }: LeaseThreadSettings,
-    mut inbox: ThreadInbox<LeaseRequest>,
-    out: Rc<ThreadOutbox<LeaseEvent>>,
+    LeaseThreadSettings { mut client, name, own_server }: LeaseThreadSettings,
+    inbox: ThreadInbox<LeaseRequest>,
+    out: Queue<LeaseEvent>,
 ) {
-    let [mut client, mut other] = [(); 2].map(|()| ApiClient::new(source.clone(), &floating));
+    let mut other = client.clone();
     client.only_server = own_server;
-    while let Some(requests) = inbox.receive().await {
-        for request in requests {
+    loop {
+        for request in inbox.receive().await {
             let result = try_request(&mut client, &name, &request, ANSWER_TIMEOUT).await;
             let is_off = own_server.is_some() && result.as_ref().is_err_and(|it| it.is_closed);
             if is_off || own_server.is_some() && result.is_ok() {

@@ -3,7 +3,7 @@
 //!
 //! That program holds addresses while it has a Lease. If none of its Pods takes a free Lease, they are
 //! all gone. Then a node writes into the Lease that the nodes decide from now on, for years: the
-//! Go program respects that. The nodes found their cluster only after that, so no address ever has
+//! Go program respects that. The nodes bootstrap their cluster only after that, so no address ever has
 //! split brain. Pure.
 
 use crate::api::{ApiError, ApiResponse};

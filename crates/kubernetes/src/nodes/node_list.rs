@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 const SECRET_KEY: &str = "secret";
-const FOUNDING_KEY: &str = "bootstrap";
+const BOOTSTRAP_KEY: &str = "bootstrap";
 const VOTERS_KEY: &str = "voters";
 /// Comes before the name of a node.
 const NODE_PREFIX: &str = "node.";
@@ -72,7 +72,7 @@ impl FoundNodes {
         let text = |key| data.get(key).map_or("", String::as_str);
         Self {
             nodes: nodes.collect(),
-            bootstrap: u64::from_str_radix(text(FOUNDING_KEY), 16).ok(),
+            bootstrap: u64::from_str_radix(text(BOOTSTRAP_KEY), 16).ok(),
             voters: Voters::parse(text(VOTERS_KEY)).unwrap_or_default(),
             secrets: secret::parse_secrets(text(SECRET_KEY), SECRET_KEY).unwrap_or_default(),
         }
@@ -85,7 +85,7 @@ impl FoundNodes {
         let voters: Vec<&str> = self.voters.names.iter().map(String::as_str).collect();
         let secrets: Vec<String> = self.secrets.iter().map(ClusterSecret::to_hex).collect();
         let others = [
-            (FOUNDING_KEY, self.bootstrap.map(|it| format!("{it:016x}"))),
+            (BOOTSTRAP_KEY, self.bootstrap.map(|it| format!("{it:016x}"))),
             (
                 VOTERS_KEY,
                 voters.first().map(|_| format!("{} {}", self.voters.index, voters.join(","))),

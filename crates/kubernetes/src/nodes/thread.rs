@@ -4,16 +4,15 @@ use super::go_program::{LEASE_NAMES, LeaseObserver, LeaseState, closed_record};
 use super::node_list::{FoundNode, FoundNodes, LogState};
 use super::saved::StateOwner;
 use super::writer::{Fresh, OwnLog, SecretWriter};
-use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::{
-    ApiAccessSource, ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta,
-};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
+use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta};
 use crate::lease::thread::send_lease_request;
 use crate::lease::{LeaseRequest, LeaseResponse};
 use crate::services::machines::{KubernetesNode, Machines};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::warn;
 use serde::Deserialize;
@@ -21,7 +20,7 @@ use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -42,11 +41,9 @@ const LEASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::
 /// Nodes that start together write at different moments, so that fewer writes are in vain.
 const WRITE_JITTER: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct NodesThreadSettings {
-    pub source: ApiAccessSource,
-    /// The addresses that kube-vip moves. No API server is asked there.
-    pub floating: Vec<IpAddr>,
+    pub client: ApiClient,
     pub me: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
@@ -80,7 +77,7 @@ pub enum NodesEvent {
 /// The state of the thread.
 struct Registry {
     settings: NodesThreadSettings,
-    out: Rc<ThreadOutbox<NodesEvent>>,
+    out: Queue<NodesEvent>,
     /// `None` until it has been read.
     secret: RefCell<Option<SeenSecret>>,
     /// `None` until they have been read. There are none if that is forbidden.
@@ -133,7 +130,6 @@ pub fn start_nodes_thread(
             out,
             secret: RefCell::default(),
             machines: RefCell::default(),
-
             log: RefCell::default(),
             is_leaving: Cell::new(false),
             changed: Notify::default(),
@@ -147,10 +143,6 @@ pub fn start_nodes_thread(
 }
 
 impl Registry {
-    fn new_client(&self) -> ApiClient {
-        ApiClient::new(self.settings.source.clone(), &self.settings.floating)
-    }
-
     fn report_problem(&self, task: Task, problem: Option<String>) {
         let mut problems = self.problems.borrow_mut();
         if std::mem::replace(&mut problems[task as usize], problem.clone()) != problem {
@@ -158,9 +150,9 @@ impl Registry {
         }
     }
 
-    async fn receive_inputs(self: Rc<Self>, mut inbox: ThreadInbox<NodesInput>) {
-        while let Some(inputs) = inbox.receive().await {
-            for input in inputs {
+    async fn receive_inputs(self: Rc<Self>, inbox: ThreadInbox<NodesInput>) {
+        loop {
+            for input in inbox.receive().await {
                 match input {
                     NodesInput::Log(log) => *self.log.borrow_mut() = log,
                     NodesInput::Leave => self.is_leaving.set(true),
@@ -171,7 +163,7 @@ impl Registry {
     }
 
     async fn watch_secret(self: Rc<Self>) {
-        let mut client = self.new_client();
+        let mut client = self.settings.client.clone();
         loop {
             let on_event = |event| {
                 self.record_secret(match event {
@@ -198,7 +190,7 @@ impl Registry {
     }
 
     async fn watch_machines(self: Rc<Self>) {
-        let mut client = self.new_client();
+        let mut client = self.settings.client.clone();
         loop {
             let on_event = |event| {
                 self.machines.borrow_mut().get_or_insert_default().handle_event(event);
@@ -227,7 +219,8 @@ impl Registry {
             // The watch may be late, and may lack a Node that is new.
             let request =
                 ApiRequest::get(format!("/api/v1/nodes?fieldSelector=metadata.name%3D{name}"));
-            let response = self.new_client().send_request(&request, RESPONSE_TIMEOUT).await?;
+            let response =
+                self.settings.client.clone().send_request(&request, RESPONSE_TIMEOUT).await?;
             let list: NodeList = serde_json::from_slice(&response.body)
                 .map_err(|_| ApiError::from_response(&response))?;
             let mut current = Machines::default();
@@ -239,7 +232,7 @@ impl Registry {
 
     /// Reports each new content of the Secret, and makes the changes that are up to this node.
     async fn keep_registered(self: Rc<Self>) {
-        let NodesThreadSettings { me, address, state_dir, source, .. } = self.settings.clone();
+        let NodesThreadSettings { me, address, state_dir, client, .. } = self.settings.clone();
         let mut writer = SecretWriter {
             me,
             own: FoundNode {
@@ -254,7 +247,7 @@ impl Registry {
             was_registered: false,
             last: FoundNodes::read(&state_dir),
         };
-        let owner = StateOwner { state_dir, source };
+        let owner = StateOwner { state_dir, source: client.source };
         // The node holds nothing before the first check of the Lease.
         let patience = now() + FIRST_CHECK_TIMEOUT;
         while writer.last.is_complete()
@@ -265,7 +258,7 @@ impl Registry {
         }
         let observer = self.settings.has_services.then(LeaseObserver::default);
         let mut leases = LeaseChecks { observer, ..LeaseChecks::default() };
-        let (mut client, mut limit) = (self.new_client(), FIRST_CHECK_TIMEOUT);
+        let (mut client, mut limit) = (self.settings.client.clone(), FIRST_CHECK_TIMEOUT);
         while !self.is_leaving.get() {
             self.report_found(&mut writer, &owner);
             // Without an API server, nobody can have a Lease for long.
@@ -311,7 +304,7 @@ impl Registry {
         &self,
         client: &mut ApiClient,
         writer: &mut SecretWriter,
-        may_found: bool,
+        may_bootstrap: bool,
     ) -> Result<Duration, ApiError> {
         runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
         let (Some(seen), Some(machines), Ok(secret)) =
@@ -323,7 +316,7 @@ impl Registry {
         writer.deleted = self.find_deleted(&machines, &seen.found).await?;
         writer.deleted.extend(obstacle.as_ref().map(|_| writer.me.clone()));
         writer.log = self.log.borrow().clone();
-        let unchanged = if may_found { now() - seen.since } else { Duration::ZERO };
+        let unchanged = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
         let fresh = Fresh { bootstrap: runtime::random_u64(), secret: ClusterSecret::new(secret) };
         let pause = match writer.next_content(&seen.found, unchanged, fresh) {
             // The watch shows the result earlier.
@@ -420,12 +413,7 @@ impl LeaseChecks {
     }
 
     /// Reads the Lease if that is due, and closes an abandoned one. Reports if the result is new.
-    async fn check(
-        &mut self,
-        client: &mut ApiClient,
-        out: &ThreadOutbox<NodesEvent>,
-        limit: Duration,
-    ) {
+    async fn check(&mut self, client: &mut ApiClient, out: &Queue<NodesEvent>, limit: Duration) {
         if self.last_check.is_some_and(|last| now() < last + self.interval()) {
             return;
         }

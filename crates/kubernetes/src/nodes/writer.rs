@@ -26,12 +26,12 @@ use kube_vip_common::secret::ClusterSecret;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long the first nodes wait for others before they found a cluster.
-const FOUNDING_DELAY: Duration = Duration::from_secs(2);
+/// How long the first nodes wait for others before they bootstrap a cluster.
+const BOOTSTRAP_DELAY: Duration = Duration::from_secs(2);
 /// The same if the control plane's nodes are still missing.
-const LONG_FOUNDING_DELAY: Duration = Duration::from_secs(20);
+const LONG_BOOTSTRAP_DELAY: Duration = Duration::from_secs(20);
 /// More voters would only make the cluster slower.
-const MAX_FOUNDERS: usize = 5;
+const MAX_BOOTSTRAP_NODES: usize = 5;
 /// How long a gone voter may need to notice that. Most Pods that are replaced are back by then, too.
 const NOTICE_TIME: Duration = Duration::from_secs(5);
 /// A node that has left is forgotten when the Secret has been the same for this long.
@@ -65,7 +65,7 @@ pub struct SecretWriter {
     pub log: OwnLog,
     /// The nodes that Kubernetes has deleted or taken out of service. This one may be among them.
     pub deleted: BTreeSet<String>,
-    /// This process has had an entry. It doesn't remove that of another one with its VIP again.
+    /// This process has had an entry. It doesn't remove that of another one with its address again.
     pub was_registered: bool,
     /// What this node has found last. It is written again if somebody deletes the Secret.
     pub last: FoundNodes,
@@ -94,11 +94,11 @@ impl SecretWriter {
         let delay = if found.nodes.get(&self.me).is_none_or(|own| own.has_left) {
             Duration::MAX
         } else if !found.is_complete() {
-            found_with(&mut new, choose_bootstrap_nodes(found), fresh);
+            bootstrap_with(&mut new, choose_bootstrap_nodes(found), fresh);
             let has_preferred = found.nodes.values().any(|node| node.is_preferred);
-            if has_preferred { FOUNDING_DELAY } else { LONG_FOUNDING_DELAY }
+            if has_preferred { BOOTSTRAP_DELAY } else { LONG_BOOTSTRAP_DELAY }
         } else if let Some(delay) = self.delay_before_new_bootstrap(found) {
-            found_with(&mut new, [self.me.clone()].into(), fresh);
+            bootstrap_with(&mut new, [self.me.clone()].into(), fresh);
             delay
         } else {
             new.nodes.retain(|_, node| !node.has_left);
@@ -160,7 +160,7 @@ impl SecretWriter {
         // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
         // others may not reach it.
         let turn =
-            FOUNDING_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
+            BOOTSTRAP_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
         (is_stuck && self.has_this_bootstrap(found))
             .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
     }
@@ -175,7 +175,7 @@ impl SecretWriter {
     }
 }
 
-fn found_with(
+fn bootstrap_with(
     new: &mut FoundNodes,
     bootstrap_nodes: BTreeSet<String>,
     Fresh { bootstrap, secret }: Fresh,
@@ -194,7 +194,7 @@ fn choose_bootstrap_nodes(found: &FoundNodes) -> BTreeSet<String> {
     let mut ids: Vec<&String> =
         found.nodes.keys().filter(|id| !found.nodes[*id].has_left).collect();
     ids.sort_by_key(|id| !found.nodes[*id].is_preferred);
-    let count = ids.len().min(MAX_FOUNDERS);
+    let count = ids.len().min(MAX_BOOTSTRAP_NODES);
     ids.truncate(count.saturating_sub(1) / 2 * 2 + 1); // an odd number
     ids.into_iter().cloned().collect()
 }
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_registers_and_the_first_ones_found_a_cluster() {
+    fn a_node_registers_and_the_first_ones_bootstrap_a_cluster() {
         let first = writer("A", None);
         check(&first, "", Some((0, "A")));
         check(&first, "a", Some((0, "A")));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_is_founded_anew_if_no_quorum_can_return() {
+    fn the_cluster_is_bootstrapped_again_if_no_quorum_can_return() {
         let voter = writer("a", Some("0 a"));
         check(&voter, "a,member b,left c,lost / 5 a,b,c", Some((10, "a c / 0 a")));
         check(&voter, "a,member / 5 a,b", Some((10, "a / 0 a")));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_is_founded_anew_if_a_change_of_voters_can_never_end() {
+    fn the_cluster_is_bootstrapped_again_if_a_change_of_voters_can_never_end() {
         for (next, old, expected) in [
             ("abcd", "a,member b,member / 5 a,b,c", Some((10, "a b / 0 a"))),
             ("ab", "a,member c,member / 5 a,b,c", Some((10, "a c / 0 a"))),

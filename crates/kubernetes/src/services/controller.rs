@@ -1,10 +1,8 @@
 //! Watches Services and Nodes on its own thread, and reports the addresses that the nodes should
 //! hold. On one node, the allocator, it also writes to each Service which addresses it has.
 
-use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::{
-    ApiAccessSource, ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta,
-};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
+use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta};
 use crate::services::machines::{KubernetesNode, Machines};
 use crate::services::updates::{
     STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
@@ -15,6 +13,7 @@ use crate::services::{
 };
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::host;
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::{Level, warn};
 
@@ -52,11 +51,9 @@ const ENDPOINTS: Collection = Collection {
 /// If more addresses than this arrive at once, their Services get no events about that.
 const MAX_ARRIVAL_EVENTS: usize = 100;
 
-#[derive(Clone, Debug)]
 pub struct ServiceControllerSettings {
-    pub source: ApiAccessSource,
-    /// Addresses that kube-vip uses for something else.
-    pub floating: Vec<IpAddr>,
+    /// No Service gets one of the client's VIPs.
+    pub client: ApiClient,
     /// The addresses that Services can get, with the names of their pools.
     pub allowed: Vec<(String, AddressRange)>,
     /// Those that they had before this process started.
@@ -93,8 +90,8 @@ pub fn start_service_thread(
 
 fn run_service_thread(
     settings: ServiceControllerSettings,
-    outbox: Rc<ThreadOutbox<ServiceAddresses>>,
-    mut inbox: ThreadInbox<ServiceControllerInput>,
+    outbox: Queue<ServiceAddresses>,
+    inbox: ThreadInbox<ServiceControllerInput>,
 ) {
     let inventory =
         ServiceInventory { allowed: settings.allowed.clone(), ..ServiceInventory::default() };
@@ -127,8 +124,8 @@ fn run_service_thread(
     runtime::spawn(controller.clone().run_status_writer());
     runtime::spawn(controller.clone().run_event_writer());
     runtime::spawn(async move {
-        while let Some(messages) = inbox.receive().await {
-            for message in messages {
+        loop {
+            for message in inbox.receive().await {
                 match message {
                     ServiceControllerInput::IsAllocator(is_allocator) => {
                         controller.is_allocator.set(is_allocator)
@@ -162,7 +159,7 @@ fn run_service_thread(
 /// The state of the thread.
 struct ServiceController {
     settings: ServiceControllerSettings,
-    outbox: Rc<ThreadOutbox<ServiceAddresses>>,
+    outbox: Queue<ServiceAddresses>,
     inventory: RefCell<ServiceInventory>,
     machines: RefCell<Machines>,
     /// The names of the other nodes.
@@ -202,7 +199,7 @@ impl ServiceController {
         collection: Collection,
         on_event: fn(&Self, ObjectEvent<T>),
     ) {
-        let mut client = self.new_client();
+        let mut client = self.settings.client.clone();
         let is_first = Cell::new(true);
         let count_first = || {
             let unlisted = self.unlisted_collections.get();
@@ -315,12 +312,12 @@ impl ServiceController {
         machines.handle_event(event);
         if self.own_name.get().is_none() {
             let mut local = host::list_addresses();
-            local.retain(|address| !self.settings.floating.contains(address));
+            local.retain(|address| !self.settings.client.vips.contains(address));
             let name = machines.find_name(&host::node_name(), &local);
             let _ = name.map(|name| self.own_name.set(name.clone()));
         }
         [inventory.taken, inventory.reported] = machines.addresses();
-        inventory.taken.extend(self.settings.floating.iter().chain(&self.reserved));
+        inventory.taken.extend(self.settings.client.vips.iter().chain(&self.reserved));
     }
 
     fn on_pools_event(&self, event: ObjectEvent<AddressPools>) {
@@ -339,10 +336,6 @@ impl ServiceController {
             );
         }
         self.inventory.borrow_mut().pools = pools;
-    }
-
-    fn new_client(&self) -> ApiClient {
-        ApiClient::new(self.settings.source.clone(), &self.settings.floating)
     }
 
     /// Reports that another machine uses an address of a Service.
@@ -398,7 +391,7 @@ impl ServiceController {
             let writes: Vec<_> = updates
                 .into_iter()
                 .map(|(update, count)| {
-                    let client = clients.pop().unwrap_or_else(|| self.new_client());
+                    let client = clients.pop().unwrap_or_else(|| self.settings.client.clone());
                     runtime::spawn(self.clone().write_update(client, update, count))
                 })
                 .collect();
@@ -490,7 +483,7 @@ impl ServiceController {
 
     /// Writes events, one after the other.
     async fn run_event_writer(self: Rc<Self>) {
-        let mut client = self.new_client();
+        let mut client = self.settings.client.clone();
         loop {
             let next = self.events.borrow_mut().pop_front();
             let Some(event) = next else {

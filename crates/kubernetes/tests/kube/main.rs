@@ -21,7 +21,7 @@ fn run<F: Future + 'static>(future: F) -> F::Output {
 }
 
 fn client(server: &Server) -> ApiClient {
-    ApiClient::new(ApiAccessSource::Kubeconfig(server.kubeconfig()), &[])
+    ApiClient::new(ApiAccessSource::Kubeconfig(server.kubeconfig()), Vec::new())
 }
 
 fn json_reply(text: &str) -> Reply {
@@ -82,9 +82,8 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
     let server = Server::start("lease", |_: &ReceivedRequest| json_reply(&lease(4)));
     let closed = std::net::TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr());
     let settings = LeaseThreadSettings {
-        source: ApiAccessSource::Kubeconfig(server.kubeconfig()),
+        client: client(&server),
         name: "plndr-cp-lock".into(),
-        floating: Vec::new(),
         own_server: Some(closed.expect("a free port")),
     };
     let write = |holder: Option<&str>| LeaseRequest::Write {
@@ -93,11 +92,11 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
     };
     let requests = [write(Some("n1_7")), write(None)];
     let events = run(async move {
-        let (outbox, mut inbox) = start_lease_thread(settings).expect("a thread");
+        let (outbox, inbox) = start_lease_thread(settings).expect("a thread");
         requests.into_iter().for_each(|request| outbox.push(request));
         let mut events = Vec::new();
         while events.len() < 4 {
-            events.extend(inbox.receive().await.expect("the thread lives"));
+            events.extend(inbox.receive().await);
         }
         events
     });

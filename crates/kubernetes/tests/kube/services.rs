@@ -2,7 +2,6 @@
 
 use crate::server::{ReceivedRequest, Reply, Server};
 use crate::{json_reply, run};
-use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
@@ -68,18 +67,17 @@ fn start_server(name: &str, can_patch: bool) -> Server {
 /// Runs the thread until all Services have a VIP. Returns the number of these addresses.
 fn allocate(server: &Server) -> usize {
     let settings = ServiceControllerSettings {
-        source: ApiAccessSource::Kubeconfig(server.kubeconfig()),
-        floating: Vec::new(),
+        client: crate::client(server),
         allowed: parse_pools("10.0.0.0/16").expect("a range"),
         saved: Default::default(),
     };
     run(async move {
-        let (outbox, mut inbox) = start_service_thread(settings).expect("a thread");
+        let (outbox, inbox) = start_service_thread(settings).expect("a thread");
         outbox.push(ServiceControllerInput::Nodes(usize::MAX, Vec::new()));
         outbox.push(ServiceControllerInput::IsAllocator(true));
         let mut reported = BTreeSet::new();
         while reported.len() < COUNT {
-            for addresses in inbox.receive().await.expect("the thread lives") {
+            for addresses in inbox.receive().await {
                 let new: BTreeSet<_> = addresses.into_keys().collect();
                 assert!(new.is_superset(&reported), "an address was given up");
                 reported = new;

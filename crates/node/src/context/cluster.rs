@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 pub(crate) struct Cluster {
     pub network: Rc<PeerNetwork>,
-    pub consensus: Consensus,
+    pub consensus: Rc<Consensus>,
     /// When this node has last found that it has no quorum.
     pub no_quorum_at: Cell<Instant>,
     /// What each peer last reported about itself, and when.

@@ -11,7 +11,6 @@ const DELAY_WINDOW: Duration = Duration::from_secs(60);
 /// may end although the lease hasn't.
 #[derive(Debug, Default)]
 pub(crate) struct LoopDelay {
-    pub last: Duration,
     /// When the longest delay occurred, and its length.
     longest: (Instant, Duration),
     /// When the last risky delay ended.
@@ -27,7 +26,6 @@ impl LoopDelay {
 
     /// Records how late a deadline was handled, and warns if that is risky.
     pub(crate) fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
-        self.last = delay;
         if delay >= self.longest(now) {
             self.longest = (now, delay);
         }

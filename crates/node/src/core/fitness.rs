@@ -120,7 +120,7 @@ impl fmt::Display for Obstacle {
             Self::NoLink => "its interface has no link",
             Self::FrozenKeeper => "its keeper process doesn't respond",
             Self::Foreign => {
-                "another program added the address there. Remove it, or stop a second kube-vip"
+                "another program added the VIP there. Remove it, or stop a second kube-vip"
             }
             Self::Refused => "it couldn't add the VIP, and its log says why",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",
@@ -129,16 +129,16 @@ impl fmt::Display for Obstacle {
             Self::NoApiServer => "its API server refuses connections",
             Self::Worker => "it has no API server",
             Self::AddressConflict => "another machine uses the VIP",
-            Self::Full => "it has as many other addresses as a node can have",
+            Self::Full => "it has as many other VIPs as a node can have",
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
             Self::Witness => "it only votes",
             Self::Cordoned => "it is cordoned",
             Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
-            Self::Unit => "the unit of the address doesn't work there",
+            Self::Unit => "the unit of the VIP doesn't work there",
             Self::DuplicateNode => "another machine claims its node address",
-            Self::Group => "it can't serve another address of the group",
+            Self::Group => "it can't serve another VIP of the group",
         })
     }
 }

@@ -195,7 +195,7 @@ impl Daemon {
             self.set_draining(false);
         }
         cordon(&self.node, &id, false, false).await?;
-        Ok(format!("{id} is no longer cordoned: it can hold addresses again"))
+        Ok(format!("{id} is no longer cordoned: it can hold VIPs again"))
     }
 }
 

@@ -15,9 +15,8 @@ use crate::error::NodeError;
 
 use crate::daemon::systemd::SystemdNotifier;
 use crate::driver::peers;
-use crate::pair;
 use crate::spread::Spread;
-use crate::{Node, NodeParts, report, settings};
+use crate::{Node, NodeParts, pair, report, settings};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;

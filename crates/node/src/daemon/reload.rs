@@ -75,7 +75,6 @@ impl Daemon {
         &self,
         checked_fingerprint: Option<u64>,
     ) -> Result<String, ReloadError> {
-        let _reload_notice = self.systemd_notifier.notify_reload();
         let running = self.config();
         let ResolvedConfig { config: new, warnings, .. } =
             self.read_file(checked_fingerprint).await?;

@@ -4,13 +4,11 @@
 //! reports stop, and systemd's watchdog restarts the daemon.
 
 use kube_vip_status::alarm::HolderAlarm;
-use kube_vip_status::explanation;
-use kube_vip_status::{NodeStatus, RaftRole};
-use kube_vip_sys::clock::{Instant, monotonic_usec, now};
+use kube_vip_status::{NodeStatus, RaftRole, explanation};
+use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::log;
 use std::cell::RefCell;
-
 use std::time::Duration;
 
 /// Minimum time between two checks for changes.
@@ -27,7 +25,7 @@ const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 /// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.vips.iter().any(|address| address.held);
-    let can_hold = node.vips.iter().any(|address| address.fit);
+    let can_hold = node.vips.iter().any(|address| address.obstacle.is_none());
     let goes_on_alone = is_held && !node.quorum;
     node.leader.is_some() && node.raft_role != RaftRole::Quiet
         || goes_on_alone
@@ -38,7 +36,6 @@ fn is_settled(node: &NodeStatus) -> bool {
 #[derive(Clone, Debug, Default)]
 struct NotifierState {
     started: Instant,
-
     last_watchdog: Instant,
     is_ready: bool,
     is_stopping: bool,
@@ -132,31 +129,6 @@ impl SystemdNotifier {
             manager.send_lines(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros() as u64));
         }
     }
-
-    /// Reports that a reload begins, and when the returned value is dropped, that it has ended.
-    ///
-    /// Does nothing before the first READY=1: the end of a reload is reported with the same line.
-    pub(crate) fn notify_reload(&self) -> ReloadNotice<'_> {
-        let manager = self.manager.as_ref().filter(|_| self.state.borrow().is_ready);
-        if let Some(manager) = manager {
-            manager.send_lines(&format!("RELOADING=1\nMONOTONIC_USEC={}", monotonic_usec()));
-        }
-        ReloadNotice(manager.map(|manager| (manager, &self.state)))
-    }
-}
-
-/// Reports the end of a reload when it is dropped.
-#[derive(Debug)]
-pub(crate) struct ReloadNotice<'a>(Option<(&'a ServiceManager, &'a RefCell<NotifierState>)>);
-
-impl Drop for ReloadNotice<'_> {
-    fn drop(&mut self) {
-        if let Some((manager, state)) = self.0
-            && !manager.send_lines("READY=1")
-        {
-            state.borrow_mut().is_ready = false; // the next check sends it again
-        }
-    }
 }
 
 #[cfg(test)]
@@ -173,7 +145,7 @@ mod tests {
     const NOBODY: &str = "STATUS=NOBODY HOLDS 10.0.0.9. A node is about to take it";
 
     fn node() -> NodeStatus {
-        let address = VipStatus { address: "10.0.0.9".into(), fit: true, ..VipStatus::default() };
+        let address = VipStatus { address: "10.0.0.9".into(), ..VipStatus::default() };
         NodeStatus {
             id: "n1".into(),
             machine: MachineStatus { is_running: true, ..MachineStatus::default() },
@@ -195,9 +167,9 @@ mod tests {
         let mut s = NodeStatus { raft_role: RaftRole::Single, ..node() };
         assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
         assert!(!is_settled(&NodeStatus { raft_role: RaftRole::Quiet, ..led_by("n2") }));
-        s.vips[0].fit = false;
+        s.vips[0].obstacle = Some("no link".to_owned());
         assert!(is_settled(&s));
-        (s.vips[0].fit, s.vips[0].held) = (true, true);
+        (s.vips[0].obstacle, s.vips[0].held) = (None, true);
         assert!(is_settled(&s));
     }
 
@@ -248,33 +220,6 @@ mod tests {
         );
         assert_eq!(state.next_lines(at(5200), interval, false, &led_by("n3")), "");
         assert_eq!(state.next_lines(at(5300), interval, false, &led_by("n3")), "WATCHDOG=1");
-    }
-
-    #[test]
-    fn the_beginning_and_the_end_of_a_reload_are_reported() {
-        let path = std::env::temp_dir().join(format!("kube-vip-reloading-{}", std::process::id()));
-        let listener = UnixDatagram::bind(&path).expect("the temporary directory is writable");
-        listener.set_nonblocking(true).expect("a socket");
-        let next = || {
-            let mut buffer = [0; 256];
-            listener
-                .recv(&mut buffer)
-                .ok()
-                .map(|n| String::from_utf8_lossy(&buffer[..n]).into_owned())
-        };
-        let address = SocketAddr::from_pathname(&path).expect("a short path");
-        let notifier =
-            SystemdNotifier::new(Some(ServiceManager::open(address, None).expect("a socket")));
-        drop(notifier.notify_reload());
-        assert_eq!(next(), None, "a node that isn't ready yet must not send READY=1");
-        notifier.state.borrow_mut().is_ready = true;
-        let reloading = notifier.notify_reload();
-        let lines = next().expect("the beginning");
-        let usec = lines.strip_prefix("RELOADING=1\nMONOTONIC_USEC=").expect("a time");
-        assert!(usec.parse::<u64>().is_ok_and(|n| n > 0), "{lines}");
-        drop(reloading);
-        assert_eq!(next().as_deref(), Some("READY=1"));
-        std::fs::remove_file(path).expect("removed");
     }
 
     #[test]

@@ -3,9 +3,8 @@
 use crate::context::cluster::Cluster;
 use crate::core::Input;
 use crate::core::fitness::Obstacle;
-use crate::report;
 use crate::report::peers::update_reports;
-use crate::{Node, drill, pair, settings};
+use crate::{Node, drill, pair, report, settings};
 use kube_vip_cluster::consensus::{
     Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, LOST_VOTER_TIMEOUT,
     StorageError,

@@ -9,13 +9,14 @@ use crate::error::{HandoverError, NodeError};
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
-use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadOutbox};
+use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
+use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, NoApiAccess};
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings};
 use kube_vip_kubernetes::nodes::{CLOSED_BY, LEASE_NAMES};
 use kube_vip_status::LeaseStatus;
 use kube_vip_sys::clock;
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::error;
 use smol::future::FutureExt;
@@ -53,7 +54,7 @@ struct Lease {
     source: HoldSource,
     holds: RefCell<LeaseHolds>,
     /// Where to send its requests. Empty until its thread is started.
-    outbox: OnceCell<Rc<ThreadOutbox<LeaseRequest>>>,
+    outbox: OnceCell<Queue<LeaseRequest>>,
     changed: Notify,
 }
 
@@ -205,10 +206,8 @@ impl Lease {
             set_api_obstacle(node, Some(Obstacle::Worker));
         }
         let (outbox, inbox) = start_lease_thread(LeaseThreadSettings {
-            source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
-
+            client: new_api_client(config)?,
             name: name.into(),
-            floating: config.vips.iter().map(|vip| vip.address).collect(),
             own_server,
         })
         .map_err(NodeError::ApiThread)?;
@@ -283,10 +282,10 @@ impl Lease {
         }
     }
 
-    async fn receive_events(self: Rc<Self>, node: Rc<Context>, mut inbox: ThreadInbox<LeaseEvent>) {
+    async fn receive_events(self: Rc<Self>, node: Rc<Context>, inbox: ThreadInbox<LeaseEvent>) {
         let (mut had_server, mut was_closed) = (false, false);
-        while let Some(events) = inbox.receive().await {
-            for event in events {
+        loop {
+            for event in inbox.receive().await {
                 match event {
                     LeaseEvent::Response(response) => {
                         self.update(|holds| holds.handle_response(now(), response))
@@ -319,4 +318,10 @@ fn set_api_obstacle(node: &Context, new: Option<Obstacle>) {
     for obstacle in [Obstacle::NoApiServer, Obstacle::Worker] {
         node.handle(Input::Obstacle(obstacle, new == Some(obstacle)));
     }
+}
+
+/// Returns a client for the API server that `config` names, or else for that of this Pod.
+pub(crate) fn new_api_client(config: &Config) -> Result<ApiClient, NoApiAccess> {
+    let source = ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?;
+    Ok(ApiClient::new(source, config.vips.iter().map(|vip| vip.address).collect()))
 }

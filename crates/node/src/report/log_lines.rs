@@ -69,7 +69,7 @@ impl LogEvent {
             Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
             Self::Conflict(mac) => format!(
                 "another host ({}) claims {name}: find the machine with this MAC address and \
-                 remove the address there, or configure another one. `kube-vip status` counts the \
+                 remove the VIP there, or configure another one. `kube-vip status` counts the \
                  claims",
                 format_mac(mac)
             ),
@@ -110,7 +110,7 @@ fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Relea
         Reason::Removed => "it was removed from the configuration",
         Reason::Cordoned => "this node is cordoned",
         Reason::Fitter => "that node can serve it better",
-        Reason::Together => "the other addresses of its group are there",
+        Reason::Together => "the other VIPs of its group are there",
         Reason::Handover => "ordered with a command",
         Reason::Preferred => "that node is preferred",
     };
@@ -158,7 +158,7 @@ impl AddressLog {
             let skipped: u64 =
                 counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
             if skipped > 0 {
-                info!("and {skipped} more lines about addresses: see `kube-vip status`");
+                info!("and {skipped} more lines about VIPs: see `kube-vip status`");
             }
         }
     }

@@ -112,12 +112,6 @@ pub(crate) fn is_interface_missing(name: &str) -> bool {
     !name.is_empty() && host::find_interface_name(name).is_none()
 }
 
-/// Returns why the kernel can't disable the VIPs if this program crashes.
-pub(crate) fn find_fence_problem(node: &Node) -> Option<String> {
-    let FenceState::Unavailable { errno } = node.core().fence else { return None };
-    Some(std::io::Error::from_raw_os_error(errno).to_string())
-}
-
 fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
     use Severity::{Error, Note, Warning};
     let (config, core, mut problems) = (node.config(), node.core(), Vec::new());
@@ -157,7 +151,8 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         );
         add(Note, "delay", text);
     }
-    if let Some(reason) = find_fence_problem(node) {
+    if let FenceState::Unavailable { errno } = core.fence {
+        let reason = std::io::Error::from_raw_os_error(errno);
         add(Note, "fence", format!("the kernel can't disable a VIP if kube-vip crashes: {reason}"));
     }
     for vip in &config.vips {

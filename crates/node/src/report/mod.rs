@@ -6,7 +6,6 @@ pub(crate) mod peers; // what the others report
 
 use crate::context::cluster::Cluster;
 use crate::core::address::{Address, Silence};
-use crate::core::fitness::Obstacle;
 use crate::history::change_status;
 use crate::{Node, core, settings};
 use kube_vip_cluster::consensus::NodeReport;
@@ -31,7 +30,7 @@ use std::time::Duration;
 /// node's address, if its machine doesn't have it any more.
 pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus {
     let (now, config, core) = (now(), node.config(), node.core());
-    let loop_delay = node.loop_delay.borrow();
+
     let mut status = NodeStatus {
         id: node.me.to_string(),
         at: wall_time().as_secs(),
@@ -40,11 +39,8 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         disk_ok: true,
         witness: config.witness,
         lost_address: lost_address.map(|address| address.to_string()),
-        duplicate_node: core.duplicate().map(format_mac),
-        failed_components: node.failed_components.describe(),
         machine: machine::describe(node),
-        loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
-        last_delay_us: Some(loop_delay.last.as_micros() as u64),
+        loop_delay_ms: to_millis(node.loop_delay.borrow().longest(now)),
         history: node.history.log.borrow().changes().iter().map(change_status).collect(),
         ..NodeStatus::default()
     };
@@ -100,7 +96,7 @@ fn is_joining(cluster: &Cluster) -> bool {
 
 /// Returns true if the node has had no leader for long, although it has had a quorum, and no disk is to
 /// blame.
-pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
+fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
     let reports = cluster.reports.borrow();
     let mut problems = reports.values().flat_map(|(report, _)| &report.machine.problems);
     cluster.consensus.is_stuck(cluster.no_quorum_at.get())
@@ -160,7 +156,9 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         .iter()
         .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
     let to_silent_ms = |(why, time): (&Silence, &_)| (why.names().0.to_owned(), to_millis(*time));
-    let mut status = VipStatus {
+    // Without a holder, no client reaches any of the servers.
+    let spread = node.spread().filter(|_| !vip.spread.ports.is_empty() && holder.is_some());
+    VipStatus {
         address,
         balancers: balancers.map(|it| it.name.clone()).collect(),
         service_problem: own.filter(is_service).map(|it| it.reason.clone()),
@@ -179,13 +177,10 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
         silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),
-        fit: obstacle.is_none(),
         obstacle,
         link_down: !local.has_link(),
         interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
-        foreign: local.obstacles.contains_key(&Obstacle::Foreign),
         fence_armed: core.fence == core::FenceState::Armed,
-        fence_problem: machine::find_fence_problem(node),
         conflicts: local.tally.conflicts.0,
         last_conflict: local
             .tally
@@ -193,15 +188,9 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
             .filter(|_| is_nobodys || local.tally.conflicts.0 > 0)
             .map(format_mac),
         hook_failures: node.hooks.failure_count(vip.address),
+        servers: spread.map(|it| it.servers(vip.address)).unwrap_or_default(),
         ..VipStatus::default()
-    };
-    // Without a holder, no client reaches any of the servers.
-    if let Some(spread) = node.spread().filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
-    {
-        (status.servers, status.spread_problem) =
-            (spread.servers(vip.address), spread.find_problem(vip));
     }
-    status
 }
 
 /// Describes until when and why the VIP doesn't return to a preferred node that failed

@@ -22,7 +22,6 @@ use kube_vip_config::{Config, Hooks, VipConfig};
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::capabilities::UserLogin;
 use kube_vip_sys::programs::ProgramError;
-use kube_vip_sys::reactor;
 use kube_vip_sys::runtime::{self, now};
 use log::{error, info, warn};
 use nix::unistd::geteuid;
@@ -341,8 +340,7 @@ fn run_directly(user: Option<UserLogin>) -> ProgramRunner {
 
 /// Runs commands of [`run_directly`] to their end.
 fn wait_for<T>(commands: impl Future<Output = Result<T, UnitError>>) -> Result<T, UnitError> {
-    let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
     let failed =
         |e: std::io::Error| ProgramError::CantRun { what: "systemctl".into(), why: e.to_string() };
-    reactor::block_on(commands).map_err(failed)?
+    runtime::block_on(commands).map_err(failed)?
 }

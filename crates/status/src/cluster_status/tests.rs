@@ -1,7 +1,8 @@
 use super::*;
+use crate::BackendState;
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 
-pub(crate) const ADDRESS: &str = "10.0.0.100";
+const ADDRESS: &str = "10.0.0.100";
 const SAFE: &str = "survives the loss of any one machine";
 
 /// Returns the status of `a` in a healthy cluster, whose nodes are named by letters. `a` has the
@@ -69,11 +70,11 @@ fn text(s: &NodeStatus) -> String {
     judged(s).redundancy.map(|redundancy| redundancy.text).unwrap_or_default()
 }
 
-/// Gives each machine a load balancer for the VIP. `backends` are VIPs with their states.
-fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
-    let backend = |(address, state): &(&str, &str)| BackendStatus {
+/// Gives each machine a load balancer for the VIP. `backends` are addresses with their states.
+fn balance(s: &mut NodeStatus, backends: &[(&str, BackendState)]) {
+    let backend = |(address, state): &(&str, BackendState)| BackendStatus {
         address: (*address).into(),
-        state: state.to_string().into(),
+        state: *state,
         weight: 1,
         ..BackendStatus::default()
     };
@@ -180,19 +181,19 @@ fn nothing_is_safe_while_clients_get_no_answer() {
 #[test]
 fn a_machine_takes_its_backends_with_it() {
     let mut s = healthy("abc");
-    balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "up")]);
+    balance(&mut s, &[("10.0.0.2:80", BackendState::Up), ("10.0.0.3:80", BackendState::Up)]);
     assert_eq!(text(&s), SAFE);
-    balance(&mut s, &[("127.0.0.1:80", "up")]);
+    balance(&mut s, &[("127.0.0.1:80", BackendState::Up)]);
     assert_eq!(text(&s), SAFE);
     s.machine.balancers[0].backends[0].weight = 0;
     assert_eq!(judged(&s).health, Health::Down);
-    balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "down")]);
+    balance(&mut s, &[("10.0.0.2:80", BackendState::Up), ("10.0.0.3:80", BackendState::Down)]);
     assert_eq!(
         text(&s),
         "if b fails, clients of 10.0.0.100 get no answer: no backend of the load balancer web works: \
          10.0.0.2:80 (on that machine), 10.0.0.3:80 (down)"
     );
-    balance(&mut s, &[("10.0.0.3:80", "down")]);
+    balance(&mut s, &[("10.0.0.3:80", BackendState::Down)]);
     assert_eq!(judged(&s).health, Health::Down);
 }
 

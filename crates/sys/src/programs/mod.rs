@@ -8,8 +8,7 @@ pub mod launcher;
 pub use launcher::ProgramLauncher;
 
 use crate::capabilities::UserLogin;
-use crate::reactor;
-use crate::{error_text, process};
+use crate::{error_text, process, reactor};
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;

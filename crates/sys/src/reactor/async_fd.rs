@@ -79,33 +79,6 @@ impl IoSource {
     }
 }
 
-/// The registered descriptors. The index of each is part of its epoll token.
-#[derive(Debug, Default)]
-pub(super) struct IoSourceTable {
-    slots: Vec<Option<Rc<IoSource>>>,
-    free_slots: Vec<u32>,
-}
-
-impl IoSourceTable {
-    pub(super) fn get(&self, index: u64) -> Option<Rc<IoSource>> {
-        self.slots.get(usize::try_from(index).ok()?)?.clone()
-    }
-
-    fn add(&mut self, source: Rc<IoSource>) -> u32 {
-        if let Some(index) = self.free_slots.pop() {
-            self.slots[index as usize] = Some(source);
-            return index;
-        }
-        self.slots.push(Some(source));
-        (self.slots.len() - 1) as u32
-    }
-
-    fn remove(&mut self, index: u32) {
-        self.slots[index as usize] = None;
-        self.free_slots.push(index);
-    }
-}
-
 /// A file descriptor for async use by tasks of this thread: at most one that reads, and one that
 /// writes.
 #[derive(Debug)]
@@ -113,7 +86,7 @@ pub struct AsyncFd<T: AsFd> {
     inner: T,
     reactor: Rc<Reactor>,
     source: Rc<IoSource>,
-    pub(super) source_index: u32,
+    pub(super) source_index: usize,
 }
 
 impl<T: AsFd> AsyncFd<T> {
@@ -125,9 +98,9 @@ impl<T: AsFd> AsyncFd<T> {
     pub fn new(inner: T) -> io::Result<Self> {
         SockRef::from(&inner).set_nonblocking(true)?;
         let (reactor, source) = (current_reactor()?, Rc::<IoSource>::default());
-        let source_index = reactor.sources.borrow_mut().add(source.clone());
+        let source_index = reactor.sources.borrow_mut().insert(source.clone());
         let this = Self { inner, reactor, source, source_index };
-        this.reactor.add_connection(&this.inner, FIRST_TASK_TOKEN + u64::from(source_index))?;
+        this.reactor.add_connection(&this.inner, FIRST_TASK_TOKEN + source_index as u64)?;
         Ok(this)
     }
 
@@ -188,19 +161,10 @@ impl<T: AsFd> AsyncFd<T> {
         poll_fn(|cx| self.poll_read_with(cx, &mut op)).await
     }
 
-    /// Does the same as [`AsyncFd::read_with`], but for writing.
-    ///
-    /// # Errors
-    /// Returns the error of `op`.
-    async fn write_with<R>(&self, mut op: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
-        poll_fn(|cx| self.poll_write_with(cx, &mut op)).await
-    }
-
     /// Waits until the descriptor is writable. For an outgoing connection, this means that the
     /// connect has succeeded or failed.
     pub async fn writable(&self) {
-        let result = self.write_with(|_| Ok(())).await;
-        debug_assert!(result.is_ok());
+        let _ = poll_fn(|cx| self.poll_write_with(cx, |_| Ok(()))).await;
     }
 }
 

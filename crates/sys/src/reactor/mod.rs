@@ -1,7 +1,7 @@
 //! The event loop of a thread: one epoll instance for its sockets, timers and messages.
 //!
 //! ```text
-//!   tasks ── AsyncFd, Sleep, ReplyReceiver ─┐
+//!   tasks ── AsyncFd, Sleep, relay ─────────┐
 //!                                           ├─▶ Reactor ─▶ epoll_wait(2), a timerfd, an eventfd
 //!   forwarder ── sockets with a token ──────┘
 //! ```
@@ -15,23 +15,26 @@
 //! has other work too, such as the forwarder's connections.
 
 mod async_fd;
-mod reply_channel;
+mod relay;
 mod timers;
 
 pub use async_fd::AsyncFd;
-pub use reply_channel::{ReplyReceiver, ReplySender, reply_channel};
+pub use relay::relay;
 pub use timers::{Sleep, sleep, sleep_between, sleep_until};
 
 use crate::clock::{self, Instant, Timer};
 use crate::epoll::{Epoll, EpollWaker, ReadyEvent};
-use async_fd::IoSourceTable;
-use reply_channel::ReplyWaiters;
+use async_fd::IoSource;
+use event_listener::Event;
+use relay::RelaySignal;
+use slab::Slab;
 use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use timers::TimerQueue;
@@ -49,8 +52,11 @@ pub struct Reactor {
     waker: Arc<EpollWaker>,
     timer: RefCell<Timer>,
     timers: RefCell<TimerQueue>,
-    sources: RefCell<IoSourceTable>,
-    reply_waiters: ReplyWaiters,
+    /// The registered descriptors. The index of each is part of its epoll token.
+    sources: RefCell<Slab<Rc<IoSource>>>,
+    relay_signal: Arc<RelaySignal>,
+    /// Wakes all tasks in [`relay`].
+    relayed: Event,
 }
 
 thread_local! {
@@ -88,7 +94,8 @@ impl Reactor {
         epoll.add_source(&timer, TIMER_TOKEN)?;
         Ok(Self {
             epoll: RefCell::new(epoll),
-            reply_waiters: ReplyWaiters::new(waker.clone()),
+            relay_signal: Arc::new(RelaySignal { reactor: waker.clone(), is_due: false.into() }),
+            relayed: Event::new(),
             waker,
             timer: RefCell::new(timer),
             timers: RefCell::default(),
@@ -106,11 +113,6 @@ impl Reactor {
     /// 2^31, or the socket of a UDP session.
     pub fn add_source(&self, fd: impl AsFd, token: u64) -> io::Result<()> {
         self.epoll.borrow().add_source(fd, token)
-    }
-
-    /// Returns the waker with which other threads end this thread's sleep.
-    pub fn waker(&self) -> Arc<EpollWaker> {
-        self.waker.clone()
     }
 
     /// Returns another descriptor of the epoll instance. See [`Epoll::duplicate`].
@@ -134,7 +136,9 @@ impl Reactor {
         self.waker.notify();
         loop {
             if self.waker.take_notification() {
-                self.reply_waiters.wake_all();
+                if self.relay_signal.is_due.swap(false, SeqCst) {
+                    self.relayed.notify(usize::MAX);
+                }
                 if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
                     // An outer `run` uses the same waker, and may have missed a notification.
                     self.waker.notify();
@@ -189,7 +193,7 @@ impl Reactor {
 
     fn on_io_event(&self, event: ReadyEvent) {
         // None if the descriptor was closed while this batch of events was handled.
-        let source = self.sources.borrow().get(event.token - FIRST_TASK_TOKEN);
+        let source = self.sources.borrow().get((event.token - FIRST_TASK_TOKEN) as usize).cloned();
         if let Some(source) = source {
             source.on_event(event);
         }

@@ -135,7 +135,7 @@ fn a_late_event_does_not_disturb_the_next_descriptor_with_the_same_index() {
             .expect("a reactor")
             .sources
             .borrow()
-            .get(index.into())
+            .get(index)
             .expect("registered")
             .mark_all_ready();
         let mut buffer = [0; 8];
@@ -214,21 +214,34 @@ fn each_thread_has_its_own_reactor() {
 fn each_receiver_gets_its_own_reply_or_none() {
     let executor = smol::LocalExecutor::new();
     let request = |n: u32| async move {
-        let (reply, receiver) = reply_channel().expect("a reactor");
+        let (reply, receiver) = futures_channel::oneshot::channel();
         std::thread::spawn(move || {
-            if u64::from(n).is_multiple_of(3) { drop(reply) } else { reply.send(n) }
+            if u64::from(n).is_multiple_of(3) { drop(reply) } else { _ = reply.send(n) }
         });
-        receiver.await
+        relay(receiver).await.ok()
     };
     block_on(executor.run(async {
         let tasks: Vec<_> = (0..60).map(|n| executor.spawn(request(n))).collect();
         for (n, task) in (0..).zip(tasks) {
             assert_eq!(task.await, (n % 3 != 0).then_some(n));
         }
-        let (reply, receiver) = reply_channel::<()>().expect("a reactor");
-        assert!(reply.is_awaited());
-        drop(receiver);
-        assert!(!reply.is_awaited());
     }))
     .expect("epoll works");
+}
+
+#[test]
+fn another_thread_never_wakes_a_relayed_task_itself() {
+    struct Task(std::sync::mpsc::Sender<std::thread::ThreadId>);
+    impl std::task::Wake for Task {
+        fn wake(self: Arc<Self>) {
+            self.0.send(std::thread::current().id()).expect("the test waits");
+        }
+    }
+    let ((reply, receiver), (woken, wakers)) =
+        (futures_channel::oneshot::channel(), std::sync::mpsc::channel());
+    let (task, mut relayed) = (Waker::from(Arc::new(Task(woken))), pin!(relay(receiver)));
+    assert!(relayed.as_mut().poll(&mut Context::from_waker(&task)).is_pending());
+    std::thread::spawn(|| reply.send(())).join().expect("no panic").expect("sent");
+    run(async {});
+    assert_eq!(Vec::from_iter(wakers.try_iter()), [std::thread::current().id()]);
 }

@@ -4,18 +4,21 @@
 //! The daemon enters [`real_env`]. A simulator enters its own [`RuntimeEnv`] with a virtual clock
 //! and runs the same code.
 
-use super::blocking::{self, BlockingJob};
 use crate::clock::{self, Instant};
 use crate::reactor;
+use futures_channel::oneshot;
 use smol::LocalExecutor;
 use std::cell::RefCell;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, RandomState};
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// Work that may block, for another thread.
+pub type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// What tasks need from their surroundings. Everything stays on one thread, so nothing is `Send`.
 pub trait RuntimeEnv {
@@ -87,17 +90,26 @@ pub fn random_jitter(max: Duration) -> Duration {
     max.mul_f64((random_u64() >> 32) as f64 / f64::from(u32::MAX))
 }
 
-/// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and a
-/// few threads for blocking work.
+/// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and
+/// smol's threads for blocking work.
 pub fn real_env(executor: Rc<LocalExecutor<'static>>) -> Rc<dyn RuntimeEnv> {
     // The kernel seeds RandomState once per thread, and each instance differs.
-    let seed = RandomState::new().build_hasher().finish();
-    Rc::new(RealEnv { executor, random: RefCell::new(fastrand::Rng::with_seed(seed)) })
+    fastrand::seed(RandomState::new().hash_one(0));
+    Rc::new(RealEnv { executor })
+}
+
+/// Runs `future` and the tasks that it spawns in a new [`real_env`], until `future` completes.
+///
+/// # Errors
+/// As for [`reactor::block_on`].
+pub fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
+    let executor = Rc::new(LocalExecutor::new());
+    let _entered = enter_env(real_env(executor.clone()));
+    reactor::block_on(executor.run(future))
 }
 
 struct RealEnv {
     executor: Rc<LocalExecutor<'static>>,
-    random: RefCell<fastrand::Rng>,
 }
 
 impl RuntimeEnv for RealEnv {
@@ -114,18 +126,16 @@ impl RuntimeEnv for RealEnv {
     }
 
     fn random_u64(&self) -> u64 {
-        self.random.borrow_mut().u64(..)
+        fastrand::u64(..)
     }
 
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
-        let (running, ended) =
-            reactor::reply_channel::<()>().expect("this thread's reactor is running already");
-        blocking::start_job(move || {
+        let (running, ended) = oneshot::channel::<()>();
+        let job = move || {
             job();
             drop(running);
-        });
-        Box::pin(async move {
-            ended.await; // completes without a reply when `running` is dropped
-        })
+        };
+        smol::unblock(job).detach();
+        Box::pin(async { _ = reactor::relay(ended).await })
     }
 }

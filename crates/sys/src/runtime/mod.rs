@@ -3,16 +3,15 @@
 //! All of this goes through one trait, [`RuntimeEnv`], which a simulator implements with a virtual
 //! clock.
 
-mod blocking;
 mod env;
 mod notify;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use blocking::BlockingJob;
 pub use env::{
-    EnvGuard, LocalFuture, RuntimeEnv, enter_env, now, random_jitter, random_u64, real_env,
+    BlockingJob, EnvGuard, LocalFuture, RuntimeEnv, block_on, enter_env, now, random_jitter,
+    random_u64, real_env,
 };
 pub use notify::Notify;
 pub use tasks::{

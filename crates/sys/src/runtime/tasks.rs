@@ -4,7 +4,6 @@ use super::env::{self, LocalFuture};
 
 use crate::clock::Instant;
 use futures_channel::oneshot;
-use std::fmt;
 use std::pin::Pin;
 
 use std::task::{Context, Poll};
@@ -83,14 +82,9 @@ impl<F: Future> Future for Timeout<F> {
 }
 
 /// The deadline passed before the future completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the deadline passed")]
 pub struct TimedOut;
-
-impl fmt::Display for TimedOut {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the deadline passed")
-    }
-}
 
 /// Blocking work couldn't be started, or was interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,6 +101,6 @@ pub async fn run_blocking<T: Send + 'static>(
     // As in `sleep_between`, the task must not own its environment while it waits.
     let ended = env::current_env().run_blocking(Box::new(move || drop(tx.send(work()))));
     ended.await;
-    // Not awaited: the other thread must not wake a task (see `reactor::reply_channel`).
+    // Not awaited: the other thread must not wake a task (see `reactor::relay`).
     rx.try_recv().ok().flatten().ok_or(NoResult)
 }

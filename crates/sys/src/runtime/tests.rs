@@ -1,7 +1,9 @@
 //! Tasks, blocking work, and an environment with a virtual clock.
 
-use super::{BlockingJob, LocalFuture, RuntimeEnv};
-use super::{enter_env, now, real_env, run_blocking, sleep, spawn, timeout};
+use super::{
+    BlockingJob, LocalFuture, RuntimeEnv, enter_env, now, real_env, run_blocking, sleep, spawn,
+    timeout,
+};
 use crate::clock::Instant;
 use crate::reactor;
 use futures_channel::oneshot;

@@ -4,18 +4,17 @@ use super::Treatment::Missing;
 use super::{DEFAULT_VALUES, parse_flags, settings, translate};
 use crate::cli::args::format_flag;
 use crate::cli::files::ADMIN_KUBECONFIG;
-use crate::cli::{Failure, ProgramExit, print_failure, print_usage_error};
+use crate::cli::{Failure, usage_error};
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use kube_vip_kubernetes::api::{
     ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace,
 };
 use kube_vip_kubernetes::nodes::{GoProgramLeases, LEASE_NAMES};
-use kube_vip_sys::{reactor, runtime};
-use smol::LocalExecutor;
+use kube_vip_sys::runtime;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::rc::Rc;
 use std::time::Duration;
 
 const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
@@ -33,7 +32,7 @@ const VARIABLE_PREFIXES: [&str; 9] =
 ///
 /// The process replaces itself by `kube-vip start`, so the rest of the program doesn't know about
 /// these settings, and a list of processes shows what they mean.
-pub(crate) fn run(args: &[String]) -> ProgramExit {
+pub(crate) fn run(args: &[String]) -> Result<(), Failure> {
     let (mut values, other_args) = parse_flags(args);
     let variables = settings().map(|(variable, ..)| variable);
     let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));
@@ -42,10 +41,7 @@ pub(crate) fn run(args: &[String]) -> ProgramExit {
     let is_unusual = |value: &String| !DEFAULT_VALUES.contains(&value.as_str());
     let has_other_leases =
         lease_settings.iter().chain([&pod_namespace()]).flatten().any(is_unusual);
-    let mut flags = match translate(&values) {
-        Ok(flags) => flags,
-        Err(Failure(reason)) => return print_usage_error(&reason),
-    };
+    let mut flags = translate(&values).map_err(usage_error)?;
     // Without such a file, the Go program uses its service account, too.
     let kubeconfig = values.get("k8s_config_file").map(String::as_str);
     let kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
@@ -90,7 +86,7 @@ pub(crate) fn run(args: &[String]) -> ProgramExit {
         command.env_remove(variable);
     }
     command.envs(values.get("vip_nodename").map(|name| ("NODE_NAME", name)));
-    print_failure(&format!("can't start itself: {}", command.exec()))
+    Err(OsError::new("start itself", command.exec()).into())
 }
 
 /// Reads `path` until `check` accepts the response, and logs why it doesn't. Does nothing if there is no
@@ -101,17 +97,13 @@ fn ask_api_server(
     check: &mut dyn FnMut(&ApiResponse) -> Result<(), Failure>,
 ) {
     let Ok(source) = ApiAccessSource::from_kubeconfig_or_pod(kubeconfig) else { return };
-    let executor = Rc::new(LocalExecutor::new());
-    let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let _ = reactor::block_on(executor.run(async {
-        let mut client = ApiClient::new(source, &[]);
+    let _ = runtime::block_on(async {
+        let mut client = ApiClient::new(source, Vec::new());
         let (request, mut last_problem) = (ApiRequest::get(path), String::new());
         loop {
-            let response = client
-                .send_request(&request, API_TIMEOUT)
-                .await
-                .map_err(|e| Failure(e.to_string()));
-            let Err(Failure(problem)) = response.and_then(|response| check(&response)) else {
+            let response =
+                client.send_request(&request, API_TIMEOUT).await.map_err(|e| e.to_string().into());
+            let Err(problem) = response.and_then(|it| check(&it)).map_err(|e| e.to_string()) else {
                 return;
             };
             if problem != last_problem {
@@ -120,5 +112,5 @@ fn ask_api_server(
             }
             runtime::sleep(API_TIMEOUT).await;
         }
-    }));
+    });
 }

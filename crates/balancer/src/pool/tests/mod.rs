@@ -15,8 +15,8 @@ fn address(i: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, i as u8], 8000 + (i / 256) as u16))
 }
 
-fn client(i: u32) -> ClientAddress {
-    SocketAddr::from(([198, 51, (i >> 8) as u8, i as u8], (i * 7) as u16)).into()
+fn client(i: u32) -> IpAddr {
+    [198, 51, (i >> 8) as u8, i as u8].into()
 }
 
 fn backend(i: usize, weight: u16) -> BackendConfig {
@@ -51,8 +51,8 @@ impl Rig {
         Self::new(balance, (0..n).map(|i| backend(i, 1)).collect())
     }
 
-    pub(crate) fn pick(&mut self, client: ClientAddress, tried: &mut TriedBackends) -> Option<u16> {
-        self.pool.pick_backend(&mut PickRequest { now: self.now, client: &client, tried })
+    fn pick(&mut self, client: IpAddr, tried: &mut TriedBackends) -> Option<u16> {
+        self.pool.pick_backend(&mut PickRequest { now: self.now, client, tried })
     }
 
     /// Opens a connection of client `i`.
@@ -93,7 +93,7 @@ impl Rig {
         change
     }
 
-    pub(crate) fn report_check(&mut self, i: usize, up: bool) -> Vec<BackendChange> {
+    fn report_check(&mut self, i: usize, up: bool) -> Vec<BackendChange> {
         self.pool.on_health_result(
             (address(i), &BackendTarget::Address(address(i))),
             up,
@@ -364,15 +364,6 @@ fn source_hash_respects_weights_and_a_new_weight_moves_few_clients() {
         equal.iter().all(|(i, backend)| heavy[i] == *backend || heavy[i] == address(0)),
         "clients moved only to the heavier backend"
     );
-}
-
-#[test]
-fn source_hash_ignores_the_clients_port() {
-    let mut rig = Rig::equal(BalancePolicy::SourceHash, 10);
-    let from = |port| ClientAddress::from(SocketAddr::from(([203, 0, 113, 9], port)));
-    let backends: Vec<_> =
-        (1..50).map(|port| rig.pick(from(port), &mut TriedBackends::default())).collect();
-    assert!(backends.iter().all(|backend| *backend == backends[0]));
 }
 
 #[test]

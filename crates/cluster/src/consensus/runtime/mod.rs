@@ -10,15 +10,13 @@ pub use sync::AsyncMutex;
 use futures_channel::oneshot::Canceled;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{
-    JoinHandle, LocalFuture, TimedOut, Timeout, enter_env, now, random_u64, real_env,
-    sleep_between, spawn, timeout, timeout_at,
+    JoinHandle, LocalFuture, TimedOut, Timeout, now, random_u64, sleep_between, spawn, timeout,
+    timeout_at,
 };
 use openraft::async_runtime::AsyncRuntime;
 use rand_core::TryRng;
-use smol::LocalExecutor;
 use std::convert::Infallible;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::rc::Rc;
 use std::time::Duration;
 use sync::{MpscChannel, OneshotChannel, WatchChannel};
 
@@ -26,9 +24,7 @@ use sync::{MpscChannel, OneshotChannel, WatchChannel};
 ///
 /// openraft needs only the type. Its tests also create a value.
 #[derive(Debug)]
-pub struct SmolRuntime {
-    executor: Rc<LocalExecutor<'static>>,
-}
+pub struct SmolRuntime;
 
 /// How much later than requested raft's timers may fire.
 ///
@@ -138,15 +134,14 @@ impl AsyncRuntime for SmolRuntime {
     }
 
     fn new(_threads: usize) -> Self {
-        Self { executor: Rc::new(LocalExecutor::new()) }
+        Self
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
     where
         F: Future<Output = T>,
     {
-        let _entered = enter_env(real_env(self.executor.clone()));
-        kube_vip_sys::reactor::block_on(self.executor.run(future)).expect("epoll works")
+        kube_vip_sys::runtime::block_on(future).expect("epoll works")
     }
 }
 

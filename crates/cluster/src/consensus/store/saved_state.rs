@@ -248,12 +248,12 @@ impl SavedRaftState {
     /// openraft does so only after many new entries, and a node may restart each time before there
     /// are enough.
     fn purge_old_entries(&mut self) {
-        let standby = self
+        let oldest = self
             .applied
             .last
             .as_ref()
             .and_then(|last| last.index.checked_sub(RETAINED_LOG_ENTRIES));
-        if let Some(upto) = standby.and_then(|index| self.log.id_at(index)).cloned() {
+        if let Some(upto) = oldest.and_then(|index| self.log.id_at(index)).cloned() {
             self.log.purge(upto);
         }
     }

@@ -4,7 +4,7 @@ use crate::consensus::StorageError;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// Returns the error of an action, for example "read".
@@ -25,12 +25,13 @@ impl StateDir {
             create_directory(path)?;
         }
         let file = File::open(path).map_err(|e| explain("open the state directory", path, e))?;
-        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
-            |(file, error)| match error {
-                nix::errno::Errno::EWOULDBLOCK => in_use_error(path, &file),
-                error => explain("lock the state directory", path, error.into()),
-            },
-        )?;
+        let lock =
+            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
+                |(_, error)| match error {
+                    nix::errno::Errno::EWOULDBLOCK => StorageError::InUse(path.to_owned()),
+                    error => explain("lock the state directory", path, error.into()),
+                },
+            )?;
         Ok(Self { path: path.to_path_buf(), _lock: lock })
     }
 
@@ -65,45 +66,9 @@ fn create_directory(path: &Path) -> Result<(), StorageError> {
     synced.map_err(|e| explain("sync the directory", parent, e))
 }
 
-fn in_use_error(path: &Path, file: &File) -> StorageError {
-    let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    let pid = file.metadata().ok().and_then(|meta| find_lock_holder(&locks, meta.ino()));
-    StorageError::InUse { path: path.to_owned(), pid }
-}
-
-/// Finds the process that has locked this inode with flock(2), from the text of /proc/locks
-/// (proc_locks(5)).
-fn find_lock_holder(locks: &str, inode: u64) -> Option<u32> {
-    let ending = format!(":{inode}");
-    let mut lines = locks.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    lines.find_map(|words| match words[..] {
-        [_, "FLOCK", _, "WRITE", pid, place, ..] if place.ends_with(&ending) => {
-            pid.parse().ok().filter(|pid| *pid > 0)
-        }
-        _ => None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_holder_of_a_lock_is_found_by_its_inode() {
-        let locks = "1: FLOCK  ADVISORY  WRITE 1234 08:01:99 0 EOF\n\
-                     2: POSIX  ADVISORY  WRITE 77 08:01:5678 0 EOF\n\
-                     3: FLOCK  ADVISORY  WRITE 4321 08:01:5678 0 EOF\n\
-                     3: -> FLOCK  ADVISORY  WRITE 5 08:01:5678 0 EOF\n\
-                     4: FLOCK  ADVISORY  WRITE 0 08:01:42 0 EOF\n";
-        assert_eq!(find_lock_holder(locks, 5678), Some(4321));
-        assert_eq!(find_lock_holder(locks, 678), None, "only a part of the number matches");
-        assert_eq!(
-            find_lock_holder(locks, 42),
-            None,
-            "a process of another PID namespace has no number here"
-        );
-        assert_eq!(find_lock_holder("", 1), None);
-    }
 
     #[test]
     fn errors_say_how_to_fix_the_problem() {

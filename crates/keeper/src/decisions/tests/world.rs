@@ -33,15 +33,15 @@ pub(super) const CONFIG: AddressKeeperConfig = AddressKeeperConfig {
 #[derive(Default)]
 pub(super) struct Kernel {
     /// The result of transactions.
-    pub(super) errno: i32,
+    pub errno: i32,
     /// `lo` is down.
-    pub(super) loses_frames: bool,
+    pub loses_frames: bool,
     /// How long a transaction waits for that of another program.
-    pub(super) delay: Duration,
-    pub(super) entry: Option<FenceEntry>,
-    pub(super) timer: Instant,
-    pub(super) renewals: usize,
-    pub(super) transactions: usize,
+    pub delay: Duration,
+    pub entry: Option<FenceEntry>,
+    pub timer: Instant,
+    pub renewals: usize,
+    pub transactions: usize,
 }
 
 impl Kernel {
@@ -65,37 +65,37 @@ impl Kernel {
 
 /// An [`AddressKeeper`] with a simulated kernel and daemon, and a record of all its actions.
 pub(super) struct World {
-    pub(super) keeper: AddressKeeper,
-    pub(super) lifecycle: KeeperLifecycle,
-    pub(super) deadlines: Deadlines,
+    pub keeper: AddressKeeper,
+    pub lifecycle: KeeperLifecycle,
+    pub deadlines: Deadlines,
     /// What the daemon has written to shared memory.
-    pub(super) deadline: Deadline,
-    pub(super) withdrawn: HoldId,
+    pub deadline: Deadline,
+    pub withdrawn: HoldId,
     /// The newest hold that was ordered, and the time that the keeper follows.
     newest: HoldId,
-    pub(super) followed: Instant,
-    pub(super) has_copy: bool,
-    pub(super) ours: bool,
-    pub(super) foreign: bool,
-    pub(super) lifetime: Duration, // that the kernel gave the address
-    pub(super) errno: i32,         // result of the next changes
-    pub(super) slow: Duration,     // how long each change takes
-    pub(super) now: Instant,
-    pub(super) reports: Vec<KeeperReport>,
-    pub(super) stop_reports: u32,
-    pub(super) changes: Vec<(AddressChange, Instant)>,
-    pub(super) fence: Kernel,
-    pub(super) fenced: bool, // the last reported state of the fence
-    pub(super) fence_reports: Vec<i32>,
-    pub(super) notices: Vec<Instant>,
+    pub followed: Instant,
+    pub has_copy: bool,
+    pub ours: bool,
+    pub foreign: bool,
+    pub lifetime: Duration, // that the kernel gave the address
+    pub errno: i32,         // result of the next changes
+    pub slow: Duration,     // how long each change takes
+    pub now: Instant,
+    pub reports: Vec<KeeperReport>,
+    pub stop_reports: u32,
+    pub changes: Vec<(AddressChange, Instant)>,
+    pub fence: Kernel,
+    pub fenced: bool, // the last reported state of the fence
+    pub fence_reports: Vec<i32>,
+    pub notices: Vec<Instant>,
     /// For each time that connections were closed: true if the address was there.
-    pub(super) closings: Vec<bool>,
+    pub closings: Vec<bool>,
     /// It never closes the connections.
-    pub(super) is_worker_stuck: bool,
-    pub(super) frames: Vec<frames::FrameKind>,
-    pub(super) killed: bool,
-    pub(super) exit: Option<bool>,
-    pub(super) wake: Option<Instant>,
+    pub is_worker_stuck: bool,
+    pub frames: Vec<frames::FrameKind>,
+    pub killed: bool,
+    pub exit: Option<bool>,
+    pub wake: Option<Instant>,
 }
 
 impl World {

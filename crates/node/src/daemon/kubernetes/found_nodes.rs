@@ -7,17 +7,17 @@ use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::driver::peers;
 use crate::error::NodeError;
+use crate::leases::new_api_client;
 use crate::settings;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
 use kube_vip_config::Config;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::ToKeeper;
-use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::nodes::{
     FoundNodes, NodesEvent, NodesInput, NodesThreadSettings, OwnLog, Voters, start_nodes_thread,
 };
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
 use std::cell::{OnceCell, RefCell};
@@ -33,7 +33,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The connection to the thread that keeps this node registered.
 #[derive(Default)]
 pub(crate) struct Registration {
-    outbox: OnceCell<Rc<ThreadOutbox<NodesInput>>>,
+    outbox: OnceCell<Queue<NodesInput>>,
     /// What the Secret says.
     pub found: RefCell<FoundNodes>,
     has_left: Notify,
@@ -64,10 +64,7 @@ impl Daemon {
         });
         let start = || {
             start_nodes_thread(NodesThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(
-                    self.config().kubeconfig.as_deref(),
-                )?,
-                floating: self.config().vips.iter().map(|vip| vip.address).collect(),
+                client: new_api_client(&self.config())?,
                 me: self.node.me.to_string(),
                 address: self.config().local.address,
                 has_services: self.config().services.is_some(),
@@ -75,14 +72,13 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.node.failed_components.start(PART_NAME, start).await;
+        let (outbox, inbox) = self.node.failed_components.start(PART_NAME, start).await;
         runtime::spawn(self.clone().report_log(outbox));
         let mut is_applied = true;
         loop {
             let failed = (!is_applied)
                 .then(|| NodesEvent::Found(self.kubernetes.registration.found.borrow().clone()));
-            let Some(events) = receive_or_retry(&mut inbox, failed).await else { return };
-            for event in events {
+            for event in receive_or_retry(&inbox, failed).await {
                 match event {
                     NodesEvent::Found(found) => is_applied = self.use_found_nodes(found).await,
                     NodesEvent::Left => self.kubernetes.registration.has_left.notify(),
@@ -98,7 +94,7 @@ impl Daemon {
     }
 
     /// Keeps the thread informed about this node's log.
-    async fn report_log(self: Rc<Self>, outbox: Rc<ThreadOutbox<NodesInput>>) {
+    async fn report_log(self: Rc<Self>, outbox: Queue<NodesInput>) {
         let outbox = self.kubernetes.registration.outbox.get_or_init(|| outbox);
         let mut known = None;
         loop {

@@ -1,6 +1,6 @@
 //! What a node does in a Kubernetes cluster. In the plain program, `disabled.rs` replaces all of it.
 
-pub(crate) mod found_nodes; // nodes that find each other through a Secret
+mod found_nodes; // nodes that find each other through a Secret
 pub(crate) mod services; // addresses of Services
 
 use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
@@ -22,11 +22,11 @@ pub(crate) struct KubernetesState {
 const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Waits for the messages of a thread. If none comes for a while, returns `failed` once more.
-async fn receive_or_retry<T>(inbox: &mut ThreadInbox<T>, failed: Option<T>) -> Option<Vec<T>> {
+async fn receive_or_retry<T>(inbox: &ThreadInbox<T>, failed: Option<T>) -> Vec<T> {
     let Some(failed) = failed else { return inbox.receive().await };
     let retry = async {
         runtime::sleep(APPLY_RETRY_INTERVAL).await;
-        Some(vec![failed])
+        vec![failed]
     };
     inbox.receive().or(retry).await
 }

@@ -8,6 +8,7 @@ use super::receive_or_retry;
 use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
+use crate::leases::new_api_client;
 use crate::settings;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_first, join_with};
@@ -15,14 +16,15 @@ use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{MAX_NODE_ADDRESSES, ToKeeper};
-use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
-use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
-use kube_vip_kubernetes::services::{ServiceObstacle, parse_pools, parse_ranges};
+use kube_vip_kubernetes::services::{
+    MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses, ServiceObstacle, parse_pools,
+    parse_ranges,
+};
 use kube_vip_spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
+use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, now};
 use kube_vip_sys::{file, host};
 use log::{error, info};
@@ -171,21 +173,16 @@ impl Daemon {
         }
         let start = || {
             start_service_thread(ServiceControllerSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(
-                    self.config().kubeconfig.as_deref(),
-                )?,
-                floating: self.config().vips.iter().map(|vip| vip.address).collect(),
+                client: new_api_client(&self.config())?,
                 allowed: parse_pools(self.config().services.as_deref().unwrap_or_default())
                     .unwrap_or_default(),
                 saved: saved.clone(),
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.node.failed_components.start("`services`", start).await;
+        let (outbox, inbox) = self.node.failed_components.start("`services`", start).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
-        while let Some(newest) =
-            receive_or_retry(&mut inbox, failed.clone()).await.and_then(|mut all| all.pop())
-        {
+        while let Some(newest) = receive_or_retry(&inbox, failed.clone()).await.pop() {
             if *self.kubernetes.service_addresses.borrow() == newest && failed.is_none() {
                 continue;
             }
@@ -315,10 +312,7 @@ impl Daemon {
 
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
     /// and which addresses other machines claim.
-    async fn update_service_controller(
-        self: Rc<Self>,
-        outbox: Rc<ThreadOutbox<ServiceControllerInput>>,
-    ) {
+    async fn update_service_controller(self: Rc<Self>, outbox: Queue<ServiceControllerInput>) {
         let (mut is_allocator, mut conflicts, mut has_pod) =
             (false, BTreeMap::new(), BTreeMap::new());
         let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);

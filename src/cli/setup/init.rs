@@ -1,0 +1,300 @@
+//! `init`: sets up the first machine, and gives its configuration to those that join.
+
+use super::{
+    ask, check_config_writable, find_secret, install_and_start, install_secret, start_node,
+};
+use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs};
+use crate::cli::check::FIREWALLD_DIRECTORY;
+use crate::cli::install::own_command;
+use crate::cli::{Failure, Outcome, ProgramExit, print, usage_error};
+use kube_vip_cluster::peers::joining::{JoinListener, JoiningNode};
+use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_common::text::join_all;
+use kube_vip_config::{
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, LastConfig,
+    STATE_ROOT, TiebreakerChoice, preflight,
+};
+use kube_vip_keeper::frames::link_local_lock;
+use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_router, try_router};
+use kube_vip_sys::{epoll, host, tcp};
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::io::{self, IsTerminal};
+use std::net::{IpAddr, TcpListener};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+/// A running node tries to connect many times a second, `join` only once.
+const RUNNING_NODE_ATTEMPTS: u32 = 5;
+
+/// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
+/// starts kube-vip.
+pub(crate) fn run_init(args: &InitArgs) -> Outcome {
+    let mut overrides = args.flags();
+    let is_configured = Path::new(DEFAULT_CONFIG_PATH).exists();
+    if is_configured && overrides.is_empty() {
+        return start_node()?.print_result();
+    }
+    if !is_configured && LastConfig::find(Path::new(DEFAULT_CONFIG_PATH)).is_some() {
+        return Err(format!(
+            "this machine has the state of an earlier cluster in {STATE_ROOT}, which would wait for the old nodes. Stop kube-vip, and run `sudo rm -r {STATE_ROOT}`"
+        ).into());
+    }
+    let find_value = |name: &str| overrides.iter().rfind(|item| item.sets(name));
+    let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
+        return Err(usage_error(
+            "the virtual IP is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
+        ));
+    };
+    let has_nodes = find_value("nodes").is_some();
+    // With a load balancer or `spread`, the user has said how clients are served.
+    let is_decided =
+        ["redirect", "spread", "loadBalancers"].iter().any(|f| find_value(f).is_some());
+    if !is_decided && !is_configured {
+        overrides.extend(redirect_for_dns_server(&vip));
+    }
+    if !has_nodes {
+        if is_configured {
+            return Err(format!(
+                "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state"
+            ).into());
+        }
+        let Ok(address) = vip.parse::<IpAddr>() else {
+            return Err(usage_error(format!(
+                "{vip} is not an IP address. Write it like 192.168.0.100"
+            )));
+        };
+        let Some((interface, node_address)) = host::find_interface_for(address) else {
+            return Err(usage_error(explain_no_network(address)));
+        };
+        if let Some(reason) = describe_conflict(&interface, address, &[]) {
+            return Err(format!(
+                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
+            ).into());
+        }
+        return set_up_with_joining_nodes(overrides, node_address);
+    }
+    let text = match io::stdin().is_terminal() {
+        true => render_file(overrides),
+        false => config::render_file(&overrides),
+    };
+    check_new_file(&text)?;
+    let secret = install_own_secret()?;
+    let node = install_and_start(&text)?;
+    if node.control_socket.is_none() {
+        node.print_result()?;
+    }
+    print("The VIP comes as soon as more than half of the machines run.");
+    Ok(print_invitation(node.address, &secret))
+}
+
+/// Returns the setting that this machine's DNS server needs, if any, and tells the user.
+fn redirect_for_dns_server(vips: &str) -> Option<KeyOverride> {
+    let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
+    let ports = vips.map(preflight::dns_server_redirects).find(|ports| !ports.is_empty())?;
+    let ports = join_all(ports);
+    let need =
+        format!("The DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP.");
+    if Path::new(FIREWALLD_DIRECTORY).exists() {
+        print(&format!(
+            "{need} firewalld would then let everybody reach it. If that is fine, add the line to {DEFAULT_CONFIG_PATH}."
+        ));
+        return None;
+    }
+    print(&format!("{need} The configuration gets that line."));
+    Some(KeyOverride::flag("redirect", &ports))
+}
+
+/// Returns the text of the configuration, with `lockAddress` if that is needed and the user names one.
+fn render_file(mut overrides: Vec<KeyOverride>) -> String {
+    let text = config::render_file(&overrides);
+    let Some(router) = find_router_without_ipv6(&text) else { return text };
+    print(&format!(
+        "The router {router} doesn't answer over IPv6. To fail over, two machines then need one more address of its network, which no machine has."
+    ));
+    loop {
+        let answer =
+            ask("An unused IPv4 address outside the DHCP range (or Enter, for no failover):");
+        let Ok(lock) = answer.parse() else {
+            match answer.is_empty() {
+                true => return text,
+                false => continue,
+            }
+        };
+        overrides.push(KeyOverride::flag("lockAddress", &answer));
+        let text = config::render_file(&overrides);
+        match (check_new_file(&text), locate_router(router, lock, "")) {
+            (Err(why), _) => print(&why.to_string()),
+            (_, Err(why)) => print(&why.to_string()),
+            _ => return text,
+        };
+        overrides.pop();
+    }
+}
+
+/// Returns the router of a pair with this file, if it could only vote with `lockAddress`.
+fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
+    let config = check_new_file(text).ok()?;
+    let is_pair = config.remotes.len() == 1 && !config.witness && !config.remotes[0].witness;
+    if !is_pair || config.tiebreaker == TiebreakerChoice::Off || config.lock_address.is_some() {
+        return None;
+    }
+    let default = || Some(list_default_routers().first()?.0);
+    let router = config.tiebreaker.named().or_else(default).filter(IpAddr::is_ipv4)?;
+    let (interface, entry) = locate_router(router, link_local_lock(0), "").ok()?;
+    (!try_router(&interface, entry)?).then_some(router)
+}
+
+fn check_new_file(text: &str) -> Result<Config, Failure> {
+    let checked =
+        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())?;
+    Ok(checked.resolve_here()?.config)
+}
+
+/// Returns an error message that contains the machine's addresses.
+fn explain_no_network(vip: IpAddr) -> String {
+    let mut addresses = host::list_addresses();
+    addresses.retain(|address| !address.is_loopback() && address.is_ipv4() == vip.is_ipv4());
+    let addresses =
+        if addresses.is_empty() { "none of this kind".to_owned() } else { join_all(addresses) };
+    format!(
+        "{vip} is not in a network of this machine, whose addresses are: {addresses}. Choose an unused address of the same network"
+    )
+}
+
+/// Returns the secret of this machine. Creates one if it has none.
+fn install_own_secret() -> Result<ClusterSecret, Failure> {
+    let secret = find_secret()?.map_or_else(ClusterSecret::random, Ok)?;
+    install_secret(&secret)?;
+    Ok(secret)
+}
+
+fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
+    let command = own_command();
+    print(&format!(
+        "Run this on each other machine:\n  sudo {command} join {address}\nOr this, on a machine that only votes and never gets the VIP, such as a NAS:\n  {command} join --witness {address}\n\
+         Both ask for this secret:\n  {}",
+        secret.to_hex()
+    ))
+}
+
+/// Waits for other machines, and starts the cluster with them.
+fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAddr) -> Outcome {
+    check_config_writable()?;
+    // Written at once: if this command is interrupted and typed again, the secret stays the same.
+    let secret = install_own_secret()?;
+    let listener = TcpListener::bind((node_address, DEFAULT_NODE_PORT)).map_err(|e| {
+        format!("can't listen on {node_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
+    })?;
+    tcp::limit_packet_size(&listener);
+    let join_listener = JoinListener { listener, secret: secret.clone() };
+    print_invitation(node_address, &secret);
+    print("When all machines are there, press Enter.");
+    let joining_nodes = wait_for_joining_nodes(&join_listener, node_address)?;
+    drop(join_listener); // kube-vip itself needs the port.
+    let (own_id, mut peers) = (host::node_name(), format!("{}:{node_address}", host::node_name()));
+    for (n, node) in joining_nodes.iter().enumerate() {
+        // Machines that were installed from the same image have the same name.
+        let is_duplicate = node.id.as_str() == own_id
+            || joining_nodes[..n].iter().any(|other| other.id == node.id);
+        let number = if is_duplicate { format!("-{}", n + 2) } else { String::new() };
+        let _ = write!(
+            peers,
+            ",{}{number}:{}{}",
+            node.id,
+            node.address,
+            if node.witness { ":witness" } else { "" }
+        );
+    }
+    overrides.push(KeyOverride::flag("nodes", &peers));
+    let text = render_file(overrides);
+    check_new_file(&text)?;
+    // The other machines get it first, because a node that starts alone has to wait for them.
+    let failures: Vec<String> = joining_nodes
+        .into_iter()
+        .filter_map(|node| {
+            let id = node.id.clone();
+            node.send_config_file(&text).err().map(|e| {
+                format!(
+                    "lost the connection to {id}: {e}. Run `sudo kube-vip join {node_address}` there"
+                )
+            })
+        })
+        .collect();
+    let node = install_and_start(&text)?;
+    if !failures.is_empty() {
+        return Err(failures.join("\n").into());
+    }
+    node.print_result()
+}
+
+/// Collects the machines that join, until the user presses Enter.
+fn wait_for_joining_nodes(
+    join_listener: &JoinListener,
+    node_address: IpAddr,
+) -> Result<Vec<JoiningNode>, Failure> {
+    let (stdin, mut nodes) = (io::stdin(), Vec::<JoiningNode>::new());
+    let mut rejections = BTreeMap::<IpAddr, u32>::new();
+    loop {
+        let mut descriptors = vec![stdin.as_fd(), join_listener.listener.as_fd()];
+        descriptors.extend(nodes.iter().map(AsFd::as_fd));
+        let ready = epoll::wait_readable(&descriptors).map_err(|e| format!("can't wait: {e}"))?;
+        let (has_input, has_connection) = (ready[0], ready[1]);
+        let mut has_left = ready[2..].iter();
+        nodes.retain(|node| {
+            let stays = has_left.next() != Some(&true);
+            if !stays {
+                print(&format!(
+                    "{} ({}) has left. To include it, run `sudo kube-vip join {node_address}` there again.",
+                    node.id, node.address
+                ));
+            }
+            stays
+        });
+        if has_connection {
+            match join_listener
+                .accept_node()
+                .map_err(|e| format!("can't wait for the other machines: {e}"))?
+            {
+                (_, Ok(node)) => {
+                    print(&format!("{} ({}) is there.", node.id, node.address));
+                    nodes.retain(|known| known.address != node.address); // it joined again
+                    nodes.push(node);
+                }
+                (from, Err(reason)) => {
+                    let count = rejections.entry(from).or_default();
+                    *count += 1;
+                    match (*count, reason) {
+                        (1, ConnectionError::Protocol(ProtocolError::SecretNotProven)) => {
+                            print(&format!(
+                                "{from} has another secret: type the one above again there."
+                            ));
+                        }
+                        (1, reason) => {
+                            print(&format!("Rejected {from}: {reason}"));
+                        }
+                        (RUNNING_NODE_ATTEMPTS, _) => {
+                            print(&format!(
+                                "kube-vip already runs on {from}, and this machine was part of its cluster. To return to it, press Ctrl-C and run `sudo kube-vip join {from}` here."
+                            ));
+                        }
+                        _ => {}
+                    }
+                }
+            }
+        } else if has_input {
+            let read = stdin.read_line(&mut String::new()).unwrap_or_default();
+            match (nodes.is_empty(), read) {
+                (true, 0) => {
+                    return Err(
+                        "no other machine is there. If they can't, list all machines with --nodes"
+                            .into(),
+                    );
+                }
+                (true, _) => print("No other machine is there yet."),
+                (false, _) => return Ok(nodes),
+            };
+        }
+    }
+}
