@@ -119,7 +119,7 @@ boot() {
         pi2) box pi2 2 "$home/trixie" NetworkManager ;;
         pi3) box pi3 3 "$home/bookworm" ;;
         new) box new 13 "$home/bookworm" NetworkManager ;;
-        [abc]) box "$name" "$(tr abc 123 <<<"$name")" "$home/bookworm" ;;
+        [a-e]) box "$name" "$(tr abcde 12312 <<<"$name")" "$home/bookworm" ;;
         esac
     done
     for name; do wait_for "$name has booted" 60 box_is_up "$name"; done
@@ -555,6 +555,9 @@ as_pair() {
     boot a b
     each on install -o daemon /mnt/host/kube-vip /tmp/kube-vip
     each start_dns_server
+    printf '%064d\n' 7 | on a install -D -o daemon -m 600 /dev/stdin /etc/kube-vip/secret
+    [[ $(on a timeout 10 /tmp/kube-vip init --vip "$vip" 2>&1) == *'other users can change'* ]] || fail "init takes another user's secret"
+    on a rm -r /etc/kube-vip
     program='./kube-vip' directory=/tmp init_and_join
     [[ $(on a stat -c %U:%a /usr/local/bin/kube-vip) == root:755 ]] || fail "the binary isn't root's"
     on a kube-vip sample unit | cmp - <(on a cat /etc/systemd/system/kube-vip.service) || fail 'sample unit prints another unit'
@@ -596,15 +599,15 @@ as_pair() {
 without_ipv6() {
     each unplug
     sysctl -qw net.ipv6.conf.all.disable_ipv6=1
-    nodes=(a b)
-    boot a b
-    install_by_ssh a 1
-    install_by_ssh b 2
+    nodes=(d e)
+    boot d e
+    install_by_ssh d 1
+    install_by_ssh e 2
     init_and_join 192.168.0.99
-    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "init ends with: $(tail -n3 "$box_home/typed.a")"
-    move_to a
-    unplug a
-    wait_for 'the address answers without a' 10 answers
+    grep -q 'survives the loss of any one machine' "$box_home/typed.d" || fail "init ends with: $(tail -n3 "$box_home/typed.d")"
+    move_to d
+    unplug d
+    wait_for 'the address answers without d' 10 answers
     ok 'init asks for lockAddress, and the pair fails over'
 }
 
