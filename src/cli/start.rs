@@ -111,10 +111,10 @@ fn log_summary(config: &Config) {
         .vips
         .iter()
         .map(|vip| match &vip.interface[..] {
-            "" => format!("address {}", vip.address),
-            interface => format!("address {} on {interface}", vip.address),
+            "" => format!("VIP {}", vip.address),
+            interface => format!("VIP {} on {interface}", vip.address),
         })
-        .chain(config.services.as_ref().map(|_| "addresses of Services".to_owned()))
+        .chain(config.services.as_ref().map(|_| "VIPs of Services".to_owned()))
         .collect();
     let leases = [
         config.has_lease().then(|| format!("Lease {} s", config.kubernetes_lease.as_secs())),

@@ -213,7 +213,7 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     add(&node.host, cluster.vip);
     node.wait_for_log(&format!("another program has {}", cluster.vip), secs(5));
     wait_until("status names it", secs(5), || {
-        node.run_command(&["status"]).1.contains("another program added the address")
+        node.run_command(&["status"]).1.contains("another program added the VIP")
     });
     remove(&node.host, cluster.vip);
     node.wait_for_log("no other program has ", secs(5));

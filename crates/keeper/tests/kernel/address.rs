@@ -684,9 +684,12 @@ fn the_daemon_keeps_one_capability() {
     isolated(|| {
         let e = capabilities::drop_privileges(Some("no-such-user")).expect_err("no such user");
         assert!(e.to_string().contains("there is no user no-such-user"), "{e}");
-        let e = capabilities::drop_privileges(Some("65533"))
-            .expect_err("a user namespace with one user allows no other");
-        assert!(e.to_string().contains("supplementary groups"), "{e}");
+        // In a home that is closed to it, root runs the tests without a user namespace.
+        if std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|it| it.trim() == "deny") {
+            let e = capabilities::drop_privileges(Some("65533"))
+                .expect_err("a user namespace with one user allows no other");
+            assert!(e.to_string().contains("supplementary groups"), "{e}");
+        }
         capabilities::drop_privileges(None).expect("dropping is allowed");
         let status = std::fs::read_to_string("/proc/thread-self/status").expect("own status");
         for (name, want) in [
