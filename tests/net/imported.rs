@@ -242,6 +242,7 @@ fn patroni(host: &Host) -> Process {
         exec setpriv --reuid=postgres --regid=postgres --clear-groups patroni $0",
         &file,
     ]);
+    command.current_dir("/"); // its user may not be allowed into this checkout
     host.spawn(&format!("patroni-{}", host.name()), &command)
 }
 
