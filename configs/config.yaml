@@ -1,7 +1,7 @@
 # Edit `nodes` and `vip`, copy this file to each node, and run `sudo kube-vip start -c config.yaml` there.
 # `nodes` replaces the Go program's `localPeer` and `remotePeers`, which still work.
 
-# All nodes. Each finds itself by its IP address. A single one takes the VIP without asking
+# All nodes. Each finds itself by its IP address. `[single]` takes the VIP without asking
 nodes:
 - {id: server1, address: 192.168.0.1}
 - {id: server2, address: 192.168.0.2}

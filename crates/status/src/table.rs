@@ -57,7 +57,7 @@ fn conclude(s: &NodeStatus) -> String {
         }
         (_, Health::Healthy) => "Nothing needs attention".to_owned(),
         (_, Health::Degraded) => {
-            "WARNING: clients get an answer, but something above needs attention".to_owned()
+            "WARNING: each VIP has a holder, but something above needs attention".to_owned()
         }
         (_, Health::Down) => {
             "WARNING: clients get no answer, or this node can't know. See above".to_owned()
@@ -173,7 +173,7 @@ impl TableText {
         for own in configured.into_iter().flatten() {
             match all().find(|(_, it)| it.name == own.name && it.serving) {
                 Some((id, serving)) => self.add_balancer(serving, &format!(" on {id}")),
-                None => self.add_balancer(own, ", waiting for the VIP"),
+                None => self.add_balancer(own, ", waiting for the VIP: no holder runs it"),
             }
         }
     }
@@ -265,7 +265,7 @@ balancer  web  10.0.0.100:80  2 open, 9 accepted on b
   backend 10.0.0.9:80  up: 2 open, 0 connected, 0 failed
   backend 10.0.0.8:80 (b.lan)  down [status 500], weight 3: 2 open, 0 connected,
           0 failed
-WARNING: clients get an answer, but something above needs attention
+WARNING: each VIP has a holder, but something above needs attention
 ";
         assert_eq!(render(&s), expected);
     }

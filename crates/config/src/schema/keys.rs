@@ -18,7 +18,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct FileKeys {
-    /// All nodes. Each finds itself by its IP address. A single one takes the VIP without asking.
+    /// All nodes. Each finds itself by its IP address. `[single]` takes the VIP without asking.
     #[serde(deserialize_with = "read::non_empty")]
     pub nodes: Vec<NodeKeys>,
     /// The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them.

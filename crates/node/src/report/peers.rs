@@ -72,7 +72,7 @@ pub(crate) fn explain_other_settings(
     let fix = if config.is_shared { "Copy the right one to" } else { "Make the same change on" };
     (!keys.is_empty()).then(|| {
         format!(
-            "the files of {peer} and {me} differ in {keys}. {fix} the other machine, and run `sudo kube-vip reload` there"
+            "the files of {peer} and {me} differ in {keys}, or one isn't applied. {fix} the other machine, and run `sudo kube-vip reload` there"
         )
     })
 }
