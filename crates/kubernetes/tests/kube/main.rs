@@ -90,20 +90,23 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
         expected: Some(3),
         record: LeaseRecord { holder: holder.map(str::to_owned), ..LeaseRecord::default() },
     };
-    let requests = [write(Some("n1_7")), write(None)];
-    let events = run(async move {
+    run(async move {
         let (outbox, inbox) = start_lease_thread(settings).expect("a thread");
-        requests.into_iter().for_each(|request| outbox.push(request));
-        let mut events = Vec::new();
-        while events.len() < 4 {
-            events.extend(inbox.receive().await);
-        }
-        events
+        let send = async |request| {
+            outbox.push(request);
+            let mut events = Vec::new();
+            while events.len() < 2 {
+                events.extend(inbox.receive().await);
+            }
+            events
+        };
+        let answer = |response| [LeaseEvent::OwnServer(false), LeaseEvent::Response(response)];
+        let unknown = answer(LeaseResponse::Unknown(Duration::ZERO));
+        assert_eq!(send(write(Some("n1_7"))).await, unknown);
+        assert!(server.request_lines().is_empty(), "the claim went to another server");
+        // The other server only gets a second. If that isn't enough, the daemon asks again.
+        let released =
+            async { while send(write(None)).await != answer(LeaseResponse::Written(4)) {} };
+        runtime::timeout(Duration::from_secs(60), released).await.expect("it is released");
     });
-    let responses = [LeaseResponse::Unknown(Duration::ZERO), LeaseResponse::Written(4)];
-    assert_eq!(
-        events,
-        responses.map(|it| [LeaseEvent::OwnServer(false), LeaseEvent::Response(it)]).concat()
-    );
-    assert_eq!(server.request_lines().len(), 1);
 }
