@@ -87,7 +87,9 @@ pub enum CommandError {
     Write(#[from] WriteError),
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    #[error("the change was refused: {0}")]
+    #[error(
+        "the change was refused: {0}\nThe node keeps its configuration. Correct this, and reload again."
+    )]
     Reload(#[from] ReloadError),
 }
 

@@ -156,10 +156,12 @@ fn check_new_file(text: &str) -> Result<Config, Failure> {
 fn explain_no_network(vip: IpAddr) -> String {
     let mut addresses = host::list_addresses();
     addresses.retain(|address| !address.is_loopback() && address.is_ipv4() == vip.is_ipv4());
-    let addresses =
-        if addresses.is_empty() { "none of this kind".to_owned() } else { join_all(addresses) };
+    if addresses.is_empty() {
+        return format!("this machine has no address that can reach {vip}. Connect it first");
+    }
     format!(
-        "{vip} is not in a network of this machine, whose addresses are: {addresses}. Choose an unused address of the same network"
+        "{vip} is not in a network of this machine, whose addresses are {}. Choose an unused address of the same network",
+        join_all(addresses)
     )
 }
 

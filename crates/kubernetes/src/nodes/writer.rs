@@ -65,7 +65,8 @@ pub struct SecretWriter {
     pub log: OwnLog,
     /// The nodes that Kubernetes has deleted or taken out of service. This one may be among them.
     pub deleted: BTreeSet<String>,
-    /// This process has had an entry. It doesn't remove that of another one with its address again.
+    /// True once this process has had an entry. Only before that does it remove the entries of other
+    /// nodes with its address, so that two running nodes don't keep removing each other.
     pub was_registered: bool,
     /// What this node has found last. It is written again if somebody deletes the Secret.
     pub last: FoundNodes,
