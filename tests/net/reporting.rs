@@ -333,6 +333,19 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
 }
 
 #[test]
+fn check_warns_that_firewalld_lets_spread_ports_pass() {
+    isolated(|| {
+        let host = Lab::new().host("n1");
+        let extra = vec!["spread: [80]".to_owned()];
+        let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
+        let warns = || node.run_command(&["check", "--here"]).2.contains("firewalld lets");
+        assert!(!warns());
+        lab::sh("mkdir /run/firewalld");
+        assert!(warns());
+    });
+}
+
+#[test]
 fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
     isolated(|| {
         let (cluster, mut services) = start_with_service();
