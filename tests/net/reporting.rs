@@ -334,11 +334,14 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
 
 #[test]
 fn check_warns_that_firewalld_lets_spread_ports_pass() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated(|| {
-        let host = Lab::new().host("n1");
-        let extra = vec!["spread: [80]".to_owned()];
-        let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
-        let warns = || node.run_command(&["check", "--here"]).2.contains("firewalld lets");
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, false, |c| c.extra.push("spread: [80]".into()));
+        let warns =
+            || cluster.nodes[0].run_command(&["check", "--here"]).2.contains("firewalld lets");
         assert!(!warns());
         lab::sh("mkdir /run/firewalld");
         assert!(warns());
