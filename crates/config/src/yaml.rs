@@ -15,7 +15,8 @@ use serde_saphyr::{Error, Location, NonFiniteFloatPolicy, UserMessageFormatter};
 /// The first syntax error.
 pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: 8 },
+        // A few aliases can expand to as many values as these limits allow, and each needs memory.
+        budget: serde_saphyr::budget! { max_depth: 8, max_events: 100_000 },
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         with_snippet: false,
     };
