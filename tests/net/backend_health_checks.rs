@@ -346,7 +346,9 @@ fn local_resource_shortages_mark_no_backend_as_down() {
         let lab = Lab::new();
         let host = lab.host("n1");
         let backend = Backend::start(&lab.host("b1"), 8080, Kind::Web);
-        let node = single(&host, |c| web(c, &[backend.yaml()], HTTP));
+        // No check may fail for being slow.
+        let check = "{http: /healthz, interval: 200ms, timeout: 10s, rise: 2, fall: 2}";
+        let node = single(&host, |c| web(c, &[backend.yaml()], check));
         wait_state(&node, backend.address(), BackendState::Up);
         let limit =
             |soft: u32| lab::sh(&format!("prlimit --pid {} --nofile={soft}:", node.daemon_pid()));

@@ -63,7 +63,11 @@ fn timed_each_silence_without_a_move_is_reported() {
         let reported = wait_silence(node, "stall", "kube-vip or its machine was paused");
         pings.wait_answer(secs(10));
         let seen = pings.longest_outage().as_millis() as u64;
-        assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, but clients saw {seen} ms");
+        if lab::fence::refuses_netfilter() {
+            lab::skip_part("without a fence, the VIP may expire before the hold ends");
+        } else {
+            assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, clients saw {seen} ms");
+        }
 
         node.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
         wait_silence(node, "removed", "another program");
