@@ -13,7 +13,7 @@ services:
     image: localhost/kube-vip:0.1.0 # a release names its published image here
     # kube-vip adds the VIP to the machine's own network interface.
     network_mode: host
-    command: [start, -c, /etc/kube-vip/config.yaml, --user, "65534"]
+    command: [start, -c, /etc/kube-vip/config.yaml, --set, user=65534]
     restart: always
     read_only: true
     cap_drop: [ALL]

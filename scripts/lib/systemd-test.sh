@@ -63,7 +63,7 @@ fail() {
     printf '%s✗ %s%s\n' "$red" "$1" "$plain" >&2
     for name in "${nodes[@]}"; do
         printf -- '---- %s\n' "$name" >&2
-        on "$name" sh -c 'journalctl -u kube-vip --no-pager -n 40; ! command -v podman || podman logs --tail 40 kube-vip' >&2 || true
+        on "$name" sh -c 'journalctl -u kube-vip --no-pager -n 40; ! command -v podman || podman logs --tail 40 $(podman ps -aq)' >&2 || true
     done
     exit 1
 }
