@@ -150,6 +150,11 @@ fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
 
         // From the address of a node, which may connect more often than a stranger.
         let host = &other.host;
+        let mut stream = host.enter(move || TcpStream::connect(address)).expect("it listens");
+        stream.write_all(&sent).expect("it reads");
+        holder.wait_for_log("it does not know this node's secret", secs(20));
+
+        // A flood of them, which doesn't wait for a busy node.
         let replay = || {
             let (sent, end) = (sent.clone(), Instant::now() + secs(5));
             host.enter(move || {
@@ -164,7 +169,6 @@ fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
             })
         };
         std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(replay))));
-        holder.wait_for_log("it does not know this node's secret", secs(5));
         let address = &holder.wait_status().vips[0];
         assert_eq!((address.held, address.gains, address.silent_ms.len()), (true, 1, 0));
     });
