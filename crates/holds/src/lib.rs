@@ -51,7 +51,8 @@
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
 //! - [`VoterInput::Exited`] is only reported when all VIPs of that process are gone.
 //! - The [`Members`] change as described there.
-//! - A router gets a node's frames at most once, and in order. Nothing else writes the lock.
+//! - A router gets a node's frames in order. A stray write of the lock doesn't come together with
+//!   lost frames of the holder: see `candidate/lock.rs`.
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 
@@ -74,5 +75,5 @@ pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage}
 pub use tiebreaker::{
     Agreement, Epoch, Negotiator, Router, RouterEntry, RouterProblem, Statement, Tiebreaker, Trial,
 };
-pub use time::{Instant, MAX_LEASE, Timing};
+pub use time::{Instant, MAX_LEASE, Timing, time_to_outlast, usable_part};
 pub use voter::{Voter, VoterInput, VoterOutput};

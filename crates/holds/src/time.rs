@@ -7,6 +7,19 @@ use std::time::Duration;
 /// No voter acknowledges a longer lease.
 pub const MAX_LEASE: Duration = Duration::from_secs(90);
 
+/// Returns how long this machine may rely on a `lease` that another machine times.
+///
+/// Each clock may be 10 % fast or slow. At worst the other machine's lease ends when
+/// 0.9 / 1.1 = 82 % of it has passed here (Gray and Cheriton, 1989).
+pub fn usable_part(lease: Duration) -> Duration {
+    lease * 4 / 5
+}
+
+/// Returns how long to wait here until `time` has certainly passed on every other machine.
+pub fn time_to_outlast(time: Duration) -> Duration {
+    time * 5 / 4
+}
+
 /// A time on the monotonic clock of one machine, which may run up to 10 % fast or slow.
 ///
 /// Calculations saturate instead of overflowing.

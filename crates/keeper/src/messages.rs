@@ -370,7 +370,7 @@ mod tests {
             let entry = RouterEntry { lock: address, router: address, mac: [255; 6] };
             let (most, some) = (u64::MAX, u32::MAX);
             let echo = format!(
-                r#"{{"asker":{most},"sent_at":{most},"rank":{{"fitness":{some},"tenure":{most}}}}}"#
+                r#"{{"asker":{most},"sent_at":{most},"keep_until":{most},"rank":{{"fitness":{some},"tenure":{most}}}}}"#
             );
             let read = RouterFrame::Read(encoding::decode(echo.as_bytes()).expect("an echo"));
             assert_sent_unchanged(ToKeeper::Router(some, entry, read));

@@ -19,6 +19,8 @@ enum Fault {
     Loss,
     Delay,
     Forget,
+    /// Another device writes the lock in a node's name.
+    Stray,
     /// A node writes the lock to test the router.
     Test,
     Health,
@@ -30,9 +32,9 @@ enum Fault {
 }
 
 use Fault::*;
-const FAULTS: [Fault; 16] = [
+const FAULTS: [Fault; 17] = [
     Kill, PowerCut, LostDisk, FullDisk, Freeze, Split, OneWay, Loss, Delay, Forget, Test, Health,
-    Expire, Doubt, Proposal, Lease,
+    Expire, Doubt, Proposal, Lease, Stray,
 ];
 
 pub const LOCK: IpAddr = address(0xfffd);
@@ -101,6 +103,7 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         Loss => world.router.cables[node].loss[way] = random.pick(&[10, 30, 100]),
         Delay => world.router.cables[node].delay[way] = random.pick(&[20, 100, 400]) * MS,
         Forget => world.router.entries.clear(),
+        Stray => write_stray(world, node),
         Test => world.write_for_test(node, &router(250)),
         Health => {
             let fitness =
@@ -117,6 +120,19 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         }
         Lease => world.set_timing(node, timing(random.pick(&[100, 250, 600]), true)),
     }
+}
+
+/// A stray write is only survived if the two nodes reach the router for the next two reads. A holder
+/// that falls silent just after its own write can't be heard: see `docs/two-nodes.md`.
+fn write_stray(world: &mut World, node: usize) {
+    const TWO_READS: Time = 250 * MS;
+    let is_frozen = world.machines[1 - node].frozen_until > world.now;
+    if is_frozen || !world.router.cables.iter().all(|cable| cable.is_sound(world.now)) {
+        return;
+    }
+
+    world.write_stray(node);
+    world.advance(TWO_READS);
 }
 
 fn check_liveness(world: &mut World, addresses: &[IpAddr]) {

@@ -7,14 +7,21 @@
 //! 1. **Keep.** An answered read extends a node's holds until four fifths of a lease after it was sent.
 //! 2. **Take.** A new hold needs two answered reads after the node's last write, the second one sent a
 //!    whole lease after the first answer. From the second read on, the node needs its own vote.
+//! 3. **Watch.** That wait begins again if a read and its repetition had no answer.
+//! 4. **Listen.** Each read says how long its sender may keep its VIPs. The reply reaches the node that
+//!    the entry names, and that node's wait doesn't end before then.
 //!
-//! Only a node's own writes name it, so the entry has named it for the whole lease. Its partner has had
+//! If only a node's own writes name it, the entry has named it for the whole lease. Its partner has had
 //! no answered read in that time, and has lost this node's vote. So the partner's hold has ended.
+//!
+//! Rules 3 and 4 are for *stray writes*: a repeater sends an old frame again, or an access point answers
+//! the router for its client. The entry can then name the partner in the middle of a wait, and this
+//! node again without a write of its own. Either this node misses a read, or it hears the partner.
 //!
 //! If both nodes run but can't reach each other, the one with the lower [`Rank`] stops writing. Safety
 //! doesn't depend on that.
 
-use crate::{Instant, Router};
+use crate::{Instant, Router, time_to_outlast, usable_part};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -32,8 +39,17 @@ pub struct Echo {
     pub asker: u64,
     /// The time on its clock.
     pub sent_at: Instant,
+    /// Until when earlier answers let it keep its VIPs, on the same clock.
+    pub keep_until: Instant,
     /// `None` in a test of the router.
     pub rank: Option<Rank>,
+}
+
+impl Echo {
+    /// Returns the content of a ping in a test of the router.
+    pub fn for_test(asker: u64, sent_at: Instant) -> Self {
+        Self { asker, sent_at, keep_until: Instant::default(), rank: None }
+    }
 }
 
 /// How much a node deserves the lock.
@@ -52,6 +68,8 @@ pub(super) struct Lock {
     pub keep_until: Instant,
     /// When the newest read was sent that has ended a whole lease with the lock.
     pub won_at: Option<Instant>,
+    /// Until then the partner may keep its VIPs, by its own word.
+    partner_keeps_until: Instant,
     asker: u64,
     /// Earlier reads may have gone to another router.
     created_at: Instant,
@@ -64,8 +82,10 @@ pub(super) struct Lock {
 #[derive(Clone, Debug, Default, Hash)]
 struct Attempt {
     written_at: Option<Instant>,
-    /// When the first answer after that write has arrived.
+    /// When the first answer of the current wait has arrived.
     named_since: Option<Instant>,
+    /// When the newest answered read was sent.
+    answered_read_at: Instant,
     read: ReadState,
     /// The first write of those that no answer has followed.
     unanswered_since: Option<Instant>,
@@ -85,14 +105,21 @@ enum ReadState {
 
 impl Lock {
     pub(crate) fn new(router: Router, asker: u64, now: Instant) -> Self {
-        let (keep_until, won_at, read_at, attempt) = Default::default();
-        Self { router, keep_until, won_at, asker, created_at: now, read_at, attempt }
+        Self {
+            router,
+            keep_until: Instant::default(),
+            won_at: None,
+            partner_keeps_until: Instant::default(),
+            asker,
+            created_at: now,
+            read_at: Instant::default(),
+            attempt: Attempt::default(),
+        }
     }
 
-    /// Returns how long an answered read counts. A fifth of the lease allows for clocks that run 10 %
-    /// fast or slow.
+    /// Returns how long an answered read counts.
     pub(crate) fn hold_time(&self) -> Duration {
-        self.router.lease * 4 / 5
+        usable_part(self.router.lease)
     }
 
     /// Ends the attempt. The next one begins with a write.
@@ -111,7 +138,12 @@ impl Lock {
     /// Returns the frames to send now, in order.
     pub(crate) fn act(&mut self, rank: Rank, now: Instant) -> Vec<RouterFrame> {
         let is_late = now >= self.read_at + self.router.read_interval();
-        let read = RouterFrame::Read(Echo { asker: self.asker, sent_at: now, rank: Some(rank) });
+        let read = RouterFrame::Read(Echo {
+            asker: self.asker,
+            sent_at: now,
+            keep_until: self.keep_until,
+            rank: Some(rank),
+        });
         if self.attempt.read == ReadState::Sent && !is_late {
             self.attempt.read = ReadState::Repeated;
             return vec![read];
@@ -137,25 +169,51 @@ impl Lock {
         true
     }
 
-    pub(crate) fn handle_echo(&mut self, Echo { asker, sent_at, rank }: Echo, now: Instant) {
-        let lease = self.router.lease;
-        if asker != self.asker {
-            // This ends before a deaf partner's pause does, and leaves a lease of that for the wait.
-            self.attempt.rival = rank.map(|rank| (rank, now + lease * 2));
-            return;
-        } else if !(self.created_at..=now).contains(&sent_at) {
+    /// Handles a reply of the router that has reached this machine, whichever node has asked.
+    pub(crate) fn handle_echo(&mut self, echo: Echo, now: Instant) {
+        if echo.asker != self.asker {
+            return self.handle_partners_echo(echo, now);
+        }
+        let sent_at = echo.sent_at;
+        if !(self.created_at..=now).contains(&sent_at) {
             return;
         }
+
+        // Rule "Keep".
         self.keep_until = self.keep_until.max(sent_at + self.hold_time());
+
         let attempt = &mut self.attempt;
-        if attempt.written_at.is_some_and(|at| at <= sent_at) {
-            attempt.unanswered_since = None;
-            if sent_at >= self.read_at {
-                attempt.read = ReadState::Answered;
-            }
-            if sent_at >= *attempt.named_since.get_or_insert(now) + lease {
-                self.won_at = self.won_at.max(Some(sent_at));
-            }
+        let follows_write = attempt.written_at.is_some_and(|at| at <= sent_at);
+        if !follows_write {
+            return;
         }
+        attempt.unanswered_since = None;
+        if sent_at >= self.read_at {
+            attempt.read = ReadState::Answered;
+        }
+
+        // Rule "Watch". Reads that a frozen process has never sent are missing too.
+        let has_gap = sent_at >= attempt.answered_read_at + self.router.read_interval() * 2;
+        if has_gap {
+            attempt.named_since = None;
+        }
+        attempt.answered_read_at = attempt.answered_read_at.max(sent_at);
+
+        // Rules "Take" and "Listen".
+        let named_since = *attempt.named_since.get_or_insert(now);
+        let has_waited = sent_at >= named_since + self.router.lease;
+        if has_waited && now >= self.partner_keeps_until {
+            self.won_at = self.won_at.max(Some(sent_at));
+        }
+    }
+
+    fn handle_partners_echo(&mut self, echo: Echo, now: Instant) {
+        // This ends before a deaf partner's pause does, and leaves a lease of that for the wait.
+        let counts_until = now + self.router.lease * 2;
+        self.attempt.rival = echo.rank.map(|rank| (rank, counts_until));
+
+        // No read counts for longer than `hold_time`, whatever the frame says.
+        let time_left = echo.keep_until.since(echo.sent_at).min(self.hold_time());
+        self.partner_keeps_until = self.partner_keeps_until.max(now + time_to_outlast(time_left));
     }
 }

@@ -97,7 +97,7 @@ mod tests {
     fn the_longest_pings_pass_the_filter_and_only_whole_replies_are_read() {
         let (most, some) = (u64::MAX, u32::MAX);
         let json = format!(
-            r#"{{"asker":{most},"sent_at":{most},"rank":{{"fitness":{some},"tenure":{most}}}}}"#
+            r#"{{"asker":{most},"sent_at":{most},"keep_until":{most},"rank":{{"fitness":{some},"tenure":{most}}}}}"#
         );
         let echo = encoding::decode(json.as_bytes()).expect("an echo");
         for address in [IpAddr::from([255; 4]), IpAddr::from([0xffff; 8])] {

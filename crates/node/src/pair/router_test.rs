@@ -217,7 +217,7 @@ impl Pair {
             }
             TestStep::Read(router) if router.is_valid() => {
                 for _ in 0..router.test_reads() {
-                    let echo = Echo { asker: node.run.0[0], sent_at: now(), rank: None };
+                    let echo = Echo::for_test(node.run.0[0], now());
                     send(&router, RouterFrame::Read(echo));
                     runtime::sleep(router.read_interval()).await;
                 }

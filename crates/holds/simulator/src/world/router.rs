@@ -31,6 +31,11 @@ pub struct Cable {
 }
 
 impl Cable {
+    /// Returns true if it loses and delays nothing, and no late frame is still on its way.
+    pub fn is_sound(&self, now: Time) -> bool {
+        self.loss == [0; 2] && self.delay == [0; 2] && self.last_arrival <= now + MS
+    }
+
     pub fn repair(&mut self) {
         (self.loss, self.delay) = Default::default();
     }
@@ -68,6 +73,14 @@ impl World {
         }
     }
 
+    /// Some device writes all locks in the name of a node, which doesn't know of it.
+    pub fn write_stray(&mut self, node: usize) {
+        self.trace(|| format!("router < stray write for {node}"));
+        for named in self.router.entries.values_mut() {
+            *named = node;
+        }
+    }
+
     /// A node writes the lock for a test, whatever else it is doing.
     pub fn write_for_test(&mut self, node: usize, router: &Router) {
         if self.machines[node].process.is_some() {
@@ -83,7 +96,7 @@ impl World {
             self.router.test_replies = [0; 2];
             for _ in 0..router.test_reads() {
                 self.advance(micros(router.read_interval()));
-                let echo = Echo { asker: 0, sent_at: Instant::default(), rank: None };
+                let echo = Echo::for_test(0, Instant::default());
                 self.send_to_router(1 - writer, router, RouterFrame::Read(echo));
             }
             self.advance(100 * MS);
