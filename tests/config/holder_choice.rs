@@ -54,6 +54,8 @@ fn only_single_node_takes_the_address_without_asking() {
         (&format!("{NODES}{KUBECONFIG}"), "nodes", "false", Some(HolderChoice::ListedNodes)),
         ("", "nodes", "true", Some(HolderChoice::SingleNode)),
         ("nodes: [a]\n", "nodes", "false", Some(HolderChoice::SingleNode)),
+        ("nodes: [a:10.0.0.1]\n", "nodes", "true", Some(HolderChoice::SingleNode)),
+        ("nodes: [a:10.0.0.1]\n", "nodes", "false", Some(HolderChoice::ListedNodes)),
         (KUBECONFIG, "nodes", "true", Some(HolderChoice::SingleNode)),
         (KUBECONFIG, "nodes", "false", with_kubernetes(HolderChoice::Lease)),
         (&format!("{KUBECONFIG}services: 10.0.0.200\n"), "nodes", "false", with_kubernetes(found)),

@@ -113,7 +113,7 @@ fn assert_sound(config: &Config, text: &str) {
     let nodes = || config.remotes.iter().chain([&config.local]);
     let own = |ip| nodes().any(|n| n.address.ip() == ip);
     assert!(!config.vips.is_empty() && config.vips.iter().all(|vip| !own(vip.address)), "{text}");
-    assert_eq!(config.remotes.is_empty(), !config.has_cluster(), "{text}");
+    assert!(config.remotes.is_empty() || config.has_cluster(), "{text}");
     assert!(nodes().all(|n| (1..=64).contains(&n.id.len())), "{text}");
     assert!(
         !config.has_cluster()

@@ -86,7 +86,6 @@ fn values_keep_their_spelling() {
 fn errors_name_the_key_as_it_was_written() {
     for (text, expected) in [
         ("nodes:\n- a:10.0.0.1\n- {id: b, address: 10.0.0.2, port: 0}", "f:4: nodes[1].port: 0 is"),
-        ("nodes: [a:10.0.0.1]", "f:2: nodes: must list at least two nodes"),
         ("localPeer: a:10.0.0.1\nremotePeers:\n- b:pi2", "f:4: remotePeers[0]: pi2 is a host name"),
         (
             "nodes: a\nloadBalancers:\n- listen: 80\n  type: udp\n  backends: w",

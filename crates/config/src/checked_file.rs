@@ -54,15 +54,16 @@ pub fn check_text(
     overrides: &ConfigOverrides,
 ) -> Result<CheckedFile, ConfigError> {
     let mut diagnostics = Diagnostics::default();
-    let (keys, first_is_local) = read_text(text, overrides, &mut diagnostics)
+    let (keys, local_node) = read_text(text, overrides, &mut diagnostics)
         .map_err(|problem| ConfigError::new(file, problem))?;
+    let checked = check_keys(&keys, local_node, &mut diagnostics);
     let mut common = Config {
         file: file.to_owned(),
         text: text.into(),
-        is_shared: keys.nodes.len() > 1 && !first_is_local,
+        is_shared: checked.holder_choice == HolderChoice::ListedNodes && !local_node.is_first,
         overrides: overrides.clone(),
         disable_vip: overrides.disable_vip,
-        ..check_keys(&keys, &mut diagnostics)
+        ..checked
     };
     common.digest = SettingsDigest::new(&common, &keys.nodes);
     let places = std::mem::take(&mut diagnostics.places);
@@ -70,12 +71,12 @@ pub fn check_text(
     Ok(CheckedFile { warnings, fingerprint, keys, places, common })
 }
 
-/// Returns the keys, and true if the first of the nodes is this machine.
+/// Returns the keys, and what the file says about this machine.
 fn read_text(
     text: &str,
     overrides: &ConfigOverrides,
     diagnostics: &mut Diagnostics,
-) -> Result<(FileKeys, bool), ConfigProblem> {
+) -> Result<(FileKeys, compat::LocalNode), ConfigProblem> {
     if let Some(explanation) = file::explain_foreign_file(text) {
         return Err(ConfigProblem::new(None, "", explanation));
     }
@@ -90,14 +91,18 @@ fn read_text(
         return Err(ConfigProblem::new(None, "", text));
     }
     short_forms::expand(&mut root, "", diagnostics)?;
-    let first_is_local = compat::translate(&mut root, diagnostics)?;
-    Ok((read::read_keys(&root, &diagnostics.places)?, first_is_local))
+    let local_node = compat::translate(&mut root, diagnostics)?;
+    Ok((read::read_keys(&root, &diagnostics.places)?, local_node))
 }
 
 /// Runs all checks that don't depend on this machine. Returns what is the same on all nodes.
-fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
+fn check_keys(
+    keys: &FileKeys,
+    local_node: compat::LocalNode,
+    diagnostics: &mut Diagnostics,
+) -> Config {
     let mut config = Config {
-        holder_choice: nodes::check_holder_choice(keys, diagnostics),
+        holder_choice: nodes::check_holder_choice(keys, local_node, diagnostics),
         services: keys.services.clone(),
         kubeconfig: keys.kubeconfig.clone(),
         lease: keys.lease.unwrap_or(DEFAULT_LEASE),

@@ -77,17 +77,26 @@ fn normalize_value(
     Ok(())
 }
 
-/// Rewrites a file whose short forms are expanded. Returns true if it says which node this machine
-/// is: the first in `nodes`.
+/// What the old keys say about this machine, and `nodes` can't.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LocalNode {
+    /// `localPeer`: it is the first in `nodes`.
+    pub is_first: bool,
+    /// `singleNode: true`: it talks to no other node, even if it has a node address.
+    pub is_single: bool,
+}
+
+/// Rewrites a file whose short forms are expanded.
 ///
 /// # Errors
 /// The first old key that is invalid, or contradicts another key.
 pub(crate) fn translate(
     root: &mut Value,
     diagnostics: &mut Diagnostics,
-) -> Result<bool, ConfigProblem> {
-    let first_is_local = root.get("localPeer").is_some();
-    join_nodes(root, diagnostics)?;
+) -> Result<LocalNode, ConfigProblem> {
+    let is_first = root.get("localPeer").is_some();
+    let is_single = take(root, "", "singleNode", parse_switch, &diagnostics.places)? == Some(true);
+    join_nodes(root, is_single, diagnostics)?;
     let places = &mut diagnostics.places;
     let mut servers = Vec::new();
     for (n, node) in root.get_mut("nodes").into_iter().flat_map(items_mut) {
@@ -112,13 +121,16 @@ pub(crate) fn translate(
             add_backends(balancer, &list, &servers, port, places);
         }
     }
-    Ok(first_is_local)
+    Ok(LocalNode { is_first, is_single })
 }
 
 /// Replaces [`NODE_KEYS`] by `nodes`. Refuses files in which several nodes could each take the
 /// address without asking.
-fn join_nodes(root: &mut Value, diagnostics: &mut Diagnostics) -> Result<(), ConfigProblem> {
-    let is_single = take(root, "", "singleNode", parse_switch, &diagnostics.places)? == Some(true);
+fn join_nodes(
+    root: &mut Value,
+    is_single: bool,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), ConfigProblem> {
     let (local, remotes) = (remove(root, "localPeer"), remove(root, "remotePeers"));
     let refuse = |path, text: &str| Err(diagnostics.places.problem(path, text));
     if let Some(nodes) = root["nodes"].as_array() {
@@ -130,10 +142,6 @@ fn join_nodes(root: &mut Value, diagnostics: &mut Diagnostics) -> Result<(), Con
             [_, _, ..] if is_single => refuse(
                 "nodes",
                 "lists several nodes, but singleNode is true: each of them would take the VIP. Remove singleNode, or the other nodes",
-            ),
-            [node] if !is_single && node.get("address").is_some() => refuse(
-                "nodes",
-                "must list at least two nodes. List all of them; if this is the only one, write only its id, e.g. `nodes: [single]`",
             ),
             _ => Ok(()),
         };
@@ -153,7 +161,7 @@ fn join_nodes(root: &mut Value, diagnostics: &mut Diagnostics) -> Result<(), Con
             return refuse("remotePeers", text);
         }
         (Some(_), []) => {
-            let text = "there is no other node. List them in remotePeers; if this is the only one, write only its id in `nodes` instead";
+            let text = "there is no other node. List them in remotePeers; if this is the only one, write its entry in `nodes` instead, e.g. `nodes: [pi1:192.168.0.1]`";
             return refuse("localPeer", text);
         }
         (Some(_), _) => {}

@@ -106,7 +106,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange>
         ("lease", old.has_lease() && old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
         (
-            "who chooses the holder (one node or several, election, or whether nodes are listed)",
+            "who chooses the holder (whether the only node has an address, election, or whether nodes are listed)",
             discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
         ),
         ("stateDir", old.state_dir != new.state_dir),

@@ -106,7 +106,7 @@ pub struct Config {
 /// Who decides which node has a VIP. It can't change while the program runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HolderChoice {
-    /// A quorum of the nodes that the file lists.
+    /// A quorum of the nodes that the file lists. One node with a node address is a cluster too.
     #[default]
     ListedNodes,
     /// For Services, a quorum of the voters among nodes that find each other through a Kubernetes
@@ -114,7 +114,7 @@ pub enum HolderChoice {
     FoundNodes(VoterNames),
     /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
     Lease,
-    /// Nobody: the file lists only one node, so it takes the VIPs immediately.
+    /// Nobody: the only node has no node address, or `singleNode`. It opens no port for other nodes.
     SingleNode,
 }
 

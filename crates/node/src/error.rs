@@ -66,7 +66,7 @@ pub enum CommandError {
     Stopping(NodeId),
     #[error("not finished within {} s: see `kube-vip status`", .0.as_secs())]
     TimedOut(Duration),
-    #[error("this node has no cluster: its configuration lists no other nodes in `nodes`")]
+    #[error("this node has no cluster: its configuration lists no node addresses in `nodes`")]
     NoCluster,
     /// With the explanation of `status`.
     #[error("the nodes can't agree on anything now: {0}")]

@@ -43,14 +43,15 @@ enum Loss {
     NoAnswer(String),
 }
 
-/// A machine that is left, and a voter that it can't reach if it finds no quorum because of that.
+/// A machine that is left, and a voter whose vote it lacks if it finds no quorum because of that.
 type Survivor<'a> = (&'a MachineStatus, Option<&'a MachineStatus>);
 
-/// Returns the redundancy. `None` for a node without a cluster, for one that is cut off from it, and
+/// Returns the redundancy. `None` for the only node, for one that is cut off from it, and
 /// while no VIP has a holder.
 pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Redundancy> {
     let has_cluster = pair::partner(s).is_some() || !s.voters.is_empty() && s.quorum;
-    if !has_cluster || s.vips.iter().all(|a| a.holder.is_none()) {
+    let is_only_node = s.are_nodes_listed && s.peers.is_empty() && s.voters.len() == 1;
+    if !has_cluster || is_only_node || s.vips.iter().all(|a| a.holder.is_none()) {
         return None;
     }
     let failing = s.vips.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);

@@ -1,6 +1,7 @@
 //! Checks the nodes, and how they decide who has a VIP: with heartbeats between them, or with
 //! a Lease in a Kubernetes cluster.
 
+use crate::compat::LocalNode;
 use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::schema::keys::{Election, FileKeys, NodeKeys};
 use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
@@ -8,7 +9,11 @@ use crate::types::{ClusterNode, Config, DEFAULT_NODE_PORT, HolderChoice, VoterNa
 use kube_vip_sys::host;
 
 /// Finds out who decides which node has a VIP, and refuses keys that contradict each other.
-pub(crate) fn check_holder_choice(file: &FileKeys, diagnostics: &mut Diagnostics) -> HolderChoice {
+pub(crate) fn check_holder_choice(
+    file: &FileKeys,
+    local_node: LocalNode,
+    diagnostics: &mut Diagnostics,
+) -> HolderChoice {
     let is_kubernetes = file.kubeconfig.is_some() || host::is_pod();
     let mut spread = file.vip.iter().flat_map(|vip| &vip.spread).chain([&file.spread]);
     let needs_nodes = file.services.is_some() || spread.any(|ports| !ports.is_empty());
@@ -21,8 +26,8 @@ pub(crate) fn check_holder_choice(file: &FileKeys, diagnostics: &mut Diagnostics
         refuse_lease(
             "lease can't be combined with a list of nodes, which decide by themselves who has the VIP. Remove election, or remove the nodes to let Kubernetes decide",
         );
-        return match file.nodes.len() {
-            1 => HolderChoice::SingleNode,
+        return match &file.nodes[..] {
+            [node] if node.address.is_none() || local_node.is_single => HolderChoice::SingleNode,
             _ => HolderChoice::ListedNodes,
         };
     }

@@ -116,7 +116,7 @@ pub(crate) struct NodeKeys {
     #[serde(deserialize_with = "read::node_id")]
     pub id: String,
     /// The node's own IP address, optionally with the TCP and UDP port that the others connect to
-    /// instead of 10000. A single node has none.
+    /// instead of 10000. The only node may have none: it then opens no port, and needs a restart to get a partner.
     #[serde(default, deserialize_with = "read::node_address")]
     pub address: Option<SocketAddr>,
     /// true: the node only votes and never gets the VIP. It needs no root. Default: `false`.

@@ -30,7 +30,7 @@ const OLD_SPELLINGS: &str = "
 
 The files and flags of the Go program from 2020 still work, except that nodes need IP addresses instead of host names.
 
-- `singleNode` is now `nodes` with one entry.
+- `singleNode` is now `nodes` with one entry that has no address.
 - `port`, `type` and `bindToVip` of a load balancer are `listen`.
 - `port` of a node or backend, `url` and `backendPort` are a part of `address`.
 
@@ -45,7 +45,7 @@ fn render_header() -> String {
 
 `kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds the problems in it.
 
-- The file should be the same on all nodes. After an edit, [copy it and reload on each](operations.md#change-the-configuration). These need a restart instead: {restart}, a node's own entry, a change between one node and several, and the first program with a `user`.
+- The file should be the same on all nodes. After an edit, [copy it and reload on each](operations.md#change-the-configuration). These need a restart instead: {restart}, a node's own entry, the first address of the only node, and the first program with a `user`.
 - Durations look like `250ms`, `3s` or `1m30s`. One entry needs no list.
 - `--set KEY=VALUE` overrides the file for `init`, `start` and `sample`: `--set lease=3s`, `--set healthCheck.tcp=443`. The common keys have flags, like `--vip`.
 - A command is split at spaces, without a shell. For anything else, write a list: `[sh, -c, \"a || b\"]`.

@@ -14,7 +14,6 @@ use crate::daemon::kubernetes::KubernetesState;
 use crate::error::NodeError;
 
 use crate::daemon::systemd::SystemdNotifier;
-use crate::driver::peers;
 use crate::spread::Spread;
 use crate::{Node, NodeParts, pair, report, settings};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
@@ -173,14 +172,6 @@ impl Daemon {
             run,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
-        // The last node of a pair keeps listening, so that its former partner learns of that.
-        if config.holder_choice == HolderChoice::SingleNode
-            && !config.local.address.ip().is_unspecified()
-            && config.state_dir.join(pair::FILE_NAME).exists()
-            && let Ok(sockets) = PeerSockets::open(config.local.address)
-        {
-            peers::start_network(&node, sockets);
-        }
         if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
             let node = node.clone();
             runtime::spawn(async move {

@@ -23,17 +23,15 @@ use std::time::Duration;
 const REPORT_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(300)..=Duration::from_secs(5);
 
-pub(crate) fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
-    let settings = settings::peer_network_settings(&node.config(), node.run);
-    PeerNetwork::start(transport, settings, Rc::new(Handler(Rc::downgrade(node))))
-}
-
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
 pub(crate) async fn join(
     node: &Rc<Node>,
     transport: impl PeerTransport,
 ) -> Result<(), StorageError> {
-    let (config, network) = (node.config(), start_network(node, transport));
+    let config = node.config();
+    let network_settings = settings::peer_network_settings(&config, node.run);
+    let handler = Rc::new(Handler(Rc::downgrade(node)));
+    let network = PeerNetwork::start(transport, network_settings, handler);
     let network = node.network.get_or_init(|| network).clone();
     let settings = ConsensusSettings {
         me: node.me.clone(),
