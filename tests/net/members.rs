@@ -217,7 +217,7 @@ fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
         let new: Vec<Node> = hosts[2..].iter().map(|host| start(host, &hosts)).collect();
         new.iter().for_each(|node| node.wait_status_says("is not in the configuration of"));
         never_within("they have a log of their own", secs(5), || {
-            new.iter().find(|node| node.log().contains("new cluster")).map(Node::id)
+            new.iter().find(|node| node.log().contains("writes the first list")).map(Node::id)
         });
         edit_all(&old, |_| new[0].config.yaml());
         wait_until("all five vote", secs(90), || new[0].wait_status().voters.len() == 5);
@@ -268,7 +268,7 @@ fn recover_helps_nodes_that_can_not_agree() {
         wait_until("the one without a log refuses", secs(30), || {
             recover(&cluster.nodes[1])
                 .2
-                .contains("run `kube-vip node recover` on a node that has one")
+                .contains("n1 has a newer log than this node: run `kube-vip node recover` there")
         });
         wait_until("nobody leads, or holds", secs(10), || {
             cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()

@@ -2,10 +2,13 @@
 
 use crate::forward::{connect, read_text};
 use crate::secrets::keygen;
+use kube_vip_keeper::frames::{FrameKind, build_frame};
+use kube_vip_status::cluster_status::Exclusion;
 use kube_vip_status::{NodeStatus, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
-use lab::node::write_config;
+use lab::node::{LONG_LEASE, write_config};
+use lab::packet::PacketSocket;
 use lab::process::find_program;
 use lab::sessions::{NameService, Session, add_crowd};
 use lab::{
@@ -578,26 +581,207 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
     });
 }
 
+/// Returns a pair whose router votes, and whose nodes have the secret in a file named `first`.
+fn pair_with_a_secret(lab: &Lab, is_ipv6: bool) -> Option<(Pair, usize, usize)> {
+    let extra = format!("secretFile: {}", keygen(&lab.host("desk"), "first").display());
+    Pair::with_router(lab, is_ipv6, &extra)
+}
+
+/// Switches a machine off, and lets the other one go on as the only node.
+fn remove(pair: &Pair, former: usize) {
+    let kept = pair.node(1 - former);
+    pair.power_off(former);
+    run(kept, &RECOVER);
+    let edit = |text| lab::node::without_node(text, pair.node(former).id());
+    kept.reload_with(edit).expect("one node with an address is a cluster");
+}
+
+/// Gives a node a secret that its former partner doesn't know.
+fn replace_secret(node: &Node) {
+    keygen(&node.host, "second");
+    node.reload_with(|text| text.replace("/first", "/second")).expect("it has no peer to lose");
+}
+
 #[test]
 fn a_removed_partner_stays_out_once_it_has_had_contact() {
     isolated_for(secs(300), || {
-        let Some((pair, holder, former)) = Pair::with_router(&Lab::new(), false, "") else {
-            return;
-        };
-        let (kept, id) = (pair.node(holder), pair.node(former).id());
-        pair.power_off(former);
-        run(kept, &RECOVER);
-        kept.stop(Signal::SIGTERM);
-        let text = std::fs::read_to_string(kept.file()).expect("a file");
-        write_config(kept.id(), &lab::node::without_node(text, id));
-        kept.restart();
-        wait_until("the single node has the VIP", PATIENCE, || kept.has_vip());
+        let Some((pair, kept, former)) = pair_with_a_secret(&Lab::new(), false) else { return };
+        remove(&pair, former);
         pair.power_on(former);
-        pair.node(former).wait_for_log("has gone on without this node", PATIENCE);
-        pair.split(true);
+        pair.wait_status(former, "was removed or replaced");
+        assert_eq!(pair.node(kept).status_text().0, 0, "{}", pair.status(kept));
+
+        // Not even a probe would stop it now.
+        pair.power_off(kept);
         pair.power_off(former);
         pair.power_on(former);
         never_within("it takes the VIP", A_WHILE * 2, || pair.node(former).has_vip().then_some(()));
+    });
+}
+
+/// The removed machine can't learn of its removal, and takes the VIP while the other one is cut off.
+fn a_split_brain_ends_by_itself(is_ipv6: bool) {
+    let Some((pair, kept, former)) = pair_with_a_secret(&Lab::new(), is_ipv6) else { return };
+    remove(&pair, former);
+    replace_secret(pair.node(kept));
+    pair.node(kept).host.detach();
+    pair.power_on(former);
+    wait_until("both have the VIP", PATIENCE, || pair.cluster.holders().len() == 2);
+
+    pair.node(kept).host.attach();
+    pair.node(former).wait_for_log("so it gives way", secs(30));
+    assert_only_holder(&pair, kept);
+}
+
+/// Waits until only this node has the VIP. That must outlast two probes of a node that has given way.
+#[track_caller]
+fn assert_only_holder(pair: &Pair, holder: usize) {
+    wait_until("one node has the VIP", PATIENCE, || pair.cluster.holders() == [holder]);
+    never_within("that changes", secs(20), || (pair.cluster.holders() != [holder]).then_some(()));
+}
+
+#[test]
+fn a_split_brain_with_a_removed_partner_ends_by_itself() {
+    isolated_for(secs(300), || a_split_brain_ends_by_itself(false));
+}
+
+#[test]
+fn a_split_brain_with_a_removed_partner_ends_by_itself_with_ipv6() {
+    isolated_for(secs(300), || a_split_brain_ends_by_itself(true));
+}
+
+#[test]
+fn of_two_holders_that_have_only_the_router_one_stays() {
+    isolated_for(secs(400), || {
+        let lab = Lab::new();
+        let Some((pair, kept, former)) = pair_with_a_secret(&lab, false) else { return };
+        remove(&pair, former);
+        replace_secret(pair.node(kept));
+
+        // The new pair has another lock. Then its second machine fails.
+        let host = lab.host("n3");
+        pair.add_routes(&host);
+        pair.node(kept).reload_with(|text| lab::node::with_node(text, "n3", &host)).expect("valid");
+        let text = std::fs::read_to_string(pair.node(kept).file()).expect("a file");
+        let new = Node::start_file(&host, &NodeConfig::single(&host), &write_config("n3", &text));
+        pair.wait_status(kept, "survives the loss of any one machine");
+        power_off(&new);
+
+        pair.node(former).host.power_on();
+        pair.add_routes(&pair.node(former).host);
+        pair.split(true);
+        pair.node(former).restart();
+        wait_until("both have the VIP", PATIENCE, || pair.cluster.holders().len() == 2);
+        // In its first second, a holder ignores claims.
+        wait_until("it has had the VIP for a while", PATIENCE, || {
+            let status = pair.node(former).wait_status();
+            status.vips[0].held_since.is_some_and(|since| status.at >= since + 2)
+        });
+        pair.split(false);
+        for node in &pair.cluster.nodes {
+            node.wait_for_log("so it gives way", secs(30));
+            node.wait_for_log("released ", secs(30));
+        }
+        assert_only_holder(&pair, pair.cluster.wait_holder());
+    });
+}
+
+/// Its kernel answers for the VIP, as a device with proxy ARP does, and it announces the VIP too.
+#[test]
+fn the_survivor_does_not_give_way_to_a_device_that_answers_for_the_vip() {
+    isolated_for(secs(300), || {
+        let lab = Lab::new();
+        let Some((pair, holder, standby)) = Pair::with_router(&lab, false, "") else { return };
+        pair.power_off(standby);
+        let device = lab.host("device");
+        device.sh(&format!("ip addr add {VIP4}/32 dev eth0"));
+        let forged = build_frame(FrameKind::Announce, device.mac(), VIP4.into()).expect("a frame");
+        device.enter(|| PacketSocket::open().send(forged.as_bytes()));
+
+        wait_until("it has heard the device again and again", PATIENCE, || {
+            pair.node(holder).wait_status().vips[0].conflicts >= 3
+        });
+        let status = pair.node(holder).wait_status();
+        assert!(status.vips[0].held && status.vips[0].gains == 1, "{}", pair.node(holder).log());
+    });
+}
+
+#[test]
+fn one_node_becomes_a_pair_without_a_gap() {
+    isolated_for(secs(300), || {
+        let lab = Lab::new();
+        let hosts = [lab.host("n1"), lab.host("n2")];
+        let config = |host| NodeConfig {
+            lease: LONG_LEASE.into(),
+            ..NodeConfig::member(host, &hosts, false)
+        };
+        let both = config(&hosts[0]).yaml();
+        let file = write_config("n1", &lab::node::without_node(both.clone(), "n2"));
+        let first = Node::start_file(&hosts[0], &config(&hosts[0]), &file);
+        wait_until("it is content alone", PATIENCE, || first.status_text().0 == 0);
+
+        first.reload_with(|_| both).expect("it needs no restart");
+        let second = Node::start(&hosts[1], &config(&hosts[1]));
+        let cluster =
+            Cluster { nodes: vec![first, second], client: lab.host("client"), vip: VIP4.into() };
+        assert_eq!(wait_vote(&cluster, |_| true), 0);
+        assert_eq!(cluster.nodes[0].wait_status().vips[0].gains, 1, "{}", cluster.nodes[0].log());
+    });
+}
+
+/// With `lockAddress`, the new pair has the same lock as the old one.
+#[test]
+fn a_running_partner_can_be_swapped_as_status_advises() {
+    isolated_for(secs(300), || {
+        let lab = Lab::new();
+        let Some((mut pair, ..)) = Pair::with_router(&lab, false, IPV4_LOCK) else { return };
+        run(pair.node(1), &["cordon"]);
+        let host = lab.host("n3");
+        pair.add_routes(&host);
+        let swap = |text| lab::node::with_node(lab::node::without_node(text, "n2"), "n3", &host);
+        pair.node(0).reload_with(swap).expect("n2 holds nothing");
+        let text = std::fs::read_to_string(pair.node(0).file()).expect("a file");
+        let new = Node::start_file(&host, &NodeConfig::single(&host), &write_config("n3", &text));
+        pair.wait_status(0, "from n2. Stop kube-vip there, and run `sudo kube-vip node recover`");
+
+        assert!(pair.node(1).stop(Signal::SIGTERM).success());
+        wait_until("it goes on alone", PATIENCE, || pair.node(0).run_command(&RECOVER).0);
+        pair.cluster.nodes[1] = new;
+        pair.wait_status(0, "survives the loss of any one machine");
+        pair.power_off(0);
+        pair.wait_holder(1);
+        pair.watch.assert_one_holder();
+    });
+}
+
+#[test]
+fn new_nodes_that_have_met_an_old_one_wait_for_it_or_for_recover() {
+    isolated_for(secs(300), || {
+        let lab = Lab::new();
+        let hosts = [lab.host("n1"), lab.host("n2"), lab.host("n3")];
+        let config = |host| NodeConfig::member(host, &hosts, false);
+        let alone =
+            ["n2", "n3"].into_iter().fold(config(&hosts[0]).yaml(), lab::node::without_node);
+        let old = Node::start_file(&hosts[0], &config(&hosts[0]), &write_config("n1", &alone));
+        wait_until("n1 has the VIP", PATIENCE, || old.has_vip());
+
+        // The file of n1 doesn't list them yet, so it refuses them.
+        let new = [&hosts[1], &hosts[2]].map(|host| Node::start(host, &config(host)));
+        for node in &new {
+            node.wait_for_log("n1 has a Raft log", PATIENCE);
+        }
+        power_off(&old);
+        assert!(new[0].stop(Signal::SIGTERM).success());
+        assert!(new[1].stop(Signal::SIGTERM).success());
+        new.iter().for_each(Node::restart);
+        let any_has_vip = || new.iter().any(Node::has_vip);
+        never_within("a second cluster", A_WHILE * 2, || any_has_vip().then_some(()));
+        let status = new[0].wait_status();
+        assert_eq!(status.machine.exclusion, Some(Exclusion::AwaitsLogOf("n1".into())));
+
+        assert!(run(&new[0], &RECOVER).contains("going on without n1"));
+        wait_until("both vote", PATIENCE, || new[1].wait_status().voters.len() == 2);
+        wait_until("one has the VIP", PATIENCE, any_has_vip);
     });
 }
 

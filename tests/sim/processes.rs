@@ -455,6 +455,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
         KeeperReport::Probing => ("keeper probes", 0),
         KeeperReport::Conflict { .. } => ("keeper heard a claim", 0),
+        KeeperReport::Rival(_) => ("keeper heard another holder", 0),
         KeeperReport::Foreign { present } => {
             ("keeper saw another program's address", u64::from(*present))
         }

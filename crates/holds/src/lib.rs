@@ -29,7 +29,8 @@
 //!    longest lease that it has acknowledged, which is on its disk. Only if every member says that
 //!    it has had no session with this node, there is nothing to wait for.
 //! 5. A voter renews no session of a candidate that counts its quorum by an older list of
-//!    members.
+//!    members. And a candidate acquires nothing while a voter reports a list whose quorums needn't
+//!    overlap with its own.
 //!
 //! Two nodes have a tiebreaker, which `tiebreaker.rs` and `candidate/lock.rs` explain.
 //!

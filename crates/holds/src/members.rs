@@ -13,19 +13,13 @@ pub struct EntryId {
     pub index: u64,
 }
 
-impl EntryId {
-    /// If nodes go on without a quorum, they continue in the next multiple of this term. The others
-    /// may return together and hold elections, but never get that far.
-    pub const TERMS_PER_RECOVERY: u64 = 1_000_000;
-}
-
 /// The nodes of a cluster. The default is an empty list, with which nothing is granted or held.
 ///
 /// Only one voter may join or leave at a time. The next change has to wait until a quorum of the
 /// new list has stored it, and then for the longest lease. A third voter is first listed under
 /// `others`, which is such a change too: it takes the tiebreaker away. A pair only becomes a single
 /// node if both have stored that, or if the other one is off for good.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Members {
     /// The entry that contains the list. `None` for the first list of a cluster.
     pub version: Option<EntryId>,
@@ -40,9 +34,30 @@ impl Members {
         self.voter_sets.is_empty()
     }
 
-    /// Returns how often nodes have gone on without a quorum before this list was written.
-    pub(crate) fn recoveries(&self) -> u64 {
-        self.version.as_ref().map_or(0, |it| it.term / EntryId::TERMS_PER_RECOVERY)
+    /// Returns true if a quorum of this list proves nothing any more: the `other` list is at least as
+    /// new, and can make a holder without any node of that quorum.
+    ///
+    /// An ordinary change of the voters never does that. `node recover` does, and so may a second
+    /// bootstrap.
+    pub(crate) fn is_superseded_by(&self, other: &Self) -> bool {
+        let has_same_nodes = self.voter_sets == other.voter_sets && self.others == other.others;
+        if has_same_nodes || other.version < self.version || other.is_empty() {
+            return false;
+        }
+
+        let always_overlap = |ours: &BTreeSet<NodeId>, theirs: &BTreeSet<NodeId>| {
+            self.votes_needed(ours) + other.votes_needed(theirs) > ours.union(theirs).count()
+        };
+        let shares_a_voter = self
+            .voter_sets
+            .iter()
+            .any(|ours| other.voter_sets.iter().any(|theirs| always_overlap(ours, theirs)));
+        !shares_a_voter
+    }
+
+    /// Returns how many of these voters a holder needs at least. A pair may have a tiebreaker.
+    fn votes_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
+        if self.is_pair() { 1 } else { voters.len() / 2 + 1 }
     }
 
     pub fn has_vote(&self, node: &NodeId) -> bool {

@@ -3,7 +3,7 @@
 //! A connection delivers messages in order. It may break at any time, and lose the last ones.
 //! Datagrams may be lost, delayed, repeated and reordered.
 
-use crate::{Bid, Departure, EntryId, Instant, NodeId, Reason, RunId, SessionId};
+use crate::{Bid, Departure, EntryId, Instant, Members, NodeId, Reason, RunId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -34,9 +34,11 @@ pub enum VoterMessage {
         grants: Vec<(Grant, Option<Recall>)>,
         /// No earlier acknowledgement binds the voter any more.
         has_expired: bool,
-        /// How often nodes have gone on without a quorum, according to the voter's list of members.
-        recoveries: u64,
+        /// The voter's list of members.
+        members: Members,
     },
+    /// The voter's list of members has changed.
+    Members(Members),
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.
     Recall {

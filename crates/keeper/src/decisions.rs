@@ -228,6 +228,7 @@ impl AddressKeeper {
             KeeperInput::AddressEvent => self.on_address_event(now),
             KeeperInput::Link { present, up } => self.on_link_changed(present, up, now),
             KeeperInput::Claim(mac) => self.on_claim(mac, now),
+            KeeperInput::Rival(rival) => self.on_rival(rival, now),
             KeeperInput::Stop => self.is_stopping = true,
             KeeperInput::DaemonClosed | KeeperInput::DaemonEnded => self.on_daemon_closed(now),
             KeeperInput::Configured(is_configured) => self.set_configured(is_configured, now),

@@ -10,6 +10,7 @@ pub use router::{
 };
 
 use crate::kernel::{octets, parse_octets};
+use kube_vip_holds::{fingerprint, mix_bits};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub type MacAddress = [u8; 6];
@@ -85,12 +86,52 @@ pub enum FrameKind {
     /// The same advertisement with the Router flag. Without it, hosts would drop their routes over the
     /// VIP (RFC 4861 §7.2.5). IPv6 only.
     AnnounceRouter,
+    /// An announcement against another host's claim. It has a [`DefenceMark`].
+    Defend,
+    /// The same with the Router flag. IPv6 only.
+    DefendRouter,
     /// Asks for the MAC address of a neighbour in the VIP's name, so that it learns the VIP's.
     Ask(IpAddr),
     /// A gratuitous ARP reply. Some hosts accept only this form. IPv4 only.
     AnnounceReply,
     /// Asks which host has the VIP without claiming it (RFC 5227 §2.1.1; RFC 4862 §5.4.2).
     Probe,
+}
+
+/// Tells a holder of this program from a device that only answers ARP or NDP for others, and one such
+/// holder from another. It is the same after a repeater has replaced the sender's MAC address.
+///
+/// It is in places that other hosts ignore: the target hardware address of an ARP request (RFC 5227
+/// §2.3), or an experimental option of an advertisement (RFC 4727 §6.3, RFC 4861 §4.6).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DefenceMark([u8; 6]);
+
+impl DefenceMark {
+    const MAGIC: [u8; 2] = *b"kv";
+    const OPTION: [u8; 2] = [253, 1];
+
+    /// Returns the mark of the interface with this address.
+    pub fn of(mac: MacAddress) -> Self {
+        let [.., a, b, c, d] = mix_bits(fingerprint(mac.into_iter())).to_be_bytes();
+        Self([Self::MAGIC[0], Self::MAGIC[1], a, b, c, d])
+    }
+
+    /// Returns the mark in a frame that [`parse_claim`] has accepted, if it has one.
+    pub fn parse(frame: &[u8]) -> Option<Self> {
+        let place = if frame.get(12..14)? == ARP_ETHERTYPE {
+            // In a reply, that field is the address of whoever has asked.
+            let is_request = frame.get(20..22)? == ARP_REQUEST;
+            if !is_request {
+                return None;
+            }
+            frame.get(32..)?
+        } else {
+            frame.get(NEIGHBOUR_FRAME_LEN..)?.strip_prefix(&Self::OPTION)?
+        };
+
+        let mark = *place.first_chunk::<6>()?;
+        mark.starts_with(&Self::MAGIC).then_some(Self(mark))
+    }
 }
 
 /// Builds a frame. Returns `None` if its kind doesn't exist for this IP version.
@@ -104,8 +145,19 @@ pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<Ethe
         (FrameKind::Ask(IpAddr::V4(other)), IpAddr::V4(vip)) => {
             build_arp(ARP_REQUEST, mac, vip, [0; 6], other)
         }
-        (FrameKind::Announce, IpAddr::V6(vip)) => build_advertisement(mac, vip, 0),
-        (FrameKind::AnnounceRouter, IpAddr::V6(vip)) => build_advertisement(mac, vip, ROUTER_FLAG),
+        (FrameKind::Defend, IpAddr::V4(vip)) => {
+            build_arp(ARP_REQUEST, mac, vip, DefenceMark::of(mac).0, vip)
+        }
+        (FrameKind::Announce, IpAddr::V6(vip)) => build_advertisement(mac, vip, 0, None),
+        (FrameKind::AnnounceRouter, IpAddr::V6(vip)) => {
+            build_advertisement(mac, vip, ROUTER_FLAG, None)
+        }
+        (FrameKind::Defend, IpAddr::V6(vip)) => {
+            build_advertisement(mac, vip, 0, Some(DefenceMark::of(mac)))
+        }
+        (FrameKind::DefendRouter, IpAddr::V6(vip)) => {
+            build_advertisement(mac, vip, ROUTER_FLAG, Some(DefenceMark::of(mac)))
+        }
         (FrameKind::Probe, IpAddr::V6(vip)) => build_solicitation(mac, Ipv6Addr::UNSPECIFIED, vip),
         (FrameKind::Ask(IpAddr::V6(other)), IpAddr::V6(vip)) => build_solicitation(mac, vip, other),
         _ => return None,
@@ -161,9 +213,18 @@ fn build_arp(
 }
 
 /// Builds an unsolicited neighbour advertisement to all nodes (RFC 4861 §7.2.6).
-fn build_advertisement(mac: MacAddress, vip: Ipv6Addr, flags: u8) -> EthernetFrame {
+fn build_advertisement(
+    mac: MacAddress,
+    vip: Ipv6Addr,
+    flags: u8,
+    mark: Option<DefenceMark>,
+) -> EthernetFrame {
     let head = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG | flags, 0, 0, 0];
-    let body = [&head[..], &vip.octets(), &TARGET_MAC_OPTION, &mac].concat();
+    let mut body = [&head[..], &vip.octets(), &TARGET_MAC_OPTION, &mac].concat();
+    if let Some(DefenceMark(mark)) = mark {
+        body.extend(DefenceMark::OPTION);
+        body.extend(mark);
+    }
     build_neighbour_message(mac, vip, ALL_NODES, body)
 }
 
@@ -326,7 +387,7 @@ mod tests {
 
     #[test]
     fn icmpv6_checksums_are_valid() {
-        for kind in [FrameKind::Announce, FrameKind::Probe] {
+        for kind in [FrameKind::Announce, FrameKind::Defend, FrameKind::Probe] {
             let f = build_frame(kind, MAC, V6).map(|f| f.as_bytes().to_vec()).unwrap_or_default();
             assert_eq!(checksum(&[&f[22..54], &[0, ICMPV6_PROTOCOL, 0, f[19]], &f[54..]]), 0);
         }
@@ -364,6 +425,23 @@ mod tests {
         for cut in 0..78 {
             assert_eq!(claimant(&NA[..cut], V6, OTHER), None);
         }
+    }
+
+    #[test]
+    fn only_a_defence_has_a_mark() {
+        let build = |kind, vip| build_frame(kind, MAC, vip).expect("a frame").as_bytes().to_vec();
+        for vip in [V4, V6] {
+            let defence = build(FrameKind::Defend, vip);
+            assert_eq!(parse_claim(&defence), Some((vip, MAC)));
+            assert_eq!(DefenceMark::parse(&defence), Some(DefenceMark::of(MAC)));
+            assert_eq!(DefenceMark::parse(&defence[..37]), None);
+            assert_eq!(DefenceMark::parse(&build(FrameKind::Announce, vip)), None);
+        }
+        assert_ne!(DefenceMark::of(MAC), DefenceMark::of(OTHER));
+
+        let mut reply = build(FrameKind::Defend, V4);
+        reply[20..22].copy_from_slice(&ARP_REPLY);
+        assert_eq!(DefenceMark::parse(&reply), None, "a reply to a defence");
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
 pub use messages::{
     FromKeeper, HoldId, HoldSource, KeeperOrder, KeeperReloadError, KeeperReport, KernelTask,
-    RefusalReason, RemovalReason, SpreadOrders, SpreadReport, ToKeeper,
+    RefusalReason, RemovalReason, Rival, SpreadOrders, SpreadReport, ToKeeper,
 };
 pub use process::{DaemonProcess, Keeper, KeeperExit};
 pub use sandbox::enter_sandbox;

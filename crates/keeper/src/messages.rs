@@ -84,6 +84,14 @@ pub enum KeeperOrder {
     CloseConnections,
 }
 
+/// Another machine on which this program holds the same VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rival {
+    pub mac: [u8; 6],
+    /// If both release the VIP, the rival tries first to take it again. Both agree on that.
+    pub goes_first: bool,
+}
+
 /// A message from the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
@@ -153,6 +161,9 @@ pub enum KeeperReport {
     /// it. Sent at most every 10 s for each host, and for at most four hosts in that time,
     /// unless there is a new order to probe.
     Conflict { mac: [u8; 6] },
+    /// Another machine with this program defends the VIP while this node holds it: split brain. Sent
+    /// at most once a second.
+    Rival(Rival),
     /// Another program on this host has added the address, or another keeper has locked it. Or that
     /// has ended.
     Foreign { present: bool },

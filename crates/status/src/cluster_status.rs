@@ -34,6 +34,10 @@ pub struct MachineStatus {
     pub connected: Option<BTreeSet<String>>,
     /// True if it has just started, and doesn't vote until its earlier grants have expired.
     pub quiet: bool,
+    /// The votes with which it could take a VIP now. `None` without a report, and without a cluster.
+    pub votes: Option<UsableVotes>,
+    /// Why it takes no VIP, whichever nodes it reaches.
+    pub exclusion: Option<Exclusion>,
     /// The VIPs that it couldn't serve now, or only as the last choice. It can serve all others.
     pub obstacles: BTreeMap<String, ObstacleStatus>,
     /// What else is wrong with it.
@@ -43,6 +47,45 @@ pub struct MachineStatus {
     pub own_backends: Vec<String>,
     /// With `spread`: set while it takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
+}
+
+/// What a node really counts when it takes a VIP. A connection alone gives no vote.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UsableVotes {
+    /// The voters that acknowledge its heartbeats.
+    pub voters: BTreeSet<String>,
+    /// In a pair, the router would vote for it.
+    pub has_router: bool,
+}
+
+/// Why a node takes no VIP, whichever nodes it reaches. Each variant names another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Exclusion {
+    /// It has no Raft log, and has met this node with one.
+    AwaitsLogOf(String),
+    /// This node has a newer list of members, and its file doesn't list it.
+    RemovedBy(String),
+    /// This node has a list of members whose quorums needn't overlap with its own.
+    LeftBehindBy(String),
+}
+
+impl Exclusion {
+    /// Returns what that means for the node `id`, and what to do.
+    pub fn describe(&self, id: &str) -> String {
+        match self {
+            Self::AwaitsLogOf(other) => format!(
+                "{id} waits for the Raft log of {other}, and starts no new cluster. {other} must run, with the same `nodes`. If it is off for good or has lost its disk, or if this lasts, run `sudo kube-vip node recover`"
+            ),
+            Self::RemovedBy(other) => format!(
+                "{id} was removed or replaced: {other} has gone on without it. Stop kube-vip on {id}, or add it to `nodes` on the others again"
+            ),
+            Self::LeftBehindBy(other) => format!(
+                "{other} has gone on with other voters, so {id} takes no VIP until it has that Raft log. If this lasts, run `sudo kube-vip node recover` on {other}, or else on {id}. If {other} is off for good, restart kube-vip on {id}"
+            ),
+        }
+    }
 }
 
 /// Why a machine can't serve a VIP.

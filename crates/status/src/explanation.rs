@@ -125,6 +125,9 @@ pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
             peer.problem.as_deref().unwrap_or_default()
         ));
     }
+    if let Some(exclusion) = &s.machine.exclusion {
+        return Some(exclusion.describe(&s.id));
+    }
     (s.raft_role == RaftRole::Joining && s.peers.iter().any(|peer| peer.is_reachable)).then(|| {
         "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
             .to_owned()
@@ -286,7 +289,7 @@ pub fn explain_no_quorum(s: &NodeStatus) -> String {
         ),
     };
     let port = s.machine.address.rsplit(':').next().unwrap_or_default();
-    let recover = match s.are_nodes_listed && !voters.is_empty() {
+    let recover = match s.are_nodes_listed {
         true => ". To go on without nodes that are off, run `sudo kube-vip node recover`",
         false => "",
     };

@@ -30,7 +30,17 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
                 let why = "it has `systemdUnit`, and anybody could forge a router's answers. `tiebreaker: true` accepts that";
                 (holder, why.to_owned())
             }
-            (Some(_), None) => return None,
+            (Some(router), None) => {
+                let lacks_router = |machine: &&MachineStatus| {
+                    machine.votes.as_ref().is_some_and(|votes| !votes.has_router)
+                };
+                let machine = s.machines().find(lacks_router)?;
+                let other = if machine.id == s.id { &peer.id } else { &s.id };
+                (
+                    other.clone(),
+                    format!("{} can't use the vote of the router {router} now", machine.id),
+                )
+            }
         };
         Some(format!("if {failing} fails, nobody has {}: {reason}", a.address))
     };

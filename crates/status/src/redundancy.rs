@@ -151,7 +151,7 @@ fn choose_successor<'a>(
 
 fn explain_no_successor(a: &VipStatus, survivors: &[Survivor]) -> String {
     match survivors.iter().find(|(machine, _)| machine.can_hold(&a.address)) {
-        Some((machine, Some(voter))) => describe_broken_link(machine, voter),
+        Some((machine, Some(voter))) => describe_missing_vote(machine, voter),
         _ => list_obstacles(a, survivors.iter().map(|(machine, _)| *machine)),
     }
 }
@@ -188,7 +188,7 @@ fn find_survivors<'a>(
         return Err(Loss::NoHolder(format!("{quiet} has just started. Wait a few seconds")));
     }
     let survivor = |machine| {
-        let cut = || voters.iter().copied().filter(|voter| !is_linked(machine, voter));
+        let cut = || voters.iter().copied().filter(|voter| !gets_vote(machine, voter));
         (machine, cut().next().filter(|_| voters.len() - cut().count() < needed))
     };
     Ok(left().map(survivor).collect())
@@ -235,6 +235,25 @@ fn describe_broken_link(a: &MachineStatus, b: &MachineStatus) -> String {
     }
     let port = b.address.rsplit(':').next().unwrap_or_default();
     format!("{} and {} can't reach each other on port {port}. Check their firewalls", a.id, b.id)
+}
+
+fn describe_missing_vote(machine: &MachineStatus, voter: &MachineStatus) -> String {
+    if !is_linked(machine, voter) {
+        return describe_broken_link(machine, voter);
+    }
+    if let Some(exclusion) = &machine.exclusion {
+        return exclusion.describe(&machine.id);
+    }
+    format!(
+        "{} doesn't get the vote of {1}. If that lasts, their Raft logs differ: run `sudo kube-vip node recover` on {1}",
+        machine.id, voter.id
+    )
+}
+
+/// Returns true if the machine could count on this voter, by its own word if it has sent a report.
+fn gets_vote(machine: &MachineStatus, voter: &MachineStatus) -> bool {
+    let is_counted = machine.votes.as_ref().is_none_or(|votes| votes.voters.contains(&voter.id));
+    is_linked(machine, voter) && is_counted
 }
 
 /// Returns true if the nodes can exchange messages. One connection is enough for both directions.

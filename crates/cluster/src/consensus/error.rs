@@ -92,7 +92,7 @@ pub enum RecoveryError {
     #[error("nothing to recover: a quorum of the nodes follows the same leader")]
     NotNeeded,
     #[error(
-        "{0} runs, but can't take part: it can't write to its disk, or refuses this node. `kube-vip status` says which. Repair that instead"
+        "{0} runs, but can't take part: it can't write to its disk, or refuses this node. `kube-vip status` says which. Repair that, or stop kube-vip there"
     )]
     Unable(NodeId),
     #[error(
@@ -100,7 +100,9 @@ pub enum RecoveryError {
          more than half are needed: start more nodes, or correct their `nodes`"
     )]
     NoQuorum { answering: usize, all: usize },
-    #[error("this node has no log: run `kube-vip node recover` on a node that has one")]
+    #[error(
+        "no node has a Raft log. The nodes bootstrap again by themselves when Kubernetes shows that no quorum can return"
+    )]
     NoLog,
     #[error("{0} has a newer log than this node: run `kube-vip node recover` there")]
     NewerLog(NodeId),

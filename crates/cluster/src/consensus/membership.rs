@@ -116,7 +116,13 @@ impl Consensus {
         {
             return;
         }
-        let answers = self.query_members().await;
+        let mut answers = self.query_members().await;
+        if let Some((node, _)) = answers.iter().find(|(_, info)| info.last_entry.is_some()) {
+            self.record_log_met(node);
+        }
+        // This node may have met a log while it waited for the answers.
+        answers.insert(self.client.me.clone(), self.member_info());
+
         if membership_rules::is_bootstrap_node(&self.client.me, &configured, &answers)
             && self.client.store.is_empty()
             && !self.must_stay_out()

@@ -17,7 +17,8 @@ const MAX_CHOSEN_VOTERS: usize = 5;
 ///
 /// That is the case if
 /// - a quorum of the bootstrap nodes answered (including `me`),
-/// - no node that answered has a log, and all have the same bootstrap nodes in their configuration, and
+/// - no node that answered has a log, or has ever met a node with one,
+/// - all have the same bootstrap nodes in their configuration, and
 /// - `me` has the lowest id of them.
 pub(crate) fn is_bootstrap_node(
     me: &NodeId,
@@ -29,7 +30,7 @@ pub(crate) fn is_bootstrap_node(
     let mut answering = answers.iter().filter(|(id, _)| bootstrap_nodes.contains(*id));
     let quorum = answering.clone().count() * 2 > bootstrap_nodes.len();
     quorum
-        && answers.values().all(|info| info.last_entry.is_none())
+        && answers.values().all(|info| info.last_entry.is_none() && !info.awaits_log)
         && answering.clone().all(|(_, info)| Some(info.accepted_voters()) == own)
         && answering.next().is_some_and(|(id, _)| id == me)
 }
@@ -274,6 +275,7 @@ mod tests {
         let info = |id, configured| MemberInfo {
             is_sole_voter: false,
             is_leaving: false,
+            awaits_log: false,
             longest_lease: Duration::ZERO,
             caught_up: id != "x",
             has_leader: true,
@@ -488,6 +490,7 @@ mod tests {
             let info = |empty, configured| MemberInfo {
                 is_sole_voter: false,
                 is_leaving: false,
+                awaits_log: false,
                 longest_lease: Duration::ZERO,
                 caught_up: true,
                 has_leader: false,

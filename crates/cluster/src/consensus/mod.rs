@@ -35,6 +35,7 @@ pub use types::{
 use kube_vip_holds::{EntryId, Instant, Members, NodeId};
 use kube_vip_status::RaftRole;
 use kube_vip_sys::runtime::{LocalFuture, now, sleep};
+use log::{info, warn};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -109,12 +110,55 @@ impl RaftStatus {
 }
 
 impl Consensus {
-    /// Returns the newest list of members, committed or not. It is empty until this node has the log.
+    /// Returns the newest list of members, committed or not. It is empty until this node has the log,
+    /// and after it was removed.
     pub fn members(&self) -> Members {
+        if self.removed_by().is_some() {
+            return Members::default();
+        }
+
         let client = &self.client;
         // The only bootstrap node keeps its addresses until it has continued its log.
         let may_use = client.has_current_log() || client.bootstraps_alone();
         if may_use { client.store.members() } else { Members::default() }
+    }
+
+    /// Records that a listed node has a log. If this node has none, it never bootstraps from now on:
+    /// that node may go on as a cluster without it, even while it is silent.
+    ///
+    /// Nodes that find each other through Kubernetes have a rule of their own.
+    pub fn record_log_met(&self, node: &NodeId) {
+        let store = &self.client.store;
+        let are_nodes_listed = self.client.configured.borrow().voter_choice.is_none();
+        if are_nodes_listed && store.is_empty() && self.awaited_log().is_none() {
+            info!("{node} has a Raft log: this node waits for a copy, and starts no new cluster");
+            store.record_log_met(node.clone());
+        }
+    }
+
+    /// Returns the node whose log this one has met, until it has a log of its own.
+    pub fn awaited_log(&self) -> Option<NodeId> {
+        let saved = self.client.store.saved();
+        if saved.log.is_empty() { saved.met_log_of.clone() } else { None }
+    }
+
+    /// Records that the file of a node doesn't list this one. It got its list of members in `term`.
+    ///
+    /// If that is newer than this node's whole log, the cluster has gone on without this node, and
+    /// will never send it the entry that says so.
+    pub fn record_exclusion(&self, node: &NodeId, term: u64) {
+        let store = &self.client.store;
+        let is_news = self.removed_by().is_none() && store.saved().ends_before(term);
+        if is_news && validate::is_valid_term(term) {
+            warn!("{node} has gone on without this node, which holds no VIP any more");
+            store.record_removal(store::Removal { told_by: node.clone(), term });
+        }
+    }
+
+    /// Returns the node that has told this one of its removal, until it is a member again.
+    pub fn removed_by(&self) -> Option<NodeId> {
+        let saved = self.client.store.saved();
+        saved.current_removal().map(|removal| removal.told_by.clone())
     }
 
     /// Returns the bootstrap that the log belongs to. If the log has caught up, also the last committed

@@ -176,10 +176,13 @@ impl Consensus {
             (Some(RecoveryAction::ContinueLog), Some(list))
                 if quorums_overlap(list.membership(), &voters) =>
             {
-                store.continue_log(&voters, 1).await
+                store.continue_log(&voters).await
             }
-            (Some(RecoveryAction::GoOnWithout { voters, .. }), Some(_)) => {
-                store.continue_log(voters, EntryId::TERMS_PER_RECOVERY).await
+            (Some(RecoveryAction::GoOnWithout { voters, .. }), list) => {
+                if list.is_none() {
+                    store.create_log(&self.client.configured.borrow());
+                }
+                store.go_on_with(voters).await
             }
             _ => {}
         }
@@ -320,6 +323,7 @@ impl Consensus {
             is_leaving: self.is_leaving.get(),
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),
+            awaits_log: self.awaited_log().is_some(),
             last_entry: store.saved().log.last().cloned(),
             configured_fingerprint: node_set_fingerprint(configured.ids.clone()),
             bootstrap_nodes_fingerprint: bootstrap_nodes.map(node_set_fingerprint),

@@ -57,7 +57,11 @@ fn find_recovery_action(
     if same_config.iter().filter(|(_, info)| info.has_leader).count() * 2 > configured.len() {
         return Ok(RecoveryAction::CopyFromOthers);
     }
-    let list = list.ok_or(RecoveryError::NoLog)?;
+    let Some(list) = list else {
+        return Err(
+            find_newer_log(me, answers).map_or(RecoveryError::NoLog, RecoveryError::NewerLog)
+        );
+    };
     if same_config.len() * 2 <= configured.len() {
         let (answering, all) = (same_config.len(), configured.len());
         return Err(RecoveryError::NoQuorum { answering, all });
@@ -81,19 +85,34 @@ fn find_recovery_action(
     Ok(RecoveryAction::ContinueLog)
 }
 
-/// Decides how listed nodes go on that are no quorum of the `list`.
+/// Returns the node with the newest log, unless this node's is as new.
+fn find_newer_log(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> Option<NodeId> {
+    let (newest, _) = answers.iter().max_by_key(|(id, info)| (&info.last_entry, *id == me))?;
+    (newest != me).then(|| newest.clone())
+}
+
+/// Decides how listed nodes go on if none of those that answer has a log.
+fn plan_without_log(
+    me: &NodeId,
+    configured: &BTreeSet<NodeId>,
+    answers: &BTreeMap<NodeId, MemberInfo>,
+) -> RecoveryAction {
+    let off: BTreeSet<NodeId> =
+        configured.iter().filter(|id| !answers.contains_key(id)).cloned().collect();
+    if off.is_empty() {
+        return RecoveryAction::StartLog;
+    }
+    RecoveryAction::GoOnWithout { off, voters: [me.clone()].into() }
+}
+
+/// Decides how listed nodes go on that are no quorum of the `list`, or were removed from a newer one.
 fn plan_without_quorum(
     me: &NodeId,
     list: &Membership,
     answers: &BTreeMap<NodeId, MemberInfo>,
 ) -> Result<RecoveryAction, RecoveryError> {
-    // Another node may reach more of them.
-    if answers.iter().any(|(id, info)| id != me && info.has_leader) {
-        return Err(RecoveryError::NotNeeded);
-    }
-    let newest = answers.iter().max_by_key(|(id, info)| (&info.last_entry, *id == me));
-    if let Some((id, _)) = newest.filter(|(id, _)| *id != me) {
-        return Err(RecoveryError::NewerLog(id.clone()));
+    if let Some(newest) = find_newer_log(me, answers) {
+        return Err(RecoveryError::NewerLog(newest));
     }
     // A node without the log would accept no leader with these voters. It gets its vote soon after.
     let has_log = |id: &NodeId| answers.get(id).is_some_and(|info| info.caught_up);
@@ -138,21 +157,34 @@ impl Consensus {
     /// # Errors
     /// Why it isn't possible, and what to do instead.
     pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
-        let (mut answers, list) =
-            (self.query_members().await, self.client.store.newest_membership());
-        let (voters, members) = (self.voters_after_recovery(), self.client.store.members());
+        let me = &self.client.me;
+        let mut answers = self.query_members().await;
+        let list = self.client.store.newest_membership();
+        let members = self.client.store.members();
+        let voters = self.voters_after_recovery();
         let is_listed = self.client.configured.borrow().voter_choice.is_none();
+
+        // A node that runs isn't off, whatever an administrator promises.
+        let may_vote = if members.is_empty() { voters.clone() } else { members.voters() };
         let is_unable =
             |id: &NodeId| !answers.contains_key(id) && self.client.transport.is_running(id);
-        if let Some(id) = members.voters().into_iter().find(is_unable) {
+        if let Some(id) = may_vote.into_iter().find(is_unable) {
             return Err(RecoveryError::Unable(id));
         }
+
         if !is_listed {
-            answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
-        } else if let Some(list) = &list
-            && !members.has_quorum(|id| answers.contains_key(id))
-        {
-            return plan_without_quorum(&self.client.me, list.membership(), &answers);
+            answers.retain(|id, _| voters.contains(id) || id == me);
+        } else if answers.values().all(|info| info.last_entry.is_none()) {
+            return Ok(plan_without_log(me, &voters, &answers));
+        } else if let Some(list) = &list {
+            if self.removed_by().is_some() {
+                return plan_without_quorum(me, list.membership(), &answers);
+            }
+            // Another node may reach more voters, and follow a leader.
+            let is_any_led = answers.iter().any(|(id, info)| id != me && info.has_leader);
+            if !members.has_quorum(|id| answers.contains_key(id)) && !is_any_led {
+                return plan_without_quorum(me, list.membership(), &answers);
+            }
         }
         find_recovery_action(
             &self.client.me,
@@ -179,10 +211,11 @@ impl Consensus {
             RecoveryAction::CopyFromOthers => {
                 "this node's log conflicts with the cluster's: discarding it and copying theirs".to_owned()
             }
+            RecoveryAction::StartLog => "no node has a Raft log: starting a new one".to_owned(),
             RecoveryAction::GoOnWithout { off, .. } => {
                 format!("going on without {}. Each gets its vote back when it returns", join_all(off))
             }
-            _ => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
+            RecoveryAction::ContinueLog => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
              Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log".to_owned(),
         };
         warn!("recover: {description}");
@@ -227,6 +260,7 @@ mod tests {
             longest_lease: Duration::ZERO,
             is_sole_voter: false,
             is_leaving: false,
+            awaits_log: false,
             caught_up: true,
             has_leader,
             last_entry: last(at),

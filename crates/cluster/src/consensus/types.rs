@@ -239,6 +239,8 @@ pub struct MemberInfo {
     pub caught_up: bool,
     /// It follows a leader, or is one that a quorum follows.
     pub has_leader: bool,
+    /// It has no log, but has met a node with one.
+    pub awaits_log: bool,
     /// The last entry in its log, if it has any.
     pub last_entry: Option<LogId>,
     /// Fingerprint of the node ids in its configuration.

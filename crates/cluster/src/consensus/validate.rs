@@ -161,5 +161,10 @@ pub(crate) fn check_vote_response(response: &VoteResponse) -> Result<(), RaftRef
 /// # Errors
 /// The response must not be passed on.
 pub(crate) fn check_vote(vote: &Vote) -> Result<(), RaftRefusal> {
-    if vote.leader_id.term < MAX_TERM_OR_INDEX { Ok(()) } else { Err(SELF_CONTRADICTION) }
+    if is_valid_term(vote.leader_id.term) { Ok(()) } else { Err(SELF_CONTRADICTION) }
+}
+
+/// Returns true if a cluster can have reached this term.
+pub(crate) fn is_valid_term(term: u64) -> bool {
+    term < MAX_TERM_OR_INDEX
 }

@@ -114,8 +114,9 @@ impl<S: PeerStream> Channel<S> {
         max_bytes: usize,
     ) -> Result<FrameBody, ConnectionError> {
         match self.receive(max_bytes).await? {
-            FrameBody::Refused { why, is_excluded } => {
-                Err(ProtocolError::Refused { why: to_printable(&why), is_excluded }.into())
+            FrameBody::Refused(mut refusal) => {
+                refusal.why = to_printable(&refusal.why);
+                Err(ProtocolError::Refused(refusal).into())
             }
             answer => Ok(answer),
         }

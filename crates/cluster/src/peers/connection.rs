@@ -211,7 +211,7 @@ impl PeerConnection {
         match body {
             FrameBody::Hello(_)
             | FrameBody::Welcome { .. }
-            | FrameBody::Refused { .. }
+            | FrameBody::Refused(_)
             | FrameBody::JoinRequest { .. }
             | FrameBody::ConfigFile(_) => return Err(ProtocolError::UnexpectedFrame),
             FrameBody::Message(message) => network

@@ -1,6 +1,7 @@
 //! Why a connection between two nodes failed or ended. The texts are for the log, and "it" is the
 //! other node.
 
+use super::frame::Refusal;
 use std::io;
 use std::time::Duration;
 
@@ -24,7 +25,14 @@ pub enum ConnectionError {
 
 impl ConnectionError {
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Protocol(ProtocolError::Refused { .. }))
+        self.refusal().is_some()
+    }
+
+    pub fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Protocol(ProtocolError::Refused(refusal)) => Some(refusal),
+            _ => None,
+        }
     }
 }
 
@@ -34,9 +42,9 @@ pub enum ProtocolError {
     /// The connection doesn't start with kube-vip's preamble.
     #[error("it is not kube-vip (it sent \"{}\")", .0.escape_ascii())]
     WrongPreamble([u8; 8]),
-    /// The peer refused the connection. If its file doesn't list this node here, that `is_excluded`.
-    #[error("{why}")]
-    Refused { why: String, is_excluded: bool },
+    /// The peer refused the connection.
+    #[error("{}", .0.why)]
+    Refused(Refusal),
     /// The frame is longer than allowed. Its length in bytes.
     #[error("it sent a frame of {0} bytes, which is too long")]
     FrameTooLong(u32),

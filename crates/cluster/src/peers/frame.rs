@@ -32,13 +32,11 @@ pub enum FrameBody {
     /// Accepts a `Hello`, and names the sender's process.
     Welcome {
         run: RunId,
+        /// The sender has a Raft log.
+        has_log: bool,
     },
     /// Refuses a `Hello`.
-    Refused {
-        why: String,
-        /// The file doesn't list the caller, or not at its address.
-        is_excluded: bool,
-    },
+    Refused(Refusal),
     /// Asks for a `Pong`, to test the connection.
     Ping,
     Pong,
@@ -53,6 +51,19 @@ pub enum FrameBody {
         witness: bool,
     },
     ConfigFile(String),
+}
+
+/// A node's answer to a `Hello` that it doesn't accept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub why: String,
+    /// Its file doesn't list the caller, or not at its address.
+    pub is_excluded: bool,
+    /// It has a Raft log.
+    pub has_log: bool,
+    /// The Raft term in which its list of members was written. `None` for the first list, and if it
+    /// isn't the node that the caller wants: it may then belong to another cluster.
+    pub members_term: Option<u64>,
 }
 
 /// What a node sends without waiting for a response.
@@ -130,8 +141,9 @@ mod tests {
 
     #[test]
     fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
-        let newer = FrameBody::decode(br#"{"Welcome":{"new":[{"x":1}],"run":[1,2]}}"#);
-        assert!(matches!(newer, Ok(FrameBody::Welcome { run: RunId([1, 2]) })));
+        let newer =
+            FrameBody::decode(br#"{"Welcome":{"new":[{"x":1}],"run":[1,2],"has_log":true}}"#);
+        assert!(matches!(newer, Ok(FrameBody::Welcome { run: RunId([1, 2]), .. })));
         assert!(FrameBody::decode(br#"{"Message":{"New":1}}"#).is_err());
     }
 

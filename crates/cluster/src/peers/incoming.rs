@@ -5,7 +5,7 @@
 use super::channel::Channel;
 use super::connection::with_timeout;
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{FrameBody, MAX_HELLO_BYTES};
+use super::frame::{FrameBody, MAX_HELLO_BYTES, Refusal};
 use super::hello::{PeerHello, check_hello};
 use super::network::{MemberAddress, PeerEvent, PeerNetwork, Route};
 use super::transport::{PeerStream, PeerTransport};
@@ -86,12 +86,24 @@ async fn greet_caller<S: PeerStream>(
         _ => return Err(ProtocolError::UnexpectedFrame.into()),
     };
     let settings = network.settings.borrow().clone();
-    if let Err(why) = check_hello(&hello, from, &settings, network.handler.has_no_log()) {
-        let refusal = FrameBody::Refused { why: why.to_string(), is_excluded: why.is_exclusion() };
+    let has_log = !network.handler.has_no_log();
+    let is_listed = settings.members.iter().any(|node| node.id == hello.id && node.is_at(from));
+    if is_listed && !hello.has_no_log {
+        network.handler.on_log_met(&hello.id);
+    }
+
+    if let Err(why) = check_hello(&hello, from, &settings, !has_log) {
+        let is_meant = hello.called_id == settings.me;
+        let refusal = FrameBody::Refused(Refusal {
+            why: why.to_string(),
+            is_excluded: why.is_exclusion(),
+            has_log,
+            members_term: if is_meant { network.handler.members_term() } else { None },
+        });
         let _ = channel.send(&[refusal]).await; // the log gets it anyway
         return Err(ConnectionError::Closed(why.to_string()));
     }
-    channel.send(&[FrameBody::Welcome { run: settings.run }]).await?;
+    channel.send(&[FrameBody::Welcome { run: settings.run, has_log }]).await?;
     Ok((channel, hello))
 }
 

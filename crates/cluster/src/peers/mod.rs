@@ -26,7 +26,7 @@ mod peer; // one of the other nodes
 mod transport; // TCP and UDP sockets; the simulator replaces them
 
 pub use error::{ConnectionError, ProtocolError};
-pub use frame::PeerMessage;
+pub use frame::{PeerMessage, Refusal};
 pub use hello::PeerHello;
 pub use network::{MemberAddress, PeerEvent, PeerHandler, PeerNetwork, PeerNetworkSettings, Route};
 pub use peer::PeerView;

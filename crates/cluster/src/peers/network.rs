@@ -1,6 +1,6 @@
 //! This node's connections to all other nodes.
 
-use super::frame::{FrameBody, PeerMessage};
+use super::frame::{FrameBody, PeerMessage, Refusal};
 use super::peer::{PEER_LOG_INTERVAL, PeerView, RemotePeer};
 use super::transport::PeerTransport;
 use super::{incoming, outgoing};
@@ -70,7 +70,15 @@ pub trait PeerHandler {
     fn on_exit(&self, run: RunId);
 
     /// Called when a peer has refused this node.
-    fn on_refusal(&self) {}
+    fn on_refusal(&self, _peer: &NodeId, _refusal: &Refusal) {}
+
+    /// Called when a listed peer says in a greeting that it has a Raft log.
+    fn on_log_met(&self, _peer: &NodeId) {}
+
+    /// Returns [`Refusal::members_term`].
+    fn members_term(&self) -> Option<u64> {
+        None
+    }
 
     /// Answers a request. Several requests can be in progress at once, even from the same peer.
     fn answer_request(
@@ -250,10 +258,12 @@ impl ConsensusTransport for PeerNetwork {
     fn is_running(&self, id: &NodeId) -> bool {
         // A voter sends five heartbeats in the time of one request.
         let recently = runtime::now() - self.request_timeout() / 2;
-        let peer = self.find_peer(id).map(|peer| peer.view(self));
-        peer.is_some_and(|it| {
-            it.refuses || it.problem.is_none() && it.last_contact > Some(recently)
-        })
+        let Some(peer) = self.find_peer(id) else { return false };
+        let view = peer.view(self);
+
+        let is_refusing = view.refuses && !peer.is_silent.get();
+        let is_connected = view.problem.is_none() && view.last_contact > Some(recently);
+        is_refusing || is_connected
     }
 
     fn may_be_refused(&self) -> bool {

@@ -76,12 +76,13 @@ async fn keep_connected(
                         "node {id}: can't connect to {address}: {why} (trying again)"
                     );
                 }
+                peer.is_silent.set(!matches!(why, ConnectionError::Protocol(_)));
+                if let Some(refusal) = why.refusal() {
+                    network.handler.on_refusal(id, refusal);
+                }
                 // A node that falls silent still has the file that doesn't list this one.
                 if !(peer.has_refused() && network.handler.has_no_log()) || why.is_refusal() {
                     peer.problem.replace(why);
-                }
-                if peer.has_refused() {
-                    network.handler.on_refusal();
                 }
             }
         }
@@ -105,7 +106,12 @@ async fn connect_and_greet<T: PeerTransport>(
         let channel = Channel::call(stream, &settings.secrets).await?;
         channel.send(&[FrameBody::Hello(hello)]).await?;
         match channel.receive_answer(MAX_HELLO_BYTES).await? {
-            FrameBody::Welcome { run } => Ok((channel, run)),
+            FrameBody::Welcome { run, has_log } => {
+                if has_log {
+                    network.handler.on_log_met(&peer.member.id);
+                }
+                Ok((channel, run))
+            }
             _ => Err(ProtocolError::UnexpectedFrame.into()),
         }
     };

@@ -2,7 +2,7 @@
 
 use super::channel::Channel;
 use super::connection::PeerConnection;
-use super::error::{ConnectionError, ProtocolError};
+use super::error::ConnectionError;
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
 use kube_vip_common::log_once::LogOnce;
@@ -54,6 +54,8 @@ pub(crate) struct RemotePeer {
     pub problem: RefCell<ConnectionError>,
     /// The last connection has ended while it was new.
     pub was_brief: Cell<bool>,
+    /// Nothing has answered the last attempt. [`Self::problem`] may still be an earlier refusal.
+    pub is_silent: Cell<bool>,
     pub error_log: LogOnce<String>,
     /// Number of its requests that are being answered, also from connections that have ended.
     pub requests_in_progress: Cell<usize>,
@@ -70,6 +72,7 @@ impl RemotePeer {
             last_contact: Cell::default(),
             problem: RefCell::new(ConnectionError::NotTried),
             was_brief: Cell::new(false),
+            is_silent: Cell::new(false),
             error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
             requests_in_progress: Cell::new(0),
         }
@@ -157,10 +160,7 @@ impl RemotePeer {
             is_present: self.last_contact().is_some_and(|at| now() < at + max_silence),
             refuses: !is_connected && matches!(*problem, ConnectionError::Protocol(_)),
             excludes_this_node: !is_connected
-                && matches!(
-                    *problem,
-                    ConnectionError::Protocol(ProtocolError::Refused { is_excluded: true, .. })
-                ),
+                && problem.refusal().is_some_and(|refusal| refusal.is_excluded),
             problem: (!is_connected).then(|| problem.to_string()),
         }
     }

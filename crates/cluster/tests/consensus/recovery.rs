@@ -15,7 +15,7 @@ fn configure(world: &World, names: &str, members: &str) {
 /// Writes a decision about the address that ends with this number.
 fn write(world: &mut World, number: u8) {
     let leader = world.until_leader().0;
-    world.write(&leader, hand_over([10, 0, 0, number].into(), "a")).unwrap();
+    world.write(&leader, hand_over([10, 0, 0, number].into(), &leader)).unwrap();
 }
 
 /// Waits until all of these members use this list.
@@ -104,9 +104,7 @@ fn a_disk_is_lost_while_three_members_become_two() {
     world.start(stays, "ab");
     world.start(lost, "ab");
     assert!(
-        recover(&mut world, lost)
-            .unwrap_err()
-            .contains("run `kube-vip node recover` on a node that has one")
+        recover(&mut world, lost).unwrap_err().starts_with(&format!("{stays} has a newer log"))
     );
     recover_from(&mut world, "ab", stays);
     agree_on(&mut world, "ab", "ab");
@@ -171,4 +169,131 @@ fn a_log_from_before_a_disk_loss_is_distinguished_from_the_new_one() {
     world.until("all have the same past", |w| {
         state(w, "a") == state(w, "b") && state(w, "b") == state(w, "c")
     });
+}
+
+/// a is one of a pair, so it can hold VIPs with its router. b has lost its disk, and c is new.
+fn pair_that_grows_after_a_lost_disk() -> World {
+    let mut world = begin("ab");
+    world.kill("ab");
+    world.wipe("b");
+    world.start("abc", "abc");
+    world.run(Duration::from_secs(10));
+    world
+}
+
+#[test]
+fn empty_nodes_that_have_met_a_log_never_bootstrap() {
+    let mut world = pair_that_grows_after_a_lost_disk();
+    world.cut("a");
+    world.kill("bc");
+    world.wipe("c");
+    world.start("bc", "abc");
+    world.run(Duration::from_secs(60));
+    assert_eq!([world.members("b"), world.members("c")], ["", ""], "a second cluster");
+    assert_eq!(world.agree("b").awaited_log(), Some(id("a")));
+
+    world.cut("");
+    assert!(recover(&mut world, "b").unwrap_err().starts_with("a has a newer log"));
+    recover(&mut world, "a").unwrap();
+    agree_on(&mut world, "abc", "abc");
+}
+
+#[test]
+fn recover_goes_on_if_the_only_log_is_gone_for_good() {
+    let mut world = pair_that_grows_after_a_lost_disk();
+    world.kill("a");
+    assert!(recover(&mut world, "c").unwrap().starts_with("going on without a"));
+    agree_on(&mut world, "bc", "bc");
+}
+
+#[test]
+fn recover_starts_a_log_if_all_nodes_run_and_none_has_one() {
+    let mut world = pair_that_grows_after_a_lost_disk();
+    world.kill("a");
+    world.wipe("a");
+    world.start("a", "abc");
+    world.run(Duration::from_secs(60));
+    assert_eq!(world.leader(), None);
+
+    recover(&mut world, "b").unwrap();
+    agree_on(&mut world, "abc", "abc");
+}
+
+#[test]
+fn the_old_partner_of_a_node_that_has_recovered_without_a_log_rejoins() {
+    let mut world = begin("ab");
+    world.kill("ab");
+    world.wipe("a");
+    world.start("a", "ab");
+    recover(&mut world, "a").unwrap();
+    assert_eq!(world.members("a"), "a");
+
+    world.start("b", "ab");
+    world.until_members("ab", "ab");
+    world.until("b follows", |w| w.agree("b").members() == w.agree("a").members());
+    write(&mut world, 2);
+}
+
+/// Tells a member that the file of a doesn't list it, as a refused connection does.
+fn exclude(world: &mut World, name: &str, term: u64) {
+    let agree = world.agree(name);
+    world.on(&id(name), async move { agree.record_exclusion(&id("a"), term) });
+    world.run(Duration::from_secs(1));
+}
+
+fn members_term(world: &World, name: &str) -> u64 {
+    world.agree(name).members().version.expect("the list has changed").term
+}
+
+#[test]
+fn removed_nodes_use_no_list_although_they_are_a_quorum() {
+    let mut world = begin("abc");
+    world.kill("bc");
+    recover(&mut world, "a").unwrap();
+    let term = members_term(&world, "a");
+    world.kill("a");
+
+    world.start("bc", "abc");
+    exclude(&mut world, "b", term);
+    exclude(&mut world, "c", term);
+    world.kill("bc");
+    world.start("bc", "abc");
+    world.run(Duration::from_secs(30));
+    assert_eq!([world.members("b"), world.members("c")], ["", ""], "a second cluster");
+
+    // a is gone for good.
+    if recover(&mut world, "b").is_err() {
+        recover(&mut world, "c").unwrap();
+    }
+    agree_on(&mut world, "bc", "bc");
+}
+
+#[test]
+fn a_mistake_in_one_file_removes_no_member() {
+    let mut world = begin("abcd");
+    configure(&world, "abcd", "abc");
+    agree_on(&mut world, "abc", "abc");
+    let term = members_term(&world, "a");
+    exclude(&mut world, "b", term);
+    assert_eq!(world.members("b"), "abc");
+}
+
+/// An overlay root has kept the state of a's time as the only node.
+#[test]
+fn recover_repairs_a_state_from_before_the_cluster_has_grown() {
+    let mut world = begin("a");
+    let file = world.state_dir(&id("a")).join("agreed");
+    let old_state = std::fs::read(&file).unwrap();
+    configure(&world, "a", "abc");
+    world.start("bc", "abc");
+    agree_on(&mut world, "abc", "abc");
+
+    world.kill("a");
+    std::fs::write(&file, old_state).unwrap();
+    world.start("a", "abc");
+    world.run(Duration::from_secs(70));
+    if world.members("a") != "abc" {
+        recover(&mut world, "a").unwrap();
+    }
+    agree_on(&mut world, "abc", "abc");
 }

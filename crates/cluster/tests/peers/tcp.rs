@@ -318,7 +318,8 @@ fn a_peer_that_does_not_read_is_disconnected_and_blocks_nobody() {
         });
     });
     one.wait_for_event("b disconnected");
-    assert!(read_all(deaf).len() < 100, "the queue was sent");
+    let received = String::from_utf8_lossy(&read_all(deaf)).into_owned();
+    assert!(!received.contains("History"), "the queue was sent");
     talk(("a", &one), ("c", &third));
     talk(("a", &one), ("b", &Node::start("b", &members)));
 }

@@ -96,8 +96,10 @@ pub struct Candidate {
     addresses: BTreeMap<IpAddr, Address>,
     /// The other VIPs of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    /// The greatest [`Members::recoveries`] that a voter has reported.
-    recoveries: u64,
+    /// The list that each voter has last reported. It still counts after the connection has ended.
+    lists_of_voters: BTreeMap<NodeId, Members>,
+    /// A voter whose list [supersedes](Members::is_superseded_by) this node's. No VIP is acquired then.
+    superseded_by: Option<NodeId>,
     epoch: Option<Epoch>,
     lock: Option<Lock>,
     /// The last [`CandidateInput::Lease`].
@@ -160,7 +162,8 @@ impl Candidate {
             links: BTreeMap::new(),
             addresses: BTreeMap::new(),
             groups: BTreeMap::new(),
-            recoveries: 0,
+            lists_of_voters: BTreeMap::new(),
+            superseded_by: None,
             epoch: None,
             lock: None,
             lease_until: Instant::default(),
@@ -225,7 +228,27 @@ impl Candidate {
     /// Returns true if this node reaches a quorum of the voters, and could use their grants now.
     pub fn can_acquire(&self) -> bool {
         self.view.urgency != Urgency::Expired
+            && self.superseded_by.is_none()
             && self.acquiring.has_quorum(|voter| self.view.fresh.contains(voter))
+    }
+
+    /// Returns the voters whose grants would count now if this node were to acquire a VIP.
+    pub fn usable_votes(&self) -> BTreeSet<NodeId> {
+        if self.superseded_by.is_some() {
+            return BTreeSet::new();
+        }
+
+        let mut votes = self.view.fresh.clone();
+        if self.own_vote != OwnVote::Counts {
+            votes.remove(&self.node);
+        }
+        votes
+    }
+
+    /// Returns a voter that has gone on with other members. This node acquires nothing until both
+    /// have lists whose quorums overlap.
+    pub fn superseded_by(&self) -> Option<&NodeId> {
+        self.superseded_by.as_ref()
     }
 
     fn record_input(&mut self, input: CandidateInput, now: Instant) {
@@ -277,6 +300,24 @@ impl Candidate {
         (self.members, self.own_vote) = (members, own_vote);
         self.changed.extend(self.addresses.keys());
         self.pace = Pace::AtOnce;
+        self.compare_lists();
+    }
+
+    fn record_list(&mut self, voter: NodeId, members: Members) {
+        self.lists_of_voters.insert(voter, members);
+        self.compare_lists();
+    }
+
+    fn compare_lists(&mut self) {
+        let superseding = self.lists_of_voters.iter().find(|(voter, list)| {
+            self.members.has_vote(voter) && self.members.is_superseded_by(list)
+        });
+        let superseded_by = superseding.map(|(voter, _)| voter.clone());
+
+        if superseded_by != self.superseded_by {
+            self.superseded_by = superseded_by;
+            self.changed.extend(self.addresses.keys());
+        }
     }
 
     /// Sends `Hello` once per connection. A second `Welcome` could arrive after a `Return`, and bring
@@ -324,8 +365,7 @@ impl Candidate {
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
         let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
         match message {
-            VoterMessage::Welcome { session, grants, has_expired, recoveries } => {
-                self.recoveries = self.recoveries.max(recoveries);
+            VoterMessage::Welcome { session, grants, has_expired, members } => {
                 let was_open = link.session().is_some();
                 (link.state, link.was_welcomed) = (LinkState::Open(session), true);
                 if has_expired && now < link.valid_until {
@@ -335,11 +375,13 @@ impl Candidate {
                     self.repeat_holding_bids();
                 }
                 self.pace = Pace::AtOnce;
+                self.record_list(voter.clone(), members);
                 self.forget_grants(&voter);
                 for (grant, recall) in grants {
                     self.record_grant(voter.clone(), grant, recall, now);
                 }
             }
+            VoterMessage::Members(members) => self.record_list(voter, members),
             VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
             // If the grant is missing, this message has crossed its return.
             VoterMessage::Recall { address, recall } => {
@@ -447,9 +489,7 @@ impl Candidate {
         let keeping = Quorum { members: &self.keeping, tie_broken_by };
         let tie_broken_by = self.may_take_alone(&address, now).then_some(&self.node);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
-        // After `node recover` elsewhere, this node's list of voters is outdated, so a quorum of that
-        // list proves nothing.
-        let is_left_behind = self.recoveries > self.members.recoveries();
+        let is_left_behind = self.superseded_by.is_some();
         if let Some(release) = address.find_release(keeping, &self.view) {
             address.start_release(release.reason);
             self.emit(HoldEvent::Release(id, release));

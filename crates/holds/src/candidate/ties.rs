@@ -28,6 +28,16 @@ impl Candidate {
         self.tiebreaker().and(self.lock.as_ref())
     }
 
+    /// Returns true if the router would vote for this node, should its partner fail.
+    pub fn has_router(&self) -> bool {
+        self.lock().is_some() && self.own_vote == OwnVote::Counts
+    }
+
+    /// Returns true if this node's holds rest only on the router, because its partner doesn't vote.
+    pub fn rests_on_router(&self) -> bool {
+        self.lock().is_some() && !self.view.has_quorum
+    }
+
     /// Returns until when this node's own vote is enough to keep a VIP.
     pub(super) fn tie_limit(&self) -> Instant {
         match (self.lock(), self.tiebreaker()) {

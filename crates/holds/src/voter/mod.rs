@@ -119,7 +119,7 @@ impl Voter {
             VoterInput::Heartbeat(from, heartbeat) => self.handle_heartbeat(from, &heartbeat, now),
             VoterInput::Disconnected(node) => self.handle_disconnect(&node),
             VoterInput::Exited(run) => self.end_session(run, now, now),
-            VoterInput::Members(members) => self.members = members,
+            VoterInput::Members(members) => self.set_members(members),
             VoterInput::Saved => self.ledger.finish_saving(),
             VoterInput::NotSaved => self.ledger.cancel_saving(),
             VoterInput::Timeout => {}
@@ -171,6 +171,18 @@ impl Voter {
         while let Some((&run, session)) = self.sessions.iter().find(|(_, it)| has_expired(it)) {
             self.end_session(run, session.heard_at, now);
         }
+    }
+
+    fn set_members(&mut self, members: Members) {
+        if members == self.members {
+            return;
+        }
+
+        for node in self.connections.keys() {
+            let message = VoterMessage::Members(members.clone());
+            self.outputs.push_back(VoterOutput::Message(node.clone(), message));
+        }
+        self.members = members;
     }
 
     /// The quiet start ends early if no node can be using a grant of an earlier process.
@@ -272,8 +284,9 @@ impl Voter {
         let session = session.id;
         let own = self.grants.iter().filter(|(_, granted)| granted.to == run);
         let grants = own.map(|(address, it)| (self.make_grant(*address, now), it.recall.clone()));
-        let (grants, recoveries) = (grants.collect(), self.members.recoveries());
-        let welcome = VoterMessage::Welcome { session, grants, has_expired, recoveries };
+        let grants = grants.collect();
+        let members = self.members.clone();
+        let welcome = VoterMessage::Welcome { session, grants, has_expired, members };
         self.outputs.push_back(VoterOutput::Message(node, welcome));
         let sessions = self.sessions.values();
         self.holders.keep_only(|address| sessions.clone().any(|it| it.bids.contains_key(address)));

@@ -180,7 +180,7 @@ impl Forger {
                 let grants =
                     (0..self.random.below(4)).map(|_| (self.grant(), self.recall())).collect();
                 VoterMessage::Welcome {
-                    recoveries: 0,
+                    members: Members::default(),
                     session: self.session(),
                     grants,
                     has_expired: self.random.percent(50),
@@ -206,10 +206,9 @@ fn a_voter_survives_any_input() {
             assert!(voter.next_deadline().is_none_or(|at| at > forger.now), "spins: seed {seed}");
             while let Some(output) = voter.poll_output() {
                 match output {
-                    VoterOutput::Message(
-                        _,
-                        VoterMessage::Welcome { recoveries: 0, session, .. },
-                    ) => forger.session = session,
+                    VoterOutput::Message(_, VoterMessage::Welcome { session, .. }) => {
+                        forger.session = session
+                    }
                     VoterOutput::Message(_, VoterMessage::Grant(_)) => grants += 1,
                     VoterOutput::Ack(_, ack) => assert!(ack.lease <= MAX_LEASE),
                     _ => {}
@@ -276,7 +275,7 @@ impl Target {
         self.voter.handle(input, self.now);
         while let Some(output) = self.voter.poll_output() {
             match output {
-                VoterOutput::Message(_, VoterMessage::Welcome { recoveries: 0, session, .. }) => {
+                VoterOutput::Message(_, VoterMessage::Welcome { session, .. }) => {
                     self.session = session
                 }
                 VoterOutput::Message(_, VoterMessage::Grant(_)) => self.grants += 1,

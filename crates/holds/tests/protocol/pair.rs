@@ -36,7 +36,7 @@ fn wait_for_entry(world: &mut World, node: usize) {
 
 /// Returns the list after these nodes have gone on without a quorum.
 fn recovered(voters: &[usize]) -> Members {
-    let version = EntryId { term: EntryId::TERMS_PER_RECOVERY, leader: name(voters[0]), index: 1 };
+    let version = EntryId { term: 1_000_000, leader: name(voters[0]), index: 1 };
     Members { version: Some(version), ..members(0, 0, &[voters]) }
 }
 
@@ -299,6 +299,68 @@ fn two_of_three_that_return_together_are_no_quorum() {
     (1..3).for_each(|node| world.start(node));
     world.run_for(5 * SECOND);
     assert_eq!(world.holder(FIRST), Some(0));
+}
+
+/// Two nodes have lost their disks and bootstrapped again. The third still has its old log.
+#[test]
+fn a_later_list_with_the_same_voters_stops_no_failover() {
+    let mut world = World::new(0, 3, 3);
+    world.set_members(2, recovered(&[0, 1, 2]));
+    for node in 0..3 {
+        world.start(node);
+    }
+    world.run_for(SECOND);
+
+    world.cut_power(2);
+    world.set_offer(0, FIRST, Some(FIT));
+    world.run_for(2 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0), "nobody takes it");
+}
+
+#[test]
+fn a_node_is_only_left_behind_until_that_voter_has_its_list() {
+    let mut world = World::new(0, 3, 3);
+    world.set_members(2, recovered(&[2]));
+    world.set_offer(0, FIRST, Some(FIT));
+    for node in 0..3 {
+        world.start(node);
+    }
+    world.run_for(2 * SECOND);
+    assert_eq!(world.holder(FIRST), None);
+
+    world.set_members(2, members(0, 3, &[&[0, 1, 2]]));
+    world.run_for(SECOND);
+    assert_eq!(world.holder(FIRST), Some(0), "nobody takes it");
+}
+
+#[test]
+fn an_ordinary_change_of_the_voters_leaves_nobody_behind() {
+    let mut world = World::new(0, 4, 3);
+    world.set_members(2, members(1, 4, &[&[0, 1, 2], &[0, 1, 2, 3]]));
+    for node in 0..3 {
+        world.start(node);
+    }
+    world.run_for(SECOND);
+
+    // The leader dies before any other node has its new list.
+    world.cut_power(2);
+    world.set_offer(0, FIRST, Some(FIT));
+    world.run_for(2 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0), "nobody takes it");
+}
+
+/// Like an access point that answers whenever the router asks for the lock's address.
+#[test]
+fn stray_writes_do_not_win_the_lock() {
+    for seed in 0..40 {
+        let (mut world, holder, standby) = pair(seed);
+        world.cut_between(0, 1);
+        for _ in 0..20 {
+            world.run_for((130 + seed * 9) * MS);
+            world.write_stray(standby);
+        }
+        assert_eq!(world.holder(FIRST), Some(holder));
+    }
 }
 
 /// Returns a calm pair without an epoch.

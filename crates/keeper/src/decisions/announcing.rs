@@ -5,10 +5,13 @@
 //! keeps it. Two nodes of one cluster never hold the same address, so the other host doesn't belong
 //! to the cluster, and an administrator has to find it. The same is done for this node's own
 //! address.
+//!
+//! The defence of a VIP has a [mark](crate::frames::DefenceMark). So two holders that don't know each
+//! other find out within one exchange, and the daemon can decide to give way.
 
 use super::{AddressKeeper, KeeperAction};
 use crate::frames::{FrameKind, MacAddress};
-use crate::messages::KeeperReport;
+use crate::messages::{KeeperReport, Rival};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
@@ -39,6 +42,8 @@ const PROBE_ANSWER_TIMEOUT: Duration = ms(1000);
 /// Minimum time between two reports about the same host, and between two announcements against
 /// claims (DEFEND_INTERVAL in RFC 5227).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum time between two reports of a rival.
+const RIVAL_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Frames of the last holder may arrive until this long after the VIP has moved here.
 const HANDOVER_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of hosts that are reported within [`DEFEND_INTERVAL`].
@@ -124,11 +129,20 @@ impl FrameSchedule {
 pub(super) struct AddressClaims {
     reported: LogOnce<MacAddress>,
     last_defended: Option<Instant>,
+    /// The next announcement has to begin with [`FrameKind::Defend`].
+    is_defence_due: bool,
+    /// No rival is reported before this time.
+    next_rival_report: Instant,
 }
 
 impl Default for AddressClaims {
     fn default() -> Self {
-        Self { reported: LogOnce::new(DEFEND_INTERVAL, MAX_REPORTED_HOSTS), last_defended: None }
+        Self {
+            reported: LogOnce::new(DEFEND_INTERVAL, MAX_REPORTED_HOSTS),
+            last_defended: None,
+            is_defence_due: false,
+            next_rival_report: Instant::default(),
+        }
     }
 }
 
@@ -161,6 +175,16 @@ impl AddressKeeper {
             && self.claims.start_defence(now)
         {
             announcing.send_now(now);
+            self.claims.is_defence_due = true;
+        }
+    }
+
+    /// Handles the defence of another holder. The last holder sends none, so it always counts.
+    pub(super) fn on_rival(&mut self, rival: Rival, now: Instant) {
+        let is_held = self.hold.is_some_and(|current| current.is_held);
+        if is_held && now >= self.claims.next_rival_report {
+            self.claims.next_rival_report = now + RIVAL_REPORT_INTERVAL;
+            self.queue_report(KeeperReport::Rival(rival));
         }
     }
 
@@ -174,6 +198,7 @@ impl AddressKeeper {
 
     pub(super) fn start_announcing(&mut self, now: Instant) {
         self.needs_reply_form = false;
+        self.claims.is_defence_due = false;
         if self.config.announce {
             self.announcing = Some(FrameSchedule::announce(self.config.address.is_ipv6(), now));
             self.watching = Some(FrameSchedule::probe_as_holder(now));
@@ -196,6 +221,11 @@ impl AddressKeeper {
             return None;
         }
         if let Some(announcing) = self.announcing.as_mut().filter(|s| s.is_due(now)) {
+            if self.claims.is_defence_due {
+                self.claims.is_defence_due = false;
+                return Some(KeeperAction::SendFrame(FrameKind::Defend));
+            }
+
             let is_reply_form = self.needs_reply_form;
             self.needs_reply_form = !is_reply_form && !self.config.address.is_ipv6();
             if !self.needs_reply_form {

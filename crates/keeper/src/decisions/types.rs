@@ -94,6 +94,8 @@ pub enum KeeperInput {
     NewMac,
     /// Another host claims the address. For [`super::KeeperLifecycle`], this node's address.
     Claim(MacAddress),
+    /// That claim was the defence of another holder.
+    Rival(crate::Rival),
     /// The keeper has to stop.
     Stop,
     /// The daemon closed its socket, because it is exiting or has crashed.

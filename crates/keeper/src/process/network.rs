@@ -2,7 +2,8 @@
 
 use super::Keeper;
 use crate::decisions::KeeperInput;
-use crate::frames::{self, FrameKind, MacAddress};
+use crate::frames::{self, DefenceMark, FrameKind, MacAddress};
+use crate::messages::Rival;
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::{FrameListener, FrameSender};
@@ -91,12 +92,15 @@ impl Keeper {
         }
     }
 
-    fn send_frame(&self, index: u32, mut kind: FrameKind, address: IpAddr) {
+    fn send_frame(&self, index: u32, kind: FrameKind, address: IpAddr) {
         let Some(link) = self.host.known.links.get(&index) else { return };
         let Some((frames, mac)) = self.frames.as_ref().zip(link.mac) else { return };
-        if kind == FrameKind::Announce && address.is_ipv6() && host::forwards_ipv6(&link.name) {
-            kind = FrameKind::AnnounceRouter;
-        }
+        let is_router = || address.is_ipv6() && host::forwards_ipv6(&link.name);
+        let kind = match kind {
+            FrameKind::Announce if is_router() => FrameKind::AnnounceRouter,
+            FrameKind::Defend if is_router() => FrameKind::DefendRouter,
+            kind => kind,
+        };
         // A frame that can't be sent is like one that gets lost. The schedule contains repetitions.
         let _ = frames::build_frame(kind, mac, address)
             .map(|it| frames.sender.send(index, it.as_bytes()));
@@ -114,17 +118,29 @@ impl Keeper {
             frames.paused_until = Some(now + FRAME_READ_INTERVAL);
         }
         if now - due < MAX_CLAIM_AGE {
-            claims.into_iter().for_each(|(index, claim)| self.on_claim(index, claim));
+            for claim in claims {
+                self.on_claim(claim);
+            }
         }
     }
 
     /// On another network, another machine may use the same address. And a second interface of this
     /// host may answer for it.
-    fn on_claim(&mut self, index: u32, (address, mac): (IpAddr, MacAddress)) {
+    fn on_claim(&mut self, Claim { index, address, mac, mark }: Claim) {
         let host = &self.host.known;
         if let Some(row) = self.find_row(address) {
             if self.rows[row].ownership.interface_index == index && !host.has_mac(mac) {
                 self.rows[row].tell(KeeperInput::Claim(mac));
+
+                // A repeater may send this host's own defence back, from another MAC address.
+                let own_mark =
+                    host.links.get(&index).and_then(|link| link.mac).map(DefenceMark::of);
+                if let (Some(theirs), Some(own)) = (mark, own_mark)
+                    && theirs != own
+                {
+                    self.rows[row]
+                        .tell(KeeperInput::Rival(Rival { mac, goes_first: theirs < own }));
+                }
             }
         } else if Some(address) == self.node_address()
             && host.link_with(address).is_some_and(|link| link.index == index)
@@ -135,13 +151,26 @@ impl Keeper {
     }
 }
 
-/// Returns the claims in the waiting frames, each with the index of its interface.
-fn receive_claims(listener: &FrameListener) -> Vec<(u32, (IpAddr, MacAddress))> {
+/// A frame in which a host says that it has an address.
+#[derive(Clone, Copy)]
+struct Claim {
+    /// The interface at which it has arrived.
+    index: u32,
+    address: IpAddr,
+    mac: MacAddress,
+    mark: Option<DefenceMark>,
+}
+
+/// Returns the claims in the waiting frames.
+fn receive_claims(listener: &FrameListener) -> Vec<Claim> {
     let (mut found, mut buffer) = (Vec::new(), [0; frames::MAX_FRAME_LEN]);
     for _ in 0..MAX_FRAMES_PER_READ {
         match listener.receive(&mut buffer) {
             Ok((len, index)) => {
-                found.extend(frames::parse_claim(&buffer[..len]).map(|it| (index, it)))
+                let frame = &buffer[..len];
+                if let Some((address, mac)) = frames::parse_claim(frame) {
+                    found.push(Claim { index, address, mac, mark: DefenceMark::parse(frame) });
+                }
             }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
             Err(_) => {} // ENETDOWN once; there is a link event too

@@ -13,7 +13,7 @@ use kube_vip_config::Hooks;
 use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{
-    HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
+    HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, Rival,
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,6 +30,11 @@ pub(crate) const PROBE_TIME: Duration = Duration::from_millis(900);
 const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
 /// Pause before such a host is asked again.
 const IN_USE_PAUSE: Duration = Duration::from_secs(10);
+
+/// Pause before a node that has given way to a rival probes, if it goes first and if it doesn't. The
+/// difference lets the first one finish its probe and its `gaining` hook.
+const FIRST_RIVAL_PAUSE: Duration = Duration::from_millis(500);
+const SECOND_RIVAL_PAUSE: Duration = Duration::from_secs(6);
 
 /// How long a release waits until the clients' connections are reset. The resets are sent from the
 /// VIP, so they have to leave first. On an idle machine that takes less than a millisecond.
@@ -111,6 +116,8 @@ pub(crate) enum AddressInput {
     Obstacle(Obstacle, Option<Scope>),
     /// It was silent for this time without a move.
     Silent(Duration, Silence),
+    /// Release it because another holder answers too, and only take it again if nobody does.
+    GiveWay(Rival),
     /// Ask the network anew. After [`PROBE_TIME`], [`Tally::conflicting_mac`] is the answer.
     Probe,
     Timeout,
@@ -291,6 +298,7 @@ impl Address {
                 *self.tally.silences.entry(why).or_default() += time;
                 self.actions.push(Action::Log(LogEvent::Silent(time, why)));
             }
+            (AddressInput::GiveWay(rival), Stage::Held) => self.give_way(rival, now),
             (AddressInput::Probe, _) => {
                 self.tally.conflicting_mac = None;
                 self.actions.push(Action::Keeper(KeeperOrder::Probe));
@@ -395,6 +403,17 @@ impl Address {
     }
 
     // The way out. The hold continues until the VIP is gone.
+
+    /// The obstacle makes the source of the hold release the VIP.
+    fn give_way(&mut self, rival: Rival, now: Instant) {
+        self.actions.push(Action::Log(LogEvent::GivingWay(rival.mac)));
+        self.tally.conflicting_mac = Some(rival.mac);
+        self.must_probe = true;
+        self.probe = Probe::Void;
+
+        let pause = if rival.goes_first { SECOND_RIVAL_PAUSE } else { FIRST_RIVAL_PAUSE };
+        self.obstruct_until(Obstacle::AddressConflict, now + pause);
+    }
 
     /// Without a link, the `losing` program is skipped: no client reaches the VIP anyway.
     fn release(&mut self, release: Release, now: Instant) {

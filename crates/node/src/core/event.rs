@@ -35,6 +35,8 @@ pub(crate) enum LogEvent {
     },
     /// Another host answers for the VIP while this node holds it.
     Conflict(MacAddress),
+    /// Another holder answers too, and this node has only the router's vote.
+    GivingWay(MacAddress),
     /// Another program added the VIP to this machine, or it was removed again.
     Foreign {
         present: bool,

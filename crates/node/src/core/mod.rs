@@ -21,8 +21,8 @@ use crate::core::fitness::{Obstacle, Obstacles, Scope};
 use crate::core::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members, NodeId,
-    Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
+    Bidder, Candidate, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members,
+    NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
@@ -32,6 +32,11 @@ use std::time::Duration;
 
 /// How long a claim of this node's address counts. The keeper checks for claims every 10 s.
 const DUPLICATE_LIFETIME: Duration = Duration::from_secs(30);
+
+/// While holds rest only on the router, this node asks this often whether another machine answers,
+/// for each [`VIPS_PER_RIVAL_CHECK`] that it holds.
+const RIVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const VIPS_PER_RIVAL_CHECK: usize = 16;
 
 /// How long after the start of a VIP there may be no results of health checks yet.
 const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
@@ -151,6 +156,8 @@ pub(crate) struct Core {
     placements: BTreeMap<IpAddr, Placement>,
     pub fence: FenceState,
     duplicate: Option<DuplicateNode>,
+    /// When to probe for the held VIPs. `None` unless their holds rest only on the router.
+    rival_check_at: Option<Instant>,
     /// When [`Core::can_acquire`] last became true.
     pub quorum_since: Instant,
     last_hold: HoldId,
@@ -188,6 +195,7 @@ impl Core {
             placements: BTreeMap::new(),
             fence: FenceState::Untried,
             duplicate: None,
+            rival_check_at: None,
             quorum_since: now,
             last_hold: HoldId::default(),
             deadlines: Default::default(),
@@ -216,6 +224,8 @@ impl Core {
                 break;
             }
         }
+        self.look_for_rivals(now);
+
         if !before.1 && self.can_acquire() {
             self.quorum_since = now;
         }
@@ -230,8 +240,12 @@ impl Core {
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub(crate) fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
-        let timers =
-            [sessions, self.timers.first().map(|(at, _)| *at), self.duplicate.map(|it| it.until)];
+        let timers = [
+            sessions,
+            self.timers.first().map(|(at, _)| *at),
+            self.duplicate.map(|it| it.until),
+            self.rival_check_at,
+        ];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
@@ -255,6 +269,14 @@ impl Core {
 
     pub(crate) fn voter(&self) -> Option<&Voter> {
         self.sessions.as_ref().map(|sessions| &sessions.voter)
+    }
+
+    pub(crate) fn candidate(&self) -> Option<&Candidate> {
+        self.sessions.as_ref().map(|sessions| &sessions.candidate)
+    }
+
+    fn rests_on_router(&self) -> bool {
+        self.candidate().is_some_and(Candidate::rests_on_router)
     }
 
     /// Returns true if a quorum of the voters has answered within the last lease.
@@ -430,6 +452,29 @@ impl Core {
         self.obstacles.extend(scope.map(|scope| (obstacle, scope)));
     }
 
+    /// A router also votes for a machine that was removed from its pair, and hasn't learned that. So
+    /// a holder that has no other vote keeps asking the network.
+    fn look_for_rivals(&mut self, now: Instant) {
+        if self.is_idle() || !self.rests_on_router() {
+            self.rival_check_at = None;
+            return;
+        }
+
+        let rounds = self.active.len().div_ceil(VIPS_PER_RIVAL_CHECK) as u32;
+        let next_check = now + RIVAL_CHECK_INTERVAL * rounds;
+        let check_at = self.rival_check_at.get_or_insert(next_check);
+        if now < *check_at {
+            return;
+        }
+        *check_at = next_check;
+
+        for &ip in &self.active {
+            if self.entries.get(&ip).is_some_and(|entry| entry.address.stage == Stage::Held) {
+                self.outputs.push_back(Output::Address(ip, Action::Keeper(KeeperOrder::Probe)));
+            }
+        }
+    }
+
     /// Handles what a report about one VIP means for all of them.
     fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
         let is_frozen =
@@ -442,12 +487,23 @@ impl Core {
         };
         self.outputs.extend(action.map(|action| Output::Address(address, action)));
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
-        let is_held = self.address(address).is_some_and(|it| it.held_since().is_some());
-        if let Some(duplicate) = self
-            .duplicate
-            .filter(|duplicate| is_held && report == KeeperReport::Conflict { mac: duplicate.mac })
-        {
-            self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
+
+        let is_held = self.address(address).is_some_and(|vip| vip.held_since().is_some());
+        if !is_held {
+            return;
+        }
+        match (report, self.rests_on_router()) {
+            (KeeperReport::Rival(rival), true) => {
+                self.tell_address(address, AddressInput::GiveWay(rival), now);
+            }
+            // On the router alone, this node would lose the VIP for good to a device that answers
+            // ARP for all addresses. A real duplicate is a rival, too.
+            (KeeperReport::Conflict { mac }, false) => {
+                if let Some(duplicate) = self.duplicate.filter(|duplicate| duplicate.mac == mac) {
+                    self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
+                }
+            }
+            _ => {}
         }
     }
 

@@ -1,7 +1,8 @@
 //! One or three nodes whose keepers, disks and peers reply at once.
 
 use super::*;
-use kube_vip_holds::CandidateMessage;
+use kube_vip_holds::{CandidateMessage, Epoch, RouterEntry, Tiebreaker};
+use kube_vip_keeper::Rival;
 
 const HOST: MacAddress = [2; 6];
 const TIMING: Timing =
@@ -132,7 +133,11 @@ impl Scene {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
             }
-            Output::ToRouter(..) => {}
+            // Each node has a lock of its own, like a machine that was removed from its pair.
+            Output::ToRouter(_, RouterFrame::Read(echo)) => {
+                self.tell(node, Input::Tiebreaker(CandidateInput::Echo(echo)));
+            }
+            Output::ToRouter(_, RouterFrame::Write) => {}
             Output::Save(_) => _ = self.tell(node, Input::Saved(true)),
             Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
             Output::Address(address, Action::Serve(false)) => {
@@ -434,4 +439,66 @@ fn nothing_for_an_earlier_connection_is_sent_on_a_newer_one() {
         matches!(output, Output::Send(_, PeerMessage::Candidate(CandidateMessage::Hello { .. }), _))
     });
     assert_eq!(hellos.count(), 1, "a message has outlived its connection");
+}
+
+/// Returns a node of a pair that holds a VIP with the router's vote. Its partner is off.
+fn alone_with_the_router() -> Scene {
+    let mut scene = Scene::new(2, &[plain(1)]);
+    scene.cores.truncate(1);
+    scene.cuts.push((0, id(1)));
+
+    let entry = RouterEntry { lock: ip(99), router: ip(254), mac: [9; 6] };
+    let router = Router { host: ip(254), entry, interfaces: BTreeMap::new(), lease: TIMING.lease };
+    let epoch = Epoch { number: 1, members: None, tiebreaker: Tiebreaker::Router(router) };
+    scene.tell(0, Input::Tiebreaker(CandidateInput::Epoch(Some(epoch))));
+    assert_eq!(scene.after(3000).holder(1), Some(0));
+    scene
+}
+
+fn rival(goes_first: bool) -> Input {
+    report(ip(1), KeeperReport::Rival(Rival { mac: HOST, goes_first }))
+}
+
+#[test]
+fn a_holder_on_the_router_gives_way_for_as_long_as_its_rival_answers() {
+    let mut scene = alone_with_the_router();
+    let probes_before = scene.probe_count;
+    assert_eq!(scene.after(10_000).probe_count, probes_before + 2, "it doesn't look for rivals");
+
+    scene.in_use = Some(ip(1));
+    scene.tell(0, rival(false));
+    for _ in 0..600 {
+        assert_eq!(scene.after(100).holder(1), None, "split brain");
+    }
+
+    scene.in_use = None;
+    assert_eq!(scene.after(14_000).holder(1), Some(0), "a lasting outage");
+}
+
+#[test]
+fn of_two_rivals_that_give_way_one_is_back_before_the_other_probes() {
+    let mut first = alone_with_the_router();
+    assert_eq!(first.tell(0, rival(false)).after(4000).holder(1), Some(0));
+
+    let mut second = alone_with_the_router();
+    let probes_before = second.probe_count;
+    assert_eq!(second.tell(0, rival(true)).after(5000).probe_count, probes_before, "both return");
+    assert_eq!(second.after(5000).holder(1), Some(0), "a lasting outage");
+}
+
+#[test]
+fn a_device_that_answers_for_all_addresses_costs_a_holder_on_the_router_nothing() {
+    let mut scene = alone_with_the_router();
+    scene.in_use = Some(ip(1));
+    for _ in 0..60 {
+        scene.tell(0, Input::NodeAddressConflict(HOST));
+        assert_eq!(scene.after(1000).holder(1), Some(0));
+    }
+}
+
+#[test]
+fn a_holder_with_a_quorum_does_not_give_way() {
+    let mut scene = Scene::settled(2, &[plain(1)]);
+    let holder = scene.holder(1).unwrap();
+    assert_eq!(scene.tell(holder, rival(true)).after(100).holder(1), Some(holder));
 }

@@ -11,6 +11,7 @@ use kube_vip_cluster::consensus::{
 };
 use kube_vip_cluster::peers::{
     MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
+    Refusal,
 };
 use kube_vip_holds::{Members, NodeId, RunId};
 use kube_vip_sys::runtime::{self, LocalFuture, now};
@@ -136,8 +137,30 @@ impl PeerHandler for Handler {
         self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
     }
 
-    fn on_refusal(&self) {
-        self.0.upgrade().into_iter().for_each(|node| node.notify_change());
+    fn on_refusal(&self, peer: &NodeId, refusal: &Refusal) {
+        let Some(node) = self.0.upgrade() else { return };
+        if refusal.has_log {
+            self.on_log_met(peer);
+        }
+        if refusal.is_excluded
+            && let Some(term) = refusal.members_term
+            && let Some(cluster) = node.cluster()
+        {
+            cluster.consensus.record_exclusion(peer, term);
+        }
+        node.notify_change();
+    }
+
+    fn on_log_met(&self, peer: &NodeId) {
+        let Some(node) = self.0.upgrade() else { return };
+        if let Some(cluster) = node.cluster() {
+            cluster.consensus.record_log_met(peer);
+        }
+    }
+
+    fn members_term(&self) -> Option<u64> {
+        let members = self.0.upgrade()?.cluster()?.consensus.members();
+        Some(members.version?.term)
     }
 
     fn answer_request(

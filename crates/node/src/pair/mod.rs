@@ -14,7 +14,7 @@ use kube_vip_cluster::consensus::{
 };
 use kube_vip_config::{HolderChoice, TiebreakerChoice};
 use kube_vip_holds::{
-    Agreement, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
+    Agreement, Candidate, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
     RouterProblem, Tiebreaker,
 };
 use kube_vip_keeper::ToKeeper;
@@ -37,11 +37,18 @@ const REPORT_INTERVAL: RangeInclusive<Duration> =
 #[derive(Default)]
 pub(crate) struct Pair {
     negotiator: RefCell<Negotiator>,
-    /// The result of the last test, on the node that runs them.
-    test: RefCell<Option<Result<Router, RouterProblem>>>,
+    /// The last test, on the node that runs them.
+    test: RefCell<Option<RouterTest>>,
     /// The partner's last report on the current connection.
     theirs: RefCell<Option<PairReport>>,
     counts: RefCell<RouterCounts>,
+}
+
+#[derive(Clone, PartialEq)]
+struct RouterTest {
+    /// The version of the list of members that was tested. Another list may have another machine.
+    members: Option<EntryId>,
+    result: Result<Router, RouterProblem>,
 }
 
 /// Returns the other node, if there are two members, and the configuration lists its nodes.
@@ -60,6 +67,11 @@ fn router_settings(node: &Context) -> RouterSettings {
     let config = node.config();
     let (is_off, host) = (config.tiebreaker == TiebreakerChoice::Off, config.tiebreaker.named());
     RouterSettings { is_off, host, lock_address: config.lock_address }
+}
+
+/// Returns the index of this node's interface to the router.
+fn find_interface(node: &Context, router: &Router) -> Option<u32> {
+    host::find_interface_index(router.interfaces.get(&node.me)?)
 }
 
 /// While the epoch changes, each holder needs both votes. So both nodes must be ready to give theirs.
@@ -166,10 +178,24 @@ impl Pair {
         self.negotiator.borrow().saved()?.epoch.tiebreaker.router().cloned()
     }
 
+    /// Returns the result of the last test with today's partner.
+    fn test_result(&self, node: &Context) -> Option<Result<Router, RouterProblem>> {
+        let test = self.test.borrow().clone()?;
+        (test.members == members_version(node)).then_some(test.result)
+    }
+
+    /// Returns true if the router would vote for this node, should its partner fail.
+    pub(crate) fn can_use_router(&self, node: &Context) -> bool {
+        let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
+        is_in_force
+            && self.saved_router().is_some_and(|router| find_interface(node, &router).is_some())
+    }
+
     fn proposal(&self, node: &Context) -> Option<Tiebreaker> {
         partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
         let current = self.allowed_router(node);
-        let mut proposal = Tiebreaker::after_test(current.as_ref(), self.test.borrow().as_ref());
+        let mut proposal =
+            Tiebreaker::after_test(current.as_ref(), self.test_result(node).as_ref());
         if let Tiebreaker::Router(router) = &mut proposal {
             router.lease = node.config().lease.min(Router::MAX_LEASE);
         }
@@ -181,7 +207,7 @@ impl Pair {
         PairReport {
             statement: self.negotiator.borrow().statement(members, proposal, now()),
             settings: router_settings(node),
-            test: self.test.borrow().clone().map(|result| result.map(drop)),
+            test: self.test_result(node).map(|result| result.map(drop)),
         }
     }
 
@@ -198,8 +224,7 @@ impl Pair {
 
     pub(crate) fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
         self.counts.borrow_mut().writes += u64::from(frame == RouterFrame::Write);
-        let interface = router.interfaces.get(&node.me);
-        if let Some(index) = interface.and_then(|name| host::find_interface_index(name)) {
+        if let Some(index) = find_interface(node, router) {
             node.send_to_keeper(ToKeeper::Router(index, router.entry, frame));
         }
     }

@@ -3,7 +3,7 @@
 //! One node writes the lock, and the other one reads it as often as a node that is alone would. The
 //! replies must reach only the writer. Then they change roles.
 
-use super::{Pair, ask, is_steady, partner, router_settings};
+use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_settings};
 use crate::context::Context;
 use crate::core::{FenceState, Input};
 use crate::settings;
@@ -77,7 +77,8 @@ impl Pair {
     }
 
     fn record(&self, node: &Context, result: Result<Router, RouterProblem>) {
-        if self.test.replace(Some(result.clone())).as_ref() != Some(&result) {
+        let test = RouterTest { members: members_version(node), result: result.clone() };
+        if self.test.replace(Some(test.clone())) != Some(test) {
             match result {
                 Ok(router) => {
                     info!("the router {} has passed its test as the tiebreaker", router.host)
@@ -88,8 +89,13 @@ impl Pair {
         }
     }
 
-    /// Returns the router on the disk, if the configuration still allows it.
+    /// Returns the router on the disk, if it was tested with today's partner, and the configuration
+    /// still allows it.
     pub(super) fn allowed_router(&self, node: &Context) -> Option<Router> {
+        if self.negotiator.borrow().saved()?.epoch.members != members_version(node) {
+            return None;
+        }
+
         let named = node.config().tiebreaker.named();
         let is_allowed = |it: &Router| {
             named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)

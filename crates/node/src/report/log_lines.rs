@@ -24,6 +24,7 @@ impl LogEvent {
         match self {
             Self::KeeperError { task: KernelTask::Fence, .. } => Level::Info,
             Self::Refused { .. }
+            | Self::GivingWay(_)
             | Self::KeeperError { .. }
             | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
             Self::Silent(..)
@@ -71,6 +72,12 @@ impl LogEvent {
                 "another host ({}) claims {name}: find the machine with this MAC address and \
                  remove the VIP there, or configure another one. `kube-vip status` counts the \
                  claims",
+                format_mac(mac)
+            ),
+            Self::GivingWay(mac) => format!(
+                "split brain: kube-vip on another machine ({}) holds {name}, too. This node has \
+                 only the router's vote, so it gives way until nobody answers. If one of the two \
+                 machines was removed or replaced, stop kube-vip there",
                 format_mac(mac)
             ),
             Self::Foreign { present: true } => format!(

@@ -6,10 +6,13 @@ use crate::context::loop_delay::LoopDelay;
 use crate::core::FenceState;
 use crate::core::fitness::{Obstacle, Scope};
 use crate::{Node, settings};
+use kube_vip_common::text::join_with;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, NodeId};
 use kube_vip_keeper::frames::format_mac;
-use kube_vip_status::cluster_status::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
+use kube_vip_status::cluster_status::{
+    Exclusion, Impact, MachineStatus, ObstacleStatus, Problem, Severity, UsableVotes,
+};
 use kube_vip_status::{BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::now;
@@ -42,6 +45,8 @@ pub(crate) fn describe(node: &Rc<Node>) -> MachineStatus {
         is_reachable: true,
         connected: Some(present.map(|peer| peer.id.to_string()).collect()),
         quiet: node.core().is_quiet(),
+        votes: usable_votes(node),
+        exclusion: find_exclusion(node),
         obstacles: config.vips.iter().filter_map(obstacle).collect(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
@@ -49,6 +54,28 @@ pub(crate) fn describe(node: &Rc<Node>) -> MachineStatus {
         drain: node.spread().and_then(|spread| spread.drain_status()),
         ..MachineStatus::default()
     }
+}
+
+/// Returns `None` without a cluster.
+fn usable_votes(node: &Node) -> Option<UsableVotes> {
+    node.cluster()?;
+    let voters = node.core().candidate()?.usable_votes();
+    Some(UsableVotes {
+        voters: voters.iter().map(NodeId::to_string).collect(),
+        has_router: node.pair.can_use_router(node),
+    })
+}
+
+fn find_exclusion(node: &Node) -> Option<Exclusion> {
+    let consensus = &node.cluster()?.consensus;
+    if let Some(other) = consensus.awaited_log() {
+        return Some(Exclusion::AwaitsLogOf(other.to_string()));
+    }
+    if let Some(other) = consensus.removed_by() {
+        return Some(Exclusion::RemovedBy(other.to_string()));
+    }
+    let other = node.core().candidate()?.superseded_by()?.to_string();
+    Some(Exclusion::LeftBehindBy(other))
 }
 
 /// Returns why this node can't serve the VIP, or not well.
@@ -125,6 +152,9 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         add(Error, "config", explanation::describe_last_config(problem));
     }
     if let Some(cluster) = node.cluster() {
+        if let Some(exclusion) = find_exclusion(node) {
+            add(Warning, "log", exclusion.describe(node.me.as_str()));
+        }
         if let Some(text) = explain_node_change(&config, &cluster.consensus.members().voters()) {
             add(Warning, "nodes", text);
         }
@@ -186,14 +216,26 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
 
 /// Returns what to do if the voters aren't the nodes that the file lists.
 fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<String> {
+    if voters.is_empty() || config.voter_names().is_some() {
+        return None;
+    }
     let listed = settings::configured_nodes(config).ids;
+
+    // The change needs a quorum with the same `nodes`, and a file always lists its own node.
+    let leaving: Vec<&str> = voters.difference(&listed).map(NodeId::as_str).collect();
+    if leaving.len() * 2 >= voters.len() {
+        return Some(format!(
+            "a change of `nodes` is incomplete: too few voters stay to take the vote from {}. Stop kube-vip there, and run `sudo kube-vip node recover` on {}",
+            join_with(leaving, "and"),
+            config.local.id
+        ));
+    }
+
     let id = listed.symmetric_difference(voters).next()?;
     let state = if voters.contains(id) { "still has a vote" } else { "has no vote yet" };
-    (!voters.is_empty() && config.voter_names().is_none()).then(|| {
-        format!(
-            "a change of `nodes` is incomplete: {id} {state}. All nodes in the file must run, with the same `nodes`"
-        )
-    })
+    Some(format!(
+        "a change of `nodes` is incomplete: {id} {state}. All nodes in the file must run, with the same `nodes`"
+    ))
 }
 
 impl Obstacle {

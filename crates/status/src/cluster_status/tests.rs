@@ -100,6 +100,38 @@ fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
 }
 
 #[test]
+fn a_connection_alone_is_no_vote() {
+    let mut s = healthy("abc");
+    for id in ["b", "c"] {
+        let voters = [id.to_owned(), "a".to_owned()].into();
+        row(&mut s, id).votes = Some(UsableVotes { voters, has_router: false });
+    }
+    let expected = "if a fails, nobody has 10.0.0.100: b doesn't get the vote of c";
+    assert!(text(&s).starts_with(expected), "{}", text(&s));
+
+    row(&mut s, "b").exclusion = Some(Exclusion::LeftBehindBy("a".into()));
+    assert!(text(&s).contains("a has gone on with other voters"), "{}", text(&s));
+}
+
+#[test]
+fn a_pair_only_survives_if_both_can_use_the_router() {
+    let router = Some("10.0.0.254".to_owned());
+    let tiebreaker = crate::TiebreakerStatus { is_agreed: true, router, problem: None };
+    let mut s = NodeStatus { tiebreaker: Some(tiebreaker), ..healthy("ab") };
+    assert_eq!(text(&s), SAFE);
+
+    let voters = ["a".to_owned(), "b".to_owned()].into();
+    row(&mut s, "b").votes = Some(UsableVotes { voters, has_router: false });
+    assert!(text(&s).contains("b can't use the vote of the router"), "{}", text(&s));
+}
+
+#[test]
+fn the_only_listed_node_is_healthy_and_promises_nothing() {
+    let s = judged(&NodeStatus { are_nodes_listed: true, ..healthy("a") });
+    assert_eq!((s.redundancy, s.health), (None, Health::Healthy));
+}
+
+#[test]
 fn finds_a_firewall_between_two_nodes() {
     let reason = "b and c can't reach each other on port 10000. Check their firewalls";
     let mut s = healthy("abc");

@@ -11,7 +11,7 @@ mod state_dir;
 
 pub use raft_storage::Raft;
 pub(crate) use saved_state::RETAINED_LOG_ENTRIES;
-pub use saved_state::{AppliedState, SavedRaftState};
+pub use saved_state::{AppliedState, Removal, SavedRaftState};
 
 use super::cluster_state::entry_id;
 use super::runtime::AsyncMutex;
@@ -99,9 +99,25 @@ impl RaftStore {
     /// newer than the logs of all other nodes.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
-    pub(crate) async fn continue_log(&self, members: &BTreeSet<NodeId>, term_step: u64) {
+    pub(crate) async fn continue_log(&self, members: &BTreeSet<NodeId>) {
         // `save_all` reports an error
-        let _ = self.0.change_durably(|saved| saved.continue_log(members, term_step)).await;
+        let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
+    }
+
+    /// Does the same for `voters` that are no quorum.
+    pub(crate) async fn go_on_with(&self, voters: &BTreeSet<NodeId>) {
+        // `save_all` reports an error
+        let _ = self.0.change_durably(|saved| saved.go_on_with(voters)).await;
+    }
+
+    /// Sets [`SavedRaftState::met_log_of`] at once, and starts writing it.
+    pub(crate) fn record_log_met(&self, node: NodeId) {
+        drop(self.0.change(|saved| saved.met_log_of = Some(node)));
+    }
+
+    /// Sets [`SavedRaftState::removal`] at once, and starts writing it.
+    pub(crate) fn record_removal(&self, removal: Removal) {
+        drop(self.0.change(|saved| saved.removal = Some(removal)));
     }
 
     /// Makes the log one of this bootstrap: by continuing it alone, or by deleting it.
@@ -111,7 +127,7 @@ impl RaftStore {
         self.0.borrowed.take();
         let enter = |saved: &mut SavedRaftState| {
             match continues && saved.caught_up {
-                true => saved.continue_log(&[saved.node.clone()].into(), 1),
+                true => saved.continue_log(&[saved.node.clone()].into()),
                 false => saved.forget(),
             }
             saved.bootstrap = bootstrap;

@@ -19,6 +19,9 @@ use std::rc::Rc;
 pub(crate) const RETAINED_LOG_ENTRIES: u64 = 16;
 /// More entries than another node may have that nobody followed.
 const RECOVERY_INDEX_GAP: u64 = 1 << 16;
+/// Nodes that go on without a quorum skip this many terms. The others may return together and hold
+/// elections, but never get that far.
+const RECOVERY_TERM_GAP: u64 = 1_000_000;
 
 /// The log entries that haven't been purged, in order.
 ///
@@ -106,6 +109,19 @@ pub struct SavedRaftState {
     pub vote: Option<Vote>,
     pub log: RaftLog,
     pub applied: AppliedState,
+    /// A listed node that had a log while this one had none. This node never bootstraps then.
+    pub met_log_of: Option<NodeId>,
+    /// See [`Self::current_removal`].
+    pub removal: Option<Removal>,
+}
+
+/// A node has refused this one because its file doesn't list it, and had a list of members that was
+/// newer than this node's whole log.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Removal {
+    pub told_by: NodeId,
+    /// The term in which that list was written.
+    pub term: u64,
 }
 
 /// The result of all log entries up to a committed one. Members that lack many entries get this as
@@ -147,13 +163,32 @@ impl From<RaftSnapshot> for AppliedState {
 impl SavedRaftState {
     /// Creates the state of a node that has never run.
     pub fn new(node: NodeId) -> Self {
-        let (vote, log, applied) = Default::default();
-        Self { node, bootstrap: None, caught_up: false, vote, log, applied }
+        Self {
+            node,
+            bootstrap: None,
+            caught_up: false,
+            vote: None,
+            log: RaftLog::default(),
+            applied: AppliedState::default(),
+            met_log_of: None,
+            removal: None,
+        }
     }
 
     /// Deletes everything, as if the disk were new.
     pub fn forget(&mut self) {
         *self = Self { bootstrap: self.bootstrap, ..Self::new(self.node.clone()) };
+    }
+
+    /// Returns true if the log ends before this term.
+    pub(crate) fn ends_before(&self, term: u64) -> bool {
+        self.log.last().is_some_and(|last| last.leader_id.term < term)
+    }
+
+    /// Returns the removal of this node, until its log has got as far. That only happens if it is a
+    /// member after all, or again.
+    pub(crate) fn current_removal(&self) -> Option<&Removal> {
+        self.removal.as_ref().filter(|removal| self.ends_before(removal.term))
     }
 
     /// Returns the entries that may not be committed yet.
@@ -195,7 +230,7 @@ impl SavedRaftState {
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
     /// may still have the log of an earlier cluster.
     pub(crate) fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
-        let next_term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
+        let next_term = self.term() + 1;
         let from_clock = u64::from(unix_secs as u32) << 16 | runtime::random_u64() >> 48;
         let term = next_term.max(from_clock);
         let log_id =
@@ -206,10 +241,24 @@ impl SavedRaftState {
     }
 
     /// Replaces the log by its result, committed or not, with these members. It then counts as
-    /// newer than the logs of all other nodes. The term becomes the next multiple of `term_step`.
-    pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>, term_step: u64) {
-        let term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
-        let vote = Vote::new(term.next_multiple_of(term_step), self.node.clone());
+    /// newer than the logs of all other nodes.
+    pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>) {
+        self.continue_in_term(members, self.term() + 1);
+    }
+
+    /// Does the same for `voters` that are no quorum, whatever the absent nodes have agreed on.
+    pub(crate) fn go_on_with(&mut self, voters: &BTreeSet<NodeId>) {
+        let removal_term = self.removal.as_ref().map_or(0, |removal| removal.term);
+        self.continue_in_term(voters, self.term().max(removal_term) + RECOVERY_TERM_GAP);
+        self.caught_up = true;
+    }
+
+    fn term(&self) -> u64 {
+        self.vote.as_ref().map_or(0, |vote| vote.leader_id.term)
+    }
+
+    fn continue_in_term(&mut self, members: &BTreeSet<NodeId>, term: u64) {
+        let vote = Vote::new(term, self.node.clone());
         let index = self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP);
         let last = LogId { leader_id: vote.leader_id.clone(), index };
         let members = StoredMembership::new(Some(last.clone()), membership_of(members, members));
@@ -291,12 +340,9 @@ mod tests {
         let first =
             LogEntry { log_id: id(0, 0), payload: EntryPayload::Membership(members(&["a", "b"])) };
         let mut saved = SavedRaftState {
-            bootstrap: None,
-            node: node("a"),
             caught_up: true,
             vote: Some(Vote::new(3, node("b"))),
-            log: RaftLog::default(),
-            applied: AppliedState::default(),
+            ..SavedRaftState::new(node("a"))
         };
         saved.log.append([first].into_iter().chain((1..=last).map(|index| blank(2, index))));
         saved.log.range(..applied).into_iter().for_each(|entry| saved.applied.apply_entry(entry));
@@ -360,7 +406,7 @@ mod tests {
     #[test]
     fn a_continued_log_is_newer_than_all_others() {
         let mut saved = saved(3, 2);
-        saved.continue_log(&[node("a"), node("c")].into(), 1);
+        saved.continue_log(&[node("a"), node("c")].into());
         let last = id(4, 3 + RECOVERY_INDEX_GAP);
         assert_eq!((saved.log.last(), saved.last_committed().as_ref()), (Some(&last), Some(&last)));
         assert_eq!(

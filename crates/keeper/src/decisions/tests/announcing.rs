@@ -50,7 +50,7 @@ fn reactions_to_many_hosts_are_limited() {
         w.input(KeeperInput::Claim([2, 0, 0, 0, 1, n]));
     }
     assert_eq!(claims(&mut w).len(), 4);
-    assert_eq!(w.frames.len(), 2, "one announcement in both forms");
+    assert_eq!(w.frames.len(), 3, "one defence, and one announcement in both forms");
 }
 
 #[test]
@@ -63,8 +63,21 @@ fn the_address_is_announced_against_claims_every_ten_seconds() {
         w.input(KeeperInput::Claim(MAC));
         sent.extend((!w.frames.is_empty()).then_some((ms, std::mem::take(&mut w.frames))));
     });
-    let both = vec![frames::FrameKind::Announce, frames::FrameKind::AnnounceReply];
-    assert_eq!(sent, [6000, 16_000, 26_000, 36_000].map(|ms| (ms, both.clone())));
+    use frames::FrameKind::{Announce, AnnounceReply, Defend};
+    let answer = vec![Defend, Announce, AnnounceReply];
+    assert_eq!(sent, [6000, 16_000, 26_000, 36_000].map(|ms| (ms, answer.clone())));
+}
+
+#[test]
+fn a_rival_is_reported_at_once_and_then_once_a_second() {
+    let rival = crate::Rival { mac: MAC, goes_first: true };
+    let mut w = World::new(false);
+    w.input(KeeperInput::Rival(rival));
+    assert_eq!(w.take_reports(), [], "this node doesn't hold the VIP");
+
+    hold(&mut w, 0, 2500, |w, _| w.input(KeeperInput::Rival(rival)));
+    let reports = w.take_reports();
+    assert_eq!(reports.iter().filter(|report| **report == KeeperReport::Rival(rival)).count(), 3);
 }
 
 #[test]
