@@ -1,6 +1,6 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
 
-use super::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};
+use super::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};
 use kube_vip_holds::{Deadline, NodeId, Reason};
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub enum LeaseRequest {
     Get,
     /// Replace this version of it, or make it where there is none.
     Write {
-        expected: Option<ResourceVersion>,
+        expected: Option<LeaseVersion>,
         /// What it is to say.
         record: LeaseRecord,
     },
@@ -52,7 +52,7 @@ pub enum LeaseRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseResponse {
     Found(FoundLease),
-    Written(ResourceVersion),
+    Written(LeaseVersion),
     /// Somebody else wrote first.
     Conflict,
     /// A timeout or an error. A write may have taken effect, or may still do so. The value is the
@@ -83,10 +83,10 @@ struct PendingWrite {
     hold: Option<Deadline>,
 }
 
-/// The newest record. A missing Lease has version 0.
+/// The newest record. A missing Lease has the default version.
 #[derive(Debug)]
 struct SeenLease {
-    version: ResourceVersion,
+    version: LeaseVersion,
     record: LeaseRecord,
     seen_at: Instant,
     /// How long it must stay unchanged before this node may replace it.
@@ -222,8 +222,11 @@ impl LeaseClaim {
         duration: Option<Duration>,
         wants: LeasePreference,
     ) -> LeaseRequest {
-        let (version, old) =
-            self.seen.as_ref().map(|seen| (seen.version, seen.record.clone())).unwrap_or_default();
+        let (version, old) = self
+            .seen
+            .as_ref()
+            .map(|seen| (seen.version.clone(), seen.record.clone()))
+            .unwrap_or_default();
         let (is_new, is_fenced) = (!self.is_mine(), wants.is_fenced);
         let needed =
             self.settings.duration_for_others(duration.unwrap_or(self.settings.lease), is_fenced);
@@ -243,7 +246,7 @@ impl LeaseClaim {
         // After a release, another node may have the Lease before the answer is here.
         self.hold = self.hold.filter(|_| hold.is_some());
         self.pending_write = Some(PendingWrite { sent_at: now, record: record.clone(), hold });
-        LeaseRequest::Write { expected: Some(version).filter(|version| *version > 0), record }
+        LeaseRequest::Write { expected: Some(version).filter(LeaseVersion::exists), record }
     }
 
     /// Takes the answer to the last request.
@@ -276,19 +279,19 @@ impl LeaseClaim {
         }
         let is_mine = record.holder.as_ref() == Some(&self.settings.holder_identity);
         let wait = match (&record.holder, &self.seen) {
-            _ if is_mine || version == 0 && self.current_hold(now).is_some() => Duration::ZERO,
+            _ if is_mine || !version.exists() && self.current_hold(now).is_some() => Duration::ZERO,
             // It was deleted, or the database was restored. Its last holder may not know yet.
-            (_, Some(seen)) if version <= seen.version => {
+            (_, Some(seen)) if version.number <= seen.version.number => {
                 let longest = MAX_DURATION.max(self.settings.lease);
                 self.settings.duration_for_others(longest, false).max(record.duration)
             }
-            (None, _) if version == 0 || record.duration <= SECOND => SECOND,
+            (None, _) if !version.exists() || record.duration <= SECOND => SECOND,
             (None, _) => Duration::ZERO,
             // Names of nodes have no underscore, and the Go program adds nothing to them.
             (Some(holder), _) if !holder.contains('_') => record.duration * 3,
             (Some(_), _) => record.duration,
         };
-        if !is_mine && version > 0 {
+        if !is_mine && version.exists() {
             self.last_holder =
                 self.find_last_holder(&record, now, wait).filter(|_| self.has_contact(now));
             (self.hold, self.other_wrote_at) = (None, now);

@@ -1,7 +1,8 @@
 //! Chooses the holder of VIPs with a Lease of a Kubernetes cluster: at most one node at a time.
 //!
 //! A Lease is an object that names its holder, and a duration D for which the others must wait. Each
-//! write names the version that it replaces, so of two writers one is refused. The rules:
+//! write names the version that it replaces, so of two writers one is refused. It also names the uid,
+//! so a late write is refused after a deletion. The rules:
 //!
 //! 1. The holder writes once a second, never more often: the Go program compares whole seconds. An
 //!    accepted write allows a hold of 0.8 D − 10 ms from its *sending*. Nothing else extends a hold.
@@ -32,4 +33,4 @@ pub mod thread; // reads and writes the Lease on a thread of its own
 pub(crate) use claim::MAX_DURATION;
 pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
 pub use lease_holds::LeaseHolds;
-pub use record::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};
+pub use record::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};

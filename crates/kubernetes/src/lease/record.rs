@@ -3,11 +3,24 @@
 use kube_vip_holds::Reason;
 use std::time::Duration;
 
-/// Numbers of versions of one object grow with each write.
-pub type ResourceVersion = u64;
+/// Names one write to one Lease. The default stands for a Lease that doesn't exist.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct LeaseVersion {
+    /// Tells a Lease from an earlier or later one of the same name. If a write has no uid and the
+    /// Lease was deleted, the API server ignores `number` and creates the Lease.
+    pub uid: String,
+    /// `resourceVersion`: grows with each write.
+    pub number: u64,
+}
+
+impl LeaseVersion {
+    pub(crate) fn exists(&self) -> bool {
+        self.number > 0
+    }
+}
 
 /// What the Lease says; none: there is no such Lease.
-pub type FoundLease = Option<(ResourceVersion, LeaseRecord)>;
+pub type FoundLease = Option<(LeaseVersion, LeaseRecord)>;
 
 /// `spec` of a Lease, and one annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

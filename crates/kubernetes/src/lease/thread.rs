@@ -3,8 +3,7 @@
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
 use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use crate::lease::{
-    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, MAX_DURATION,
-    ResourceVersion,
+    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION,
 };
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
@@ -104,7 +103,7 @@ async fn try_request(
         LeaseRequest::Get => ApiRequest::get(path),
         // Unlike POST, this only needs the right to create a Lease of this name.
         LeaseRequest::Write { expected, record } => {
-            ApiRequest::with_body("PUT", path, lease_json(name, *expected, record))
+            ApiRequest::with_body("PUT", path, lease_json(name, expected.as_ref(), record))
         }
     };
     let response = client.send_request(&http, limit).await?;
@@ -160,12 +159,13 @@ impl LeaseObject {
                     .map_or(AddressNote::Incomplete, AddressNote::Left),
             },
         };
-        Some((metadata.resource_version.parse().ok()?, record))
+        let number = metadata.resource_version.parse().ok()?;
+        Some((LeaseVersion { uid: metadata.uid, number }, record))
     }
 }
 
 /// Returns the JSON text of a Lease. `version`: the one that it replaces.
-fn lease_json(name: &str, version: Option<ResourceVersion>, record: &LeaseRecord) -> String {
+fn lease_json(name: &str, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
     let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let annotations = match record.addresses {
         AddressNote::Present => serde_json::json!({}),
@@ -178,7 +178,8 @@ fn lease_json(name: &str, version: Option<ResourceVersion>, record: &LeaseRecord
         "metadata": {
             "name": name,
             "namespace": "kube-system",
-            "resourceVersion": version.map(|version| version.to_string()),
+            "uid": version.map(|version| &version.uid),
+            "resourceVersion": version.map(|version| version.number.to_string()),
             "annotations": annotations,
         },
         "spec": {
@@ -196,6 +197,10 @@ fn lease_json(name: &str, version: Option<ResourceVersion>, record: &LeaseRecord
 mod tests {
     use super::*;
 
+    fn version(number: u64) -> LeaseVersion {
+        LeaseVersion { uid: "u1".into(), number }
+    }
+
     #[test]
     fn what_is_written_is_read_back_word_for_word() {
         let record = LeaseRecord {
@@ -210,29 +215,34 @@ mod tests {
         let released = LeaseRecord { addresses, ..LeaseRecord::default() };
         for record in [record, released, LeaseRecord::default()] {
             let lease: LeaseObject =
-                serde_json::from_str(&lease_json("plndr-cp-lock", Some(12), &record))
+                serde_json::from_str(&lease_json("plndr-cp-lock", Some(&version(12)), &record))
                     .expect("a Lease");
-            assert_eq!(lease.into_record(), Some((12, record)));
+            assert_eq!(lease.into_record(), Some((version(12), record)));
         }
         let bare: LeaseObject =
-            serde_json::from_str(r#"{"metadata": {"resourceVersion": "5"}}"#).expect("a Lease");
-        assert_eq!(bare.into_record(), Some((5, LeaseRecord::default())));
+            serde_json::from_str(r#"{"metadata": {"uid": "u1", "resourceVersion": "5"}}"#)
+                .expect("a Lease");
+        assert_eq!(bare.into_record(), Some((version(5), LeaseRecord::default())));
     }
 
     #[test]
     fn only_clear_answers_count() {
-        let put = LeaseRequest::Write { expected: Some(4), record: LeaseRecord::default() };
+        let put =
+            LeaseRequest::Write { expected: Some(version(4)), record: LeaseRecord::default() };
         let response = |status, body: &str| ApiResponse {
             status,
             retry_after: Duration::from_secs(9),
             body: body.into(),
         };
-        let lease = r#"{"metadata": {"resourceVersion": "5"}}"#;
-        assert_eq!(parse_response(&put, &response(200, lease)), Some(LeaseResponse::Written(5)));
+        let lease = r#"{"metadata": {"uid": "u1", "resourceVersion": "5"}}"#;
+        assert_eq!(
+            parse_response(&put, &response(200, lease)),
+            Some(LeaseResponse::Written(version(5)))
+        );
         assert_eq!(parse_response(&put, &response(409, "{}")), Some(LeaseResponse::Conflict));
         assert_eq!(
             parse_response(&LeaseRequest::Get, &response(200, lease)),
-            Some(LeaseResponse::Found(Some((5, LeaseRecord::default()))))
+            Some(LeaseResponse::Found(Some((version(5), LeaseRecord::default()))))
         );
         assert_eq!(
             parse_response(&LeaseRequest::Get, &response(404, "{}")),
@@ -265,7 +275,7 @@ mod tests {
                 addresses,
             }
         });
-        let write = |record: &LeaseRecord| lease_json("plndr-cp-lock", Some(12), record);
+        let write = |record: &LeaseRecord| lease_json("plndr-cp-lock", Some(&version(12)), record);
         let read =
             |text: &str| Some(serde_json::from_str::<LeaseObject>(text).ok()?.into_record()?.1);
         compatibility::check_text("lease", records.chain([LeaseRecord::default()]), write, read);

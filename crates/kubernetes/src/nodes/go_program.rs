@@ -137,6 +137,11 @@ pub(crate) fn closed_record() -> LeaseRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::LeaseVersion;
+
+    fn with_version(number: u64, record: LeaseRecord) -> FoundLease {
+        Some((LeaseVersion { uid: "u1".into(), number }, record))
+    }
 
     #[test]
     fn a_lease_is_abandoned_if_no_pod_takes_it() {
@@ -148,18 +153,18 @@ mod tests {
         let mut lease = LeaseObserver::default();
         use LeaseState::{Abandoned, Closed, Taken};
         for (second, found, state) in [
-            (0, Some((1, record("n1"))), Taken),
-            (19, Some((1, record("n1"))), Taken),
-            (20, Some((1, record("n1"))), Abandoned),
-            (21, Some((2, record("n1"))), Taken),
-            (40, Some((3, record("n1"))), Taken),
-            (41, Some((4, record(""))), Taken),
-            (43, Some((5, record("n2"))), Taken),
-            (50, Some((6, record(""))), Taken),
-            (54, Some((6, record(""))), Taken),
-            (55, Some((6, record(""))), Abandoned),
-            (56, Some((7, closed_record())), Closed),
-            (90, Some((8, record("n3"))), Taken),
+            (0, with_version(1, record("n1")), Taken),
+            (19, with_version(1, record("n1")), Taken),
+            (20, with_version(1, record("n1")), Abandoned),
+            (21, with_version(2, record("n1")), Taken),
+            (40, with_version(3, record("n1")), Taken),
+            (41, with_version(4, record("")), Taken),
+            (43, with_version(5, record("n2")), Taken),
+            (50, with_version(6, record("")), Taken),
+            (54, with_version(6, record("")), Taken),
+            (55, with_version(6, record("")), Abandoned),
+            (56, with_version(7, closed_record()), Closed),
+            (90, with_version(8, record("n3")), Taken),
             (91, None, Abandoned),
         ] {
             let now = Instant::from_nanos((1000 + second) * 1_000_000_000);
@@ -217,7 +222,7 @@ mod tests {
         let mut is_closed = false;
         let write = |lease: &mut FoundLease, version: &mut u64, record| {
             *version += 1;
-            *lease = Some((*version, record));
+            *lease = with_version(*version, record);
         };
         for now in (0..300_000).step_by(100) {
             for (n, pod) in pods.iter_mut().enumerate() {

@@ -446,7 +446,7 @@ async fn check_lease(
     else {
         return None;
     };
-    let expected = found.as_ref().map(|(version, _)| *version);
+    let expected = found.as_ref().map(|(version, _)| version.clone());
     let state = observer.observe(now(), found);
     if state != LeaseState::Abandoned {
         return Some(state);

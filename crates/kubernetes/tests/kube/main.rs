@@ -5,7 +5,7 @@ mod services;
 
 use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest};
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
-use kube_vip_kubernetes::lease::{LeaseRecord, LeaseRequest, LeaseResponse};
+use kube_vip_kubernetes::lease::{LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion};
 use kube_vip_sys::{reactor, runtime};
 use server::{ReceivedRequest, Reply, Server};
 use smol::LocalExecutor;
@@ -73,7 +73,7 @@ fn expired_tokens_are_read_again_and_incomplete_responses_are_errors() {
 /// Returns a Lease as the API server would send it.
 fn lease(version: u64) -> String {
     format!(
-        r#"{{"metadata": {{"resourceVersion": "{version}"}}, "spec": {{"holderIdentity": "n1_7", "leaseDurationSeconds": 3}}}}"#
+        r#"{{"metadata": {{"uid": "u1", "resourceVersion": "{version}"}}, "spec": {{"holderIdentity": "n1_7", "leaseDurationSeconds": 3}}}}"#
     )
 }
 
@@ -86,8 +86,9 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
         name: "plndr-cp-lock".into(),
         own_server: Some(closed.expect("a free port")),
     };
-    let write = |holder: Option<&str>| LeaseRequest::Write {
-        expected: Some(3),
+    let version = |number| LeaseVersion { uid: "u1".into(), number };
+    let write = move |holder: Option<&str>| LeaseRequest::Write {
+        expected: Some(version(3)),
         record: LeaseRecord { holder: holder.map(str::to_owned), ..LeaseRecord::default() },
     };
     run(async move {
@@ -105,8 +106,9 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
         assert_eq!(send(write(Some("n1_7"))).await, unknown);
         assert!(server.request_lines().is_empty(), "the claim went to another server");
         // The other server only gets a second. If that isn't enough, the daemon asks again.
-        let released =
-            async { while send(write(None)).await != answer(LeaseResponse::Written(4)) {} };
+        let released = async {
+            while send(write(None)).await != answer(LeaseResponse::Written(version(4))) {}
+        };
         runtime::timeout(Duration::from_secs(60), released).await.expect("it is released");
     });
 }

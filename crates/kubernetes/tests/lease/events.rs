@@ -181,6 +181,29 @@ fn only_a_lease_that_was_never_seen_is_created_soon() {
 }
 
 #[test]
+fn a_late_renewal_does_not_create_a_deleted_lease() {
+    let (mut pair, _) = Pair::start();
+    pair.now += Duration::from_secs(1);
+    pair.nodes[A].tick(pair.now);
+    let late = pair.nodes[A].take_requests().pop().expect("a renewal");
+    assert_eq!(departures(pair.next_events(B)).len(), 2, "the other node takes over");
+
+    pair.store.lease = None;
+    pair.answer(A, late);
+    assert_eq!(pair.store.lease, None);
+}
+
+#[test]
+fn a_holder_creates_a_deleted_lease_again_before_its_hold_ends() {
+    let (mut pair, _) = Pair::start();
+    pair.store.lease = None;
+
+    let events = pair.next_events(A);
+    assert!(matches!(events[..], [HoldEvent::Deadline(_)]), "{events:?}");
+    assert!(pair.store.lease.is_some());
+}
+
+#[test]
 fn the_go_program_gets_more_time() {
     for (holder, secs, wait) in [(Some("go"), 5, 15), (None, 1, 1)] {
         let (mut pair, _) = Pair::start();

@@ -1,6 +1,8 @@
-//! A database with one Lease. It compares and swaps.
+//! An API server with one Lease. It answers a PUT as the real one does.
 
-use kube_vip_kubernetes::lease::{FoundLease, LeaseRecord, LeaseRequest, LeaseResponse};
+use kube_vip_kubernetes::lease::{
+    FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion,
+};
 
 #[derive(Default)]
 pub struct Store {
@@ -12,20 +14,31 @@ impl Store {
     pub fn answer(&mut self, request: &LeaseRequest) -> LeaseResponse {
         match request {
             LeaseRequest::Get => LeaseResponse::Found(self.lease.clone()),
-            LeaseRequest::Write { expected, .. }
-                if *expected != self.lease.as_ref().map(|it| it.0) =>
-            {
-                LeaseResponse::Conflict
-            }
-            LeaseRequest::Write { record, .. } => {
+            LeaseRequest::Write { expected, record } if self.accepts(expected.as_ref()) => {
                 LeaseResponse::Written(self.write(record.clone()))
             }
+            LeaseRequest::Write { .. } => LeaseResponse::Conflict,
         }
     }
 
-    pub fn write(&mut self, record: LeaseRecord) -> u64 {
+    fn accepts(&self, expected: Option<&LeaseVersion>) -> bool {
+        let expected = expected.cloned().unwrap_or_default();
+        let names_no_uid = expected.uid.is_empty();
+
+        // Without a uid, a write creates a missing Lease, whatever version it names.
+        let Some((current, _)) = &self.lease else { return names_no_uid };
+        (names_no_uid || expected.uid == current.uid) && expected.number == current.number
+    }
+
+    pub fn write(&mut self, record: LeaseRecord) -> LeaseVersion {
         self.writes += 1;
-        self.lease = Some((self.writes, record));
-        self.writes
+        let uid = match self.lease.take() {
+            Some((version, _)) => version.uid,
+            None => format!("created-by-write-{}", self.writes),
+        };
+
+        let version = LeaseVersion { uid, number: self.writes };
+        self.lease = Some((version.clone(), record));
+        version
     }
 }
