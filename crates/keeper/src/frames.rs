@@ -4,10 +4,10 @@
 
 mod router; // for the lock of a pair
 
-pub(crate) use router::parse_router_reply;
 pub use router::{
     RouterReply, build_for_router, is_link_local_lock, link_local_lock, listen_for_router,
 };
+pub(crate) use router::{parse_router_reply, reply_pattern};
 
 use crate::kernel::{octets, parse_octets};
 use kube_vip_holds::{fingerprint, mix_bits};

@@ -1,7 +1,7 @@
 //! AF_PACKET sockets (packet(7)): one sends Ethernet frames, the others receive claims to addresses
-//! and frames of private protocols.
+//! and frames of private protocols. Also the filters for these and other sockets.
 
-use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
+use socket2::{Domain, SockAddr, SockFilter, SockRef, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -44,6 +44,69 @@ impl PacketSender {
     }
 }
 
+/// Describes short frames by what they have at fixed offsets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FramePattern(Vec<PatternWord>);
+
+/// Four bytes of a frame, of which the bits in `mask` must equal `value`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PatternWord {
+    offset: usize,
+    mask: u32,
+    value: u32,
+}
+
+impl FramePattern {
+    /// Requires these bytes. The frame must go on to the next multiple of four bytes after `offset`.
+    pub fn require(&mut self, offset: usize, bytes: &[u8]) {
+        for (n, chunk) in bytes.chunks(4).enumerate() {
+            let mut value = [0; 4];
+            value[..chunk.len()].copy_from_slice(chunk);
+            let mask = u32::MAX << (8 * (4 - chunk.len()));
+            let value = u32::from_be_bytes(value);
+            self.0.push(PatternWord { offset: offset + 4 * n, mask, value });
+        }
+    }
+
+    /// Requires that none of the bits in `mask` is set.
+    pub fn require_zero_bits(&mut self, offset: usize, mask: [u8; 4]) {
+        self.0.push(PatternWord { offset, mask: u32::from_be_bytes(mask), value: 0 });
+    }
+
+    pub fn matches(&self, frame: &[u8]) -> bool {
+        self.0.iter().all(|word| {
+            let bytes = frame.get(word.offset..).and_then(|rest| rest.first_chunk());
+            bytes.is_some_and(|bytes| u32::from_be_bytes(*bytes) & word.mask == word.value)
+        })
+    }
+
+    /// Returns instructions that accept a matching frame, and otherwise continue after their end.
+    fn compile(&self) -> Vec<SockFilter> {
+        let mut code = Vec::new();
+        for (n, word) in self.0.iter().enumerate() {
+            let remaining = 3 * (self.0.len() - 1 - n) + 1;
+            code.extend([
+                SockFilter::new(LDW, 0, 0, word.offset as u32),
+                SockFilter::new(AND, 0, 0, word.mask),
+                SockFilter::new(JEQ, 0, remaining as u8, word.value),
+            ]);
+        }
+        code.push(ACCEPT_FRAME);
+        code
+    }
+}
+
+fn compile_patterns(patterns: &[FramePattern]) -> Vec<SockFilter> {
+    let mut code = vec![
+        SockFilter::new(LOAD_LENGTH, 0, 0, 0),
+        SockFilter::new(JGT, 0, 1, MAX_SHORT_FRAME_BYTES),
+        DROP_FRAME,
+    ];
+    code.extend(patterns.iter().flat_map(FramePattern::compile));
+    code.push(DROP_FRAME);
+    code
+}
+
 /// Receives some of the frames of one protocol. Listens on all interfaces.
 #[derive(Debug)]
 pub struct FrameListener(Socket);
@@ -59,15 +122,19 @@ impl FrameListener {
     /// Opens a socket for short frames with this Ethernet type that have `magic` at an offset. Needs
     /// CAP_NET_RAW.
     pub fn open_for_protocol(ethertype: u16, offset: u32, magic: [u8; 4]) -> io::Result<Self> {
-        let filter = [
-            SockFilter::new(LOAD_LENGTH, 0, 0, 0),
-            SockFilter::new(JGT, 2, 0, MAX_SHORT_FRAME_BYTES),
-            SockFilter::new(LDW, 0, 0, offset),
-            SockFilter::new(JEQ, 1, 0, u32::from_be_bytes(magic)),
-            DROP_FRAME,
-            ACCEPT_FRAME,
-        ];
-        Self::open(ethertype, &filter)
+        let mut pattern = FramePattern::default();
+        pattern.require(offset as usize, &magic);
+        Self::open_for_pattern(ethertype, pattern)
+    }
+
+    /// Opens a socket for the frames with this Ethernet type that match. Needs CAP_NET_RAW.
+    pub fn open_for_pattern(ethertype: u16, pattern: FramePattern) -> io::Result<Self> {
+        Self::open(ethertype, &compile_patterns(&[pattern]))
+    }
+
+    /// From now on, receives the frames that match any of these patterns.
+    pub fn set_patterns(&self, patterns: &[FramePattern]) -> io::Result<()> {
+        self.0.attach_filter(&compile_patterns(patterns))
     }
 
     fn open(ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
@@ -128,7 +195,7 @@ fn link_address(interface_index: u32, protocol: u16) -> SockAddr {
 }
 
 // Classic BPF: load a half word, byte or word from an absolute offset, jump if equal, greater or
-// equal, or greater, return.
+// equal, or greater, keep some bits, return.
 const LOAD_LENGTH: u16 = 0x80;
 const LDH: u16 = 0x28;
 const LDB: u16 = 0x30;
@@ -136,11 +203,36 @@ const LDW: u16 = 0x20;
 const JEQ: u16 = 0x15;
 const JGE: u16 = 0x35;
 const JGT: u16 = 0x25;
+const AND: u16 = 0x54;
 const RET: u16 = 0x06;
-const ACCEPT_FRAME: SockFilter = SockFilter::new(RET, 0, 0, 0xffff);
+const ACCEPT_FRAME: SockFilter = SockFilter::new(RET, 0, 0, u32::MAX);
 const DROP_FRAME: SockFilter = SockFilter::new(RET, 0, 0, 0);
 /// A filter can have 4096 instructions, and a range of IPv6 addresses needs ten.
 const MAX_FILTER_RANGES: usize = 400;
+
+/// Makes the kernel drop all packets for an IP socket, except those from `senders`. They must belong
+/// to the socket's family. Connections that a listener accepts inherit the filter.
+pub fn admit_only(socket: impl AsFd, senders: &[IpAddr]) -> io::Result<()> {
+    // Offsets from here on are relative to the IP header.
+    let ip_header = libc::SKF_NET_OFF as u32 as usize;
+
+    let mut code = Vec::new();
+    for sender in senders {
+        let mut pattern = FramePattern::default();
+        match sender.to_canonical() {
+            IpAddr::V4(address) => pattern.require(ip_header + 12, &address.octets()),
+            IpAddr::V6(address) => pattern.require(ip_header + 8, &address.octets()),
+        }
+        code.extend(pattern.compile());
+    }
+    code.push(DROP_FRAME);
+    SockRef::from(&socket).attach_filter(&code)
+}
+
+/// Ends the effect of [`admit_only`].
+pub fn admit_all(socket: impl AsFd) -> io::Result<()> {
+    SockRef::from(&socket).detach_filter()
+}
 
 /// Returns a filter for frames that claim one of the addresses. The socket receives only the right
 /// protocol already. If there are too many to compare, all claims pass.

@@ -3,7 +3,7 @@
 use super::*;
 use kube_vip_common::encoding;
 use kube_vip_holds::{Echo, RouterEntry, RouterFrame};
-use kube_vip_sys::packet::FrameListener;
+use kube_vip_sys::packet::{FrameListener, FramePattern};
 use serde::{Deserialize, Serialize};
 
 /// The ICMP identifier and sequence number. Both nodes use the same, so that a firewall keeps one
@@ -12,7 +12,14 @@ const ECHO_ID: [u8; 4] = *b"kv\0\0";
 const ECHO_MAGIC: [u8; 4] = *b"kvr\x01";
 const ECHO_HOP_LIMIT: u8 = 64;
 
-/// The reply to a ping of one of the nodes. Any machine may have sent it.
+/// Where the IP header begins in a frame.
+const IP_START: usize = 14;
+/// The first byte of an IPv4 header without options.
+const PLAIN_IPV4_HEADER: u8 = 0x45;
+/// In the second word of an IPv4 header: "more fragments", and the offset of the fragment.
+const FRAGMENT_BITS: [u8; 4] = [0, 0, 0x3f, 0xff];
+
+/// The reply to a ping of one of the nodes. Any machine in the network may have forged it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouterReply {
     pub from: MacAddress,
@@ -34,10 +41,37 @@ fn layout(is_ipv6: bool) -> ([u8; 2], u8, usize) {
     if is_ipv6 { (IPV6_ETHERTYPE, 129, 54) } else { (IPV4_ETHERTYPE, 0, 34) }
 }
 
-/// Opens a socket for the replies in the family of this address. Needs CAP_NET_RAW.
-pub fn listen_for_router(like: IpAddr) -> std::io::Result<FrameListener> {
-    let (ethertype, _, start) = layout(like.is_ipv6());
-    FrameListener::open_for_protocol(u16::from_be_bytes(ethertype), start as u32 + 8, ECHO_MAGIC)
+/// Describes a whole echo reply from the router to the lock's address.
+///
+/// The router also forwards packets of other networks, with its own MAC address. So only the IP
+/// header tells its replies from those.
+pub(crate) fn reply_pattern(entry: &RouterEntry) -> FramePattern {
+    let (ethertype, reply_type, icmp_start) = layout(entry.lock.is_ipv6());
+
+    let mut pattern = FramePattern::default();
+    pattern.require(IP_START - ethertype.len(), &ethertype);
+    if entry.lock.is_ipv6() {
+        // A fragment would name its own header here.
+        pattern.require(IP_START + 6, &[ICMPV6_PROTOCOL]);
+    } else {
+        pattern.require(IP_START, &[PLAIN_IPV4_HEADER]);
+        pattern.require_zero_bits(IP_START + 4, FRAGMENT_BITS);
+        pattern.require(IP_START + 9, &[ICMP_PROTOCOL]);
+    }
+
+    // Both kinds of IP header end with the source and the destination.
+    let address_len = octets(entry.lock).len();
+    pattern.require(icmp_start - 2 * address_len, &octets(entry.router));
+    pattern.require(icmp_start - address_len, &octets(entry.lock));
+    pattern.require(icmp_start, &[reply_type, 0]);
+    pattern.require(icmp_start + 8, &ECHO_MAGIC);
+    pattern
+}
+
+/// Opens a socket for the router's replies to the lock's address. Needs CAP_NET_RAW.
+pub fn listen_for_router(entry: &RouterEntry) -> std::io::Result<FrameListener> {
+    let (ethertype, ..) = layout(entry.lock.is_ipv6());
+    FrameListener::open_for_pattern(u16::from_be_bytes(ethertype), reply_pattern(entry))
 }
 
 /// Builds a frame from the interface with this `mac`. Returns `None` if the entry's addresses are of
@@ -71,11 +105,14 @@ pub fn build_for_router(
     Some(frame)
 }
 
-/// Returns the reply in a frame, if it is one.
-pub(crate) fn parse_router_reply(frame: &[u8]) -> Option<RouterReply> {
-    let (_, reply_type, start) = layout(frame.get(12..14)? == IPV6_ETHERTYPE);
-    let icmp = frame.get(start..).filter(|icmp| icmp.first() == Some(&reply_type))?;
-    let echo = encoding::decode(icmp.get(8..)?.strip_prefix(&ECHO_MAGIC)?).ok()?;
+/// Returns the reply in a frame, if it matches one of these [patterns](reply_pattern).
+pub(crate) fn parse_router_reply(frame: &[u8], patterns: &[FramePattern]) -> Option<RouterReply> {
+    if !patterns.iter().any(|pattern| pattern.matches(frame)) {
+        return None;
+    }
+
+    let (.., icmp_start) = layout(frame.get(12..14)? == IPV6_ETHERTYPE);
+    let echo = encoding::decode(frame.get(icmp_start + 8 + ECHO_MAGIC.len()..)?).ok()?;
     Some(RouterReply { from: *frame[6..].first_chunk()?, to: *frame.first_chunk()?, echo })
 }
 
@@ -83,11 +120,16 @@ pub(crate) fn parse_router_reply(frame: &[u8]) -> Option<RouterReply> {
 mod tests {
     use super::*;
 
+    fn parse(frame: &[u8], address: IpAddr) -> Option<RouterReply> {
+        let entry = RouterEntry { lock: address, router: address, mac: [1; 6] };
+        parse_router_reply(frame, &[reply_pattern(&entry)])
+    }
+
     fn build_reply(&(address, echo): &(IpAddr, Echo)) -> Vec<u8> {
         let entry = RouterEntry { lock: address, router: address, mac: [1; 6] };
         let frame = build_for_router(RouterFrame::Read(echo), [2; 6], entry);
         let mut bytes = frame.expect("one family").as_bytes().to_vec();
-        assert_eq!(parse_router_reply(&bytes), None, "a request");
+        assert_eq!(parse(&bytes, address), None, "a request");
         let (_, reply_type, start) = layout(address.is_ipv6());
         bytes[start] = reply_type;
         bytes
@@ -104,16 +146,44 @@ mod tests {
             let bytes = build_reply(&(address, echo));
             assert!(bytes.len() <= kube_vip_sys::packet::MAX_SHORT_FRAME_BYTES as usize);
             let reply = RouterReply { from: [2; 6], to: [1; 6], echo };
-            assert_eq!(parse_router_reply(&bytes), Some(reply));
-            assert!((0..bytes.len()).all(|len| parse_router_reply(&bytes[..len]).is_none()));
+            assert_eq!(parse(&bytes, address), Some(reply));
+            assert!((0..bytes.len()).all(|len| parse(&bytes[..len], address).is_none()));
         }
+    }
+
+    #[test]
+    fn only_a_whole_echo_reply_from_the_router_to_the_lock_counts() {
+        let echo = Echo { asker: 1, sent_at: Default::default(), rank: None };
+        let (ipv4, ipv6) = (IpAddr::from([10, 0, 0, 9]), link_local_lock(1));
+        for (address, offset, byte, what) in [
+            (ipv4, 14, 0x46, "options"),
+            (ipv4, 20, 0x20, "a first fragment"),
+            (ipv4, 21, 1, "a later fragment"),
+            (ipv4, 23, 17, "UDP"),
+            (ipv4, 29, 8, "another source"),
+            (ipv4, 33, 8, "another destination"),
+            (ipv4, 34, 3, "an ICMP error"),
+            (ipv6, 20, 44, "a fragment"),
+            (ipv6, 20, 17, "UDP"),
+            (ipv6, 37, 8, "another source"),
+            (ipv6, 53, 8, "another destination"),
+            (ipv6, 54, 1, "an ICMP error"),
+        ] {
+            let mut frame = build_reply(&(address, echo));
+            frame[offset] = byte;
+            assert_eq!(parse(&frame, address), None, "{address}: {what}");
+        }
+
+        let mut frame = build_reply(&(ipv4, echo));
+        frame[20] = 0x40;
+        assert!(parse(&frame, ipv4).is_some(), "a router may forbid fragments");
     }
 
     /// Each node reads the router's replies to the pings of the other one.
     #[test]
     fn pings_are_compatible() {
         let write = |echo: &Echo| build_reply(&(link_local_lock(1), *echo));
-        let read = |frame: &[u8]| parse_router_reply(frame).map(|it| it.echo);
+        let read = |frame: &[u8]| parse(frame, link_local_lock(1)).map(|reply| reply.echo);
         compatibility::check_bytes("router-pings", compatibility::variants(), write, read);
     }
 }

@@ -5,23 +5,52 @@ use crate::frames::{self, MAX_FRAME_LEN};
 use crate::messages::{FromKeeper, send_message};
 use kube_vip_holds::{RouterEntry, RouterFrame};
 use kube_vip_sys::clock::{self, Instant};
-use kube_vip_sys::packet::FrameListener;
+use kube_vip_sys::packet::{FrameListener, FramePattern};
 use std::time::Duration;
 
-/// Any machine can send replies, so at most this many are read in each interval. With the
-/// shortest lease, the router sends 40.
+/// Any machine in the network can forge replies, so at most this many are read in each interval.
+/// With the shortest lease, the router sends 40.
 const MAX_REPLIES: usize = 256;
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
+/// The daemon may test other routers and locks while one is in use.
+const MAX_ENTRIES: usize = 8;
 
 #[derive(Default)]
 pub(super) struct RouterReplies {
     /// For IPv4 and IPv6. Each looks at all packets of the host, so it is only opened when needed.
     pub listeners: [Option<FrameListener>; 2],
+    /// The replies for the entries that were used last, the newest at the end.
+    patterns: Vec<FramePattern>,
     count: usize,
     interval_end: Instant,
 }
 
 impl RouterReplies {
+    /// Lets the router's replies for this entry pass.
+    fn listen_for(&mut self, entry: &RouterEntry) {
+        let pattern = frames::reply_pattern(entry);
+        let is_known = self.patterns.contains(&pattern);
+        self.patterns.retain(|known| *known != pattern);
+        self.patterns.push(pattern);
+        if self.patterns.len() > MAX_ENTRIES {
+            self.patterns.remove(0);
+        }
+
+        let listener = &mut self.listeners[usize::from(entry.lock.is_ipv6())];
+        if is_known && listener.is_some() {
+            return;
+        }
+
+        if listener.is_none() {
+            *listener = frames::listen_for_router(entry).ok();
+        }
+        let is_set =
+            listener.as_ref().is_some_and(|open| open.set_patterns(&self.patterns).is_ok());
+        if !is_set {
+            self.patterns.pop(); // the next frame for this entry tries again
+        }
+    }
+
     pub(crate) fn paused_until(&self) -> Option<Instant> {
         (self.count >= MAX_REPLIES && clock::now() < self.interval_end).then_some(self.interval_end)
     }
@@ -35,10 +64,8 @@ impl Keeper {
         if !frames::is_link_local_lock(entry.lock) && configured != Some(entry.lock) {
             return;
         }
-        let listener = &mut self.router_replies.listeners[usize::from(entry.lock.is_ipv6())];
-        if listener.is_none() {
-            *listener = frames::listen_for_router(entry.lock).ok();
-        }
+
+        self.router_replies.listen_for(&entry);
         let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
         let frame = mac.and_then(|mac| frames::build_for_router(frame, mac, entry));
         if let Some((sockets, frame)) = self.frames.as_ref().zip(frame) {
@@ -61,7 +88,8 @@ impl Keeper {
                 count += 1;
                 let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
                 let reply =
-                    frames::parse_router_reply(&buffer[..len]).filter(|it| mac == Some(it.to));
+                    frames::parse_router_reply(&buffer[..len], &self.router_replies.patterns)
+                        .filter(|reply| mac == Some(reply.to));
                 if let Some((reply, daemon)) = reply.zip(self.daemon.socket.as_ref()) {
                     let _ = send_message(daemon, &FromKeeper::Router(reply));
                 }
