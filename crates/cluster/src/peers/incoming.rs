@@ -2,6 +2,7 @@
 //!
 //! Anybody can reach the same port. A refused connection costs one log line and nothing else.
 
+use super::admission::{Admission, Ticket};
 use super::channel::Channel;
 use super::connection::with_timeout;
 use super::error::{ConnectionError, ProtocolError};
@@ -12,6 +13,7 @@ use super::transport::{PeerStream, PeerTransport};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::runtime::{now, sleep, spawn};
 use log::{debug, info, warn};
+use smol::future::FutureExt;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -36,11 +38,13 @@ const MAX_DATAGRAM_BYTES: usize = 512;
 
 /// Accepts connections from other nodes forever.
 pub(crate) async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
+    let mut admission = Admission::new(network.clone(), transport.clone());
     for count in (1..=MAX_ACCEPT_BURST).cycle() {
         match transport.accept().await {
             Ok((stream, from)) => {
-                let network = network.clone();
-                spawn(async move { run_incoming(&network, stream, from.to_canonical()).await });
+                let (network, from) = (network.clone(), from.to_canonical());
+                let ticket = admission.admit(from);
+                spawn(async move { run_incoming(&network, stream, from, ticket).await });
                 if count == MAX_ACCEPT_BURST {
                     sleep(ACCEPT_PAUSE).await;
                 }
@@ -56,9 +60,20 @@ pub(crate) async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl Pe
     }
 }
 
-async fn run_incoming(network: &PeerNetwork, stream: impl PeerStream, from: IpAddr) {
+async fn run_incoming(
+    network: &PeerNetwork,
+    stream: impl PeerStream,
+    from: IpAddr,
+    ticket: Ticket,
+) {
     let limit = network.answer_timeout().max(MIN_GREETING_TIMEOUT);
-    match with_timeout(limit, greet_caller(network, stream, from)).await {
+    let displaced = async {
+        ticket.wait_until_displaced().await;
+        Err(ConnectionError::Closed("too many connections haven't finished their greeting".into()))
+    };
+    let greeted = with_timeout(limit, greet_caller(network, stream, from).or(displaced)).await;
+
+    match greeted {
         Ok((channel, PeerHello { id, run, called_id, .. })) => {
             if let Some(peer) = network.find_peer(&id) {
                 peer.use_channel(network, channel, (run, id < called_id)).await;

@@ -12,6 +12,7 @@
 //! (`hello`). If the cluster has a secret, both ends prove first that they know it, and then encrypt
 //! every frame and datagram (`noise`).
 
+mod admission; // limits what callers can cost before they are known
 mod channel; // a connection that carries frames
 mod connection; // one connection, after both ends have introduced themselves
 mod error; // why a connection failed or ended

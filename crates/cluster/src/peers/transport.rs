@@ -1,7 +1,7 @@
 //! How the bytes get to other nodes: TCP and UDP sockets. A simulator replaces them.
 
 use kube_vip_sys::reactor::AsyncFd;
-use kube_vip_sys::tcp;
+use kube_vip_sys::{packet, tcp};
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
@@ -14,6 +14,10 @@ pub trait PeerTransport: 'static {
     fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>>;
     /// Waits for the next connection. Returns it with its sender's address.
     fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, IpAddr)>>;
+    /// Ignores attempts to connect from other addresses than these, as far as that is possible.
+    fn admit_only(&self, _senders: &[IpAddr]) {}
+    /// Ends the effect of [`Self::admit_only`].
+    fn admit_all(&self) {}
     /// Sends a datagram from this node's port. If that fails, it is lost.
     fn send_datagram(&self, to: SocketAddr, datagram: &[u8]);
 
@@ -95,6 +99,14 @@ impl PeerTransport for PeerSockets {
     async fn accept(&self) -> io::Result<(Self::Stream, IpAddr)> {
         let (stream, from) = self.tcp.accept().await?;
         Ok((stream, from.ip()))
+    }
+
+    fn admit_only(&self, senders: &[IpAddr]) {
+        let _ = packet::admit_only(self.tcp.get_ref(), senders);
+    }
+
+    fn admit_all(&self) {
+        let _ = packet::admit_all(self.tcp.get_ref());
     }
 
     fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {

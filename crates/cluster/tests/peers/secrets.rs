@@ -254,24 +254,58 @@ fn reconnecting_does_not_allow_more_requests_at_once() {
     assert!((1..=16).contains(&asked), "{asked}");
 }
 
-#[test]
-fn a_flood_of_connections_is_accepted_slowly() {
-    let world = Rc::new(World::default());
-    let nodes = cluster(&world, &[]);
-    let (flood, ended) = (world.host(), Rc::new(Cell::new(0)));
-    flood.inside(|| {
-        for _ in 0..5000 {
-            let (port, ended) = (Port::stolen(&world, [10, 0, 0, 66].into()), ended.clone());
+/// Counts the connections of a flood.
+#[derive(Default)]
+struct Flood {
+    accepted: Cell<u32>,
+    ended: Cell<u32>,
+}
+
+/// Opens connections to a that never send anything.
+fn start_flood(world: &Rc<World>, host: &Rc<Host>, from: IpAddr, count: u32) -> Rc<Flood> {
+    let flood = Rc::new(Flood::default());
+    host.inside(|| {
+        for _ in 0..count {
+            let (port, flood) = (Port::stolen(world, from), flood.clone());
             spawn(async move {
                 let Ok(stream) = port.connect((A, 10000).into()).await else { return };
+                let _ = stream.read(&mut Vec::new()).await;
+                flood.accepted.set(flood.accepted.get() + 1);
+
                 while stream.read(&mut Vec::new()).await.is_ok() {}
-                ended.set(ended.get() + 1); // it was disconnected because it sent nothing
+                flood.ended.set(flood.ended.get() + 1);
             });
         }
     });
+    flood
+}
+
+#[test]
+fn a_flood_of_connections_is_accepted_slowly() {
+    let world = Rc::new(World::default());
+    let (nodes, attacker) = (cluster(&world, &[]), world.host());
+    let flood = start_flood(&world, &attacker, [10, 0, 0, 66].into(), 5000);
+
     let [a, b, c] = hosts(nodes.each_ref());
-    world.run_for(&[a, b, c, &flood], Duration::from_millis(2100));
-    assert!((1..500).contains(&ended.get()), "{} were let in within 100 ms", ended.get());
+    world.run_for(&[a, b, c, &attacker], Duration::from_millis(100));
+    assert!((1..500).contains(&flood.accepted.get()), "{} were let in", flood.accepted.get());
+}
+
+#[test]
+fn a_flood_only_displaces_its_own_handshakes() {
+    for from in [[10, 0, 0, 66].into(), MEMBERS[2].1] {
+        let world = Rc::new(World::default());
+        let (nodes, attacker) = (cluster(&world, &[ONE]), world.host());
+        let [a, b, c] = hosts(nodes.each_ref());
+        let slow_peer = start_flood(&world, &attacker, B, 1);
+        world.run_for(&[a, b, c, &attacker], Duration::from_millis(100));
+
+        let flood = start_flood(&world, &attacker, from, 1000);
+        world.run_for(&[a, b, c, &attacker], Duration::from_secs(1));
+        assert_eq!(flood.accepted.get(), 1000);
+        assert!(flood.ended.get() >= 930, "only {} of {from} were ended", flood.ended.get());
+        assert_eq!((slow_peer.accepted.get(), slow_peer.ended.get()), (1, 0));
+    }
 }
 
 /// Sends a datagram to a. Returns what a makes of it.

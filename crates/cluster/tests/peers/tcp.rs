@@ -237,6 +237,33 @@ fn idle_connections_of_strangers_do_not_block_peers() {
     }
 }
 
+/// The kernel's queue of connections is short, and drops whatever comes while it is full.
+#[test]
+fn a_flood_of_strangers_does_not_reach_the_queue_of_connections() {
+    let [a, b, stranger] = addresses();
+    let members = [("a", a), ("b", b)];
+    let one = Node::start("a", &members);
+    let is_admitted = || {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        socket.bind(&SocketAddr::new(stranger, 0).into()).expect("a loopback address");
+        let to = SocketAddr::new(a, 10000).into();
+        socket.connect_timeout(&to, Duration::from_millis(500)).is_ok()
+    };
+
+    // With a pause for the node after each few, the queue is never full.
+    let shut_out = (0..5000).find(|count| {
+        if count % 50 == 0 {
+            dial(b, a).read_exact(&mut [0]).expect("a peer is greeted");
+        }
+        !is_admitted()
+    });
+    assert!(shut_out.is_some());
+
+    let other = Node::start("b", &members);
+    talk(("a", &one), ("b", &other));
+    dial(stranger, a).read_exact(&mut [0]).expect("after the flood, a stranger is greeted");
+}
+
 #[test]
 fn refused_connections_get_a_reason_that_is_logged_once() {
     log_lines();
