@@ -35,7 +35,7 @@ impl Daemon {
         Ok(table.trim_end().to_owned())
     }
 
-    /// Checks that a change of `nodes` has a quorum, and takes no node away that is in use.
+    /// Checks that a change of the members has a quorum, and takes no node away that is in use.
     pub(super) fn check_node_change(&self, new: &Config) -> Result<(), NodeChangeError> {
         let old = self.config();
         if new.voter_names().is_some() || !old.digest.differences(&new.digest).contains(&"nodes") {
@@ -58,6 +58,16 @@ impl Daemon {
                 _ => {}
             }
         }
+
+        // The voters stay the same if only addresses change. One of a pair has no quorum until it
+        // knows the new address of the other.
+        let ids = |config: &Config| -> BTreeSet<String> {
+            settings::all_nodes(config).map(|node| node.id.clone()).collect()
+        };
+        if ids(&old) == ids(new) {
+            return Ok(());
+        }
+
         match cluster_with_quorum(&self.node) {
             // A node without a log may be refused because of a mistake in its list.
             Err(CommandError::NoQuorum(why)) if !status.voters.is_empty() => {
