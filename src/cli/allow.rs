@@ -5,7 +5,7 @@ use super::args::DEFAULT_CONFIG_PATH;
 use super::{ProgramExit, install, load_config, print};
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::preflight::{self, UntrustedFile};
-use kube_vip_config::{Config, ConfigError, STATE_ROOT};
+use kube_vip_config::{Config, ConfigError};
 use kube_vip_node::{self as node, UnitError};
 use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use kube_vip_sys::{capabilities, file};
@@ -181,10 +181,6 @@ fn allow_programs(drop_in: Option<String>) -> Result<(), AllowError> {
     }
     let state = Command::new("systemctl").args(["is-active", "kube-vip"]).output()?.stdout;
     run_command(&["systemctl", "stop", "kube-vip"])?;
-    if drop_in.is_some() && Path::new(STATE_ROOT).exists() {
-        // The daemon has written these copies, and systemd would make them root's.
-        run_command(&["find", STATE_ROOT, "-name", "last-config", "-delete"])?;
-    }
     set_file(DROP_IN_FILE, drop_in.as_deref())?;
     let _ = fs::remove_dir(DROP_IN_DIRECTORY); // only if it is empty
     run_command(&["systemctl", "daemon-reload"])?;

@@ -6,7 +6,7 @@ use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig, preflight,
+    self as config, Config, ConfigError, ConfigOverrides, ResolvedConfig, preflight,
 };
 use kube_vip_keeper_client::describe_conflict;
 use kube_vip_node::{self as node, UnitFacts};
@@ -23,17 +23,9 @@ pub(crate) fn run(args: &CheckArgs) -> Outcome {
     if args.here {
         preflight::check_file_owner(&args.config)?;
     }
-    match check_config(args) {
-        Err(problems) if LastConfig::find(&args.config).is_some() => {
-            eprintln!(
-                "{problems}\nUntil you correct that, this node continues with the last configuration that worked, even after a restart."
-            );
-            Ok(ProgramExit::for_failure(&problems.into()))
-        }
-        result => Ok(result?.map_or(ProgramExit::BadConfig, |summary| {
-            print(&format!("{}: {summary}", args.config.display()))
-        })),
-    }
+
+    let Some(summary) = check_config(args)? else { return Ok(ProgramExit::BadConfig) };
+    Ok(print(&format!("{}: {summary}", args.config.display())))
 }
 
 /// Returns a summary, or `None` after it has printed why systemd wouldn't do its part.

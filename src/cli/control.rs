@@ -2,39 +2,58 @@
 //! `cordon`, `uncordon`, `reload` and `node`.
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
-use super::{
-    ExitError, Failure, Outcome, ProgramExit, install, load_config, load_running_config, print,
-    setup,
-};
+use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT, preflight};
 use kube_vip_control::protocol::{
     ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
 };
 use kube_vip_control::socket;
 use kube_vip_status::table;
+use kube_vip_sys::host;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+/// The column "Flags" of a listening socket in /proc/net/unix.
+const LISTENING_FLAGS: &str = " 00010000 ";
+
 /// Finds the control socket of the running node.
 ///
-/// `file` is the node's configuration, or the socket itself. Without it, only one node may run on
-/// this machine.
+/// `file` is the node's configuration, or the socket itself. Without it, or if it is invalid, only
+/// one node may run on this machine.
 fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
-    match file {
-        Some(file) if is_socket(file) => Ok(file.to_owned()),
-        Some(file) => Ok(load_running_config(file)?.config.control_socket),
-        None => match &list_running_sockets()[..] {
-            [socket] => Ok(socket.clone()),
-            [] => Err(explain_no_socket().into()),
-            sockets => {
-                let options: BTreeSet<String> =
-                    sockets.iter().map(|socket| format!("-c {}", socket.display())).collect();
-                let options = Vec::from_iter(options).join(" or ");
-                Err(format!("several nodes run on this machine. Choose one with {options}").into())
-            }
-        },
+    let Some(file) = file else { return choose_socket(&list_running_sockets()) };
+    if is_socket(file) {
+        return Ok(file.to_owned());
+    }
+
+    let problems = match load_config(file) {
+        Ok(resolved) => return Ok(resolved.config.control_socket),
+        Err(problems) => problems,
+    };
+    let sockets = list_sockets_of_this_network();
+    if sockets.is_empty() {
+        return Err(problems.into());
+    }
+
+    // The file may have been damaged after the node's start.
+    eprintln!(
+        "{problems}\nA running node keeps its configuration, but can't start with this file."
+    );
+    choose_socket(&sockets)
+}
+
+fn choose_socket(running: &[PathBuf]) -> Result<PathBuf, Failure> {
+    match running {
+        [socket] => Ok(socket.clone()),
+        [] => Err(explain_no_socket().into()),
+        sockets => {
+            let options: BTreeSet<String> =
+                sockets.iter().map(|socket| format!("-c {}", socket.display())).collect();
+            let options = Vec::from_iter(options).join(" or ");
+            Err(format!("several nodes run on this machine. Choose one with {options}").into())
+        }
     }
 }
 
@@ -71,6 +90,18 @@ fn list_running_sockets() -> Vec<PathBuf> {
         .chain(second_paths)
         .filter(is_running)
         .collect()
+}
+
+/// Lists the sockets of the nodes in this network namespace. Others have other addresses and VIPs.
+pub(super) fn list_sockets_of_this_network() -> Vec<PathBuf> {
+    let sockets = list_running_sockets();
+    let Some(table) = host::read_proc("net/unix") else { return sockets };
+
+    let is_listed = |socket: &PathBuf| {
+        let last_column = format!(" {}", socket.display());
+        table.lines().any(|line| line.contains(LISTENING_FLAGS) && line.ends_with(&last_column))
+    };
+    sockets.into_iter().filter(is_listed).collect()
 }
 
 /// Sends a command to the running node, and prints the result.

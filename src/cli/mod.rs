@@ -17,7 +17,7 @@ use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartArgs};
 use control::send_command;
 use kube_vip_config::preflight::UntrustedFile;
-use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
+use kube_vip_config::{self as config, ConfigError, ConfigOverrides, ResolvedConfig};
 use kube_vip_control::protocol::ControlCommand;
 use kube_vip_keeper::{KeeperOpenError, KeeperOpenErrorKind};
 use std::fmt::Display;
@@ -143,15 +143,6 @@ fn run_node_command(command: NodeCommand) -> Outcome {
 fn load_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
     config::load(file, &ConfigOverrides::default())
         .or_else(|problems| compat::load_as_single_node(file).ok_or(problems))
-}
-
-/// Returns the configuration with which the node runs. If the file is invalid, that is the last one
-/// that worked.
-fn load_running_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
-    load_config(file).or_else(|problems| {
-        let last = LastConfig::find(file);
-        last.and_then(|last| last.resolve(&ConfigOverrides::default(), "")).ok_or(problems)
-    })
 }
 
 /// Why a command has failed, and what to do. Its type decides the exit code.

@@ -3,6 +3,7 @@
 //! This process becomes the keeper, and its child the daemon.
 
 use super::args::DEFAULT_CONFIG_PATH;
+use super::control::list_sockets_of_this_network;
 use super::{
     CleanupArgs, ExitError, Failure, Outcome, ProgramExit, StartArgs, load_config, logger, print,
     usage_error,
@@ -11,17 +12,15 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
-    VipConfig, preflight,
+    self as config, Config, ConfigOverrides, HolderChoice, ResolvedConfig, VipConfig, preflight,
 };
 use kube_vip_control::socket;
 use kube_vip_keeper::{
-    self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
-    KeeperOpenErrorKind,
+    self as keeper, CleanupReport, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig,
+    KeeperLinkEnd, KeeperOpenErrorKind,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
-use kube_vip_status::explanation::describe_last_config;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use kube_vip_sys::programs::ProgramLauncher;
 use kube_vip_sys::service_manager::ServiceManager;
@@ -53,42 +52,22 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
     if no_file.is_some_and(|name| config::check_text(name, "", overrides).is_ok()) {
         return no_file;
     }
-    (default.exists() || LastConfig::find(default).is_some()).then_some(default).or(no_file)
+    default.exists().then_some(default).or(no_file)
 }
 
 /// Loads the configuration, and checks that this machine can run it.
 fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
     preflight::check_file_owner(file)?;
-    let overrides = args.overrides();
-    let resolved = config::load(file, &overrides);
-    if let Ok(ResolvedConfig { config, .. }) = &resolved {
-        socket::check_not_running(&config.control_socket)?;
-    }
-    let usable = resolved
-        .and_then(|resolved| preflight::check_machine(resolved, None))
-        .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));
-    let ResolvedConfig { config, warnings, .. } = usable?;
+    let resolved = config::load(file, &args.overrides())?;
+    socket::check_not_running(&resolved.config.control_socket)?;
+    let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
+
     logger::start(args.log.unwrap_or(log::LevelFilter::Info));
     log_summary(&config);
-    if let Some(problem) = &config.file_problem {
-        error!("{}", describe_last_config(problem));
-    }
     for warning in warnings {
         log::warn!("{warning}");
     }
     Ok(config)
-}
-
-/// Returns the last configuration that worked, if this machine can still run it.
-fn find_last_config(
-    file: &Path,
-    overrides: &ConfigOverrides,
-    problems: &ConfigError,
-) -> Option<ResolvedConfig> {
-    let last = LastConfig::find(file).filter(LastConfig::is_trusted)?;
-    let last = last.resolve(overrides, &problems.to_string())?;
-    socket::check_not_running(&last.config.control_socket).ok()?;
-    preflight::check_machine(last, None).ok()
 }
 
 fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {
@@ -303,32 +282,62 @@ fn interface_address(vip: &VipConfig) -> InterfaceAddress {
 /// rules, and kills their units.
 pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     preflight::check_file_owner(&args.config)?;
-    // If the file is invalid, the last configuration that worked names the units.
-    let load_last = || {
-        let last = LastConfig::find(&args.config)?;
-        if !last.is_trusted() {
-            capabilities::drop_privileges(Some(&last.daemon_user()?)).ok()?;
-        }
-        last.resolve(&ConfigOverrides::default(), "")
-    };
-    let config = load_config(&args.config).or_else(|problems| load_last().ok_or(problems))?.config;
     // systemd sets this variable after it has stopped the program. The clients stay connected.
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
+    let config = match load_config(&args.config) {
+        Ok(resolved) => resolved.config,
+        Err(problems) => {
+            eprintln!("{problems}");
+            return clean_up_without_config(&args.config, keeps_spread);
+        }
+    };
+
     let removed =
         keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
     let units = match &removed {
         Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
-        _ => node::kill_units(&config),
+        _ => node::kill_units(config.units()),
     };
-    let report = removed?;
-    let mut lines: Vec<String> =
-        report.removed.iter().map(|address| format!("removed {address}")).collect();
-    lines.extend(
-        report
-            .foreign
-            .iter()
-            .map(|address| format!("kept {address}: it was not added by kube-vip")),
-    );
+
+    let mut lines = describe_cleanup(removed?);
+    lines.extend(units);
+    if lines.is_empty() {
+        let vips = join_all(config.vips.iter().map(|vip| vip.address));
+        lines.push(format!("nothing to do: {vips} isn't on this machine"));
+    }
+    Ok(print(&lines.join("\n")))
+}
+
+/// Removes the VIPs of all keepers that have ended, and kills the units that the invalid `file`
+/// still names. Nothing that the daemon's user can write has a say in that.
+fn clean_up_without_config(file: &Path, keeps_spread: bool) -> Outcome {
+    if !list_sockets_of_this_network().is_empty() {
+        return Err("kube-vip is still running on this machine: stop it first".into());
+    }
+
+    let removed = keeper::remove_all_leftovers(keeps_spread);
+    let text = std::fs::read(file).unwrap_or_default();
+    let names = config::find_unit_names(&String::from_utf8_lossy(&text));
+    let units = node::kill_units(names.iter());
+
+    let mut lines = describe_cleanup(removed?);
+    lines.extend(units);
+    if lines.is_empty() {
+        lines.push("nothing to do: kube-vip has left no VIP on this machine".to_owned());
+    }
+    Ok(print(&lines.join("\n")))
+}
+
+/// Returns a line for each address and table.
+fn describe_cleanup(report: CleanupReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    for address in report.removed {
+        lines.push(format!("removed {address}"));
+    }
+    for address in report.foreign {
+        lines.push(format!("kept {address}: it was not added by kube-vip"));
+    }
+
     match report.tables {
         Ok(tables) => {
             lines.extend(tables.iter().map(|table| format!("removed the nf_tables table {table}")))
@@ -338,12 +347,7 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
             io::Error::from(errno)
         )),
     }
-    lines.extend(units);
-    if lines.is_empty() {
-        let vips = join_all(config.vips.iter().map(|vip| vip.address));
-        lines.push(format!("nothing to do: {vips} isn't on this machine"));
-    }
-    Ok(print(&lines.join("\n")))
+    lines
 }
 
 #[cfg(test)]

@@ -23,7 +23,9 @@ fn status_text(node: &Node) -> String {
 }
 
 fn restart(node: &Node) {
-    node.stop(Signal::SIGTERM);
+    if !node.ended() {
+        node.stop(Signal::SIGTERM);
+    }
     node.restart();
 }
 
@@ -38,7 +40,8 @@ fn follow_advice(cluster: &Cluster) -> usize {
     };
     nodes.iter().for_each(wait_for_advice);
     restart(&nodes[0]); // most machines get their new address with a reboot
-    wait_for_advice(&nodes[0]);
+    nodes[0].wait_exit(PATIENCE);
+    nodes[0].wait_for_log("correct its entry", PATIENCE);
 
     let watch = ArpWatch::start(&cluster.client, NEW_VIP);
     for node in nodes {

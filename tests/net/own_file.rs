@@ -153,13 +153,13 @@ fn a_running_node_writes_a_deleted_state_directory_again() {
     isolated(|| {
         let cluster = Cluster::start(&Lab::new(), 3);
         let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
+        let names = ["agreed", "longest-lease", "history"];
+        let is_complete = || names.iter().all(|name| node.state_dir().join(name).exists());
+        wait_until("it has written its files", secs(30), is_complete);
+
         std::fs::rename(node.state_dir(), node.state_dir().with_extension("deleted"))
             .expect("moved");
         node.wait_for_log("wrote them again", secs(30));
-        assert!(node.state_dir().join("agreed").exists());
-        node.kill_both();
-        node.host.sh("ip address flush dev eth0");
-        node.restart();
-        node.wait_status_says("the last configuration that worked");
+        wait_until("all files are back", secs(30), is_complete);
     });
 }

@@ -104,7 +104,7 @@ fn root_gives_no_directory_away_that_has_another_use() {
     isolated_with_users(|| {
         let (host, config) = machine();
         sh("cd /run/lab; touch private/passwd private/services; mkdir -m 1777 shared
-            mkdir state; touch state/last-config");
+            mkdir state; touch state/had-secret");
         for (state, starts, owner) in [
             ("private", false, "root 700\n"),
             ("shared", true, "root 1777\n"),
@@ -122,25 +122,44 @@ fn root_gives_no_directory_away_that_has_another_use() {
 
 #[test]
 #[ignore = "needs root"]
-fn cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user() {
+fn cleanup_kills_the_units_that_an_invalid_file_names() {
     isolated_with_users(|| {
-        let (host, config) = machine();
+        let (host, _) = machine();
         let file = "/run/lab/roots.yaml";
-        sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
+        sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\necho $* >>/run/lab/said/units; exit 1' >bin/systemctl
             chmod 755 bin/systemctl");
-        std::fs::write(file, config.yaml() + "user: nobody\nsystemdUnit: app").expect("writable");
-        let node = Node::start_file(&host, &config, Path::new(file));
-        wait_until("it has saved the file", secs(30), || {
-            node.state_dir().join("last-config").exists()
-        });
-        node.kill_both();
-        std::fs::write(file, "a mistake").expect("writable");
+        let text = "a mistake\nvip: [{systemdUnit: 'app'}]\n# systemdUnit: former\nsystemdUnit: db@1 # ours";
+        std::fs::write(file, text).expect("writable");
+
         host.run(
             kube_vip()
                 .args(["node", "cleanup", "-c", file])
                 .env("PATH", "/run/lab/bin:/usr/bin:/bin"),
         );
-        assert_eq!(sh("sort -u /run/lab/said/users"), "65534\n");
+        let said = sh("cat /run/lab/said/units");
+        assert!(
+            said.contains("app") && said.contains("db@1") && !said.contains("former"),
+            "{said}"
+        );
+    });
+}
+
+/// Otherwise a secret that has leaked would stay valid.
+#[test]
+#[ignore = "needs root"]
+fn a_reload_fails_if_the_daemon_may_not_read_the_secret() {
+    isolated_with_users(|| {
+        let lab = Lab::new();
+        let hosts = [lab.host("n1"), lab.host("n2")];
+        sh("umask 77; printf '%064d\\n' 7 >/run/lab/roots-secret");
+        let mut config = NodeConfig::member(&hosts[0], &hosts, false);
+        config.extra.push("user: nobody\nsecretFile: /run/lab/roots-secret".to_owned());
+        let node = Node::start(&hosts[0], &config);
+        node.wait_status();
+
+        sh("printf '%064d\\n' 8 >/run/lab/roots-secret");
+        let why = node.reload_with(|text| text).expect_err("the new secret isn't in use");
+        assert!(why.contains("may not read /run/lab/roots-secret"), "{why}");
     });
 }
 

@@ -1,5 +1,6 @@
 //! A node starts with whatever works on its machine.
 use crate::second_network::connect;
+use crate::secrets::keygen;
 
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -186,67 +187,80 @@ fn a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use() {
     });
 }
 
-/// Edits the file so that a first start would refuse it, and restarts the node.
-fn restart_with(node: &Node, text: &str) {
-    std::fs::write(node.file(), text).expect("the lab's directory is writable");
-    node.stop(Signal::SIGTERM);
+/// Starts the node again, and checks that it ends with these words.
+#[track_caller]
+fn assert_start_is_refused(node: &Node, words: &str) {
     node.restart();
+    assert_eq!(node.wait_exit(secs(30)).code(), Some(78), "{}", node.log());
+    assert!(node.log().contains(words), "{}", node.log());
 }
 
 #[test]
-fn a_node_continues_with_the_last_configuration_that_worked() {
+fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
+    isolated(|| {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        let node = &cluster.nodes[cluster.wait_settled()];
+        std::fs::write(node.file(), "vip: 10.99.0.300\n").expect("writable");
+
+        let (_, status, warning) = node.run_command(&["status"]);
+        assert!(status.contains("has changes that aren't applied yet"), "{status}");
+        assert!(warning.contains("10.99.0.300") && warning.contains("can't start"), "{warning}");
+        let (is_cleaned, _, why) = node.run_command(&["node", "cleanup"]);
+        assert!(!is_cleaned && why.contains("still running") && node.has_vip(), "{why}");
+
+        node.kill_both();
+        let (is_cleaned, said, why) = node.run_command(&["node", "cleanup"]);
+        assert!(is_cleaned && !node.has_vip(), "{said}{why}");
+        assert!(node.host.has(node.host.ip4()));
+        assert_start_is_refused(node, "10.99.0.300");
+    });
+}
+
+/// The service manager tries again until the address is there.
+#[test]
+fn a_node_does_not_start_before_it_has_its_address() {
+    isolated(|| {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.own_file = config.id == "n1";
+        });
+        cluster.wait_settled();
+
+        for node in &cluster.nodes[..2] {
+            let address = format!("{}/24 dev eth0", node.host.ip4());
+            node.stop(Signal::SIGTERM);
+            node.host.sh(&format!("ip address del {address}"));
+            assert_start_is_refused(node, "Unless it still waits for DHCP");
+
+            node.host.sh(&format!("ip address add {address}"));
+            node.restart();
+            cluster.wait_settled();
+        }
+    });
+
+    let unit = include_str!("../../configs/kube-vip.service");
+    assert!(unit.contains("\nRestart=always\n") && unit.contains("\nStartLimitIntervalSec=0\n"));
+    assert!(!unit.contains("RestartPreventExitStatus"));
+}
+
+#[test]
+fn a_node_that_had_a_secret_does_not_start_without_one() {
     isolated(|| {
         let lab = Lab::new();
-        let mut nodes = prepare_nodes(&lab, false);
-        let secret = "secretFile: /proc/self/cwd/secret";
-        for (host, config) in &mut nodes {
-            host.sh(&format!(
-                "mkdir -p /run/lab/{0}; printf '%064d\\n' 7 >/run/lab/{0}/secret",
-                host.name()
-            ));
-            config.extra = vec![secret.to_owned()];
-        }
-        let cluster = start(&lab, &nodes);
-        cluster.wait_settled();
-        let node = &cluster.nodes[0];
-        let good = std::fs::read_to_string(node.file()).expect("the file exists");
-        let is_connected = || node.wait_status().peers.iter().all(|peer| peer.is_reachable);
-        let problem = || {
-            let problems = node.wait_status().machine.problems.into_iter();
-            problems.filter(|it| it.topic == "config").map(|it| it.text).collect::<String>()
-        };
+        let (host, mut config) = prepare_nodes(&lab, false).remove(0);
+        let setting = format!("secretFile: {}", keygen(&host, "own-secret").display());
+        config.extra.push(setting.clone());
+        let node = Node::start(&host, &config);
+        let marker = node.state_dir().join("had-secret");
+        wait_until("it has noted that it has a secret", secs(30), || marker.exists());
+        assert_eq!(std::fs::read(&marker).expect("readable"), b"");
 
-        for (text, reason) in [
-            ("vip: 10.99.0.300\n".to_owned(), "10.99.0.300"),
-            (good.replace(secret, ""), "this node had a secret, and finds none now"),
-        ] {
-            restart_with(node, &text);
-            wait_until("it works with the other nodes", secs(20), is_connected);
-            assert!(problem().contains("the last configuration that worked"), "{}", problem());
-            assert!(problem().contains(reason), "{}", problem());
-            std::fs::write(node.file(), &good).expect("the lab's directory is writable");
-            wait_until("the file is used again", secs(20), || problem().is_empty());
-        }
-        std::fs::write(node.file(), "").expect("the lab's directory is writable");
-        let (is_valid, _, error) = node.run_command(&["check"]);
-        assert!(!is_valid && error.contains("continues with the last configuration"), "{error}");
+        node.stop(Signal::SIGTERM);
+        std::fs::write(node.file(), config.yaml().replace(&setting, "")).expect("writable");
+        assert_start_is_refused(&node, &format!("remove {}", marker.display()));
 
-        // The secret belongs to the configuration.
-        node.host.sh("mv /run/lab/n1/secret /run/lab/n1/moved");
-        restart_with(node, &good);
-        wait_until("it still has the secret", secs(20), is_connected);
-        assert!(problem().contains("secretFile"), "{}", problem());
-        node.host.sh("mv /run/lab/n1/moved /run/lab/n1/secret");
-        wait_until("the secret is found again", secs(20), || problem().is_empty());
-
-        // A router has given the machine another address.
-        let own = node.config.address;
-        node.host.sh(&format!("ip address del {own}/24 dev eth0"));
-        restart_with(node, &good);
-        assert!(problem().contains("has an address of this machine"), "{}", problem());
-        node.host.sh(&format!("ip address add {own}/24 dev eth0"));
-        wait_until("it works with the other nodes again", secs(30), is_connected);
-        wait_until("no problem is left", secs(20), || problem().is_empty());
+        std::fs::remove_file(&marker).expect("writable");
+        node.restart();
+        node.wait_status();
     });
 }
 

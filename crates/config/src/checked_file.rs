@@ -144,19 +144,8 @@ impl CheckedFile {
     /// # Errors
     /// None or several of its nodes are this machine.
     pub fn resolve_here(&self) -> Result<ResolvedConfig, ConfigError> {
-        self.resolve_with_addresses(&host::list_addresses())
-    }
-
-    /// Returns the configuration of this node if its id is known. Its address may be missing at the
-    /// moment.
-    pub(super) fn resolve_node(&self, id: &str) -> Result<ResolvedConfig, ConfigError> {
-        let node = self.keys.nodes.iter().find(|node| node.id == id);
-        let address = node.and_then(|node| node.ip());
-        self.resolve_with_addresses(address.as_slice())
-    }
-
-    fn resolve_with_addresses(&self, own: &[IpAddr]) -> Result<ResolvedConfig, ConfigError> {
-        let mut resolved = self.resolve(own, host::state_directory().as_deref())?;
+        let own_addresses = host::list_addresses();
+        let mut resolved = self.resolve(&own_addresses, host::state_directory().as_deref())?;
         resolved.find_interfaces();
         #[cfg(feature = "kubernetes")]
         if resolved.config.voter_names().is_some() {

@@ -18,7 +18,6 @@ pub mod diff; // compares two configurations, of one node or of two
 mod file; // reads the file
 #[cfg(feature = "kubernetes")]
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
-mod last_config; // the last configuration that worked
 mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // writes a file with the values of flags
@@ -30,7 +29,7 @@ pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub(crate) use diagnostics::Diagnostics;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
-pub use last_config::LastConfig;
+pub use file::find_unit_names;
 pub use sample::{quote_yaml, render_file, render_sample};
 pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
@@ -38,7 +37,8 @@ pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, HealthCheck,
     HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes, ProxyVersion,
-    RUNTIME_DIR, STATE_FILES, STATE_ROOT, TiebreakerChoice, VipConfig, VipHealthCheck, VoterNames,
+    RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT, TiebreakerChoice, VipConfig,
+    VipHealthCheck, VoterNames,
 };
 
 use kube_vip_holds::NodeId;

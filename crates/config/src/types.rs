@@ -18,10 +18,11 @@ pub const DEFAULT_NODE_PORT: u16 = 10000;
 pub const RUNTIME_DIR: &str = "/run/kube-vip";
 /// Contains the default state directory of each node, which has the node's id as its name.
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
-/// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
-/// its owner says who has written it.
+/// Files in the state directory that a daemon with another user takes over.
 pub const STATE_FILES: [&str; 7] =
     ["agreed", "longest-lease", "pair", "history", "nodes", "cluster", "services"];
+/// An empty file in the state directory: this node has had a secret, and must not start without one.
+pub const SECRET_MARKER: &str = "had-secret";
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,8 +47,6 @@ pub struct Config {
     pub file: PathBuf,
     /// The text of the file.
     pub text: Arc<str>,
-    /// Why the file can't be used. This is then the last configuration that worked.
-    pub file_problem: Option<String>,
     /// True if the file can be the same on several nodes, because it doesn't say which one this is.
     pub is_shared: bool,
     /// Stands for the settings that all nodes should have in common.

@@ -45,7 +45,35 @@ pub fn remove_leftovers(
     clean_up(places, state_file, &|name| keeps_spread && name.ends_with(SPREAD_SUFFIX))
 }
 
-/// Does the same for a caller that has locked the addresses. Tables stay if `is_kept` says so.
+/// Like [`remove_leftovers`], for a caller that doesn't know the VIPs. Removes each address that the
+/// kernel lists as kube-vip's and that no running keeper has locked.
+///
+/// Before Linux 5.18 the kernel stores no owners, and only their lifetime ends the addresses.
+pub fn remove_all_leftovers(keeps_spread: bool) -> Result<CleanupReport, KeeperOpenError> {
+    let addresses = Route::open().and_then(|mut route| route.all_addresses());
+    let addresses = addresses
+        .map_err(|errno| KeeperOpenError::from_io_error("list addresses", None, &errno.into()))?;
+
+    let is_abandoned = |address: &&HostAddress| {
+        address.proto == Some(OUR_ADDRESS_PROTO)
+            && ownership::looks_like_ours(address)
+            && locks::lock_address(address.network.addr()).is_ok()
+    };
+    let to_place = |address: &HostAddress| InterfaceAddress {
+        address: address.network.addr(),
+        prefix_len: Some(address.network.prefix_len()),
+        interface: host::interface_name(address.interface_index).unwrap_or_default(),
+        spread: Default::default(),
+        redirect: Default::default(),
+    };
+    let places: Vec<_> = addresses.iter().filter(is_abandoned).map(to_place).collect();
+
+    let no_record = Path::new("");
+    remove_leftovers(&places, no_record, keeps_spread)
+}
+
+/// Like [`remove_leftovers`], for a caller that has locked the addresses. Tables stay if `is_kept`
+/// says so.
 pub(crate) fn clean_up(
     places: &[InterfaceAddress],
     state_file: &Path,

@@ -38,7 +38,7 @@ mod sandbox; // the system calls that it may use
 pub mod shared_deadlines; // the deadlines in shared memory
 pub mod worker; // the thread for what can take long
 
-pub use cleanup::{CleanupReport, remove_leftovers};
+pub use cleanup::{CleanupReport, remove_all_leftovers, remove_leftovers};
 pub use config::{InterfaceAddress, KeeperConfig, Peers, ReadConfig, Reader};
 pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};

@@ -60,6 +60,11 @@ impl SharedHistory {
         }
     }
 
+    /// Has the file written in a moment, although the history hasn't changed.
+    pub(crate) fn save_again(&self) {
+        self.unsaved.notify();
+    }
+
     /// Returns how a VIP has come to this node.
     pub(crate) fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
         let Some((from, reason, left_at)) = hold.previous.clone() else {

@@ -31,6 +31,8 @@ pub struct Node {
     pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
     /// Held while waiting for that reply: two requests at once would get only one.
     pub(crate) keeper_reload_lock: Mutex<()>,
+    /// Held while the longest lease is written, so that an older value never replaces a newer one.
+    pub(crate) lease_file_lock: Mutex<()>,
     /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
     pub(crate) end: Cell<Option<Result<(), NodeError>>>,
 }

@@ -27,7 +27,6 @@ mod tests {
         compatibility::check_type::<std::time::Duration>("state-longest-lease");
         compatibility::check_type::<kube_vip_cluster::history::History>("state-history");
         compatibility::check_type::<kube_vip_holds::Agreement>("state-pair");
-        compatibility::check_type::<kube_vip_config::LastConfig>("state-last-config");
         for name in kube_vip_config::STATE_FILES {
             assert!(
                 compatibility::path(&format!("state-{name}")).exists(),

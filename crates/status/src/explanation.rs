@@ -15,15 +15,6 @@ pub(crate) const SETTLING_SECS: u64 = 5;
 pub const STUCK_ADVICE: &str = "most nodes are connected, but this one hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` \
                          on this node";
 
-/// Describes that the configuration file can't be used. `problem` has one or more lines.
-pub fn describe_last_config(problem: &str) -> String {
-    let lines: Vec<&str> = problem.lines().collect();
-    format!(
-        "this node continues with the last configuration that worked, because it can't use the file. Correct this, then run `sudo kube-vip reload`: {}",
-        join_first(&lines, "; ")
-    )
-}
-
 /// Returns e.g. `10.0.0.100 has been on pi1 for 3 d 4 h`.
 pub fn describe_address(s: &NodeStatus, a: &VipStatus) -> String {
     let duration_since = |since: Option<u64>| {

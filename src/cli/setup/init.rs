@@ -12,7 +12,7 @@ use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, LastConfig,
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, STATE_FILES,
     STATE_ROOT, TiebreakerChoice, preflight,
 };
 use kube_vip_keeper::frames::link_local_lock;
@@ -28,6 +28,13 @@ use std::path::Path;
 /// A running node tries to connect many times a second, `join` only once.
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 
+/// Returns true if a node has left files in a default state directory.
+fn has_earlier_state() -> bool {
+    let has_state = |directory: &Path| STATE_FILES.iter().any(|name| directory.join(name).exists());
+    let mut entries = std::fs::read_dir(STATE_ROOT).into_iter().flatten().flatten();
+    entries.any(|entry| has_state(&entry.path()))
+}
+
 /// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
 pub(crate) fn run_init(args: &InitArgs) -> Outcome {
@@ -36,7 +43,7 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     if is_configured && overrides.is_empty() {
         return start_node()?.print_result();
     }
-    if !is_configured && LastConfig::find(Path::new(DEFAULT_CONFIG_PATH)).is_some() {
+    if !is_configured && has_earlier_state() {
         return Err(format!(
             "this machine has the state of an earlier cluster in {STATE_ROOT}, which would wait for the old nodes. Stop kube-vip, and run `sudo rm -r {STATE_ROOT}`"
         ).into());

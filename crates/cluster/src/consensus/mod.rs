@@ -27,6 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
+pub use store::STATE_FILE_NAME;
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
     PairReport, RouterCounts, RouterSettings, TestStep, VoterChoice,

@@ -12,14 +12,12 @@ pub use privileges::{UntrustedFile, check_file_owner, make_directories};
 pub use dns_server::dns_server_redirects;
 
 use crate::{
-    Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
+    Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, ResolvedConfig, SECRET_MARKER,
 };
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host::{self, HostInterface};
 use nix::unistd::{getegid, geteuid};
-use std::fs::File;
-use std::io::ErrorKind;
 use std::sync::OnceLock;
 
 /// Checks whether this machine can run the configuration. Adds warnings and the cluster's secrets to
@@ -149,30 +147,28 @@ fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecr
     if config.holder_choice == HolderChoice::SingleNode {
         return Ok(ClusterSecrets::default());
     }
-    if config.file_problem.is_some() || config.voter_names().is_some() {
-        // They belong to the last configuration that worked, or come from the Kubernetes cluster.
+    if config.voter_names().is_some() {
+        // The secrets come from the Kubernetes cluster.
         let all = config.secrets.clone();
         return Ok(ClusterSecrets { all, world_readable_file: None });
     }
-    let path = config.secret_file.as_deref().unwrap_or(secret::DEFAULT_SECRET_PATH.as_ref());
-    if let Some(running) = running
-        && running.secret_file == config.secret_file
-        && StartPrivileges::get().is_root
-        && File::open(path).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
-    {
-        // The daemon has given up the right to read it. The next start has it again.
-        return Ok(ClusterSecrets { all: running.secrets.clone(), world_readable_file: None });
-    }
+
     let secrets = secret::read_secrets(config.secret_file.as_deref()).map_err(|e| e.to_string())?;
-    let had_secret = || match running {
+    if !secrets.all.is_empty() || config.holder_choice == HolderChoice::Lease {
+        return Ok(secrets);
+    }
+
+    // The daemon's user can create the marker, so it must never cause more than this refusal.
+    let marker = config.state_dir.join(SECRET_MARKER);
+    let had_secret = match running {
         Some(running) => !running.secrets.is_empty(),
-        None => LastConfig::find(&config.file).is_some_and(|last| !last.secrets().is_empty()),
+        None => marker.symlink_metadata().is_ok(),
     };
-    if secrets.all.is_empty() && config.holder_choice != HolderChoice::Lease && had_secret() {
+    if had_secret {
         return Err(format!(
             "this node had a secret, and finds none now. Copy {} from another node. If the nodes no longer use a secret, stop kube-vip, remove {} and start it again",
             secret::DEFAULT_SECRET_PATH,
-            config.state_dir.join("last-config").display()
+            marker.display()
         ));
     }
     Ok(secrets)

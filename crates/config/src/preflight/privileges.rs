@@ -2,7 +2,7 @@
 //!
 //! The file names users, programs, units and paths. Whoever can change it could act as root.
 
-use crate::{Config, RUNTIME_DIR, STATE_FILES, STATE_ROOT};
+use crate::{Config, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::unistd::{Gid, Uid};
@@ -87,7 +87,7 @@ fn is_default_directory(path: &Path) -> bool {
 /// Returns true if this is a shared directory like /tmp, or contains more than a node's state.
 fn has_other_use(directory: &Path) -> bool {
     let is_state = |file: PathBuf| {
-        let mut names = STATE_FILES.iter().chain(&["last-config", "lost+found"]);
+        let mut names = STATE_FILES.iter().chain(&[SECRET_MARKER, "lost+found"]);
         names.any(|name| file.file_stem() == Some(name.as_ref()))
     };
     let is_shared = directory.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);

@@ -104,13 +104,9 @@ fn check_node_address(
     if !node_addresses.contains(&wanted) && !wanted.is_loopback() {
         let addresses = join_first(&node_addresses, ", ");
         let text = format!(
-            "{wanted} is not an address of this machine. Write the one that the other nodes can reach: {addresses}"
+            "{wanted} is not an address of this machine. Unless it still waits for DHCP, write the one that the other nodes can reach: {addresses}"
         );
-        match resolved.config.file_problem {
-            // This node has worked with the VIP before, so it waits for it.
-            Some(_) => diagnostics.add_warning(&key_path(&resolved.local_path, "address"), text),
-            None => diagnostics.add_problem(&key_path(&resolved.local_path, "address"), text),
-        }
+        diagnostics.add_problem(&key_path(&resolved.local_path, "address"), text);
     }
 }
 
@@ -277,7 +273,7 @@ loadBalancers:
         assert_starts(
             &messages(&facts),
             &[
-                "Some(4) localPeer.address: 10.0.0.1 is not an address of this machine. Write the one that the other nodes can reach: 10.0.0.4, 127.0.0.1",
+                "Some(4) localPeer.address: 10.0.0.1 is not an address of this machine. Unless it still waits for DHCP, write the one that the other nodes can reach: 10.0.0.4, 127.0.0.1",
             ],
         );
     }

@@ -17,6 +17,10 @@ impl FoundNodes {
         Self::from_json(&std::fs::read_to_string(state_dir.join(FILE_NAME)).unwrap_or_default())
     }
 
+    pub(crate) fn is_saved(state_dir: &Path) -> bool {
+        state_dir.join(FILE_NAME).exists()
+    }
+
     fn from_json(text: &str) -> Self {
         serde_json::from_str(text).map(|data| Self::parse(&data)).unwrap_or_default()
     }

@@ -295,6 +295,8 @@ impl Registry {
             }
             writer.last = found.clone();
             self.out.push(NodesEvent::Found(found));
+        } else if found.is_complete() && !FoundNodes::is_saved(&owner.state_dir) {
+            let _ = found.save(&owner.state_dir); // the daemon reports a missing directory
         }
         owner.confirm();
     }

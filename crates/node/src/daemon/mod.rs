@@ -6,6 +6,7 @@ pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
 pub(crate) mod kubernetes; // Services, and nodes that find each other
 mod node_list; // lists the nodes, and checks changes of `nodes`
 mod reload; // applies a changed configuration file on this node
+mod state_files; // writes a deleted state directory again
 mod systemd; // reports the state to systemd
 
 use crate::core::Input;
@@ -95,7 +96,7 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
         let node = daemon.node.clone();
         runtime::spawn(async move { node.pair.keep_testing(&node).await });
         runtime::spawn(daemon.clone().reload_on_sighup());
-        runtime::spawn(daemon.clone().keep_last_config());
+        runtime::spawn(daemon.clone().keep_state_files());
         runtime::spawn(daemon.clone().follow_services());
         runtime::spawn(daemon.clone().serve_commands());
         runtime::spawn(daemon.clone().serve_page());

@@ -6,23 +6,19 @@ use super::Daemon;
 use crate::error::ReloadError;
 use crate::report;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
-use kube_vip_common::log_once::LogOnce;
-use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff, preflight};
+use kube_vip_config::{self as config, Config, ResolvedConfig, diff, preflight};
 use kube_vip_control::page::{self, PageError};
 use kube_vip_control::protocol::ControlCommand::Reload;
 use kube_vip_control::socket;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_sys::programs::launcher;
-use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::runtime;
 use log::{error, info, warn};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often to check that the last configuration is still saved, and whether a file that could not
-/// be used at the start can be used again.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long `status` waits for the file.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of problems in one log line.
@@ -83,7 +79,7 @@ impl Daemon {
         self.check_node_change(&new).map_err(|e| failed(e.into()))?;
         self.check_new_secrets(&new).await?;
         self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
-        self.save_config().await;
+        self.mark_secret().await;
         launcher::reload_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
         let file = running.file.display();
@@ -121,7 +117,7 @@ impl Daemon {
         let has_settings = |line: &&str| line.trim().chars().next().is_some_and(|it| it != '#');
         let is_same =
             text.lines().filter(has_settings).eq(running.text.lines().filter(has_settings));
-        (!is_same && running.file_problem.is_none()).then(|| {
+        (!is_same).then(|| {
             let file = running.file.display();
             format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`")
         })
@@ -153,56 +149,6 @@ impl Daemon {
         *self.config.borrow_mut() = Rc::new(new);
         self.node.notify_change();
         Ok(())
-    }
-
-    /// Saves the running configuration, for a start at which the file can't be used.
-    async fn save_config(&self) {
-        if let Err(why) = self.try_save_config().await {
-            warn!(
-                "{why}. If the configuration file can't be read at the next start, this node can't start"
-            );
-        }
-    }
-
-    /// Writes the log first if somebody has deleted the state directory.
-    async fn try_save_config(&self) -> Result<(), Box<dyn std::error::Error>> {
-        let running = Config::clone(&self.config());
-        if let Some(cluster) = self.node.cluster().filter(|_| LastConfig::is_missing(&running)) {
-            cluster.consensus.save_again().await?;
-        }
-        Ok(runtime::run_blocking(move || LastConfig::save(&running)).await??)
-    }
-
-    /// Keeps the running configuration saved. If it is the last one that worked, checks whether the
-    /// file can be used again: perhaps its permissions were corrected, or this node's address is
-    /// back. If somebody has edited the file, `kube-vip reload` is necessary.
-    pub(super) async fn keep_last_config(self: Rc<Self>) {
-        self.save_config().await;
-        let error_log = LogOnce::new(Duration::from_secs(3600), 1);
-        loop {
-            runtime::sleep_between(
-                now() + FILE_CHECK_INTERVAL,
-                now() + FILE_CHECK_INTERVAL * 6 / 5,
-            )
-            .await;
-            let config = self.config();
-            if LastConfig::is_missing(&config) {
-                let missing = format!("files are missing in {}", config.state_dir.display());
-                match self.try_save_config().await {
-                    Ok(()) => warn!("{missing}: wrote them again"),
-                    Err(why) if error_log.should_log(now(), ()) => warn!("{missing}: {why}"),
-                    Err(_) => {}
-                }
-            }
-            if config.file_problem.is_some()
-                && self.read_text().await.is_some_and(|text| *text == *config.text)
-            {
-                let _lock = self.command_lock.lock().await;
-                if self.reload(None).await.is_ok() {
-                    info!("{} can be used again", config.file.display());
-                }
-            }
-        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::services::Services;
 use crate::{Node, settings, stored};
 use kube_vip_balancer::FailingService;
 use kube_vip_cluster::peers::PeerTransport;
+use kube_vip_common::os_error::OsError;
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::Members;
 use kube_vip_keeper::{FromKeeper, HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
@@ -31,7 +32,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The file in the state directory with the longest lease that the voter may have acknowledged.
-const LEASE_FILE_NAME: &str = "longest-lease";
+pub(crate) const LEASE_FILE_NAME: &str = "longest-lease";
 /// Pause between attempts to write it.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many outputs or reports, other tasks get a turn.
@@ -72,6 +73,7 @@ impl Node {
             failed_components: FailedComponents::default(),
             keeper_reloaded: Cell::new(None),
             keeper_reload_lock: Mutex::new(()),
+            lease_file_lock: Mutex::new(()),
             end: Cell::new(None),
         });
         node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
@@ -257,6 +259,7 @@ impl Node {
 
     /// A single node has granted nothing to another one, so it goes on without its disk.
     async fn save_lease(self: Rc<Self>, lease: Duration) {
+        let _lock = self.lease_file_lock.lock().await;
         let config = self.config();
         let path = config.state_dir.join(LEASE_FILE_NAME);
         if let Err(e) = stored::write(&path, &lease).await {
@@ -272,6 +275,18 @@ impl Node {
             }
         }
         self.handle(Input::Saved(true));
+    }
+
+    /// Writes the voter's longest lease if its file is missing.
+    pub(crate) async fn restore_lease_file(&self) -> Result<(), OsError> {
+        let _lock = self.lease_file_lock.lock().await;
+        let file = self.config().state_dir.join(LEASE_FILE_NAME);
+        if self.core().voter().is_none() || file.exists() {
+            return Ok(());
+        }
+
+        let lease = self.core().longest_lease();
+        stored::write(&file, &lease).await.map_err(|e| OsError::for_file("write", &file, e))
     }
 
     fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, time: Duration) {

@@ -12,6 +12,7 @@ use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,
     RouterSettings,
 };
+use kube_vip_common::os_error::OsError;
 use kube_vip_config::{HolderChoice, TiebreakerChoice};
 use kube_vip_holds::{
     Agreement, Candidate, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
@@ -24,6 +25,7 @@ use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use log::warn;
 use smol::future::FutureExt;
+use smol::lock::Mutex;
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -42,6 +44,8 @@ pub(crate) struct Pair {
     /// The partner's last report on the current connection.
     theirs: RefCell<Option<PairReport>>,
     counts: RefCell<RouterCounts>,
+    /// Held while the file changes, so that an older agreement never replaces a newer one.
+    file_lock: Mutex<()>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -101,6 +105,7 @@ impl Pair {
             }
             let revised = self.revise(node, &partner);
             if revised.as_ref() != self.negotiator.borrow().saved() {
+                let _lock = self.file_lock.lock().await;
                 if revised.is_none() {
                     warn!(
                         "{partner} has gone on without this node, which takes no VIP alone any more"
@@ -116,6 +121,19 @@ impl Pair {
             runtime::sleep(shortest).await;
             changed.or(runtime::sleep(((now() - calm_since) / 8).min(longest))).await;
         }
+    }
+
+    pub(crate) fn has_agreement(&self) -> bool {
+        self.negotiator.borrow().saved().is_some()
+    }
+
+    /// Writes the agreement again, after its file was deleted.
+    pub(crate) async fn save_again(&self, node: &Context) -> Result<(), OsError> {
+        let _lock = self.file_lock.lock().await;
+        let Some(agreement) = self.negotiator.borrow().saved().cloned() else { return Ok(()) };
+
+        let file = node.config().state_dir.join(FILE_NAME);
+        stored::write(&file, &agreement).await.map_err(|e| OsError::for_file("write", &file, e))
     }
 
     /// For a node that stops: waits until its partner has the VIPs and an epoch in force. It needs

@@ -148,9 +148,6 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
             problems.push(problem);
         }
     };
-    if let Some(problem) = &config.file_problem {
-        add(Error, "config", explanation::describe_last_config(problem));
-    }
     if let Some(cluster) = node.cluster() {
         if let Some(exclusion) = find_exclusion(node) {
             add(Warning, "log", exclusion.describe(node.me.as_str()));

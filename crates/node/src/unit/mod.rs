@@ -18,7 +18,7 @@ use crate::core::address::{AddressInput, Stage};
 use crate::core::fitness::{Obstacle, Scope};
 use crate::unit::supervisor::{Supervisor, UnitAction, UnitInput};
 use crate::unit::systemctl::{COMMAND_TIMEOUT, WholeUnit};
-use kube_vip_config::{Config, Hooks, VipConfig};
+use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::capabilities::UserLogin;
 use kube_vip_sys::programs::ProgramError;
@@ -312,7 +312,7 @@ pub fn inspect_unit(unit: &str, user: Option<UserLogin>) -> Result<UnitFacts, Un
 }
 
 /// Kills the units that an earlier run left behind. Returns a line about each.
-pub fn kill_units(config: &Config) -> Vec<String> {
+pub fn kill_units<'a>(units: impl Iterator<Item = &'a String>) -> Vec<String> {
     let run_program = run_directly(None);
     let kill = |unit: &String| {
         let mut whole = WholeUnit::new(unit, &run_program);
@@ -326,7 +326,7 @@ pub fn kill_units(config: &Config) -> Vec<String> {
             Err(why) => format!("can't stop {unit}: {why}"),
         }
     };
-    config.units().map(kill).collect()
+    units.map(kill).collect()
 }
 
 /// Returns a runner for a command of the command line, which has no forwarder to start programs.

@@ -241,7 +241,8 @@ impl RaftStore {
     }
 }
 
-const STATE_FILE_NAME: &str = "agreed";
+/// The file in the state directory with the votes and the log.
+pub const STATE_FILE_NAME: &str = "agreed";
 
 /// The state that all clones of a [`RaftStore`] share.
 struct StoreInner {

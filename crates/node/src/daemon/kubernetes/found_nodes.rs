@@ -117,6 +117,13 @@ impl Daemon {
         Some(OwnLog { bootstrap, voters, next_voters, longest_lease })
     }
 
+    /// Wakes the thread, which then writes its files if they are missing.
+    pub(crate) fn save_found_nodes_again(&self) {
+        let Some(outbox) = self.kubernetes.registration.outbox.get() else { return };
+        let Some(log) = self.own_log() else { return };
+        outbox.push(NodesInput::Log(log));
+    }
+
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
     pub(crate) async fn leave_found_nodes(&self) {
         if let Some(outbox) = self.kubernetes.registration.outbox.get() {

@@ -196,6 +196,15 @@ impl Daemon {
         }
     }
 
+    /// Writes the copy of the list again, after it was deleted.
+    pub(crate) async fn save_services_again(&self) {
+        let copy = saved_list_path(&self.config());
+        let text = format_service_list(&self.kubernetes.service_addresses.borrow());
+        if !text.is_empty() && !copy.exists() {
+            let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
+        }
+    }
+
     /// Updates the obstacles of the addresses that are in use. That needs no keeper.
     fn set_service_obstacles(&self, newest: &ServiceAddresses) {
         for (address, known) in self.kubernetes.service_addresses.borrow_mut().iter_mut() {

@@ -1,0 +1,117 @@
+//! Keeps the state directory complete. If somebody deletes it, the running node still knows all that
+//! was in it.
+
+use super::Daemon;
+use crate::driver::LEASE_FILE_NAME;
+use crate::pair;
+use kube_vip_cluster::consensus::STATE_FILE_NAME;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_common::os_error::OsError;
+use kube_vip_config::SECRET_MARKER;
+use kube_vip_sys::file;
+use kube_vip_sys::runtime::{self, now};
+use log::warn;
+use std::error::Error;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How often to look for missing files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to log that they can't be written.
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+impl Daemon {
+    /// Writes all state files again whenever one is missing.
+    pub(super) async fn keep_state_files(self: Rc<Self>) {
+        let directory = self.config().state_dir.clone();
+        let had_directory = directory.is_dir();
+
+        self.mark_secret().await;
+        // The voter only writes this file when its lease changes. The loop reports errors.
+        let _ = self.node.restore_lease_file().await;
+
+        let missing = format!("files are missing in {}", directory.display());
+        let error_log = LogOnce::new(ERROR_LOG_INTERVAL, 1);
+        loop {
+            runtime::sleep_between(now() + CHECK_INTERVAL, now() + CHECK_INTERVAL * 6 / 5).await;
+
+            let is_deleted = had_directory && !directory.is_dir();
+            let lacks_file = self.needed_files().iter().any(|name| !directory.join(name).exists());
+            if !is_deleted && !lacks_file {
+                continue;
+            }
+
+            match self.write_state_files().await {
+                Ok(()) => warn!("{missing}: wrote them again"),
+                Err(why) if error_log.should_log(now(), ()) => warn!("{missing}: {why}"),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the files without which the next start would be slower or less safe.
+    fn needed_files(&self) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        if self.node.cluster().is_some() {
+            names.extend([STATE_FILE_NAME, LEASE_FILE_NAME]);
+        }
+        if self.node.pair.has_agreement() {
+            names.push(pair::FILE_NAME);
+        }
+        if self.has_own_secret() {
+            names.push(SECRET_MARKER);
+        }
+        names
+    }
+
+    async fn write_state_files(&self) -> Result<(), Box<dyn Error>> {
+        if let Some(cluster) = self.node.cluster() {
+            cluster.consensus.save_again().await?;
+        }
+
+        let directory = self.config().state_dir.clone();
+        let create = move || {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+            created.map_err(|e| OsError::for_file("create", &directory, e))
+        };
+        runtime::run_blocking(create).await??;
+
+        self.write_secret_marker().await?;
+        self.node.restore_lease_file().await?;
+        self.node.pair.save_again(&self.node).await?;
+        self.node.history.save_again();
+        #[cfg(feature = "kubernetes")]
+        {
+            self.save_found_nodes_again();
+            self.save_services_again().await;
+        }
+        Ok(())
+    }
+
+    /// Returns true if this node has a secret that doesn't come from Kubernetes.
+    fn has_own_secret(&self) -> bool {
+        let config = self.config();
+        !config.secrets.is_empty() && config.has_cluster() && config.voter_names().is_none()
+    }
+
+    /// If this node has a secret, makes sure that it never starts without one.
+    pub(super) async fn mark_secret(&self) {
+        if let Err(why) = self.write_secret_marker().await {
+            warn!("{why}. If this node loses its secret, it will start without one");
+        }
+    }
+
+    async fn write_secret_marker(&self) -> Result<(), Box<dyn Error>> {
+        let path = self.config().state_dir.join(SECRET_MARKER);
+        if !self.has_own_secret() || path.exists() {
+            return Ok(());
+        }
+
+        let write = move || {
+            file::replace_file(&path, &[]).map_err(|e| OsError::for_file("write", &path, e))
+        };
+        Ok(runtime::run_blocking(write).await??)
+    }
+}
