@@ -16,7 +16,8 @@ use lab::{
     isolated_with_users, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
-use std::net::IpAddr;
+use socket2::{Domain, Protocol, Socket, Type};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 /// Longer than a holder could go on without a vote, and than a failover.
@@ -198,6 +199,94 @@ fn a_pair_survives_each_power_cut_with_ipv6() {
 #[test]
 fn a_pair_survives_each_power_cut_with_a_lock_address() {
     isolated_for(secs(300), || survives_each_power_cut(false, IPV4_LOCK));
+}
+
+#[test]
+fn a_node_whose_state_was_deleted_while_it_ran_can_go_on_alone_after_a_boot() {
+    isolated_for(secs(300), || {
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
+        let state = pair.node(standby).state_dir();
+        std::fs::rename(&state, state.with_extension("deleted")).expect("moved");
+        pair.node(standby).wait_for_log("wrote them again", PATIENCE);
+        assert!(state.join("pair").exists());
+
+        pair.power_off(standby);
+        pair.power_off(holder);
+        pair.power_on(standby);
+        pair.wait_holder(standby);
+    });
+}
+
+#[test]
+fn one_of_a_pair_gets_a_new_address_and_the_other_one_reloads() {
+    isolated_for(secs(300), || {
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
+        let moved = pair.node(standby);
+        let (old, new) = (moved.host.ip4().to_string(), "10.99.0.77");
+        moved.stop(Signal::SIGTERM);
+        moved.host.sh(&format!("ip addr del {old}/24 dev eth0; ip addr add {new}/24 dev eth0"));
+        pair.add_routes(&moved.host);
+
+        let text = std::fs::read_to_string(moved.file()).expect("a file").replace(&old, new);
+        write_config(moved.id(), &text);
+        moved.restart();
+        pair.wait_status(standby, "reload");
+        pair.wait_status(holder, "not seen"); // it knows by now that it has no quorum
+        pair.node(holder).reload_with(|text| text.replace(&old, new)).expect("as advised");
+
+        for node in [holder, standby] {
+            pair.wait_status(node, "survives the loss of any one machine");
+        }
+        pair.power_off(holder);
+        pair.wait_holder(standby);
+        pair.watch.assert_one_holder();
+    });
+}
+
+/// The router forwards these packets with its own MAC address. They look like its replies to a
+/// partner of the highest rank.
+#[test]
+fn a_host_behind_the_router_can_not_silence_the_survivor() {
+    isolated_for(secs(300), || {
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, IPV4_LOCK) else {
+            return;
+        };
+        let outsider = Lab::separate_host("outsider");
+        pair.router.sh("echo 1 >/proc/sys/net/ipv4/ip_forward
+             ip link add eth1 type veth peer name eth0 netns outsider
+             ip addr add 10.98.0.1/24 dev eth1; ip link set eth1 up");
+        outsider.sh("ip addr add 10.98.0.2/24 dev eth0; ip link set eth0 up
+             ip route add default via 10.98.0.1");
+
+        let content = b"kvr\x01{\"asker\":1,\"sent_at\":1,\"rank\":{\"fitness\":999,\"tenure\":1}}";
+        let echo_reply = [&[0; 8][..], content].concat();
+        let (udp, icmp) = outsider.enter(|| {
+            let udp = UdpSocket::bind("0.0.0.0:53").expect("free");
+            let icmp = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect("root");
+            (udp, icmp)
+        });
+        let send_forgeries = || {
+            for target in [LOCK.parse().expect("an address"), pair.node(standby).host.ip4()] {
+                let target = SocketAddr::from((target, 9));
+                let _ = udp.send_to(content, target);
+                let _ = icmp.send_to(&echo_reply, &target.into());
+            }
+        };
+
+        pair.power_off(holder);
+        wait_until("the survivor has the VIP", secs(60), || {
+            send_forgeries();
+            pair.node(standby).has_vip()
+        });
+        never_within("it loses the VIP", A_WHILE * 2, || {
+            send_forgeries();
+            (!pair.node(standby).has_vip()).then_some(())
+        });
+    });
 }
 
 /// Linux drops the entry sooner.
@@ -800,10 +889,8 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
         pair.add_routes(&host);
         let replace = |text| lab::node::with_node(text, &id, &host);
-        let why = pair.node(standby).reload_with(replace).expect_err("it has no quorum");
-        assert!(why.contains("kube-vip node recover"), "{why}");
         pair.assert_stays(standby, || drop(run(pair.node(standby), &RECOVER)));
-        run(pair.node(standby), &["reload"]);
+        pair.node(standby).reload_with(replace).expect("applied");
         std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
         let file =
             write_config(&id, &std::fs::read_to_string(pair.node(standby).file()).expect("a file"));
