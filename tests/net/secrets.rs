@@ -343,10 +343,17 @@ fn one_command_on_each_machine_is_enough() {
         wait_until("the other holds", secs(20), || has(&hosts[1 - holder]) && !has(&hosts[holder]));
         assert!(!has(&hosts[2]));
         assert!(running[holder].wait_exit(secs(10)).success());
-        hosts[holder].sh(&format!("rm {}/kube-vip/secret", etc_of(&hosts[holder]).display()));
-        // It goes on with the secret that it has saved, and never without one.
+
+        // It never runs without its secret.
+        let secret_file = etc_of(&hosts[holder]).join("kube-vip/secret");
+        let moved = secret_file.with_extension("moved");
+        std::fs::rename(&secret_file, &moved).expect("writable");
+        let refused = started(&hosts[holder]);
+        assert!(!refused.wait_exit(secs(10)).success());
+        refused.wait_for_log("this node had a secret, and finds none now", secs(10));
+
+        std::fs::rename(&moved, &secret_file).expect("writable");
         running[holder] = started(&hosts[holder]);
-        running[holder].wait_for_log("this node had a secret, and finds none now", secs(10));
         running[1 - holder].signal(Signal::SIGTERM);
         wait_until("it holds again", secs(20), || has(&hosts[holder]));
         let (done, _, err) = run(&hosts[0], &["init", "--vip", "10.99.0.101", "--nodes", &peers]);
