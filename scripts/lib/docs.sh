@@ -63,18 +63,11 @@ links() {
     done
 }
 
-# Nobody reads more than this. To add something, replace something.
-length() {
-    local words limit=14000
-    words=$(cat README.md docs/*.md | LC_ALL=C.UTF-8 wc -w)
-    ((words <= limit)) || echo "README.md and docs/ have $words words, and the limit is $limit"
-}
-
 started=$SECONDS
 KUBE_VIP_BIN=$(realpath "${KUBE_VIP_BIN:-${CARGO_TARGET_DIR:-target}/debug/kube-vip}")
 [[ -x $KUBE_VIP_BIN ]] || die "$KUBE_VIP_BIN doesn't exist" 'build it with cargo build, or set $KUBE_VIP_BIN to another program'
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-problems=$(commands; keys; files; configurations; links; length)
+problems=$(commands; keys; files; configurations; links)
 [[ ! $problems ]] || die 'the documentation is wrong' "$problems"
 printf '%s%d pages are correct%s (%d s)\n' "$green" "${#pages[@]}" "$plain" $((SECONDS - started))
