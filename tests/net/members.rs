@@ -314,3 +314,50 @@ fn a_reload_corrects_the_list_of_a_node_that_has_no_log() {
         wait_until("it has a vote", CHANGE, || wrong.wait_status().voters.len() == 3);
     });
 }
+
+/// The list of members has the same names as before, so no Raft log shows the replacements.
+#[test]
+fn two_replaced_machines_are_no_quorum_when_they_return() {
+    isolated_for(secs(300), || {
+        let lab = Lab::new();
+        let mut cluster = Cluster::start(&lab, 3);
+        cluster.wait_settled();
+        let old = cluster.nodes.split_off(1);
+        let kept = &cluster.nodes[0];
+        let old_text = std::fs::read_to_string(kept.file()).expect("a file");
+        for node in &old {
+            assert!(node.stop(Signal::SIGTERM).success());
+            lab::sh(&format!("mv {0} {0}.old", node.state_dir().display()));
+        }
+
+        let hosts = [lab.host("m2"), lab.host("m3")];
+        edit_all([kept], |text| with_node(with_node(text, "n2", &hosts[0]), "n3", &hosts[1]));
+        let new = [join(&hosts[0], "n2", kept), join(&hosts[1], "n3", kept)];
+        kept.wait_status_says("survives the loss of any one machine");
+
+        // All hosts of the lab share /run and /var/lib.
+        let start_old = |node: &Node| {
+            let text = format!("{old_text}stateDir: {}.old\n", node.state_dir().display());
+            let mut command = lab::node::kube_vip();
+            command.args(["start", "-c"]).arg(write_config(&format!("old-{}", node.id()), &text));
+            let mut shell = std::process::Command::new("sh");
+            shell.args([
+                "-c",
+                "mount -n -t tmpfs -o mode=755 tmpfs /run/kube-vip; exec \"$@\"",
+                "sh",
+            ]);
+            shell.arg(command.get_program()).args(command.get_args());
+            node.host.spawn(&format!("old-{}", node.id()), &shell)
+        };
+        let returned: Vec<_> = old.iter().map(start_old).collect();
+        for program in &returned {
+            program.wait_for_log("n1 has gone on without this node", CHANGE);
+        }
+
+        // Not even a probe would stop them now.
+        for node in new.iter().chain([kept]) {
+            node.host.detach();
+        }
+        never_within("they take the VIP", secs(20), || old.iter().any(Node::has_vip).then_some(()));
+    });
+}

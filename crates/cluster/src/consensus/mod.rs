@@ -27,6 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
+pub use store::RemovalEvidence;
 pub use store::STATE_FILE_NAME;
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
@@ -41,6 +42,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
+use store::Removal;
 
 /// How long to wait until a quorum has confirmed a command. It may still be executed later.
 const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -143,16 +145,30 @@ impl Consensus {
         if saved.log.is_empty() { saved.met_log_of.clone() } else { None }
     }
 
-    /// Records that the file of a node doesn't list this one. It got its list of members in `term`.
+    /// Records that a node has refused this one, because its file doesn't list it at this address.
     ///
-    /// If that is newer than this node's whole log, the cluster has gone on without this node, and
-    /// will never send it the entry that says so.
-    pub fn record_exclusion(&self, node: &NodeId, term: u64) {
+    /// That alone may be a mistake in one file. With the `evidence`, the cluster has gone on without
+    /// this node, and will never send it an entry that says so.
+    pub fn record_exclusion(&self, node: &NodeId, evidence: RemovalEvidence) {
+        if let RemovalEvidence::NewerList { term } = evidence
+            && !validate::is_valid_term(term)
+        {
+            return;
+        }
+
         let store = &self.client.store;
-        let is_news = self.removed_by().is_none() && store.saved().ends_before(term);
-        if is_news && validate::is_valid_term(term) {
+        if self.removed_by().is_none() && store.saved().is_convincing(evidence) {
             warn!("{node} has gone on without this node, which holds no VIP any more");
-            store.record_removal(store::Removal { told_by: node.clone(), term });
+            store.set_removal(Some(Removal { told_by: node.clone(), evidence }));
+        }
+    }
+
+    /// Records that a node has accepted this one. That refutes what it has said about a namesake.
+    pub fn record_acceptance(&self, node: &NodeId) {
+        let refuted = Removal { told_by: node.clone(), evidence: RemovalEvidence::Namesake };
+        let store = &self.client.store;
+        if store.saved().removal == Some(refuted) {
+            store.set_removal(None);
         }
     }
 

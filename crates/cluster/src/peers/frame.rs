@@ -59,6 +59,8 @@ pub struct Refusal {
     pub why: String,
     /// Its file doesn't list the caller, or not at its address.
     pub is_excluded: bool,
+    /// It is connected to another machine that has the caller's name.
+    pub is_replaced: bool,
     /// It has a Raft log.
     pub has_log: bool,
     /// The Raft term in which its list of members was written. `None` for the first list, and if it

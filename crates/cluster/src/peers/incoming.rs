@@ -109,7 +109,9 @@ async fn greet_caller<S: PeerStream>(
 
     if let Err(why) = check_hello(&hello, from, &settings, !has_log) {
         let is_meant = hello.called_id == settings.me;
+        let has_namesake = network.is_in_contact_with(&hello.id);
         let refusal = FrameBody::Refused(Refusal {
+            is_replaced: is_meant && !is_listed && has_namesake,
             why: why.to_string(),
             is_excluded: why.is_exclusion(),
             has_log,

@@ -202,6 +202,14 @@ impl PeerNetwork {
         self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view(self)).collect()
     }
 
+    /// Returns true if the peer has a connection, and something has just arrived from it.
+    pub(super) fn is_in_contact_with(&self, id: &NodeId) -> bool {
+        // A voter sends five heartbeats in the time of one request.
+        let recently = runtime::now() - self.request_timeout() / 2;
+        let Some(peer) = self.find_peer(id) else { return false };
+        peer.connection().is_some() && peer.last_contact() > Some(recently)
+    }
+
     pub(super) fn find_peer(&self, id: &NodeId) -> Option<Rc<RemotePeer>> {
         self.find_peer_by(|member| member.id == *id)
     }
@@ -256,14 +264,8 @@ impl ConsensusTransport for PeerNetwork {
     }
 
     fn is_running(&self, id: &NodeId) -> bool {
-        // A voter sends five heartbeats in the time of one request.
-        let recently = runtime::now() - self.request_timeout() / 2;
-        let Some(peer) = self.find_peer(id) else { return false };
-        let view = peer.view(self);
-
-        let is_refusing = view.refuses && !peer.is_silent.get();
-        let is_connected = view.problem.is_none() && view.last_contact > Some(recently);
-        is_refusing || is_connected
+        let is_refusing = |peer: Rc<RemotePeer>| peer.view(self).refuses && !peer.is_silent.get();
+        self.is_in_contact_with(id) || self.find_peer(id).is_some_and(is_refusing)
     }
 
     fn may_be_refused(&self) -> bool {

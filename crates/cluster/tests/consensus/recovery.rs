@@ -2,6 +2,7 @@
 //! themselves, and what needs `kube-vip node recover`.
 
 use crate::world::{World, hand_over, id, ids};
+use kube_vip_cluster::consensus::RemovalEvidence;
 use kube_vip_sys::runtime;
 use std::time::Duration;
 
@@ -237,7 +238,9 @@ fn the_old_partner_of_a_node_that_has_recovered_without_a_log_rejoins() {
 /// Tells a member that the file of a doesn't list it, as a refused connection does.
 fn exclude(world: &mut World, name: &str, term: u64) {
     let agree = world.agree(name);
-    world.on(&id(name), async move { agree.record_exclusion(&id("a"), term) });
+    world.on(&id(name), async move {
+        agree.record_exclusion(&id("a"), RemovalEvidence::NewerList { term })
+    });
     world.run(Duration::from_secs(1));
 }
 

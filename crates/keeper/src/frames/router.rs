@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn only_a_whole_echo_reply_from_the_router_to_the_lock_counts() {
-        let echo = Echo { asker: 1, sent_at: Default::default(), rank: None };
+        let echo = Echo::for_test(1, Default::default());
         let (ipv4, ipv6) = (IpAddr::from([10, 0, 0, 9]), link_local_lock(1));
         for (address, offset, byte, what) in [
             (ipv4, 14, 0x46, "options"),

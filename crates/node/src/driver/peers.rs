@@ -7,7 +7,7 @@ use crate::report::peers::update_reports;
 use crate::{Node, drill, pair, report, settings};
 use kube_vip_cluster::consensus::{
     Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, LOST_VOTER_TIMEOUT,
-    StorageError,
+    RemovalEvidence, StorageError,
 };
 use kube_vip_cluster::peers::{
     MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
@@ -113,6 +113,17 @@ async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
     }
 }
 
+/// Returns what a refusal says about a removal of this node.
+fn find_evidence(refusal: &Refusal) -> Option<RemovalEvidence> {
+    if !refusal.is_excluded {
+        return None;
+    }
+    if refusal.is_replaced {
+        return Some(RemovalEvidence::Namesake);
+    }
+    refusal.members_term.map(|term| RemovalEvidence::NewerList { term })
+}
+
 /// Handles what the peers send. Once the node has ended, that is ignored.
 struct Handler(Weak<Node>);
 
@@ -125,6 +136,11 @@ impl PeerHandler for Handler {
             }
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
+                if event == PeerEvent::Connected
+                    && let Some(cluster) = node.cluster()
+                {
+                    cluster.consensus.record_acceptance(peer);
+                }
                 node.handle(Input::Peer(peer.clone(), event));
                 node.pair.on_connection_changed();
                 node.history.share(&node, peer);
@@ -142,11 +158,10 @@ impl PeerHandler for Handler {
         if refusal.has_log {
             self.on_log_met(peer);
         }
-        if refusal.is_excluded
-            && let Some(term) = refusal.members_term
+        if let Some(evidence) = find_evidence(refusal)
             && let Some(cluster) = node.cluster()
         {
-            cluster.consensus.record_exclusion(peer, term);
+            cluster.consensus.record_exclusion(peer, evidence);
         }
         node.notify_change();
     }

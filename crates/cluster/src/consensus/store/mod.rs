@@ -11,7 +11,7 @@ mod state_dir;
 
 pub use raft_storage::Raft;
 pub(crate) use saved_state::RETAINED_LOG_ENTRIES;
-pub use saved_state::{AppliedState, Removal, SavedRaftState};
+pub use saved_state::{AppliedState, Removal, RemovalEvidence, SavedRaftState};
 
 use super::cluster_state::entry_id;
 use super::runtime::AsyncMutex;
@@ -116,8 +116,8 @@ impl RaftStore {
     }
 
     /// Sets [`SavedRaftState::removal`] at once, and starts writing it.
-    pub(crate) fn record_removal(&self, removal: Removal) {
-        drop(self.0.change(|saved| saved.removal = Some(removal)));
+    pub(crate) fn set_removal(&self, removal: Option<Removal>) {
+        drop(self.0.change(|saved| saved.removal = removal));
     }
 
     /// Makes the log one of this bootstrap: by continuing it alone, or by deleting it.

@@ -115,13 +115,21 @@ pub struct SavedRaftState {
     pub removal: Option<Removal>,
 }
 
-/// A node has refused this one because its file doesn't list it, and had a list of members that was
-/// newer than this node's whole log.
+/// Another node has refused this one, and has shown that the cluster goes on without it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Removal {
     pub told_by: NodeId,
-    /// The term in which that list was written.
-    pub term: u64,
+    pub evidence: RemovalEvidence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RemovalEvidence {
+    /// That node has got its list of members in this term, after the end of this node's log. It counts
+    /// until the log has got as far, which only happens to a member.
+    NewerList { term: u64 },
+    /// That node is connected to another machine with this node's name. No log shows that, so it counts
+    /// until that node accepts this one again.
+    Namesake,
 }
 
 /// The result of all log entries up to a committed one. Members that lack many entries get this as
@@ -180,15 +188,18 @@ impl SavedRaftState {
         *self = Self { bootstrap: self.bootstrap, ..Self::new(self.node.clone()) };
     }
 
-    /// Returns true if the log ends before this term.
-    pub(crate) fn ends_before(&self, term: u64) -> bool {
-        self.log.last().is_some_and(|last| last.leader_id.term < term)
+    /// Returns true unless this node's log has overtaken the evidence.
+    pub(crate) fn is_convincing(&self, evidence: RemovalEvidence) -> bool {
+        let Some(last) = self.log.last() else { return false };
+        match evidence {
+            RemovalEvidence::NewerList { term } => last.leader_id.term < term,
+            RemovalEvidence::Namesake => true,
+        }
     }
 
-    /// Returns the removal of this node, until its log has got as far. That only happens if it is a
-    /// member after all, or again.
+    /// Returns the removal of this node, while it counts.
     pub(crate) fn current_removal(&self) -> Option<&Removal> {
-        self.removal.as_ref().filter(|removal| self.ends_before(removal.term))
+        self.removal.as_ref().filter(|removal| self.is_convincing(removal.evidence))
     }
 
     /// Returns the entries that may not be committed yet.
@@ -248,7 +259,10 @@ impl SavedRaftState {
 
     /// Does the same for `voters` that are no quorum, whatever the absent nodes have agreed on.
     pub(crate) fn go_on_with(&mut self, voters: &BTreeSet<NodeId>) {
-        let removal_term = self.removal.as_ref().map_or(0, |removal| removal.term);
+        let removal_term = match self.removal.take().map(|removal| removal.evidence) {
+            Some(RemovalEvidence::NewerList { term }) => term,
+            Some(RemovalEvidence::Namesake) | None => 0,
+        };
         self.continue_in_term(voters, self.term().max(removal_term) + RECOVERY_TERM_GAP);
         self.caught_up = true;
     }
