@@ -204,6 +204,7 @@ fn a_write_for_a_test_restarts_the_wait() {
     for seed in 0..10 {
         let (mut world, holder, standby) = pair(seed);
         world.cut_between(0, 1);
+        world.router.hides_partner = true;
         for _ in 0..1000 {
             world.run_for(MS);
             if world.router.entries.get(&LOCK) == Some(&holder) {
@@ -320,7 +321,7 @@ fn a_later_list_with_the_same_voters_stops_no_failover() {
 #[test]
 fn a_node_is_only_left_behind_until_that_voter_has_its_list() {
     let mut world = World::new(0, 3, 3);
-    world.set_members(2, recovered(&[2]));
+    world.set_members(2, members(0, 0, &[&[2]]));
     world.set_offer(0, FIRST, Some(FIT));
     for node in 0..3 {
         world.start(node);

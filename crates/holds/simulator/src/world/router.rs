@@ -15,6 +15,8 @@ pub struct RouterHost {
     pub cables: [Cable; 2],
     /// It answers whoever asks.
     pub is_mirror: bool,
+    /// The replies that would reach the other machine are lost, so neither hears its partner.
+    pub hides_partner: bool,
     pub writes: u64,
     pub pings: u64,
     /// The replies in a test that have reached each machine.
@@ -63,6 +65,9 @@ impl World {
         self.router.pings += 1;
         let named = self.router.entries.get(&lock).copied();
         let to = if self.router.is_mirror { Some(from) } else { named };
+        if self.router.hides_partner && to != Some(from) {
+            return;
+        }
         match to.filter(|to| !self.random.percent(self.router.cables[*to].loss[1])) {
             Some(to) if echo.rank.is_none() => self.router.test_replies[to] += 1,
             Some(to) => {
