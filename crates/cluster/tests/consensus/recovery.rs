@@ -185,15 +185,15 @@ fn pair_that_grows_after_a_lost_disk() -> World {
 #[test]
 fn empty_nodes_that_have_met_a_log_never_bootstrap() {
     let mut world = pair_that_grows_after_a_lost_disk();
-    world.cut("a");
-    world.kill("bc");
+    world.kill("abc");
     world.wipe("c");
     world.start("bc", "abc");
     world.run(Duration::from_secs(60));
     assert_eq!([world.members("b"), world.members("c")], ["", ""], "a second cluster");
     assert_eq!(world.agree("b").awaited_log(), Some(id("a")));
 
-    world.cut("");
+    world.start("a", "abc");
+    world.run(Duration::from_secs(10));
     assert!(recover(&mut world, "b").unwrap_err().starts_with("a has a newer log"));
     recover(&mut world, "a").unwrap();
     agree_on(&mut world, "abc", "abc");
