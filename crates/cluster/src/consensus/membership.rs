@@ -2,7 +2,7 @@
 
 use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{Consensus, run_to_completion};
-use super::recovery::{RecoveryAction, must_yield};
+use super::recovery::{RecoveryAction, find_log_to_copy};
 use super::store::Raft;
 use super::types::{
     ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId, StoredMembership,
@@ -71,6 +71,8 @@ impl Consensus {
                 self.bootstrap_cluster().await;
                 interval = (interval * 5 / 4).min(BUSY_MEMBERSHIP_INTERVAL);
                 interval
+            } else if self.is_alone_among_listed_nodes() {
+                self.join_listed_nodes(&mut history).await
             } else {
                 self.apply_next_change(&mut history).await
             };
@@ -133,6 +135,41 @@ impl Consensus {
         }
     }
 
+    /// Returns true if this node is the only voter, although its file lists others.
+    fn is_alone_among_listed_nodes(&self) -> bool {
+        let configured = self.client.configured.borrow();
+        let is_only_voter = self.client.store.members().voters().iter().eq([&self.client.me]);
+        is_only_voter && configured.voter_choice.is_none() && configured.ids.len() > 1
+    }
+
+    /// Adds the other nodes to this node's list, or copies their log. Returns when to check again.
+    async fn join_listed_nodes(&self, history: &mut Option<MembershipHistory>) -> Duration {
+        if self.raft_status().leading_term() > 0 {
+            return self.apply_next_change(history).await;
+        }
+
+        // The leader of another log may have deposed this node, and can't replace its entries.
+        self.gives_up_own_log(&self.query_members().await);
+        BUSY_MEMBERSHIP_INTERVAL
+    }
+
+    /// Discards this node's log if that of another node takes precedence. Returns true then.
+    fn gives_up_own_log(&self, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
+        if !self.is_alone_among_listed_nodes() {
+            return false;
+        }
+        let has_recovered = self.client.store.saved().has_recovered;
+        let Some(other) = find_log_to_copy(&self.client.me, has_recovered, answers) else {
+            return false;
+        };
+
+        warn!(
+            "this node has been a cluster of its own, and {other} has another Raft log. This node copies that, and forgets its own cordons and handovers"
+        );
+        self.restart(RecoveryAction::CopyFromOthers);
+        true
+    }
+
     /// Makes the next change to the list, if this node is the leader. Returns when to check again.
     async fn apply_next_change(&self, history: &mut Option<MembershipHistory>) -> Duration {
         let leading_term = self.raft_status().leading_term();
@@ -156,11 +193,7 @@ impl Consensus {
             (history.list, history.since) = (stored.clone(), now());
         }
         let answers = self.query_members().await;
-        if configured.voter_choice.is_none() && must_yield(&self.client.me, &answers) {
-            warn!(
-                "both nodes have gone on alone. This one copies the other's decisions, and forgets its own"
-            );
-            self.restart(RecoveryAction::CopyFromOthers);
+        if self.gives_up_own_log(&answers) {
             return BUSY_MEMBERSHIP_INTERVAL;
         }
         let mut lost = BTreeSet::new();

@@ -17,7 +17,8 @@ const MAX_CHOSEN_VOTERS: usize = 5;
 ///
 /// That is the case if
 /// - a quorum of the bootstrap nodes answered (including `me`),
-/// - no node that answered has a log, or has ever met a node with one,
+/// - no node that answered has a log,
+/// - none of them has met a node with a log that may still exist,
 /// - all have the same bootstrap nodes in their configuration, and
 /// - `me` has the lowest id of them.
 pub(crate) fn is_bootstrap_node(
@@ -29,8 +30,16 @@ pub(crate) fn is_bootstrap_node(
     let own = answers.get(me).map(MemberInfo::accepted_voters);
     let mut answering = answers.iter().filter(|(id, _)| bootstrap_nodes.contains(*id));
     let quorum = answering.clone().count() * 2 > bootstrap_nodes.len();
+
+    // Any silent node may have a copy of that log.
+    let have_all_answered = bootstrap_nodes.iter().all(|id| answers.contains_key(id));
+    let is_gone = |owner: &NodeId| have_all_answered && answers.contains_key(owner);
+    let may_log_exist =
+        answers.values().filter_map(|info| info.awaited_log.as_ref()).any(|owner| !is_gone(owner));
+
     quorum
-        && answers.values().all(|info| info.last_entry.is_none() && !info.awaits_log)
+        && answers.values().all(|info| info.last_entry.is_none())
+        && !may_log_exist
         && answering.clone().all(|(_, info)| Some(info.accepted_voters()) == own)
         && answering.next().is_some_and(|(id, _)| id == me)
 }
@@ -273,9 +282,9 @@ mod tests {
     /// state.
     fn answers(all: &[(&str, &str)]) -> BTreeMap<NodeId, MemberInfo> {
         let info = |id, configured| MemberInfo {
-            is_sole_voter: false,
+            voters: BTreeSet::new(),
             is_leaving: false,
-            awaits_log: false,
+            awaited_log: None,
             longest_lease: Duration::ZERO,
             caught_up: id != "x",
             has_leader: true,
@@ -488,9 +497,9 @@ mod tests {
             };
             let last = |empty: bool| (!empty).then(|| entry.clone());
             let info = |empty, configured| MemberInfo {
-                is_sole_voter: false,
+                voters: BTreeSet::new(),
                 is_leaving: false,
-                awaits_log: false,
+                awaited_log: None,
                 longest_lease: Duration::ZERO,
                 caught_up: true,
                 has_leader: false,

@@ -126,8 +126,8 @@ impl Consensus {
         if may_use { client.store.members() } else { Members::default() }
     }
 
-    /// Records that a listed node has a log. If this node has none, it never bootstraps from now on:
-    /// that node may go on as a cluster without it, even while it is silent.
+    /// Records that a listed node has a log. If this node has none, it doesn't bootstrap while that
+    /// log may exist: its node may go on as a cluster, even while it is silent.
     ///
     /// Nodes that find each other through Kubernetes have a rule of their own.
     pub fn record_log_met(&self, node: &NodeId) {

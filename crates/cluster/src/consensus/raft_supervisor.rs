@@ -319,11 +319,11 @@ impl Consensus {
         let bootstrap_nodes =
             configured.voter_choice.as_ref().map(|choice| choice.bootstrap_nodes.clone());
         MemberInfo {
-            is_sole_voter: self.client.store.members().has_quorum(|id| *id == self.client.me),
+            voters: store.members().voters(),
             is_leaving: self.is_leaving.get(),
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),
-            awaits_log: self.awaited_log().is_some(),
+            awaited_log: self.awaited_log(),
             last_entry: store.saved().log.last().cloned(),
             configured_fingerprint: node_set_fingerprint(configured.ids.clone()),
             bootstrap_nodes_fingerprint: bootstrap_nodes.map(node_set_fingerprint),

@@ -121,13 +121,34 @@ fn plan_without_quorum(
     Ok(RecoveryAction::GoOnWithout { off: off.collect(), voters })
 }
 
-/// Returns true if both nodes of a pair have gone on alone, and this one did so first. Raft can't
-/// join their logs, so this one has to copy the other's.
-pub(crate) fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
+/// Returns a listed node whose log `me` has to copy, if `me` is the only voter of its own. Raft can't
+/// join two logs, and `me` could take VIPs without asking anybody.
+///
+/// `has_recovered`: an administrator has told `me` to go on without other voters.
+pub(crate) fn find_log_to_copy<'a>(
+    me: &NodeId,
+    has_recovered: bool,
+    answers: &'a BTreeMap<NodeId, MemberInfo>,
+) -> Option<&'a NodeId> {
+    let own = answers.get(me).filter(|own| own.voters.iter().eq([me]))?;
     let writer = |info: &MemberInfo| info.last_entry.as_ref().map(|entry| entry.leader_id.clone());
-    answers.get(me).filter(|own| own.is_sole_voter).is_some_and(|own| {
-        answers.values().any(|other| other.is_sole_voter && writer(other) > writer(own))
-    })
+
+    let takes_precedence = |id: &NodeId, other: &MemberInfo| {
+        if other.voters.is_empty() || other.voters == own.voters {
+            return false;
+        }
+        // Both are alone. The newer log stays.
+        if other.voters.iter().eq([id]) {
+            return writer(other) > writer(own);
+        }
+        // Either `me` has left that node behind, or its state is from before they were a cluster.
+        if other.voters.contains(me) {
+            return !has_recovered;
+        }
+        // `me` once ran alone, and is being added to a cluster that works.
+        other.has_leader
+    };
+    answers.iter().find(|(id, other)| takes_precedence(id, other)).map(|(id, _)| id)
 }
 
 /// Returns true if every quorum of `configured` has a node in common with every quorum of the
@@ -258,9 +279,9 @@ mod tests {
         };
         let info = |has_leader, at, configured| MemberInfo {
             longest_lease: Duration::ZERO,
-            is_sole_voter: false,
+            voters: BTreeSet::new(),
             is_leaving: false,
-            awaits_log: false,
+            awaited_log: None,
             caught_up: true,
             has_leader,
             last_entry: last(at),

@@ -231,16 +231,16 @@ pub struct NodeReport {
 /// What a node reports about itself while the list of members is created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// It is the only voter in its list.
-    pub is_sole_voter: bool,
+    /// The voters in its list. Empty until its log has caught up.
+    pub voters: BTreeSet<NodeId>,
     /// It is about to stop, and wants no vote.
     pub is_leaving: bool,
     /// Its log has contained all committed entries at least once.
     pub caught_up: bool,
     /// It follows a leader, or is one that a quorum follows.
     pub has_leader: bool,
-    /// It has no log, but has met a node with one.
-    pub awaits_log: bool,
+    /// It has no log, but has met this node with one.
+    pub awaited_log: Option<NodeId>,
     /// The last entry in its log, if it has any.
     pub last_entry: Option<LogId>,
     /// Fingerprint of the node ids in its configuration.

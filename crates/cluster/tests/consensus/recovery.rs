@@ -208,21 +208,77 @@ fn recover_goes_on_if_the_only_log_is_gone_for_good() {
 }
 
 #[test]
-fn recover_starts_a_log_if_all_nodes_run_and_none_has_one() {
+fn nodes_bootstrap_again_if_all_answer_and_none_has_a_log() {
     let mut world = pair_that_grows_after_a_lost_disk();
     world.kill("a");
     world.wipe("a");
     world.start("a", "abc");
+    agree_on(&mut world, "abc", "abc");
+}
+
+#[test]
+fn recover_starts_a_log_if_the_awaited_node_is_no_longer_listed() {
+    let mut world = pair_that_grows_after_a_lost_disk();
+    world.kill("a");
+    configure(&world, "bc", "bc");
     world.run(Duration::from_secs(60));
     assert_eq!(world.leader(), None);
 
     recover(&mut world, "b").unwrap();
-    agree_on(&mut world, "abc", "abc");
+    agree_on(&mut world, "bc", "bc");
+}
+
+/// Lets a node be a cluster of its own for a while, and ends it.
+fn run_alone(world: &mut World, name: &str) {
+    world.start(name, name);
+    world.until_members(name, name);
+    world.kill(name);
+}
+
+#[test]
+fn a_node_that_once_ran_alone_is_added_to_a_cluster() {
+    // The first term of a log is random, so either log may have the higher one.
+    for seed in 0..8 {
+        let mut world = World::new();
+        world.seed = seed * 100;
+        run_alone(&mut world, "c");
+        world.start("ab", "ab");
+        agree_on(&mut world, "ab", "ab");
+        let decisions = world.agree("a").state();
+
+        configure(&world, "ab", "abc");
+        world.start("c", "abc");
+        world.until_members("abc", "abc");
+        assert_eq!(world.agree("c").state(), decisions);
+    }
+}
+
+#[test]
+fn a_node_that_once_ran_alone_replaces_one_with_its_name() {
+    let mut world = begin("ab");
+    world.kill("b");
+    world.wipe("b");
+    world.cut("a");
+    run_alone(&mut world, "b");
+    world.run(Duration::from_secs(20));
+    world.cut("");
+
+    world.start("b", "ab");
+    world.until("both have one log", |w| w.agree("a").members() == w.agree("b").members());
+    agree_on(&mut world, "ab", "ab");
 }
 
 #[test]
 fn the_old_partner_of_a_node_that_has_recovered_without_a_log_rejoins() {
     let mut world = begin("ab");
+    // An earlier recovery has made the old log long.
+    world.kill("a");
+    recover(&mut world, "b").unwrap();
+    world.start("a", "ab");
+    agree_on(&mut world, "ab", "ab");
+
+    // The new log takes its term from the real clock.
+    std::thread::sleep(Duration::from_secs(1));
     world.kill("ab");
     world.wipe("a");
     world.start("a", "ab");
@@ -283,7 +339,7 @@ fn a_mistake_in_one_file_removes_no_member() {
 
 /// An overlay root has kept the state of a's time as the only node.
 #[test]
-fn recover_repairs_a_state_from_before_the_cluster_has_grown() {
+fn a_state_from_before_the_cluster_has_grown_is_replaced() {
     let mut world = begin("a");
     let file = world.state_dir(&id("a")).join("agreed");
     let old_state = std::fs::read(&file).unwrap();
@@ -294,9 +350,5 @@ fn recover_repairs_a_state_from_before_the_cluster_has_grown() {
     world.kill("a");
     std::fs::write(&file, old_state).unwrap();
     world.start("a", "abc");
-    world.run(Duration::from_secs(70));
-    if world.members("a") != "abc" {
-        recover(&mut world, "a").unwrap();
-    }
     agree_on(&mut world, "abc", "abc");
 }

@@ -224,7 +224,8 @@ pub struct World {
     /// Nodes that find each other are told their own voters, as Kubernetes would do.
     pub publishes_voters: bool,
     pub dir: Temp,
-    seed: u64,
+    /// Each start of a member takes the next number for its random numbers.
+    pub seed: u64,
 }
 
 impl World {

@@ -123,7 +123,7 @@ pub(crate) struct CoreSettings {
 struct DuplicateNode {
     mac: MacAddress,
     until: Instant,
-    /// It has also claimed a VIP that this node holds.
+    /// It has also defended a VIP that this node holds.
     holds_too: bool,
 }
 
@@ -492,18 +492,14 @@ impl Core {
         if !is_held {
             return;
         }
-        match (report, self.rests_on_router()) {
-            (KeeperReport::Rival(rival), true) => {
-                self.tell_address(address, AddressInput::GiveWay(rival), now);
-            }
-            // On the router alone, this node would lose the VIP for good to a device that answers
-            // ARP for all addresses. A real duplicate is a rival, too.
-            (KeeperReport::Conflict { mac }, false) => {
-                if let Some(duplicate) = self.duplicate.filter(|duplicate| duplicate.mac == mac) {
-                    self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
-                }
-            }
-            _ => {}
+        // A mere claim proves nothing: some devices answer ARP for all addresses.
+        let KeeperReport::Rival(rival) = report else { return };
+
+        if self.rests_on_router() {
+            self.tell_address(address, AddressInput::GiveWay(rival), now);
+        }
+        if let Some(duplicate) = self.duplicate.filter(|duplicate| duplicate.mac == rival.mac) {
+            self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
         }
     }
 

@@ -411,9 +411,10 @@ fn a_node_with_a_duplicate_does_not_count_on_its_own_vote() {
     scene.tell(other, link(1, false)).tell(absent, link(1, false));
     scene.tell(absent, Input::Members(Members::default()));
     scene.tell(holder, Input::NodeAddressConflict(HOST));
-    scene.tell(holder, report(ip(1), KeeperReport::Conflict { mac: [4; 6] }));
-    assert_eq!(scene.after(2000).holder(1), Some(holder), "it keeps what it has");
     scene.tell(holder, report(ip(1), KeeperReport::Conflict { mac: HOST }));
+    scene.tell(holder, report(ip(1), KeeperReport::Rival(Rival { mac: [4; 6], goes_first: true })));
+    assert_eq!(scene.after(2000).holder(1), Some(holder), "it keeps what it has");
+    scene.tell(holder, rival(true));
     assert_eq!(scene.after(27_000).holder(1), None, "the twin has the VIP too");
     assert_eq!(scene.after(4000).holder(1), Some(holder), "the twin is gone");
     scene.tell(holder, Input::NodeAddressConflict(HOST)).tell(holder, link(1, false)).after(1);

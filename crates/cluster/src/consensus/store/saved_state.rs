@@ -111,6 +111,8 @@ pub struct SavedRaftState {
     pub applied: AppliedState,
     /// A listed node that had a log while this one had none. This node never bootstraps then.
     pub met_log_of: Option<NodeId>,
+    /// `node recover` has made this node go on without other voters, now or earlier.
+    pub has_recovered: bool,
     /// See [`Self::current_removal`].
     pub removal: Option<Removal>,
 }
@@ -179,6 +181,7 @@ impl SavedRaftState {
             log: RaftLog::default(),
             applied: AppliedState::default(),
             met_log_of: None,
+            has_recovered: false,
             removal: None,
         }
     }
@@ -254,7 +257,7 @@ impl SavedRaftState {
     /// Replaces the log by its result, committed or not, with these members. It then counts as
     /// newer than the logs of all other nodes.
     pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>) {
-        self.continue_in_term(members, self.term() + 1);
+        self.continue_at(members, self.term() + 1, self.index_after_gap());
     }
 
     /// Does the same for `voters` that are no quorum, whatever the absent nodes have agreed on.
@@ -263,17 +266,26 @@ impl SavedRaftState {
             Some(RemovalEvidence::NewerList { term }) => term,
             Some(RemovalEvidence::Namesake) | None => 0,
         };
-        self.continue_in_term(voters, self.term().max(removal_term) + RECOVERY_TERM_GAP);
+        let term = self.term().max(removal_term) + RECOVERY_TERM_GAP;
+
+        // A node that never had the whole log can't know its length. Terms come from the clock, and
+        // grow faster than any log.
+        let least_index = if self.caught_up { 0 } else { term };
+        self.continue_at(voters, term, self.index_after_gap().max(least_index));
         self.caught_up = true;
+        self.has_recovered = true;
+    }
+
+    fn index_after_gap(&self) -> u64 {
+        self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP)
     }
 
     fn term(&self) -> u64 {
         self.vote.as_ref().map_or(0, |vote| vote.leader_id.term)
     }
 
-    fn continue_in_term(&mut self, members: &BTreeSet<NodeId>, term: u64) {
+    fn continue_at(&mut self, members: &BTreeSet<NodeId>, term: u64, index: u64) {
         let vote = Vote::new(term, self.node.clone());
-        let index = self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP);
         let last = LogId { leader_id: vote.leader_id.clone(), index };
         let members = StoredMembership::new(Some(last.clone()), membership_of(members, members));
         self.applied =
