@@ -21,6 +21,8 @@ const INTERRUPTION: usize = 5;
 pub enum Check {
     /// No question (ARP, NDP) is answered by two machines.
     OneHolder,
+    /// A machine that was removed or replaced answers for no VIP.
+    StaysOut,
     /// No process ends or panics by itself.
     NoCrash,
     /// The hook `gained` has run on each holder.
@@ -44,9 +46,9 @@ pub struct Finding {
 }
 
 impl Check {
-    const ALL: [Check; 8] = {
+    const ALL: [Check; 9] = {
         use Check::*;
-        [OneHolder, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise]
+        [OneHolder, StaysOut, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise]
     };
 
     pub fn fails(self, text: impl Into<String>) -> Finding {

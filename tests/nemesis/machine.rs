@@ -10,7 +10,7 @@ use lab::{Backend, Host, Kind, LAB_DIR, Process, ms, patient, secs, sh, wait_unt
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv6Addr;
-use std::process::{Command, ExitStatus};
+use std::process::{Command, ExitStatus, Output};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
@@ -33,6 +33,13 @@ struct State {
     /// The program, for as long as it is meant to run.
     program: Option<Process>,
     services: Vec<Backend>,
+}
+
+/// What `kube-vip status` has printed.
+pub struct Status {
+    /// True if the exit code was 0.
+    pub is_healthy: bool,
+    pub text: String,
 }
 
 /// A program that is meant to end.
@@ -96,10 +103,20 @@ impl Machine {
         command
     }
 
+    fn run(&self, words: &[&str]) -> Output {
+        let timeout = format!("timeout {}", patient(secs(30)).as_secs());
+        self.host.run(&self.kube_vip(&timeout, words))
+    }
+
+    pub fn status(&self) -> Status {
+        let out = self.run(&["status"]);
+        let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+        Status { is_healthy: out.status.success(), text }
+    }
+
     /// Runs `kube-vip WORDS`. Returns its output, which is the error if it fails or hangs.
     pub fn command(&self, words: &[&str]) -> Result<String, String> {
-        let timeout = format!("timeout {}", patient(secs(30)).as_secs());
-        let out = self.host.run(&self.kube_vip(&timeout, words));
+        let out = self.run(words);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         // The exit code of `status` describes the cluster.
         if out.status.success() || words[0] == "status" && !out.stdout.is_empty() {

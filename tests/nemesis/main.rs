@@ -6,21 +6,26 @@
 //!   `run` gives each plan its own namespaces, and shrinks one that fails.
 //! ```
 //!
+//! `life` has plans of another kind, in which the cluster grows and shrinks.
+//!
 //! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
 
 mod faults;
 mod judge;
+mod life;
 mod machine;
 mod plan;
 #[allow(dead_code)]
 #[path = "../sim/rng.rs"]
 mod rng;
 mod run;
+mod scenario;
 mod setup;
 mod world;
 
 use judge::Check;
 use plan::Plan;
+use scenario::Scenario;
 
 #[test]
 #[ignore = "`scripts/test nemesis` starts it, with options"]
@@ -31,7 +36,9 @@ fn on_request() {
 fn assert_survives(seed: u64, nodes: usize, witness: Option<&str>) {
     let plan = Plan::from_seed(seed, 1);
     assert_eq!((plan.nodes, plan.witness.as_deref()), (nodes, witness), "choose another seed");
-    let Some(outcome) = run::run(&format!("suite-seed-{seed}"), &plan) else { return };
+    let Some(outcome) = run::run(&format!("suite-seed-{seed}"), &Scenario::Rounds(plan)) else {
+        return;
+    };
     assert!(outcome.findings.is_empty(), "{}", outcome.report());
 }
 
@@ -52,8 +59,42 @@ fn five_nodes_survive_random_faults() {
 
 #[test]
 fn a_pair_survives_random_faults() {
-    let Some(outcome) = run::run("suite-pair", &Plan::for_nodes(2, 1, 1)) else { return };
+    let plan = Scenario::Rounds(Plan::for_nodes(2, 1, 1));
+    let Some(outcome) = run::run("suite-pair", &plan) else { return };
     assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
+/// Plays a file in `plans`. Each has once made the program fail.
+fn assert_passes(name: &str) {
+    let file = format!("{}/tests/nemesis/plans/{name}.plan", env!("CARGO_MANIFEST_DIR"));
+    let plan = run::read_plan(file.as_ref()).expect("a plan");
+    let Some(outcome) = run::run(name, &plan) else { return };
+    assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
+#[test]
+fn a_removed_partner_stays_out() {
+    assert_passes("removed-partner");
+}
+
+#[test]
+fn two_removed_machines_stay_out_although_they_are_a_quorum() {
+    assert_passes("two-removed-are-a-quorum");
+}
+
+#[test]
+fn the_split_brain_of_a_partner_with_an_old_secret_ends() {
+    assert_passes("partner-with-old-secret");
+}
+
+#[test]
+fn a_growing_pair_with_a_lost_disk_stays_one_cluster() {
+    assert_passes("growing-pair");
+}
+
+#[test]
+fn a_cluster_with_two_new_disks_still_fails_over() {
+    assert_passes("two-reflashed");
 }
 
 /// Plays a plan that does harm behind the judge's back. Each check must fail with these words.

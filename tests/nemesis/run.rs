@@ -1,13 +1,15 @@
 //! Runs plans, each in a process and namespaces of its own, and tells how to repeat a failure.
 
 use crate::judge::Finding;
+use crate::life::Life;
 use crate::plan::Plan;
-use crate::world;
+use crate::scenario::Scenario;
 use lab::process::find_program;
-use lab::{LAB_DIR, isolated_program_with_users, ms, secs, sh};
+use lab::{LAB_DIR, isolated_program_with_users, ms, sh};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Instant, SystemTime};
 
 /// The arguments of `scripts/test nemesis`, one on each line. A test can't have any of its own.
@@ -18,9 +20,12 @@ const DIRECTORY: &str = "KUBE_VIP_NEMESIS_DIRECTORY";
 const USAGE: &str = "\
 usage: scripts/test nemesis [OPTION…]
   --seed N      the seed of the first plan. Default: a new one
+  --life        play whole lives, from one node to five and back, instead of rounds
   --nodes N     2 to 9; two have a router that fails too. Default: 3 or 5, by the seed
   --rounds N    rounds of faults in each plan. Default: 3
   --hours H     go on with the next seeds for so long, or until a check fails
+  --count N     play so many plans, even if some fail. Default: one for each job
+  --jobs N      play so many plans side by side. Default: 1
   --lease MS    the lease of the nodes. Default: 2000, as in the configuration
   --plan FILE   play this plan instead of a random one
   --shrink      if a check fails, drop faults for as long as it still does
@@ -32,7 +37,10 @@ struct Options {
     rounds: usize,
     hours: f64,
     lease: Option<u64>,
-    plan: Option<Plan>,
+    count: Option<u64>,
+    jobs: u64,
+    plan: Option<Scenario>,
+    life: bool,
     nodes: Option<usize>,
     shrink: bool,
     print: bool,
@@ -69,13 +77,16 @@ impl Outcome {
 }
 
 /// Plays a plan. Returns `None` and marks the test as skipped if this machine can't.
-pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
+pub fn run(name: &str, plan: &Scenario) -> Option<Outcome> {
     find_program("nft", "nftables")?;
     if lab::emulator_has_no_nftables() {
         return None;
     }
     let mut plan = plan.clone();
-    if plan.has_spread && !nix::unistd::geteuid().is_root() {
+    if let Scenario::Rounds(plan) = &mut plan
+        && plan.has_spread
+        && !nix::unistd::geteuid().is_root()
+    {
         lab::skip_part("spread (all else is tested): it needs root");
         plan.has_spread = false;
     }
@@ -102,22 +113,21 @@ pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
 
 fn play_in(directory: &Path) {
     let plan = read_plan(&directory.join("plan")).expect("`run` has written it");
-    let limit = (plan.patience * 4 + secs(120)) * (plan.rounds.len() as u32 + 1);
-    isolated_program_with_users(limit, || {
+    isolated_program_with_users(plan.time_limit(), || {
         // A fault that panics must not leave the others waiting for it.
         std::panic::set_hook(Box::new(|panic| {
             eprintln!("{panic}");
             lab::process::print_logs();
             std::process::exit(101);
         }));
-        let findings = world::play(&plan, find_program("nft", "nftables").expect("it was there"));
+        let findings = plan.play(find_program("nft", "nftables").expect("it was there"));
         sh(&format!("cp {LAB_DIR}/*.log '{}'", directory.display()));
         let lines: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
         fs::write(directory.join("findings"), lines).expect("target/tmp is writable");
     });
 }
 
-fn read_plan(file: &Path) -> Result<Plan, String> {
+pub fn read_plan(file: &Path) -> Result<Scenario, String> {
     let text = fs::read_to_string(file).map_err(|e| e.to_string());
     text.and_then(|text| text.parse()).map_err(|why| format!("{}: {why}", file.display()))
 }
@@ -125,7 +135,7 @@ fn read_plan(file: &Path) -> Result<Plan, String> {
 impl Options {
     fn parse(arguments: &str) -> Result<Options, String> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let mut options = Options { seed: now.as_secs(), rounds: 3, ..Options::default() };
+        let mut options = Options { seed: now.as_secs(), rounds: 3, jobs: 1, ..Options::default() };
         let mut words = arguments.lines();
         while let Some(word) = words.next() {
             match word {
@@ -135,6 +145,9 @@ impl Options {
                 "--lease" => options.lease = Some(value(word, words.next())?),
                 "--plan" => options.plan = Some(read_plan(&value::<PathBuf>(word, words.next())?)?),
                 "--nodes" => options.nodes = Some(value(word, words.next())?),
+                "--count" => options.count = Some(value(word, words.next())?),
+                "--jobs" => options.jobs = value(word, words.next())?,
+                "--life" => options.life = true,
                 "--shrink" => options.shrink = true,
                 "--print" => options.print = true,
                 _ => return Err(format!("there is no option {word}")),
@@ -143,17 +156,36 @@ impl Options {
         if options.nodes.is_some_and(|nodes| !(2..=9).contains(&nodes)) {
             return Err("--nodes must be from 2 to 9".to_owned());
         }
-        options.plan(options.seed).to_string().parse::<Plan>()?; // checks the lease
+        if options.life && options.nodes.is_some() {
+            return Err("a life has from one to five nodes: leave out --nodes".to_owned());
+        }
+        if options.jobs == 0 {
+            return Err("--jobs must be at least 1".to_owned());
+        }
+        options.plan(options.seed).to_string().parse::<Scenario>()?; // checks the lease
         Ok(options)
     }
 
-    fn plan(&self, seed: u64) -> Plan {
-        let plan = match (&self.plan, self.nodes) {
+    fn plan(&self, seed: u64) -> Scenario {
+        let mut plan = match (&self.plan, self.nodes) {
             (Some(plan), _) => plan.clone(),
-            (None, Some(nodes)) => Plan::for_nodes(nodes, seed, self.rounds),
-            (None, None) => Plan::from_seed(seed, self.rounds),
+            (None, Some(nodes)) => Scenario::Rounds(Plan::for_nodes(nodes, seed, self.rounds)),
+            (None, None) if self.life => Scenario::Life(Life::from_seed(seed)),
+            (None, None) => Scenario::Rounds(Plan::from_seed(seed, self.rounds)),
         };
-        Plan { lease: self.lease.map_or(plan.lease, ms), ..plan }
+        if let Some(lease) = self.lease {
+            plan.set_lease(ms(lease));
+        }
+        plan
+    }
+
+    /// Returns the name of a run, which is also that of its directory.
+    fn name(&self, seed: u64) -> String {
+        match self.plan {
+            Some(_) => format!("replay-{seed}"),
+            None if self.life => format!("life-{seed}"),
+            None => format!("seed-{seed}"),
+        }
     }
 }
 
@@ -178,35 +210,75 @@ pub fn main() {
     if options.print {
         return print!("{}", options.plan(options.seed));
     }
-    let start = Instant::now();
-    for seed in options.seed..=u64::MAX {
-        let plan = options.plan(seed);
-        let name = if options.plan.is_some() { "replay".into() } else { format!("seed-{seed}") };
-        println!("{name}: {} nodes, {} faults", plan.nodes, plan.count_steps());
-        let outcome = run(&name, &plan).expect("the nemesis needs nft");
-        if !outcome.findings.is_empty() {
-            println!("{}", outcome.report());
-            if options.shrink {
-                shrink(&name, plan, &outcome.findings[0]);
+
+    let series = Series {
+        options,
+        start: Instant::now(),
+        begun: AtomicU64::new(0),
+        failures: AtomicU64::new(0),
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..series.options.jobs {
+            scope.spawn(|| series.play());
+        }
+    });
+
+    let failures = series.failures.into_inner();
+    if failures > 0 {
+        println!("failed plans: {failures}");
+        std::process::exit(1);
+    }
+}
+
+/// The plans that one call of `scripts/test nemesis` plays, perhaps side by side.
+struct Series {
+    options: Options,
+    start: Instant,
+    begun: AtomicU64,
+    failures: AtomicU64,
+}
+
+impl Series {
+    /// Plays one plan after the other, until there are no more.
+    fn play(&self) {
+        while let Some(seed) = self.take_seed() {
+            let plan = self.options.plan(seed);
+            let name = self.options.name(seed);
+            println!("{name}: {}", plan.describe_size());
+
+            let outcome = run(&name, &plan).expect("the nemesis needs nft");
+            let Some(gravest) = outcome.findings.first() else {
+                println!("{name}: all checks passed; see {}/timeline", outcome.directory.display());
+                continue;
+            };
+
+            self.failures.fetch_add(1, SeqCst);
+            println!("{}\n{name}: FAILED {gravest}", outcome.report());
+            if self.options.shrink {
+                shrink(&name, plan, gravest);
             }
-            std::process::exit(1);
         }
-        println!("{name}: all checks passed; see {}/timeline", outcome.directory.display());
-        if start.elapsed().as_secs_f64() >= options.hours * 3600.0 {
-            return;
-        }
+    }
+
+    fn take_seed(&self) -> Option<u64> {
+        let Options { seed, count, jobs, hours, .. } = self.options;
+        let number = self.begun.fetch_add(1, SeqCst);
+
+        let has_time = self.start.elapsed().as_secs_f64() < hours * 3600.0;
+        let goes_on = has_time && self.failures.load(SeqCst) == 0;
+        (number < count.unwrap_or(jobs) || goes_on).then(|| seed.wrapping_add(number))
     }
 }
 
 /// A failure that depends on luck may need more steps than are left, or fewer.
-fn shrink(name: &str, plan: Plan, finding: &Finding) {
+fn shrink(name: &str, plan: Scenario, finding: &Finding) {
     let (check, mut shortest, mut attempts) = (finding.check, None, 0);
     plan.shrink(|smaller| {
         attempts += 1;
-        let outcome = run(&format!("{name}-shrunk-{attempts}"), smaller).expect("nft was there");
+        let outcome = run(&format!("{name}-shrunk-{attempts}"), &smaller).expect("nft was there");
         let fails = outcome.findings.iter().any(|finding| finding.check == check);
         let verb = if fails { "fails" } else { "passes" };
-        println!("with {} faults, {check:?} {verb}", smaller.count_steps());
+        println!("{name}: with {}, {check:?} {verb}", smaller.describe_size());
         if fails {
             shortest = Some(outcome);
         }

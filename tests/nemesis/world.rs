@@ -450,7 +450,7 @@ impl World {
 }
 
 /// Connects, and waits for the first byte of the answer.
-fn call(from: IpAddr, to: SocketAddr) -> std::io::Result<()> {
+pub fn call(from: IpAddr, to: SocketAddr) -> std::io::Result<()> {
     let mut socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(from, 0).into())?;
     socket.connect_timeout(&to.into(), patient(secs(1)))?;
@@ -458,7 +458,7 @@ fn call(from: IpAddr, to: SocketAddr) -> std::io::Result<()> {
     socket.read_exact(&mut [0])
 }
 
-fn story(periods: &[Period]) -> String {
+pub fn story(periods: &[Period]) -> String {
     let tell = |period: &Period| match period.holders.join("+") {
         names if names.is_empty() => format!("{:.2} nobody", period.from.as_secs_f64()),
         names => format!("{:.2} {names}", period.from.as_secs_f64()),
