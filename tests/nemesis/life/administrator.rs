@@ -88,9 +88,22 @@ impl Administrator {
         insist(site, || self.recover(site, &self.members[0]))
     }
 
+    /// Types `node recover` where the advice of a member's `status` says, or else on that member.
+    pub fn follow_advice(&self, site: &Site, member: &str, advice: &str) -> Result<String, String> {
+        let place = advice.split_once("node recover` on ").map_or("", |(_, rest)| rest);
+        let node = place.split(|letter: char| !letter.is_alphanumeric()).next();
+        let named =
+            self.members.iter().find(|other| *other != member && Some(node_of(other)) == node);
+
+        match named {
+            Some(other) => self.recover(site, other).or_else(|_| self.recover(site, member)),
+            None => self.recover(site, member),
+        }
+    }
+
     /// Types `node recover` on a member, and then on the one that its refusal names. The caller
     /// must know that all machines which the members can't reach are off.
-    pub fn recover(&self, site: &Site, member: &str) -> Result<String, String> {
+    fn recover(&self, site: &Site, member: &str) -> Result<String, String> {
         const RECOVER: [&str; 3] = ["node", "recover", "--yes"];
 
         let refusal = match type_command(site, member, &RECOVER) {

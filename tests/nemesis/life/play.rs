@@ -11,6 +11,7 @@ use crate::world::story;
 use lab::{patient, secs};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
@@ -303,7 +304,7 @@ impl Player {
         &mut self,
         event: &Event,
         split: &Split,
-    ) -> Result<std::ops::Range<Duration>, Finding> {
+    ) -> Result<Range<Duration>, Finding> {
         if let Onset::After(delay) = split.onset {
             self.finish_event(event)?;
             sleep(if delay >= CONTACT_TIME { patient(delay) } else { delay });
@@ -351,7 +352,7 @@ impl Player {
     fn end_visit(
         &mut self,
         machines: &[String],
-        split_time: Option<std::ops::Range<Duration>>,
+        split_time: Option<Range<Duration>>,
     ) -> Result<(), Finding> {
         if split_time.is_none() {
             sleep(patient(CONTACT_TIME));
@@ -363,11 +364,12 @@ impl Player {
         }
 
         // A former member must not take over either.
-        if !has_intruder && self.administrator.members.len() > 1 {
-            if let Some(victim) = self.test_promise_until(self.site.now() + NOTICE_TIME)? {
-                self.site.boot(&victim);
-                self.trust.is_due = false;
-            }
+        let may_promise = !has_intruder && self.administrator.members.len() > 1;
+        if may_promise
+            && let Some(victim) = self.test_promise_until(self.site.now() + NOTICE_TIME)?
+        {
+            self.site.boot(&victim);
+            self.trust.is_due = false;
         }
 
         self.site.check_programs()?;
@@ -483,13 +485,14 @@ impl Player {
                 continue;
             }
 
-            if !status.text.contains(ADVICE) {
+            if let Some(advice) = status.text.lines().find(|line| line.contains(ADVICE)) {
+                let since = *advised_since.entry(member.clone()).or_insert(self.site.now());
+                if self.site.now() > since + ADVICE_TIME {
+                    self.follow_advice(&member, advice);
+                    advised_since.clear();
+                }
+            } else {
                 advised_since.remove(&member);
-            } else if self.site.now()
-                > *advised_since.entry(member.clone()).or_insert(self.site.now()) + ADVICE_TIME
-            {
-                self.follow_advice(&member, &status);
-                advised_since.clear();
             }
 
             let Some(complaint) = self.find_complaint(&member, &status) else {
@@ -505,11 +508,10 @@ impl Player {
         Ok(())
     }
 
-    fn follow_advice(&mut self, member: &str, status: &Status) {
-        let advice = status.text.lines().find(|line| line.contains(ADVICE)).unwrap_or_default();
+    fn follow_advice(&mut self, member: &str, advice: &str) {
         self.site.say(&format!("  {member} advises: {}", advice.trim()));
 
-        if self.administrator.recover(&self.site, member).is_ok() {
+        if self.administrator.follow_advice(&self.site, member, advice).is_ok() {
             self.trust.is_due = true;
             self.trust.cuts = 0;
         }
@@ -529,6 +531,10 @@ impl Player {
         let json = self.site.machine(member).command(&["status", "--json"]).unwrap_or_default();
         let json: Value = serde_json::from_str(&json).unwrap_or_default();
         let list = |key: &str| json[key].as_array().into_iter().flatten();
+
+        if json["leader"].is_null() {
+            return Some(format!("{member} has no leader"));
+        }
 
         let voters: BTreeSet<&str> = list("voters").filter_map(Value::as_str).collect();
         if voters != members.iter().map(|name| node_of(name)).collect() {

@@ -216,9 +216,10 @@ impl Author {
 
         // The most dangerous line runs between the machines of the event and the others.
         let concerned = machines_of(event);
+        let leaves_some_out = members.iter().any(|member| !concerned.contains(member));
         let mut side = if kind == Mute {
             vec![HOLDER.to_owned()]
-        } else if !concerned.is_empty() && self.rng.chance(0.75) {
+        } else if !concerned.is_empty() && leaves_some_out && self.rng.chance(0.75) {
             concerned
         } else {
             let count = self.rng.within(1, members.len().div_ceil(2) as u64) as usize;
@@ -231,7 +232,8 @@ impl Author {
             side.push(ROUTER.to_owned());
         }
 
-        let onset = match self.rng.below(5) {
+        let needs_contact = is_return || matches!(event, Event::Wipe { .. });
+        let onset = match self.rng.below(if needs_contact { 5 } else { 4 }) {
             0..=1 => Onset::Meanwhile,
             2..=3 => Onset::After(ms(100 * self.rng.below(50))),
             _ => Onset::After(CONTACT_TIME),
