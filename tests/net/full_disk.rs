@@ -120,8 +120,10 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
             config.vips = group.map(|address| format!("{{address: {address}, group: all}}")).into();
             config.extra.push("healthCheck: {tcp: 8080}".into());
         });
-        let mut servers =
-            [0, 1].map(|n| Some(Backend::start(&cluster.nodes[n].host, 8080, Kind::Name)));
+        let everywhere = std::net::Ipv4Addr::UNSPECIFIED.into();
+        let start_server =
+            |n: usize| Backend::start_on(&cluster.nodes[n].host, everywhere, 8080, Kind::Name);
+        let mut servers = [0, 1].map(|n| Some(start_server(n)));
         let has_all = |n: usize| group.iter().all(|address| cluster.nodes[n].host.has(*address));
         let works = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.is_none();
         wait_until("both services work", secs(30), || works(0) && works(1));
