@@ -113,7 +113,8 @@ fn timed_another_lease_needs_no_restart() {
 #[test]
 fn a_secret_is_added_and_replaced_node_by_node() {
     isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
+        let cluster =
+            Cluster::start_with(&Lab::new(), 3, false, |config| config.secret_file = None);
         cluster.wait_settled();
         let [old, new] = ["old", "new"]
             .map(|name| std::fs::read_to_string(keygen(&cluster.client, name)).expect("a secret"));

@@ -7,7 +7,7 @@ use kube_vip_status::cluster_status::Exclusion;
 use kube_vip_status::{NodeStatus, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
-use lab::node::{LONG_LEASE, write_config};
+use lab::node::{LONG_LEASE, SECRET_FILE, write_config};
 use lab::packet::PacketSocket;
 use lab::process::find_program;
 use lab::sessions::{NameService, Session, add_crowd};
@@ -670,12 +670,6 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
     });
 }
 
-/// Returns a pair whose router votes, and whose nodes have the secret in a file named `first`.
-fn pair_with_a_secret(lab: &Lab, is_ipv6: bool) -> Option<(Pair, usize, usize)> {
-    let extra = format!("secretFile: {}", keygen(&lab.host("desk"), "first").display());
-    Pair::with_router(lab, is_ipv6, &extra)
-}
-
 /// Switches a machine off, and lets the other one go on as the only node.
 fn remove(pair: &Pair, former: usize) {
     let kept = pair.node(1 - former);
@@ -687,14 +681,14 @@ fn remove(pair: &Pair, former: usize) {
 
 /// Gives a node a secret that its former partner doesn't know.
 fn replace_secret(node: &Node) {
-    keygen(&node.host, "second");
-    node.reload_with(|text| text.replace("/first", "/second")).expect("it has no peer to lose");
+    let file = keygen(&node.host, "second").display().to_string();
+    node.reload_with(|text| text.replace(SECRET_FILE, &file)).expect("it has no peer to lose");
 }
 
 #[test]
 fn a_removed_partner_stays_out_once_it_has_had_contact() {
     isolated_for(secs(300), || {
-        let Some((pair, kept, former)) = pair_with_a_secret(&Lab::new(), false) else { return };
+        let Some((pair, kept, former)) = Pair::with_router(&Lab::new(), false, "") else { return };
         remove(&pair, former);
         pair.power_on(former);
         pair.wait_status(former, "was removed or replaced");
@@ -710,7 +704,7 @@ fn a_removed_partner_stays_out_once_it_has_had_contact() {
 
 /// The removed machine can't learn of its removal, and takes the VIP while the other one is cut off.
 fn a_split_brain_ends_by_itself(is_ipv6: bool) {
-    let Some((pair, kept, former)) = pair_with_a_secret(&Lab::new(), is_ipv6) else { return };
+    let Some((pair, kept, former)) = Pair::with_router(&Lab::new(), is_ipv6, "") else { return };
     remove(&pair, former);
     replace_secret(pair.node(kept));
     pair.node(kept).host.detach();
@@ -743,7 +737,7 @@ fn a_split_brain_with_a_removed_partner_ends_by_itself_with_ipv6() {
 fn of_two_holders_that_have_only_the_router_one_stays() {
     isolated_for(secs(400), || {
         let lab = Lab::new();
-        let Some((pair, kept, former)) = pair_with_a_secret(&lab, false) else { return };
+        let Some((pair, kept, former)) = Pair::with_router(&lab, false, "") else { return };
         remove(&pair, former);
         replace_secret(pair.node(kept));
 
@@ -878,8 +872,7 @@ fn new_nodes_that_have_met_an_old_one_wait_for_it_or_for_recover() {
 fn a_dead_machine_of_a_pair_can_be_replaced() {
     isolated_for(secs(300), || {
         let lab = Lab::new();
-        let extra = format!("secretFile: {}", keygen(&lab.host("desk"), "secret").display());
-        let Some((mut pair, holder, standby)) = Pair::with_router(&lab, false, &extra) else {
+        let Some((mut pair, holder, standby)) = Pair::with_router(&lab, false, "") else {
             return;
         };
         pair.power_off(holder);

@@ -153,7 +153,8 @@ fn a_reload_fails_if_the_daemon_may_not_read_the_secret() {
         let hosts = [lab.host("n1"), lab.host("n2")];
         sh("umask 77; printf '%064d\\n' 7 >/run/lab/roots-secret");
         let mut config = NodeConfig::member(&hosts[0], &hosts, false);
-        config.extra.push("user: nobody\nsecretFile: /run/lab/roots-secret".to_owned());
+        config.secret_file = Some("/run/lab/roots-secret".into());
+        config.extra.push("user: nobody".to_owned());
         let node = Node::start(&hosts[0], &config);
         node.wait_status();
 

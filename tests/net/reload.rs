@@ -273,7 +273,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
                 .push("{name: more, listen: 81, balance: leastConn, backends: [10.0.0.3]}".into());
         });
         let (code, error) = rig.run_err(&["reload"]);
-        let problems = ["n1.yaml:9: loadBalancers[1].balance: leastConn is not one of"];
+        let problems = ["n1.yaml:10: loadBalancers[1].balance: leastConn is not one of"];
         assert!(code == 78 && problems.iter().all(|p| error.contains(p)), "{code}: {error}");
         rig.node.signal(Signal::SIGHUP);
         let line = rig.node.wait_for_log("the change was refused: ", secs(10));

@@ -59,7 +59,7 @@ fn only_nodes_with_the_secret_are_accepted() {
         let [good, bad] = ["secret", "other"].map(|name| keygen(&maker, name));
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
             let file = if c.id == "n3" { &bad } else { &good };
-            c.extra.push(format!("secretFile: {}", file.display()));
+            c.secret_file = Some(file.clone());
         });
         let [one, two, odd] = &cluster.nodes[..] else { panic!("three nodes") };
         wait_until("n1 or n2 holds", secs(30), || one.has_vip() || two.has_vip());
@@ -115,7 +115,7 @@ fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
         let lab = Lab::new();
         let file = keygen(&lab.host("maker"), "secret");
         let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.extra.push(format!("secretFile: {}", file.display()));
+            config.secret_file = Some(file.clone());
         });
         let holder = cluster.wait_settled();
         let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);

@@ -1,6 +1,5 @@
 //! A node starts with whatever works on its machine.
 use crate::second_network::connect;
-use crate::secrets::keygen;
 
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -247,15 +246,14 @@ fn a_node_that_had_a_secret_does_not_start_without_one() {
     isolated(|| {
         let lab = Lab::new();
         let (host, mut config) = prepare_nodes(&lab, false).remove(0);
-        let setting = format!("secretFile: {}", keygen(&host, "own-secret").display());
-        config.extra.push(setting.clone());
         let node = Node::start(&host, &config);
         let marker = node.state_dir().join("had-secret");
         wait_until("it has noted that it has a secret", secs(30), || marker.exists());
         assert_eq!(std::fs::read(&marker).expect("readable"), b"");
 
         node.stop(Signal::SIGTERM);
-        std::fs::write(node.file(), config.yaml().replace(&setting, "")).expect("writable");
+        config.secret_file = None;
+        std::fs::write(node.file(), config.yaml()).expect("writable");
         assert_start_is_refused(&node, &format!("remove {}", marker.display()));
 
         std::fs::remove_file(&marker).expect("writable");

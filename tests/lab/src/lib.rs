@@ -224,6 +224,7 @@ const KERNEL_SETTINGS: [(&str, &str, &str); 3] = [
 fn inside(limit: Duration, body: impl FnOnce()) {
     let limit = patient(limit);
     private_directories();
+    node::write_default_secret();
     std::thread::spawn(move || {
         std::thread::sleep(limit);
         eprintln!("\nstill not done after {limit:?}: ending this test");

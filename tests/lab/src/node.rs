@@ -2,7 +2,7 @@
 
 use super::net::{VIP4, VIP6};
 use super::process::{alive, children};
-use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, wait_for, wait_until};
+use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, sh, wait_for, wait_until};
 use kube_vip_status::{NodeStatus, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,6 +17,9 @@ use std::time::Duration;
 
 /// Raft port of every node.
 pub const RAFT_PORT: u16 = 10000;
+
+/// The secret that nodes have by default. Each isolated test gets this file.
+pub const SECRET_FILE: &str = "/run/lab-secret";
 
 /// The lease in tests, which is the default one.
 pub const STEADY: &str = "2s";
@@ -43,6 +46,8 @@ pub struct NodeConfig {
     pub witness: bool,
     /// Value of `lease`.
     pub lease: String,
+    /// Value of `secretFile`. With `None`, the node has no secret.
+    pub secret_file: Option<PathBuf>,
     /// Flow-style entries of `loadBalancers`.
     pub balancers: Vec<String>,
     /// Additional top-level lines.
@@ -63,6 +68,7 @@ impl NodeConfig {
             own_file: false,
             witness: false,
             lease: STEADY.to_owned(),
+            secret_file: Some(SECRET_FILE.into()),
             balancers: Vec::new(),
             extra: Vec::new(),
         }
@@ -116,6 +122,9 @@ impl NodeConfig {
             let _ = writeln!(text, "interface: {}", self.interface);
         }
         let _ = writeln!(text, "lease: {}", self.lease);
+        if let Some(file) = &self.secret_file {
+            let _ = writeln!(text, "secretFile: {}", file.display());
+        }
         if !self.balancers.is_empty() {
             text += "loadBalancers:\n";
         }
@@ -390,6 +399,14 @@ impl Node {
     pub fn has_vip(&self) -> bool {
         self.host.has(self.config.vip)
     }
+}
+
+/// Writes [`SECRET_FILE`]. As after `init`, only root and the daemon's group may read it.
+pub(crate) fn write_default_secret() {
+    sh(&format!("umask 027; printf '%064d\\n' 1 > {SECRET_FILE}"));
+
+    // For nodes with `user: nobody`. A user namespace has neither that user nor its group.
+    sh(&format!("chgrp 65534 {SECRET_FILE} 2>/dev/null || true"));
 }
 
 /// Writes `<id>.yaml` to the lab's directory.
