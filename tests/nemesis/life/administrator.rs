@@ -90,10 +90,13 @@ impl Administrator {
 
     /// Types `node recover` where the advice of a member's `status` says, or else on that member.
     pub fn follow_advice(&self, site: &Site, member: &str, advice: &str) -> Result<String, String> {
-        let place = advice.split_once("node recover` on ").map_or("", |(_, rest)| rest);
-        let node = place.split(|letter: char| !letter.is_alphanumeric()).next();
-        let named =
-            self.members.iter().find(|other| *other != member && Some(node_of(other)) == node);
+        // `status` begins the problems of other nodes with `on n2:`.
+        let named_by = |pattern: fn(&str) -> String| {
+            self.members.iter().find(|name| advice.contains(&pattern(node_of(name))))
+        };
+        let named = named_by(|node| format!("node recover` on {node}"))
+            .or_else(|| named_by(|node| format!("on {node}:")))
+            .filter(|name| *name != member);
 
         match named {
             Some(other) => self.recover(site, other).or_else(|_| self.recover(site, member)),
