@@ -195,8 +195,11 @@ impl Author {
         let is_return = matches!(episode.event, Event::Return(_));
         let attempts = if is_return || self.rng.chance(0.75) { 20 } else { 0 };
         for _ in 0..attempts {
-            let split = Some(self.random_split(&episode.event, next.members()));
-            if self.append_if_fair(Episode { split, ..episode.clone() }) {
+            let split = self.random_split(&episode.event, next.members());
+            if takes_only_the_router(&split, &next.members()) {
+                continue;
+            }
+            if self.append_if_fair(Episode { split: Some(split), ..episode.clone() }) {
                 return;
             }
         }
@@ -241,6 +244,14 @@ impl Author {
         let length = secs(if is_return { 16 } else { self.rng.within(6, 14) });
         Split { onset, kind, side, length, has_reboot: self.rng.chance(0.4) }
     }
+}
+
+/// Returns true if the split leaves a pair together, but without its router. The pair tests the
+/// router once a minute, and until then `status` promises a failover that can't happen.
+fn takes_only_the_router(split: &Split, members: &[String]) -> bool {
+    let is_on_side = |name: &str| split.side.iter().any(|named| named == name);
+    let lacks_router = |member: &String| is_on_side(member) != is_on_side(ROUTER);
+    split.kind == SplitKind::Partition && members.len() == 2 && members.iter().all(lacks_router)
 }
 
 /// Returns the machines that boot in an event.
