@@ -8,6 +8,7 @@ use super::site::{POLL_INTERVAL, Site, VIPS};
 use crate::judge::{Check, Finding};
 use crate::machine::Status;
 use crate::world::story;
+use lab::net::mac_text;
 use lab::{patient, secs};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -475,7 +476,7 @@ impl Player {
             if is_promise_due && status.text.contains(PROMISE) {
                 if self.is_informed(&member) {
                     // While the voters change, `status` warns.
-                    self.trust.is_due = !status.is_healthy;
+                    self.trust.is_due = !self.is_content(&status);
                     let victim = self.test_promise(&member)?;
                     self.site.boot(&victim);
                     advised_since.clear();
@@ -517,11 +518,24 @@ impl Player {
         }
     }
 
+    /// Returns true if `status` has nothing to complain about, except that an intruder has claimed
+    /// a VIP. That is true, and it says so for ten minutes.
+    fn is_content(&self, status: &Status) -> bool {
+        let names_intruder = |line: &&str| {
+            let mut machines = self.record.intrusions.iter().map(|intrusion| &intrusion.machine);
+            machines.any(|name| line.contains(&mac_text(self.site.machine(name).host.mac())))
+        };
+        let is_problem = |line: &&str| line.contains(" ERROR: ") || line.contains(" WARNING: ");
+
+        let problems: Vec<&str> = status.text.lines().filter(is_problem).collect();
+        status.is_healthy || !problems.is_empty() && problems.iter().all(names_intruder)
+    }
+
     /// Returns what isn't as it should be in a calm cluster, for clients and on this member.
     fn find_complaint(&self, member: &str, status: &Status) -> Option<String> {
         let members = &self.administrator.members;
         let should_promise = members.len() > 1;
-        if !status.is_healthy || status.text.contains(PROMISE) != should_promise {
+        if !self.is_content(status) || status.text.contains(PROMISE) != should_promise {
             return Some(format!("`status` on {member} says: {}", status.text));
         }
         if let Some(outage) = self.site.find_outage(members) {
