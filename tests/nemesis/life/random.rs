@@ -229,12 +229,17 @@ impl Author {
             self.choose(members, count)
         };
 
-        // A former partner can only do harm where the router is.
-        let is_return = matches!(event, Event::Return(_));
-        if kind == Partition && self.rng.chance(if is_return { 0.85 } else { 0.5 }) {
+        // An old node of a pair can only hold alone where the router is.
+        let router_chance = match event {
+            Event::Return(_) => 0.85,
+            Event::Wipe { twist: Twist::Adding(_), .. } => 0.1,
+            _ => 0.5,
+        };
+        if kind == Partition && self.rng.chance(router_chance) {
             side.push(ROUTER.to_owned());
         }
 
+        let is_return = matches!(event, Event::Return(_));
         let needs_contact = is_return || matches!(event, Event::Wipe { .. });
         let onset = match self.rng.below(if needs_contact { 5 } else { 4 }) {
             0..=1 => Onset::Meanwhile,
