@@ -467,6 +467,24 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
     });
 }
 
+/// The nodes give such a router up as soon as they meet, just when `status` would promise a failover.
+#[test]
+fn status_does_not_count_on_a_router_that_the_file_no_longer_allows() {
+    isolated(|| {
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
+        let node = pair.node(holder);
+        let counts_on_router =
+            || node.wait_status().machine.votes.is_some_and(|votes| votes.has_router);
+        wait_until("it counts on the router", PATIENCE, counts_on_router);
+
+        pair.power_off(standby);
+        node.reload_with(|text| text + "lockAddress: 10.99.0.99\n").expect("applied");
+        assert!(!counts_on_router());
+    });
+}
+
 #[test]
 fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
     isolated(|| {

@@ -202,11 +202,14 @@ impl Pair {
         (test.members == members_version(node)).then_some(test.result)
     }
 
-    /// Returns true if the router would vote for this node, should its partner fail.
+    /// Returns true if the router would vote for this node, should its partner fail. A router that the
+    /// configuration no longer allows doesn't count: the nodes are about to give it up.
     pub(crate) fn can_use_router(&self, node: &Context) -> bool {
         let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
         is_in_force
-            && self.saved_router().is_some_and(|router| find_interface(node, &router).is_some())
+            && self
+                .allowed_router(node)
+                .is_some_and(|router| find_interface(node, &router).is_some())
     }
 
     fn proposal(&self, node: &Context) -> Option<Tiebreaker> {
