@@ -290,8 +290,8 @@ impl Player {
         }
 
         let others = self.administrator.members_except(machines);
-        let has_quorum = others.len() > machines.len();
-        if has_quorum {
+        let is_reload_enough = machines.len() == 1 || others.len() > machines.len();
+        if is_reload_enough {
             return self.administrator.reload(&self.site);
         }
 
