@@ -27,8 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
-pub use store::RemovalEvidence;
-pub use store::STATE_FILE_NAME;
+pub use store::{RemovalEvidence, STATE_FILE_NAME};
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
     PairReport, RouterCounts, RouterSettings, TestStep, VoterChoice,
@@ -156,7 +155,12 @@ impl Consensus {
             return;
         }
 
+        // A machine that is about to be added may still run in another cluster, with a newer list.
         let store = &self.client.store;
+        if !store.members().has_vote(node) {
+            return;
+        }
+
         if self.removed_by().is_none() && store.saved().is_convincing(evidence) {
             warn!("{node} has gone on without this node, which holds no VIP any more");
             store.set_removal(Some(Removal { told_by: node.clone(), evidence }));

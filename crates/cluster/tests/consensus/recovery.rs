@@ -337,6 +337,16 @@ fn a_mistake_in_one_file_removes_no_member() {
     assert_eq!(world.members("b"), "abc");
 }
 
+#[test]
+fn a_node_of_another_cluster_removes_no_member() {
+    let mut world = World::new();
+    world.start("bc", "bc");
+    agree_on(&mut world, "bc", "bc");
+    let later_term = world.agree("b").raft_status().term + 1;
+    exclude(&mut world, "b", later_term);
+    assert_eq!(world.members("b"), "bc", "a stranger has removed it");
+}
+
 /// An overlay root has kept the state of a's time as the only node.
 #[test]
 fn a_state_from_before_the_cluster_has_grown_is_replaced() {

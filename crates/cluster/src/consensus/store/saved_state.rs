@@ -109,7 +109,8 @@ pub struct SavedRaftState {
     pub vote: Option<Vote>,
     pub log: RaftLog,
     pub applied: AppliedState,
-    /// A listed node that had a log while this one had none. This node never bootstraps then.
+    /// A listed node that had a log while this one had none. This node doesn't bootstrap while that
+    /// log may exist.
     pub met_log_of: Option<NodeId>,
     /// `node recover` has made this node go on without other voters, now or earlier.
     pub has_recovered: bool,
