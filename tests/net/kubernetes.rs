@@ -729,6 +729,8 @@ fn problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them()
         cluster.create(&service("a", &format!("loadBalancerIP: {WEB},"), &web, None));
         cluster.kubectl_ok("delete clusterrolebinding kube-vip");
         cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
+        // An API server that is starting may refuse this permission even if it exists.
+        cluster.kubectl_ok("-n kube-vip-nodes delete role,rolebinding --all");
         cluster.servers[0].signal(Signal::SIGKILL);
         cluster.servers[0].wait_exit(secs(5));
         let node = &cluster.pods(SERVICES, "")[0];
@@ -749,6 +751,19 @@ fn logged_problems(node: &Node) -> Vec<String> {
         .collect()
 }
 
+/// Runs a line of kubectl commands. One that ends with `;` may fail, those joined by `&&` may not.
+fn run_like_a_shell(cluster: &Kubernetes, line: &str) {
+    let mut required = line;
+    if let Some((optional, rest)) = line.split_once("; ") {
+        let _ = cluster.kubectl(optional.trim_start_matches("kubectl "));
+        required = rest;
+    }
+
+    for command in required.split(" && ") {
+        cluster.kubectl_ok(command.trim_start_matches("kubectl "));
+    }
+}
+
 /// Runs the commands that the log suggests until no permission is missing.
 fn run_suggested_commands(cluster: &Kubernetes, node: &Node, client: &Host) {
     let mut pasted = BTreeSet::new();
@@ -758,9 +773,7 @@ fn run_suggested_commands(cluster: &Kubernetes, node: &Node, client: &Host) {
             .filter_map(|line| line.split(". To allow it, run: ").nth(1))
         {
             if pasted.insert(line.to_owned()) {
-                line.split(" && ").for_each(|command| {
-                    drop(cluster.kubectl_ok(command.trim_start_matches("kubectl ")))
-                });
+                run_like_a_shell(cluster, line);
             }
         }
         node.has_vip() && answer(client, WEB, 80).is_some()
