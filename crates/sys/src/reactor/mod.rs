@@ -55,7 +55,7 @@ pub struct Reactor {
     /// The registered descriptors. The index of each is part of its epoll token.
     sources: RefCell<Slab<Rc<IoSource>>>,
     relay_signal: Arc<RelaySignal>,
-    /// Wakes all tasks in [`relay`].
+    /// Wakes all tasks in [`relay()`].
     relayed: Event,
 }
 

@@ -114,7 +114,7 @@ pub struct SavedRaftState {
     pub met_log_of: Option<NodeId>,
     /// `node recover` has made this node go on without other voters, now or earlier.
     pub has_recovered: bool,
-    /// See [`Self::current_removal`].
+    /// The last news of a removal. It may no longer count: see [`RemovalEvidence`].
     pub removal: Option<Removal>,
 }
 
