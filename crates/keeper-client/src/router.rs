@@ -92,7 +92,8 @@ pub fn locate_router(
 /// `None` without CAP_NET_RAW.
 pub fn try_router(interface: &str, entry: RouterEntry) -> Option<bool> {
     let link = Route::open().ok()?.links().ok()?.into_iter().find(|it| it.is_named(interface))?;
-    let (sender, listener) = (FrameSender::open().ok()?, frames::listen_for_router(&entry).ok()?);
+    let sender = FrameSender::open().ok()?;
+    let listener = frames::listen_for_router(&entry).ok()?;
     let read = RouterFrame::Read(Echo::for_test(0, now()));
     for frame in [RouterFrame::Write, read].repeat(3) {
         let frame = frames::build_for_router(frame, link.mac?, entry)?;

@@ -42,7 +42,8 @@ pub(crate) async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl Pe
     for count in (1..=MAX_ACCEPT_BURST).cycle() {
         match transport.accept().await {
             Ok((stream, from)) => {
-                let (network, from) = (network.clone(), from.to_canonical());
+                let network = network.clone();
+                let from = from.to_canonical();
                 let ticket = admission.admit(from);
                 spawn(async move { run_incoming(&network, stream, from, ticket).await });
                 if count == MAX_ACCEPT_BURST {

@@ -243,7 +243,7 @@ impl Core {
         let timers = [
             sessions,
             self.timers.first().map(|(at, _)| *at),
-            self.duplicate.map(|it| it.until),
+            self.duplicate.map(|duplicate| duplicate.until),
             self.rival_check_at,
         ];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
