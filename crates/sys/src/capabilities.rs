@@ -107,6 +107,22 @@ pub fn find_login(name: &str) -> io::Result<UserLogin> {
 }
 
 impl UserLogin {
+    #[cfg(test)]
+    pub(crate) fn of_this_process() -> Self {
+        let user = User {
+            name: "tester".to_owned(),
+            passwd: CString::default(),
+            uid: getuid(),
+            gid: getgid(),
+            gecos: CString::default(),
+            dir: "/".into(),
+            shell: "/bin/sh".into(),
+        };
+        let mut groups = getgroups().expect("a process knows its groups");
+        groups.push(user.gid);
+        Self { user, groups }
+    }
+
     /// Makes `command` run as this user, with the user's groups and without other capabilities. The
     /// calling process must be root's.
     pub(crate) fn configure_command(&self, command: &mut Command) -> io::Result<()> {

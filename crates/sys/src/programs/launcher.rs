@@ -72,8 +72,9 @@ impl ProgramLauncher {
             process::block_all_signals();
             capabilities::clear_ambient();
             umask(Mode::S_IWGRP | Mode::S_IWOTH); // the one that scripts expect
-            let served =
-                launcher_end.try_clone().and_then(|end| serve_requests(end, read_programs));
+            let served = launcher_end
+                .try_clone()
+                .and_then(|end| serve_requests(end, || read_programs().map(look_up_users)));
             if let Err(e) = served {
                 log::error!("the process that runs programs as their `user` failed: {e}");
             }
@@ -155,12 +156,12 @@ async fn request_launch(
 /// The launcher's main loop. Returns when the daemon closes its socket.
 fn serve_requests(
     daemon: OwnedFd,
-    read_programs: impl Fn() -> Option<Vec<UserCommand>>,
+    read_programs: impl Fn() -> Option<AllowedPrograms>,
 ) -> io::Result<()> {
     let daemon = AsyncFd::new(daemon)?;
     let executor = LocalExecutor::new();
     let slots = Rc::new(Semaphore::new(MAX_RUNNING_PROGRAMS));
-    let mut allowed = read_programs().map(look_up_users).unwrap_or_default();
+    let mut allowed = read_programs().unwrap_or_default();
     let mut buffer = vec![0; MAX_LAUNCH_REQUEST_BYTES];
     reactor::block_on(executor.run(async {
         loop {
@@ -172,7 +173,7 @@ fn serve_requests(
             let request = encoding::decode::<LaunchRequest>(&buffer[..n]).ok().zip(caller);
             // a message of `reload_programs`, or a program that a reload may have added
             if request.as_ref().is_none_or(|(request, _)| !allowed.contains_key(&request.program)) {
-                allowed = read_programs().map_or(allowed, look_up_users);
+                allowed = read_programs().unwrap_or(allowed);
             }
             if let Some((request, caller)) = request {
                 let (login, slots) = (allowed.get(&request.program).cloned(), slots.clone());
@@ -254,14 +255,19 @@ mod tests {
         (own_user(), command.iter().map(|word| (*word).to_owned()).collect())
     }
 
+    /// In a container, the user who runs the tests may have no entry in /etc/passwd.
+    fn allow(program: UserCommand) -> AllowedPrograms {
+        AllowedPrograms::from([(program, Rc::new(UserLogin::of_this_process()))])
+    }
+
     /// Runs `test` with a launcher whose configuration allows the program `before`, and after a
     /// reload the program `after`.
     fn with_launcher<T>(before: &str, after: &str, test: impl FnOnce(&OwnedFd) -> T) -> T {
-        let (before, after) = (vec![own_command(&[before])], vec![own_command(&[after])]);
+        let (before, after) = (own_command(&[before]), own_command(&[after]));
         let (daemon, launcher_end) = ipc::socket_pair().expect("a socket");
         let thread = std::thread::spawn(move || {
             let first = std::cell::Cell::new(Some(before));
-            serve_requests(launcher_end, || first.take().or_else(|| Some(after.clone())))
+            serve_requests(launcher_end, || Some(allow(first.take().unwrap_or(after.clone()))))
         });
         let result = test(&daemon);
         drop(daemon);
@@ -323,7 +329,7 @@ mod tests {
         ipc::send(&daemon, &request, Some(&caller_end)).expect("there is room");
         drop((own_end, caller_end));
         let thread = std::thread::spawn(move || {
-            serve_requests(launcher_end, || Some(vec![program.clone()]))
+            serve_requests(launcher_end, || Some(allow(program.clone())))
         });
         launch(&daemon, &own_user(), &["no such"]).expect_err("handled after the first request");
         assert!(!file.exists());
