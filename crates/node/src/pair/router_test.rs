@@ -28,6 +28,15 @@ const STEP_TIME: Duration = Duration::from_secs(5);
 /// `None`: a node was disturbed, so nothing is known about the router.
 type Outcome<T> = Result<T, Option<RouterProblem>>;
 
+/// Returns the time until the next test, unless a connection or a setting changes before.
+fn pause_after<T>(outcome: &Outcome<T>) -> Duration {
+    match outcome {
+        Ok(_) => TEST_INTERVAL,
+        Err(Some(_)) => TEST_INTERVAL / 4,
+        Err(None) => TEST_INTERVAL / 60,
+    }
+}
+
 /// A pair with other nodes has another lock, so a former partner doesn't get in its way.
 fn lock_address(node: &Context) -> IpAddr {
     let config = node.config();
@@ -61,12 +70,11 @@ impl Pair {
             {
                 result = self.test_routers(node, &before.0).await;
             }
-            let pause = match result {
-                _ if situation().as_ref() != Some(&before) => continue,
-                Ok(_) => TEST_INTERVAL,
-                Err(Some(_)) => TEST_INTERVAL / 4,
-                Err(None) => TEST_INTERVAL / 60,
-            };
+            if situation().as_ref() != Some(&before) {
+                continue;
+            }
+
+            let pause = pause_after(&result);
             if let Some(result) = result.map_or_else(|why| why.map(Err), |router| Some(Ok(router)))
             {
                 self.record(node, result);
@@ -241,5 +249,19 @@ impl Pair {
         let RouterCounts { own_replies, other_replies, .. } = &mut *self.counts.borrow_mut();
         let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
         *count = count.wrapping_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// docs/troubleshooting.md says how long `status` may need to notice a change of the router.
+    #[test]
+    fn a_router_is_tested_each_minute_and_sooner_if_it_has_not_passed() {
+        let seconds_after = |outcome: Outcome<()>| pause_after(&outcome).as_secs();
+        assert_eq!(seconds_after(Ok(())), 60);
+        assert_eq!(seconds_after(Err(Some(RouterProblem::Missing))), 15);
+        assert_eq!(seconds_after(Err(None)), 1);
     }
 }
