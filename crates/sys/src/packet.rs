@@ -212,6 +212,9 @@ const MAX_FILTER_RANGES: usize = 400;
 
 /// Makes the kernel drop all packets for an IP socket, except those from `senders`. They must belong
 /// to the socket's family. Connections that a listener accepts inherit the filter.
+///
+/// # Errors
+/// Recent kernels (seen with 7.3) refuse this for a TCP socket, unless the caller has CAP_NET_ADMIN.
 pub fn admit_only(socket: impl AsFd, senders: &[IpAddr]) -> io::Result<()> {
     // Offsets from here on are relative to the IP header.
     let ip_header = libc::SKF_NET_OFF as u32 as usize;
