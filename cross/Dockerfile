@@ -11,4 +11,4 @@ RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-
     && rm -rf /var/lib/apt/lists/*
 
 # Without optimisation, emulated nodes are too slow for their leases. Tests wait four times as long as usual.
-ENV CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=0 KUBE_VIP_TEST_SLOW=4
+ENV CARGO_PROFILE_DEV_OPT_LEVEL=1 KUBE_VIP_TEST_SLOW=4

@@ -33,6 +33,7 @@ fn fresh(name: &str) -> PathBuf {
 }
 
 #[test]
+#[needs(Program("git"))]
 fn the_revision_is_the_commit_and_marks_local_changes() {
     let dir = fresh("revision");
     std::fs::write(dir.join("src/main.rs"), "fn main() {}").expect("writable");

@@ -74,7 +74,7 @@ from_conda() {
     have "$1" || { have micromamba && micromamba create -q -y -p "$PWD/target/conda/$1" -c conda-forge "${@:2}"; }
 }
 
-# Without these programs, the tests for Kubernetes are skipped.
+# Without these programs, the tests for Kubernetes are ignored.
 find_kubernetes() { from_conda kube-apiserver kubernetes-{server,node,client,helm} etcd || true; }
 
 # Options of unshare(1) for a private network. In a user namespace, root couldn't enter another user's home.
@@ -102,13 +102,6 @@ plug() {
     ip link add "to-$1" up master br0 type veth peer name eth0 netns "$1"
     ip -n "$1" addr add "192.168.0.$2/24" dev eth0
     ip -n "$1" link set eth0 up
-}
-
-# list_skipped FILE: prints the reasons that tests have written into $KUBE_VIP_TEST_SKIPPED, and removes the file.
-list_skipped() {
-    [[ ! -s $1 ]] || echo 'These tests ran only in part:'
-    sort -u "$1" | sed 's/^/  /'
-    rm "$1"
 }
 
 # target_of MACHINE: prints Rust's target for the output of `uname -m`, or for an architecture of Debian. On Raspberry

@@ -8,9 +8,7 @@ use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::observe::count_answering;
 use lab::process::{children, rss_kib};
-use lab::{
-    Backend, Host, Kind, Lab, Node, Prober, isolated_program_with_users, ms, secs, wait_until,
-};
+use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program, ms, secs, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv4Addr;
@@ -62,9 +60,9 @@ fn main() {
         std::process::exit(64);
     }
     let is_chosen = |name: &str| only.is_empty() || only.iter().any(|word| word == name);
-    isolated_program_with_users(secs(7200), || {
+    isolated_program(lab::Users::of_machine_if_root(), secs(7200), || {
         let lab = Lab::new();
-        let Some(cluster) = Kubernetes::start(&lab, 3) else { return };
+        let cluster = Kubernetes::start(&lab, 3);
         let (client, web) = (lab.host("client"), lab.host("web"));
         let _backend = Backend::start(&web, 8080, Kind::Name);
         let mut scene = Scene { cluster, nodes: Vec::new(), client, web, calm: 0.0 };

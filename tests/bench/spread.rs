@@ -62,7 +62,7 @@ fn main() {
     }
     // With --quick, a tenth of everything.
     let scale = if words.iter().any(|word| word == "--quick") { 1 } else { 10 };
-    lab::isolated_program_with_users(secs(7200), || {
+    lab::isolated_program(lab::Users::of_machine_if_root(), secs(7200), || {
         let (lab, mut columns) = (Lab::new(), Vec::new());
         let client = lab.host("client");
 

@@ -267,7 +267,7 @@ fn the_configuration_shows_which_ports_are_for_clients() {
         ("systemdUnit: postgresql", "TCP port 9"),
     ] {
         let text = format!("nodes: ['a:10.0.0.1', 'b:10.0.0.2']\nvip: 10.0.0.100\n{keys}\n");
-        let config = crate::load(&text, &["10.0.0.1"]).expect("a valid file");
+        let config = crate::config::load(&text, &["10.0.0.1"]).expect("a valid file");
         let ports = ClientPort::list(&config, &config.vips[0], None);
         let found: Vec<_> = ports.iter().map(ClientPort::to_string).collect();
         assert_eq!(found.join(", "), expected, "{keys}");

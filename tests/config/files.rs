@@ -160,7 +160,6 @@ fn a_command_that_expects_a_shell_gets_a_warning() {
     }
 }
 
-#[cfg(feature = "kubernetes")]
 #[test]
 fn services_can_be_a_list() {
     let services = |value| load(&format!("nodes: a\nservices: {value}"), &[]).map(|it| it.services);

@@ -37,7 +37,7 @@ fn check_here_as(name: &str, nodes: &str, more: &str) -> (i32, String, String) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Root)]
 fn check_here_tries_what_an_address_follows() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a listener");
     let port = listener.local_addr().expect("bound").port();
@@ -58,7 +58,7 @@ fn check_here_tries_what_an_address_follows() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Root)]
 fn check_here_reports_missing_hook_programs() {
     let (code, _, err) = check_here(
         "hooks",
@@ -91,20 +91,12 @@ fn check_here_knows_users() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Root)]
 fn check_here_verifies_the_users_of_hooks() {
     let (code, _, err) =
         check_here("program-user", "hooks: {gained: [sh, -c, ''], user: no-such-user}\n");
     assert_eq!(code, 78, "{err}");
     assert!(err.contains(".yaml:4: hooks: there is no user no-such-user; create it"), "{err}");
-    if !nix::unistd::geteuid().is_root() {
-        assert!(
-            err.contains(".yaml:4: hooks: other users can change ")
-                && err.contains("could run any program as"),
-            "{err}"
-        );
-        return; // warnings are only shown if nothing is refused
-    }
     assert!(
         err.contains(".yaml:4: hooks: programs can only have their own `user` if the daemon doesn't run as root"),
         "{err}"

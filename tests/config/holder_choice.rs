@@ -45,7 +45,6 @@ fn a_lease_is_refused_together_with_any_other_way_to_choose() {
 
 #[test]
 fn only_single_node_takes_the_address_without_asking() {
-    let with_kubernetes = |choice| cfg!(feature = "kubernetes").then_some(choice);
     let found = HolderChoice::FoundNodes(VoterNames::default());
     for (text, election, single_node, expected) in [
         (NODES, "nodes", "false", Some(HolderChoice::ListedNodes)),
@@ -57,9 +56,9 @@ fn only_single_node_takes_the_address_without_asking() {
         ("nodes: [a:10.0.0.1]\n", "nodes", "true", Some(HolderChoice::SingleNode)),
         ("nodes: [a:10.0.0.1]\n", "nodes", "false", Some(HolderChoice::ListedNodes)),
         (KUBECONFIG, "nodes", "true", Some(HolderChoice::SingleNode)),
-        (KUBECONFIG, "nodes", "false", with_kubernetes(HolderChoice::Lease)),
-        (&format!("{KUBECONFIG}services: 10.0.0.200\n"), "nodes", "false", with_kubernetes(found)),
-        (KUBECONFIG, "lease", "false", with_kubernetes(HolderChoice::Lease)),
+        (KUBECONFIG, "nodes", "false", Some(HolderChoice::Lease)),
+        (&format!("{KUBECONFIG}services: 10.0.0.200\n"), "nodes", "false", Some(found)),
+        (KUBECONFIG, "lease", "false", Some(HolderChoice::Lease)),
     ] {
         let settings = [("election", election), ("singleNode", single_node)];
         assert_eq!(choice(text, &settings).ok(), expected, "{text}{settings:?}");

@@ -83,7 +83,8 @@ fn no_mutation_of_a_configuration_makes_it_panic() {
     let seeds = [OLD.concat(), run(&["sample", "config"]).1, everything, OLD.concat() + BALANCER];
     let mut rng = Rng::with_seed(0x5EED);
     let (mut sound, mut refused) = (0, 0);
-    for round in 0..4000 {
+    let rounds = searches::size(1000, 4000);
+    for round in 0..rounds {
         let mut bytes = seeds[round % seeds.len()].clone().into_bytes();
         for _ in 0..=rng.usize(..6) {
             mutate(&mut bytes, &mut rng);
@@ -103,7 +104,7 @@ fn no_mutation_of_a_configuration_makes_it_panic() {
         }
     }
     assert!(
-        sound > 100 && refused > 1000,
+        sound > rounds / 40 && refused > rounds / 4,
         "the mutations should lead both ways: {sound} sound, {refused} refused"
     );
 }

@@ -4,7 +4,6 @@
 use super::{output_of, root, run};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 fn imported(name: &str) -> PathBuf {
     root().join("tests/imported").join(name)
@@ -19,7 +18,7 @@ fn import_runs_the_program_beside_this_one() {
     std::fs::hard_link(env!("CARGO_BIN_EXE_kube-vip"), &program).expect("linked");
     std::fs::write(&importer, "#!/bin/sh\necho \"$@\"; exit 3\n").expect("written");
     std::fs::set_permissions(&importer, PermissionsExt::from_mode(0o755)).expect("executable");
-    let mut command = Command::new(program);
+    let mut command = lab::process::built_program(program);
     command.args(["import", "a.conf", "b c.cfg"]);
     let done = output_of(command.output().expect("it can be started"));
     assert_eq!(done, (3, "a.conf b c.cfg\n".to_owned(), String::new()));

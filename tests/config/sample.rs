@@ -221,58 +221,51 @@ fn the_files_in_configs_are_what_the_program_prints_or_accepts() {
     }
 }
 
-#[cfg(feature = "kubernetes")]
 #[test]
+#[needs(Namespaces)]
 fn a_static_pod_with_flags_is_checked() {
-    lab::isolated(|| {
-        lab::node::use_program_with_kubernetes();
-        let flags = [
-            "kubeadm",
-            "init",
-            "--interface",
-            "eth0",
-            "--vip",
-            "10.0.0.9",
-            "--arp",
-            "--leaderElection",
-        ];
-        let (code, pod, err) = run(&flags);
-        assert_eq!((code, err.as_str()), (0, ""));
-        let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--health-check=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
-        assert!(pod.contains(args), "{pod}");
-        assert!(
-            pod.contains(
-                "{name: config, mountPath: \"/etc/kubernetes/admin.conf\", readOnly: true}"
-            ),
-            "{pod}"
-        );
-        assert!(
-            pod.contains("hostPath: {path: \"/etc/kubernetes/admin.conf\", type: File}"),
-            "{pod}"
-        );
-        let (code, pod, _) = run(&[
-            "sample",
-            "manifest",
-            "--vip",
-            "10.0.0.9",
-            "--interface",
-            "eth0",
-            "--nodes",
-            "a:10.0.0.1,b:10.0.0.2,c:10.0.0.3",
-        ]);
-        assert!(
-            code == 0 && pod.contains("type: DirectoryOrCreate}") && !pod.contains("admin.conf"),
-            "{pod}"
-        );
-        let (_, daemonset, _) = run(&["sample", "manifest", "--daemonset", "--vip", "10.0.0.9"]);
-        let image = |text: &str| {
-            text.lines().find_map(|line| line.trim().strip_prefix("image: ")).map(str::to_owned)
-        };
-        assert_eq!(image(&daemonset), image(&pod));
-        assert!(image(&pod).is_some_and(|name| name.contains('/')), "no name of Docker Hub");
-        let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
-        assert!(code == 78 && err.contains("--vip"), "{err}");
-    });
+    lab::node::use_program_with_kubernetes();
+    let flags = [
+        "kubeadm",
+        "init",
+        "--interface",
+        "eth0",
+        "--vip",
+        "10.0.0.9",
+        "--arp",
+        "--leaderElection",
+    ];
+    let (code, pod, err) = run(&flags);
+    assert_eq!((code, err.as_str()), (0, ""));
+    let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--health-check=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
+    assert!(pod.contains(args), "{pod}");
+    assert!(
+        pod.contains("{name: config, mountPath: \"/etc/kubernetes/admin.conf\", readOnly: true}"),
+        "{pod}"
+    );
+    assert!(pod.contains("hostPath: {path: \"/etc/kubernetes/admin.conf\", type: File}"), "{pod}");
+    let (code, pod, _) = run(&[
+        "sample",
+        "manifest",
+        "--vip",
+        "10.0.0.9",
+        "--interface",
+        "eth0",
+        "--nodes",
+        "a:10.0.0.1,b:10.0.0.2,c:10.0.0.3",
+    ]);
+    assert!(
+        code == 0 && pod.contains("type: DirectoryOrCreate}") && !pod.contains("admin.conf"),
+        "{pod}"
+    );
+    let (_, daemonset, _) = run(&["sample", "manifest", "--daemonset", "--vip", "10.0.0.9"]);
+    let image = |text: &str| {
+        text.lines().find_map(|line| line.trim().strip_prefix("image: ")).map(str::to_owned)
+    };
+    assert_eq!(image(&daemonset), image(&pod));
+    assert!(image(&pod).is_some_and(|name| name.contains('/')), "no name of Docker Hub");
+    let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
+    assert!(code == 78 && err.contains("--vip"), "{err}");
 }
 
 #[test]

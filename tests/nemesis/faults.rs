@@ -1,11 +1,11 @@
 //! Carries out the steps of a round, each on its own thread, so that they overlap.
 
-use crate::judge::{Check, Scope, Trouble};
-use crate::machine::{Machine, send};
-use crate::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
-use crate::rng::Rng;
-use crate::setup::{self, ADDRESSES};
-use crate::world::World;
+use crate::nemesis::judge::{Check, Scope, Trouble};
+use crate::nemesis::machine::{Machine, send};
+use crate::nemesis::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
+use crate::nemesis::rng::Rng;
+use crate::nemesis::setup::{self, ADDRESSES};
+use crate::nemesis::world::World;
 use lab::node::{with_node, without_node};
 use lab::{ms, patient, secs, sh};
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};

@@ -3,7 +3,7 @@
 //! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
 //! a round. What must happen is a list of complaints, and the world waits until that is empty.
 
-use crate::setup::{ADDRESSES, Address};
+use crate::nemesis::setup::{ADDRESSES, Address};
 use lab::secs;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 //! disk that outlives its power, and a `/run/kube-vip` that doesn't. So nothing here needs to know
 //! which files the program writes.
 
-use crate::plan::Whom;
-use crate::setup::{ROUTERS, SERVICE_PORTS};
+use crate::nemesis::plan::Whom;
+use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Backend, Host, Kind, LAB_DIR, Process, ms, patient, secs, sh, wait_until};

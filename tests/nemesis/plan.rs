@@ -16,8 +16,8 @@
 //! 9.00 hiccup n3 silent               for 40 % of the lease. A round of these must move nothing
 //! ```
 
-use crate::rng::Rng;
-use crate::setup::{ADDRESSES, EXTRA};
+use crate::nemesis::rng::Rng;
+use crate::nemesis::setup::{ADDRESSES, EXTRA};
 use lab::{ms, secs};
 use std::fmt;
 use std::str::FromStr;

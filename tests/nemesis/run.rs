@@ -1,19 +1,18 @@
 //! Runs plans, each in a process and namespaces of its own, and tells how to repeat a failure.
 
-use crate::judge::Finding;
-use crate::life::Life;
-use crate::plan::Plan;
-use crate::scenario::Scenario;
-use lab::process::find_program;
-use lab::{LAB_DIR, isolated_program_with_users, ms, sh};
+use crate::nemesis::judge::Finding;
+use crate::nemesis::life::Life;
+use crate::nemesis::plan::Plan;
+use crate::nemesis::scenario::Scenario;
+use lab::namespaces::is_root_of_machine;
+use lab::process::{find_program, this_program};
+use lab::{LAB_DIR, Users, isolated_program, ms, sh};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Instant, SystemTime};
 
-/// The arguments of `scripts/test nemesis`, one on each line. A test can't have any of its own.
-const ARGUMENTS: &str = "KUBE_VIP_NEMESIS";
 /// Set for the process that plays the plan in this directory.
 const DIRECTORY: &str = "KUBE_VIP_NEMESIS_DIRECTORY";
 
@@ -29,7 +28,8 @@ usage: scripts/test nemesis [OPTION…]
   --lease MS    the lease of the nodes. Default: 2000, as in the configuration
   --plan FILE   play this plan instead of a random one
   --shrink      if a check fails, drop faults for as long as it still does
-  --print       only print the plan";
+  --print       only print the plan
+Plans only have `spread` if root plays them.";
 
 #[derive(Default)]
 struct Options {
@@ -76,27 +76,15 @@ impl Outcome {
     }
 }
 
-/// Plays a plan. Returns `None` and marks the test as skipped if this machine can't.
-pub fn run(name: &str, plan: &Scenario) -> Option<Outcome> {
-    find_program("nft", "nftables")?;
-    if lab::emulator_has_no_nftables() {
-        return None;
-    }
-    let mut plan = plan.clone();
-    if let Scenario::Rounds(plan) = &mut plan
-        && plan.has_spread
-        && !nix::unistd::geteuid().is_root()
-    {
-        lab::skip_part("spread (all else is tested): it needs root");
-        plan.has_spread = false;
-    }
+/// Plays a plan.
+pub fn run(name: &str, plan: &Scenario) -> Outcome {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("nemesis").join(name);
     let _ = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory).expect("target/tmp is writable");
     fs::write(directory.join("plan"), plan.to_string()).expect("target/tmp is writable");
     let timeline = File::create(directory.join("timeline")).expect("target/tmp is writable");
-    let status = Command::new(std::env::current_exe().expect("the test binary has a path"))
-        .args(["--exact", "on_request", "--ignored", "--nocapture", "--quiet"])
+    let status = this_program()
+        .arg("--nemesis")
         .env(DIRECTORY, &directory)
         .stderr(timeline.try_clone().expect("a file can be duplicated"))
         .stdout(timeline)
@@ -108,19 +96,19 @@ pub fn run(name: &str, plan: &Scenario) -> Option<Outcome> {
     let parse = |line| Finding::parse(line).expect("a finding");
     outcome.findings = outcome.read("findings").lines().map(parse).collect();
     outcome.findings.sort_by_key(|finding| finding.check);
-    Some(outcome)
+    outcome
 }
 
 fn play_in(directory: &Path) {
     let plan = read_plan(&directory.join("plan")).expect("`run` has written it");
-    isolated_program_with_users(plan.time_limit(), || {
+    isolated_program(Users::of_machine_if_root(), plan.time_limit(), || {
         // A fault that panics must not leave the others waiting for it.
         std::panic::set_hook(Box::new(|panic| {
             eprintln!("{panic}");
             lab::process::print_logs();
             std::process::exit(101);
         }));
-        let findings = plan.play(find_program("nft", "nftables").expect("it was there"));
+        let findings = plan.play(find_program("nft").expect("nft is installed"));
         sh(&format!("cp {LAB_DIR}/*.log '{}'", directory.display()));
         let lines: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
         fs::write(directory.join("findings"), lines).expect("target/tmp is writable");
@@ -133,10 +121,10 @@ pub fn read_plan(file: &Path) -> Result<Scenario, String> {
 }
 
 impl Options {
-    fn parse(arguments: &str) -> Result<Options, String> {
+    fn parse(arguments: &[String]) -> Result<Options, String> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut options = Options { seed: now.as_secs(), rounds: 3, jobs: 1, ..Options::default() };
-        let mut words = arguments.lines();
+        let mut words = arguments.iter().map(String::as_str);
         while let Some(word) = words.next() {
             match word {
                 "--seed" => options.seed = value(word, words.next())?,
@@ -176,6 +164,9 @@ impl Options {
         if let Some(lease) = self.lease {
             plan.set_lease(ms(lease));
         }
+        if let Scenario::Rounds(plan) = &mut plan {
+            plan.has_spread &= is_root_of_machine();
+        }
         plan
     }
 
@@ -195,20 +186,26 @@ fn value<T: std::str::FromStr>(option: &str, word: Option<&str>) -> Result<T, St
 }
 
 /// Does what `scripts/test nemesis` was asked to, or what [`run`] has started this process for.
-pub fn main() {
+pub fn main(arguments: &[String]) -> ExitCode {
     if let Some(directory) = std::env::var_os(DIRECTORY) {
-        return play_in(Path::new(&directory));
+        play_in(Path::new(&directory));
+        return ExitCode::SUCCESS;
     }
-    let arguments = std::env::var(ARGUMENTS).unwrap_or_default();
-    if arguments.lines().any(|word| word == "--help") {
-        return println!("{USAGE}");
+    if arguments.iter().any(|word| word == "--help") {
+        println!("{USAGE}");
+        return ExitCode::SUCCESS;
     }
-    let options = Options::parse(&arguments).unwrap_or_else(|why| {
-        eprintln!("{why}\n{USAGE}");
-        std::process::exit(64)
-    });
+
+    let options = match Options::parse(arguments) {
+        Ok(options) => options,
+        Err(why) => {
+            eprintln!("{why}\n{USAGE}");
+            return ExitCode::from(64);
+        }
+    };
     if options.print {
-        return print!("{}", options.plan(options.seed));
+        print!("{}", options.plan(options.seed));
+        return ExitCode::SUCCESS;
     }
 
     let series = Series {
@@ -226,8 +223,9 @@ pub fn main() {
     let failures = series.failures.into_inner();
     if failures > 0 {
         println!("failed plans: {failures}");
-        std::process::exit(1);
+        return ExitCode::FAILURE;
     }
+    ExitCode::SUCCESS
 }
 
 /// The plans that one call of `scripts/test nemesis` plays, perhaps side by side.
@@ -246,7 +244,7 @@ impl Series {
             let name = self.options.name(seed);
             println!("{name}: {}", plan.describe_size());
 
-            let outcome = run(&name, &plan).expect("the nemesis needs nft");
+            let outcome = run(&name, &plan);
             let Some(gravest) = outcome.findings.first() else {
                 println!("{name}: all checks passed; see {}/timeline", outcome.directory.display());
                 continue;
@@ -275,7 +273,7 @@ fn shrink(name: &str, plan: Scenario, finding: &Finding) {
     let (check, mut shortest, mut attempts) = (finding.check, None, 0);
     plan.shrink(|smaller| {
         attempts += 1;
-        let outcome = run(&format!("{name}-shrunk-{attempts}"), &smaller).expect("nft was there");
+        let outcome = run(&format!("{name}-shrunk-{attempts}"), &smaller);
         let fails = outcome.findings.iter().any(|finding| finding.check == check);
         let verb = if fails { "fails" } else { "passes" };
         println!("{name}: with {}, {check:?} {verb}", smaller.describe_size());

@@ -1,9 +1,9 @@
 //! The two kinds of plans: rounds of faults in a cluster that stays the same, and a whole life.
 
-use crate::judge::Finding;
-use crate::life::{self, Life};
-use crate::plan::Plan;
-use crate::world;
+use crate::nemesis::judge::Finding;
+use crate::nemesis::life::{self, Life};
+use crate::nemesis::plan::Plan;
+use crate::nemesis::world;
 use lab::secs;
 use std::fmt;
 use std::path::PathBuf;

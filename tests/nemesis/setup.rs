@@ -1,6 +1,6 @@
 //! The configuration of the cluster: addresses that use many features at once.
 
-use crate::plan::{Edit, Plan};
+use crate::nemesis::plan::{Edit, Plan};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! A running cluster with its clients and observers. It plays the rounds of a plan, and gives the
 //! judge what was seen.
 
-use crate::faults;
-use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
-use crate::machine::Machine;
-use crate::plan::{Plan, Step};
-use crate::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
+use crate::nemesis::faults;
+use crate::nemesis::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
+use crate::nemesis::machine::Machine;
+use crate::nemesis::plan::{Plan, Step};
+use crate::nemesis::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -427,7 +427,11 @@ impl World {
             }
         }
         let mut questions: Vec<_> = asked.iter().map(|at| *at - self.start).zip(macs).collect();
-        questions.retain(|(at, macs)| *at >= begin || macs.len() > 1);
+
+        // A fault may come before the first question of its round. The one before shows the holder.
+        let last_before = questions.iter().map(|(at, _)| *at).rfind(|at| *at < begin);
+        let since = last_before.unwrap_or(begin);
+        questions.retain(|(at, macs)| *at >= since || macs.len() > 1);
         let periods = questions.chunk_by(|a, b| a.1 == b.1).map(|same| Period {
             from: same[0].0,
             questions: same.len(),

@@ -4,7 +4,7 @@
 use kube_vip_keeper::frames::{self, FrameKind};
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
-use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, ms, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, ms, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -46,13 +46,15 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_new_cluster_leaves_an_address_in_use_alone() {
-    isolated(|| a_new_cluster_leaves_it_alone(false));
+    a_new_cluster_leaves_it_alone(false);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_new_cluster_leaves_an_ipv6_address_in_use_alone() {
-    isolated(|| a_new_cluster_leaves_it_alone(true));
+    a_new_cluster_leaves_it_alone(true);
 }
 
 /// Gives the address to another machine while no node has it. After `resume`, the nodes must leave
@@ -82,94 +84,88 @@ fn wait_unconfirmed(node: &Node) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start(&lab, 3);
-        cluster.wait_settled();
-        for node in &cluster.nodes {
-            node.stop(Signal::SIGTERM);
-        }
-        assert_left_alone(&lab.host("stranger"), &cluster.nodes, || {
-            cluster.nodes.iter().for_each(Node::restart)
-        });
+    let lab = Lab::new();
+    let cluster = Cluster::start(&lab, 3);
+    cluster.wait_settled();
+    for node in &cluster.nodes {
+        node.stop(Signal::SIGTERM);
+    }
+    assert_left_alone(&lab.host("stranger"), &cluster.nodes, || {
+        cluster.nodes.iter().for_each(Node::restart)
     });
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, true, |_| {});
-        cluster.wait_settled();
-        cluster.nodes[1..].iter().for_each(|node| node.host.detach());
-        wait_until("nobody has the VIP", secs(20), || cluster.holders().is_empty());
-        cluster.nodes.iter().for_each(wait_unconfirmed);
-        let attach = || cluster.nodes[1..].iter().for_each(|node| node.host.attach());
-        assert_left_alone(&lab.host("stranger"), &cluster.nodes, attach);
-    });
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, true, |_| {});
+    cluster.wait_settled();
+    cluster.nodes[1..].iter().for_each(|node| node.host.detach());
+    wait_until("nobody has the VIP", secs(20), || cluster.holders().is_empty());
+    cluster.nodes.iter().for_each(wait_unconfirmed);
+    let attach = || cluster.nodes[1..].iter().for_each(|node| node.host.attach());
+    assert_left_alone(&lab.host("stranger"), &cluster.nodes, attach);
 }
 
 /// What a frozen node says or reads when it continues is old, and doesn't show that the address is free.
 #[test]
+#[needs(Namespaces)]
 fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start(&lab, 2);
-        let stranger = lab.host("stranger");
-        let frozen = cluster.wait_settled();
-        cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
-        wait_until("nobody has the VIP", secs(20), || !cluster.nodes.iter().any(Node::has_vip));
-        wait_unconfirmed(&cluster.nodes[1 - frozen]);
-        let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
-        assert_left_alone(&stranger, &cluster.nodes, resume);
-    });
+    let lab = Lab::new();
+    let cluster = Cluster::start(&lab, 2);
+    let stranger = lab.host("stranger");
+    let frozen = cluster.wait_settled();
+    cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
+    wait_until("nobody has the VIP", secs(20), || !cluster.nodes.iter().any(Node::has_vip));
+    wait_unconfirmed(&cluster.nodes[1 - frozen]);
+    let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
+    assert_left_alone(&stranger, &cluster.nodes, resume);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
-    isolated(|| {
-        let lab = Lab::new();
-        let host = lab.host("n1");
-        let nodes = [Node::start(&host, &NodeConfig::single(&host))];
-        wait_until("it has the VIP", secs(20), || nodes[0].has_vip());
-        nodes[0].stop(Signal::SIGTERM);
-        assert_left_alone(&lab.host("stranger"), &nodes, || nodes[0].restart());
-    });
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let nodes = [Node::start(&host, &NodeConfig::single(&host))];
+    wait_until("it has the VIP", secs(20), || nodes[0].has_vip());
+    nodes[0].stop(Signal::SIGTERM);
+    assert_left_alone(&lab.host("stranger"), &nodes, || nodes[0].restart());
 }
 
 /// Like a sleeping phone or a busy router, the owner answers only after half a second.
 #[test]
+#[needs(Namespaces)]
 fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
-    isolated(|| {
-        let lab = Lab::new();
-        let owner = lab.host("owner");
-        let (vip, mac) = (IpAddr::from(lab::net::VIP4), owner.mac());
-        let answer = frames::build_frame(FrameKind::AnnounceReply, mac, vip).expect("a frame");
-        let (done, end) = (AtomicBool::new(false), Instant::now() + secs(60));
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                owner.enter(|| {
-                    let (socket, mut buffer, mut asked) =
-                        (PacketSocket::open(), [0; 256], Vec::new());
-                    while !done.load(Relaxed) && Instant::now() < end {
-                        let heard = socket.receive(&mut buffer, Instant::now() + ms(10));
-                        let question = heard
-                            .and_then(|n| Arp::parse(&buffer[..n]))
-                            .filter(|arp| IpAddr::from(arp.tpa) == vip);
-                        asked.extend(question.filter(|arp| arp.sha != mac).map(|_| Instant::now()));
-                        let due = asked.iter().filter(|at| at.elapsed() >= ms(500)).count();
-                        asked.drain(..due).for_each(|_| socket.send(answer.as_bytes()));
-                    }
-                });
+    let lab = Lab::new();
+    let owner = lab.host("owner");
+    let (vip, mac) = (IpAddr::from(lab::net::VIP4), owner.mac());
+    let answer = frames::build_frame(FrameKind::AnnounceReply, mac, vip).expect("a frame");
+    let (done, end) = (AtomicBool::new(false), Instant::now() + secs(60));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            owner.enter(|| {
+                let (socket, mut buffer, mut asked) = (PacketSocket::open(), [0; 256], Vec::new());
+                while !done.load(Relaxed) && Instant::now() < end {
+                    let heard = socket.receive(&mut buffer, Instant::now() + ms(10));
+                    let question = heard
+                        .and_then(|n| Arp::parse(&buffer[..n]))
+                        .filter(|arp| IpAddr::from(arp.tpa) == vip);
+                    asked.extend(question.filter(|arp| arp.sha != mac).map(|_| Instant::now()));
+                    let due = asked.iter().filter(|at| at.elapsed() >= ms(500)).count();
+                    asked.drain(..due).for_each(|_| socket.send(answer.as_bytes()));
+                }
             });
-            let cluster = Cluster::start(&lab, 3);
-            for node in &cluster.nodes {
-                node.wait_for_log("uses it, so no node takes it", secs(20));
-                assert_eq!(node.wait_status().vips[0].gains, 0, "{}", node.log());
-            }
-            done.store(true, Relaxed);
         });
+        let cluster = Cluster::start(&lab, 3);
+        for node in &cluster.nodes {
+            node.wait_for_log("uses it, so no node takes it", secs(20));
+            assert_eq!(node.wait_status().vips[0].gains, 0, "{}", node.log());
+        }
+        done.store(true, Relaxed);
     });
 }
 
@@ -196,13 +192,15 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn another_machine_with_a_nodes_node_address_is_reported() {
-    isolated(|| a_nodes_node_address_elsewhere_is_reported(false));
+    a_nodes_node_address_elsewhere_is_reported(false);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn another_machine_with_a_nodes_own_ipv6_address_is_reported() {
-    isolated(|| a_nodes_node_address_elsewhere_is_reported(true));
+    a_nodes_node_address_elsewhere_is_reported(true);
 }
 
 fn a_shared_address_added_by_hand_is_reported(v6: bool) {
@@ -224,13 +222,15 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_shared_address_added_by_hand_is_reported_at_once() {
-    isolated(|| a_shared_address_added_by_hand_is_reported(false));
+    a_shared_address_added_by_hand_is_reported(false);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_shared_ipv6_address_added_by_hand_is_reported_at_once() {
-    isolated(|| a_shared_address_added_by_hand_is_reported(true));
+    a_shared_address_added_by_hand_is_reported(true);
 }
 
 /// Anybody on the network can send such frames. They must not move the VIP, because no other
@@ -265,16 +265,19 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn claims_of_the_nodes_node_addresses_move_nothing() {
-    isolated(|| claims_of_all_nodes_addresses_move_nothing(3, false));
+    claims_of_all_nodes_addresses_move_nothing(3, false);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn claims_of_the_nodes_own_ipv6_addresses_move_nothing() {
-    isolated(|| claims_of_all_nodes_addresses_move_nothing(3, true));
+    claims_of_all_nodes_addresses_move_nothing(3, true);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn claims_of_both_nodes_node_addresses_move_nothing() {
-    isolated(|| claims_of_all_nodes_addresses_move_nothing(2, false));
+    claims_of_all_nodes_addresses_move_nothing(2, false);
 }

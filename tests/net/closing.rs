@@ -5,7 +5,7 @@ use kube_vip_keeper::kernel::nft::Nft;
 use kube_vip_keeper::rules::resets::EndingConnections;
 use kube_vip_keeper::worker::closing::{ClosingMethod, ConnectionCloser};
 use lab::net::{VIP4, VIP6};
-use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, isolated_with_users, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -117,22 +117,16 @@ fn both_ends_notice(method: ClosingMethod) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn both_ends_notice_that_the_kernel_closed_their_connection() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| both_ends_notice(ClosingMethod::Destroy));
+    both_ends_notice(ClosingMethod::Destroy);
 }
 
 /// As on a Raspberry Pi.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| both_ends_notice(ClosingMethod::Reset));
+    both_ends_notice(ClosingMethod::Reset);
 }
 
 /// Opens a connection to each node's service, and one through its load balancer.
@@ -156,18 +150,14 @@ fn start_with_balancers() -> Cluster {
 
 /// The move doesn't wait longer for that than `MAX_CLOSING_TIME`.
 #[test]
+#[needs(Namespaces, NfTables)]
 fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| {
-        let cluster = start_with_balancers();
-        let before = cluster.wait_settled();
-        let connections = open_both(&cluster, before);
-        let (good, _, why) = cluster.nodes[before].run_command(&["handover"]);
-        assert!(good, "{why}");
-        connections.into_iter().for_each(NewsConnection::wait_end);
-    });
+    let cluster = start_with_balancers();
+    let before = cluster.wait_settled();
+    let connections = open_both(&cluster, before);
+    let (good, _, why) = cluster.nodes[before].run_command(&["handover"]);
+    assert!(good, "{why}");
+    connections.into_iter().for_each(NewsConnection::wait_end);
 }
 
 /// Clients can't be told: the holder is cut off, and the next one doesn't know them.
@@ -182,36 +172,31 @@ fn old_connections_end(silence: fn(&Host), restore: fn(&Host)) {
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn a_holder_that_was_replaced_closes_its_old_connections() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| old_connections_end(Host::detach, Host::attach));
+    old_connections_end(Host::detach, Host::attach);
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn a_holder_that_lost_its_cable_closes_its_old_connections() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| old_connections_end(Host::unplug, Host::plug));
+    old_connections_end(Host::unplug, Host::plug);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn connections_continue_if_the_same_node_gets_the_address_back() {
-    isolated(|| {
-        let cluster = start_with_balancers();
-        let before = cluster.wait_settled();
-        let mut connections = open_both(&cluster, before);
-        let others = || cluster.nodes.iter().enumerate().filter(|(node, _)| *node != before);
-        for (_, node) in others() {
-            let (good, _, why) = node.run_command(&["cordon"]);
-            assert!(good, "{why}");
-        }
-        others().for_each(|(_, node)| node.signal_daemon(Signal::SIGSTOP));
-        wait_until("it has no quorum", secs(20), || !cluster.nodes[before].has_vip());
-        others().for_each(|(_, node)| node.signal_daemon(Signal::SIGCONT));
-        assert_eq!(cluster.wait_settled(), before);
-        connections.iter_mut().for_each(NewsConnection::send_news);
-    });
+    let cluster = start_with_balancers();
+    let before = cluster.wait_settled();
+    let mut connections = open_both(&cluster, before);
+    let others = || cluster.nodes.iter().enumerate().filter(|(node, _)| *node != before);
+    for (_, node) in others() {
+        let (good, _, why) = node.run_command(&["cordon"]);
+        assert!(good, "{why}");
+    }
+    others().for_each(|(_, node)| node.signal_daemon(Signal::SIGSTOP));
+    wait_until("it has no quorum", secs(20), || !cluster.nodes[before].has_vip());
+    others().for_each(|(_, node)| node.signal_daemon(Signal::SIGCONT));
+    assert_eq!(cluster.wait_settled(), before);
+    connections.iter_mut().for_each(NewsConnection::send_news);
 }

@@ -3,7 +3,7 @@
 
 use lab::net::{VIP4, mac_text};
 use lab::node::kube_vip;
-use lab::{ArpWatch, Backend, Cluster, Kind, Lab, Node, isolated, isolated_for, secs, wait_until};
+use lab::{ArpWatch, Backend, Cluster, Kind, Lab, Node, secs, wait_until};
 use nix::sys::signal::Signal;
 
 #[track_caller]
@@ -14,170 +14,160 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn cordon_works_on_any_node_and_outlives_the_holder() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start(&lab, 3);
-        let holder = cluster.wait_settled();
-        let (old, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+    let lab = Lab::new();
+    let cluster = Cluster::start(&lab, 3);
+    let holder = cluster.wait_settled();
+    let (old, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
 
-        let words = run_ok(other, &["cordon", old.id()]);
-        assert!(words.contains(&format!("{} is cordoned: it holds nothing", old.id())), "{words}");
-        cluster.wait_holder_other_than(holder);
-        assert!(old.wait_status().cordoned);
-        assert!(old.stop(Signal::SIGTERM).success());
-        old.restart();
-        wait_until("a restart doesn't forget it", secs(20), || old.wait_status().cordoned);
-        run_ok(other, &["uncordon", old.id()]);
-        wait_until("it may hold addresses again", secs(20), || !old.wait_status().cordoned);
-        let (done, _, why) = other.run_command(&["cordon", "n9"]);
-        assert!(!done && why.contains("n9 is not a node of this cluster. Its nodes:"), "{why}");
-    });
+    let words = run_ok(other, &["cordon", old.id()]);
+    assert!(words.contains(&format!("{} is cordoned: it holds nothing", old.id())), "{words}");
+    cluster.wait_holder_other_than(holder);
+    assert!(old.wait_status().cordoned);
+    assert!(old.stop(Signal::SIGTERM).success());
+    old.restart();
+    wait_until("a restart doesn't forget it", secs(20), || old.wait_status().cordoned);
+    run_ok(other, &["uncordon", old.id()]);
+    wait_until("it may hold addresses again", secs(20), || !old.wait_status().cordoned);
+    let (done, _, why) = other.run_command(&["cordon", "n9"]);
+    assert!(!done && why.contains("n9 is not a node of this cluster. Its nodes:"), "{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn an_address_in_use_on_another_machine_is_left_alone_until_it_is_free() {
-    isolated_for(secs(180), || {
-        let lab = Lab::new();
-        let printer = lab.host("printer");
-        printer.sh("ip address add 10.99.0.100/24 dev eth0");
-        let cluster = Cluster::start(&lab, 3);
-        let (mac, node) = (mac_text(printer.mac()), &cluster.nodes[0]);
-        wait_until("it says who has it", secs(30), || {
-            let text =
-                node.run_command(&["status"]).1.split_whitespace().collect::<Vec<_>>().join(" ");
-            text.contains("NOBODY HOLDS IT")
-                && text.contains(&format!("Another machine ({mac}) uses it"))
-        });
-        let checked = node.host.run(kube_vip().args(["check", "--here", "-c"]).arg(node.file()));
-        let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
-        assert!(
-            warned.contains(&format!("10.99.0.100 is in use: the host with the MAC {mac} answers")),
-            "{warned}"
-        );
-        assert_eq!(cluster.holders(), [0; 0]);
-
-        printer.sh("ip address del 10.99.0.100/24 dev eth0");
-        wait_until("it is taken once it is free", secs(90), || cluster.holders().len() == 1);
-        let holder = cluster.wait_settled();
-        let other = &cluster.nodes[(holder + 1) % 3];
-        let checked = other.host.run(kube_vip().args(["check", "--here", "-c"]).arg(other.file()));
-        let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
-        assert!(!warned.contains("in use: the host"), "the holder is one of them: {warned}");
+    let lab = Lab::new();
+    let printer = lab.host("printer");
+    printer.sh("ip address add 10.99.0.100/24 dev eth0");
+    let cluster = Cluster::start(&lab, 3);
+    let (mac, node) = (mac_text(printer.mac()), &cluster.nodes[0]);
+    wait_until("it says who has it", secs(30), || {
+        let text = node.run_command(&["status"]).1.split_whitespace().collect::<Vec<_>>().join(" ");
+        text.contains("NOBODY HOLDS IT")
+            && text.contains(&format!("Another machine ({mac}) uses it"))
     });
+    let checked = node.host.run(kube_vip().args(["check", "--here", "-c"]).arg(node.file()));
+    let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
+    assert!(
+        warned.contains(&format!("10.99.0.100 is in use: the host with the MAC {mac} answers")),
+        "{warned}"
+    );
+    assert_eq!(cluster.holders(), [0; 0]);
+
+    printer.sh("ip address del 10.99.0.100/24 dev eth0");
+    wait_until("it is taken once it is free", secs(90), || cluster.holders().len() == 1);
+    let holder = cluster.wait_settled();
+    let other = &cluster.nodes[(holder + 1) % 3];
+    let checked = other.host.run(kube_vip().args(["check", "--here", "-c"]).arg(other.file()));
+    let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
+    assert!(!warned.contains("in use: the host"), "the holder is one of them: {warned}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
-    isolated(|| {
-        let lab = Lab::new();
-        let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.balancer("web", 80, true, &[backend.yaml()]);
-        });
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        let holder = cluster.wait_settled();
-        let node = &cluster.nodes[(holder + 1) % 3];
-        let out = run_ok(node, &["drill"]);
-        println!("{out}");
-        let card = out.lines().last().unwrap_or_default();
-        assert!(
-            card.starts_with("10.99.0.100: 3 nodes, 3 moves, ")
-                && card.contains("never on two machines at once"),
-            "{out}"
-        );
-        assert_eq!(cluster.wait_settled(), holder);
-
-        // Ctrl-C in the middle returns the address to where it was.
-        let mut command = kube_vip();
-        command.args(["drill", "-c"]).arg(node.file());
-        let drill = node.host.spawn("drill", &command);
-        cluster.wait_holder_other_than(holder);
-        drill.signal(Signal::SIGINT);
-        assert!(
-            !drill.wait_exit(secs(30)).success() && drill.output().contains("interrupted"),
-            "{}",
-            drill.output()
-        );
-        assert_eq!(cluster.wait_settled(), holder);
-        let (done, _, why) = node.run_command(&["drill", "--port", "81"]);
-        assert!(!done && why.contains("doesn't answer, even before anything moves"), "{why}");
-        cluster.nodes[(holder + 2) % 3].kill_both();
-        wait_until("it is missed", secs(20), || {
-            node.wait_status().peers.iter().any(|peer| !peer.is_reachable)
-        });
-        let (done, _, why) = node.run_command(&["drill"]);
-        assert!(
-            !done && why.contains("doesn't answer. Wait until all nodes are connected"),
-            "{why}"
-        );
-        watch.assert_one_holder();
+    let lab = Lab::new();
+    let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
+    let cluster = Cluster::start_with(&lab, 3, false, |c| {
+        c.balancer("web", 80, true, &[backend.yaml()]);
     });
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    let holder = cluster.wait_settled();
+    let node = &cluster.nodes[(holder + 1) % 3];
+    let out = run_ok(node, &["drill"]);
+    println!("{out}");
+    let card = out.lines().last().unwrap_or_default();
+    assert!(
+        card.starts_with("10.99.0.100: 3 nodes, 3 moves, ")
+            && card.contains("never on two machines at once"),
+        "{out}"
+    );
+    assert_eq!(cluster.wait_settled(), holder);
+
+    // Ctrl-C in the middle returns the address to where it was.
+    let mut command = kube_vip();
+    command.args(["drill", "-c"]).arg(node.file());
+    let drill = node.host.spawn("drill", &command);
+    cluster.wait_holder_other_than(holder);
+    drill.signal(Signal::SIGINT);
+    assert!(
+        !drill.wait_exit(secs(30)).success() && drill.output().contains("interrupted"),
+        "{}",
+        drill.output()
+    );
+    assert_eq!(cluster.wait_settled(), holder);
+    let (done, _, why) = node.run_command(&["drill", "--port", "81"]);
+    assert!(!done && why.contains("doesn't answer, even before anything moves"), "{why}");
+    cluster.nodes[(holder + 2) % 3].kill_both();
+    wait_until("it is missed", secs(20), || {
+        node.wait_status().peers.iter().any(|peer| !peer.is_reachable)
+    });
+    let (done, _, why) = node.run_command(&["drill"]);
+    assert!(!done && why.contains("doesn't answer. Wait until all nodes are connected"), "{why}");
+    watch.assert_one_holder();
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start(&lab, 3);
-        let holder = cluster.wait_settled();
-        let [node, other, without_service] = [0, 1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
-        let serve = |node: &Node| Backend::start_on(&node.host, [0; 4].into(), 8080, Kind::Name);
-        let _services = [node, other].map(serve);
-        let (done, out, why) = node.run_command(&["drill", "--port", "8080"]);
-        let expected = format!("doesn't answer while {} has it", without_service.id());
-        assert!(!done && why.contains(&expected), "{out}{why}");
-        assert_eq!(cluster.wait_settled(), holder);
+    let lab = Lab::new();
+    let cluster = Cluster::start(&lab, 3);
+    let holder = cluster.wait_settled();
+    let [node, other, without_service] = [0, 1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+    let serve = |node: &Node| Backend::start_on(&node.host, [0; 4].into(), 8080, Kind::Name);
+    let _services = [node, other].map(serve);
+    let (done, out, why) = node.run_command(&["drill", "--port", "8080"]);
+    let expected = format!("doesn't answer while {} has it", without_service.id());
+    assert!(!done && why.contains(&expected), "{out}{why}");
+    assert_eq!(cluster.wait_settled(), holder);
 
-        let printer = lab.host("printer");
-        printer.sh("ip address add 10.99.0.100/32 dev eth0");
-        let (done, out, why) = node.run_command(&["drill"]);
-        assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
-    });
+    let printer = lab.host("printer");
+    printer.sh("ip address add 10.99.0.100/32 dev eth0");
+    let (done, out, why) = node.run_command(&["drill"]);
+    assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_drill_finds_a_second_machine_with_an_ipv6_address() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, true, |_| {});
-        let node = &cluster.nodes[cluster.wait_settled()];
-        let out = run_ok(node, &["drill"]);
-        assert!(out.contains("never on two machines at once"), "{out}");
-        lab.host("printer").sh(&format!("ip address add {} dev eth0 nodad", cluster.vip));
-        let (done, out, why) = node.run_command(&["drill"]);
-        assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
-    });
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, true, |_| {});
+    let node = &cluster.nodes[cluster.wait_settled()];
+    let out = run_ok(node, &["drill"]);
+    assert!(out.contains("never on two machines at once"), "{out}");
+    lab.host("printer").sh(&format!("ip address add {} dev eth0 nodad", cluster.vip));
+    let (done, out, why) = node.run_command(&["drill"]);
+    assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
-    isolated_for(secs(180), || {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
-        let holder = cluster.wait_settled();
-        let [node, odd] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
-        let text = std::fs::read_to_string(odd.file()).expect("its file");
-        std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))
-            .expect("the lab's directory is writable");
-        let (done, _, warned) = odd.run_command(&["reload"]);
-        assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
-        node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
-        for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
-            let (done, _, why) = node.run_command(words);
-            assert!(
-                !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
-                "{words:?}: {why}"
-            );
-        }
-        std::fs::write(odd.file(), text).expect("the lab's directory is writable");
-        run_ok(odd, &["reload"]);
-        wait_until("they notice that, too", secs(40), || node.status_text().0 == 0);
-        let out = run_ok(node, &["drill"]);
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
+    let holder = cluster.wait_settled();
+    let [node, odd] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+    let text = std::fs::read_to_string(odd.file()).expect("its file");
+    std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))
+        .expect("the lab's directory is writable");
+    let (done, _, warned) = odd.run_command(&["reload"]);
+    assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
+    node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
+    for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
+        let (done, _, why) = node.run_command(words);
         assert!(
-            out.contains("this only tests whether the machine answers")
-                && out.contains("3 nodes, 3 moves, "),
-            "{out}"
+            !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
+            "{words:?}: {why}"
         );
-    });
+    }
+    std::fs::write(odd.file(), text).expect("the lab's directory is writable");
+    run_ok(odd, &["reload"]);
+    wait_until("they notice that, too", secs(40), || node.status_text().0 == 0);
+    let out = run_ok(node, &["drill"]);
+    assert!(
+        out.contains("this only tests whether the machine answers")
+            && out.contains("3 nodes, 3 moves, "),
+        "{out}"
+    );
 }

@@ -1,34 +1,33 @@
 //! A node that fails again and again, for example because of a bad cable.
 
 use lab::node::LONG_LEASE;
-use lab::{Cluster, Lab, isolated, secs, wait_until};
+use lab::{Cluster, Lab, secs, wait_until};
 use std::time::Instant;
 
 #[test]
+#[needs(Namespaces)]
 fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.extra.push("prefer: n1".into());
-            config.lease = LONG_LEASE.to_owned();
-        });
-        let preferred = &cluster.nodes[0].host;
-        wait_until("it is on the preferred node", secs(40), || cluster.settled() == Some(0));
-        preferred.unplug();
-        cluster.wait_holder_other_than(0);
-        preferred.plug();
-        wait_until("it is back", secs(40), || cluster.holders() == [0]);
-        preferred.unplug();
-        for node in &cluster.nodes[1..] {
-            wait_until("status says until when it stays away, and why", secs(40), || {
-                node.wait_status().vips[0].return_delay.as_ref().is_some_and(|delay| {
-                    delay.contains("returns to n1 when that has worked for 20 s, in ")
-                        && delay.contains("failed 2 times in a row")
-                })
-            });
-        }
-        let plugged = Instant::now();
-        preferred.plug();
-        wait_until("it is back again", secs(60), || cluster.holders() == [0]);
-        assert!(plugged.elapsed() >= secs(20), "it was back after {:?}", plugged.elapsed());
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.push("prefer: n1".into());
+        config.lease = LONG_LEASE.to_owned();
     });
+    let preferred = &cluster.nodes[0].host;
+    wait_until("it is on the preferred node", secs(40), || cluster.settled() == Some(0));
+    preferred.unplug();
+    cluster.wait_holder_other_than(0);
+    preferred.plug();
+    wait_until("it is back", secs(40), || cluster.holders() == [0]);
+    preferred.unplug();
+    for node in &cluster.nodes[1..] {
+        wait_until("status says until when it stays away, and why", secs(40), || {
+            node.wait_status().vips[0].return_delay.as_ref().is_some_and(|delay| {
+                delay.contains("returns to n1 when that has worked for 20 s, in ")
+                    && delay.contains("failed 2 times in a row")
+            })
+        });
+    }
+    let plugged = Instant::now();
+    preferred.plug();
+    wait_until("it is back again", secs(60), || cluster.holders() == [0]);
+    assert!(plugged.elapsed() >= secs(20), "it was back after {:?}", plugged.elapsed());
 }

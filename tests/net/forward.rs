@@ -2,7 +2,7 @@
 //! transfers.
 
 use lab::net::VIP4;
-use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, isolated, secs, wait_until};
+use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -67,148 +67,139 @@ fn hosts_with(lab: &Lab, kind: Kind, names: &[&str]) -> Vec<(Host, Backend)> {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn connections_are_spread_evenly_and_around_a_dead_backend() {
-    isolated(|| {
-        let lab = Lab::new();
-        let mut backends = hosts_with(&lab, Kind::Name, &["b1", "b2", "b3"]);
-        let single = Single::start(&lab, &backends.iter().map(|b| &b.1).collect::<Vec<_>>());
-        let seen = names(30, || connect(&single.client, VIP4, 80));
-        assert_eq!(seen.values().copied().collect::<Vec<_>>(), [10, 10, 10], "{seen:?}");
-        let (host, dead) = backends.remove(0);
-        dead.kill(&host);
-        let seen = names(30, || connect(&single.client, VIP4, 80));
-        assert_eq!(
-            seen.len(),
-            2,
-            "the dead backend's turns go to the living ones, no client notices: {seen:?}"
-        );
-        let (host, dead) = backends.remove(0);
-        dead.kill(&host);
-        assert_eq!(
-            names(10, || connect(&single.client, VIP4, 80)),
-            BTreeMap::from([("b3".to_owned(), 10)])
-        );
-        let (host, dead) = backends.remove(0);
-        dead.kill(&host);
-        // The reset may arrive before connect returns.
-        let reset = connect(&single.client, VIP4, 80).and_then(read_text);
-        assert_eq!(reset.expect_err("no backend is left").kind(), ErrorKind::ConnectionReset);
-        let status = single.node.wait_status();
-        assert!(status.machine.balancers[0].no_backend >= 1, "{status:?}");
-        // A backend that comes back is used again.
-        let _back = Backend::start(&host, 8080, Kind::Name);
-        wait_until("the returned backend answers", secs(30), || {
-            connect(&single.client, VIP4, 80).and_then(read_text).is_ok_and(|t| t == "b3\n")
-        });
+    let lab = Lab::new();
+    let mut backends = hosts_with(&lab, Kind::Name, &["b1", "b2", "b3"]);
+    let single = Single::start(&lab, &backends.iter().map(|b| &b.1).collect::<Vec<_>>());
+    let seen = names(30, || connect(&single.client, VIP4, 80));
+    assert_eq!(seen.values().copied().collect::<Vec<_>>(), [10, 10, 10], "{seen:?}");
+    let (host, dead) = backends.remove(0);
+    dead.kill(&host);
+    let seen = names(30, || connect(&single.client, VIP4, 80));
+    assert_eq!(
+        seen.len(),
+        2,
+        "the dead backend's turns go to the living ones, no client notices: {seen:?}"
+    );
+    let (host, dead) = backends.remove(0);
+    dead.kill(&host);
+    assert_eq!(
+        names(10, || connect(&single.client, VIP4, 80)),
+        BTreeMap::from([("b3".to_owned(), 10)])
+    );
+    let (host, dead) = backends.remove(0);
+    dead.kill(&host);
+    // The reset may arrive before connect returns.
+    let reset = connect(&single.client, VIP4, 80).and_then(read_text);
+    assert_eq!(reset.expect_err("no backend is left").kind(), ErrorKind::ConnectionReset);
+    let status = single.node.wait_status();
+    assert!(status.machine.balancers[0].no_backend >= 1, "{status:?}");
+    // A backend that comes back is used again.
+    let _back = Backend::start(&host, 8080, Kind::Name);
+    wait_until("the returned backend answers", secs(30), || {
+        connect(&single.client, VIP4, 80).and_then(read_text).is_ok_and(|t| t == "b3\n")
     });
 }
 
 /// Each balancer has its own position in its list of backends. (The program of 2020 shared one.)
 #[test]
+#[needs(Namespaces)]
 fn each_balancer_has_its_own_round_robin() {
-    isolated(|| {
-        let lab = Lab::new();
-        let backends = hosts_with(&lab, Kind::Name, &["b1", "b2"]);
-        let yaml: Vec<String> = backends.iter().map(|b| b.1.yaml()).collect();
-        let single = Single::start_with(&lab, |c| {
-            c.balancer("one", 80, true, &yaml);
-            c.balancer("two", 81, true, &yaml);
-        });
-        let mut seen = [BTreeMap::new(), BTreeMap::new()];
-        for turn in 0..20 {
-            let name = names(1, || connect(&single.client, VIP4, 80 + turn % 2)).into_keys().next();
-            *seen[usize::from(turn % 2)].entry(name).or_insert(0) += 1;
-        }
-        for seen in seen {
-            assert_eq!(seen.values().copied().collect::<Vec<_>>(), [5, 5], "{seen:?}");
-        }
+    let lab = Lab::new();
+    let backends = hosts_with(&lab, Kind::Name, &["b1", "b2"]);
+    let yaml: Vec<String> = backends.iter().map(|b| b.1.yaml()).collect();
+    let single = Single::start_with(&lab, |c| {
+        c.balancer("one", 80, true, &yaml);
+        c.balancer("two", 81, true, &yaml);
     });
+    let mut seen = [BTreeMap::new(), BTreeMap::new()];
+    for turn in 0..20 {
+        let name = names(1, || connect(&single.client, VIP4, 80 + turn % 2)).into_keys().next();
+        *seen[usize::from(turn % 2)].entry(name).or_insert(0) += 1;
+    }
+    for seen in seen {
+        assert_eq!(seen.values().copied().collect::<Vec<_>>(), [5, 5], "{seen:?}");
+    }
 }
 
 #[test]
+#[needs(Namespaces)]
 fn peers_can_be_backends_and_ports_have_a_default() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.extra.push("addPeersAsBackends: true".into());
-            c.balancers.push(
-                "{name: api, type: TCP, port: 80, bindToVip: true, backendPort: 6443}".into(),
-            );
-        });
-        let _servers: Vec<Backend> =
-            cluster.nodes.iter().map(|n| Backend::start(&n.host, 6443, Kind::Name)).collect();
-        cluster.wait_settled();
-        wait_until("VIP:80 answers", secs(20), || {
-            connect(&cluster.client, VIP4, 80).and_then(read_text).is_ok()
-        });
-        // This checks which nodes serve, not how evenly: the node itself may or may not be among
-        // the peers.
-        let seen = names(30, || connect(&cluster.client, VIP4, 80));
-        assert!(
-            seen.keys().all(|k| ["n1", "n2", "n3"].contains(&k.as_str())) && seen.len() >= 2,
-            "{seen:?}"
-        );
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, false, |c| {
+        c.extra.push("addPeersAsBackends: true".into());
+        c.balancers
+            .push("{name: api, type: TCP, port: 80, bindToVip: true, backendPort: 6443}".into());
     });
+    let _servers: Vec<Backend> =
+        cluster.nodes.iter().map(|n| Backend::start(&n.host, 6443, Kind::Name)).collect();
+    cluster.wait_settled();
+    wait_until("VIP:80 answers", secs(20), || {
+        connect(&cluster.client, VIP4, 80).and_then(read_text).is_ok()
+    });
+    // This checks which nodes serve, not how evenly: the node itself may or may not be among
+    // the peers.
+    let seen = names(30, || connect(&cluster.client, VIP4, 80));
+    assert!(
+        seen.keys().all(|k| ["n1", "n2", "n3"].contains(&k.as_str())) && seen.len() >= 2,
+        "{seen:?}"
+    );
 }
 
 #[test]
+#[needs(Namespaces)]
 fn without_bind_to_vip_every_node_balances_always() {
-    isolated(|| {
-        let lab = Lab::new();
-        let web = lab.host("web");
-        let backend = Backend::start(&web, 8080, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.balancer("web", 80, false, &[backend.yaml()])
-        });
-        let ask = |ip: IpAddr| {
-            connect(&cluster.client, ip, 80).and_then(read_text).is_ok_and(|t| t == "web\n")
-        };
-        // Even before the first election: the quiet start alone takes longer than this test needs.
-        for node in &cluster.nodes {
-            wait_until(&format!("{} balances", node.id()), secs(20), || {
-                ask(node.host.ip4().into())
-            });
-        }
-        cluster.wait_settled();
-        wait_until("the VIP balances", secs(10), || ask(VIP4.into()));
-        cluster.nodes.iter().for_each(|n| assert!(ask(n.host.ip4().into()), "{}", n.id()));
-    });
+    let lab = Lab::new();
+    let web = lab.host("web");
+    let backend = Backend::start(&web, 8080, Kind::Name);
+    let cluster =
+        Cluster::start_with(&lab, 3, false, |c| c.balancer("web", 80, false, &[backend.yaml()]));
+    let ask = |ip: IpAddr| {
+        connect(&cluster.client, ip, 80).and_then(read_text).is_ok_and(|t| t == "web\n")
+    };
+    // Even before the first election: the quiet start alone takes longer than this test needs.
+    for node in &cluster.nodes {
+        wait_until(&format!("{} balances", node.id()), secs(20), || ask(node.host.ip4().into()));
+    }
+    cluster.wait_settled();
+    wait_until("the VIP balances", secs(10), || ask(VIP4.into()));
+    cluster.nodes.iter().for_each(|n| assert!(ask(n.host.ip4().into()), "{}", n.id()));
 }
 
 /// Connections to the VIP are closed when the hold ends, so that clients reconnect to the next
 /// holder instead of waiting for a silent one.
 #[test]
+#[needs(Namespaces)]
 fn losing_the_vip_closes_its_connections() {
-    isolated(|| {
-        let lab = Lab::new();
-        let web = lab.host("web");
-        let backend = Backend::start(&web, 8080, Kind::Echo);
-        let cluster =
-            Cluster::start_with(&lab, 3, false, |c| c.balancer("web", 80, true, &[backend.yaml()]));
-        let old = cluster.wait_settled();
-        wait_until("VIP:80 accepts", secs(10), || connect(&cluster.client, VIP4, 80).is_ok());
-        let mut stream = connect(&cluster.client, VIP4, 80).expect("VIP:80 accepts");
-        stream.write_all(b"x").expect("goes out");
-        stream.read_exact(&mut [0]).expect("comes back");
-        wait_until("status counts it", secs(10), || {
-            cluster.nodes[old].wait_status().machine.balancers[0].open >= 1
-        });
-        cluster.nodes[old].signal(Signal::SIGTERM);
-        cluster.wait_holder_other_than(old);
-        // Closed by the old holder while it could still send, or reset by the new one, which
-        // doesn't know the connection.
-        let ended =
-            |stream: &mut TcpStream| match stream.write(b"y").and_then(|_| stream.read(&mut [0])) {
-                Ok(n) => n == 0,
-                Err(e) => !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
-            };
-        stream.set_read_timeout(Some(secs(20))).expect("an option");
-        assert!(ended(&mut stream), "a connection outlived its VIP");
-        wait_until("a new connection works", secs(10), || {
-            let mut back = [0];
-            connect(&cluster.client, VIP4, 80)
-                .is_ok_and(|mut s| s.write_all(b"z").and_then(|()| s.read_exact(&mut back)).is_ok())
-        });
+    let lab = Lab::new();
+    let web = lab.host("web");
+    let backend = Backend::start(&web, 8080, Kind::Echo);
+    let cluster =
+        Cluster::start_with(&lab, 3, false, |c| c.balancer("web", 80, true, &[backend.yaml()]));
+    let old = cluster.wait_settled();
+    wait_until("VIP:80 accepts", secs(10), || connect(&cluster.client, VIP4, 80).is_ok());
+    let mut stream = connect(&cluster.client, VIP4, 80).expect("VIP:80 accepts");
+    stream.write_all(b"x").expect("goes out");
+    stream.read_exact(&mut [0]).expect("comes back");
+    wait_until("status counts it", secs(10), || {
+        cluster.nodes[old].wait_status().machine.balancers[0].open >= 1
+    });
+    cluster.nodes[old].signal(Signal::SIGTERM);
+    cluster.wait_holder_other_than(old);
+    // Closed by the old holder while it could still send, or reset by the new one, which
+    // doesn't know the connection.
+    let ended =
+        |stream: &mut TcpStream| match stream.write(b"y").and_then(|_| stream.read(&mut [0])) {
+            Ok(n) => n == 0,
+            Err(e) => !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+        };
+    stream.set_read_timeout(Some(secs(20))).expect("an option");
+    assert!(ended(&mut stream), "a connection outlived its VIP");
+    wait_until("a new connection works", secs(10), || {
+        let mut back = [0];
+        connect(&cluster.client, VIP4, 80)
+            .is_ok_and(|mut s| s.write_all(b"z").and_then(|()| s.read_exact(&mut back)).is_ok())
     });
 }
 
@@ -244,22 +235,20 @@ fn on_both(lab: &Lab, backend: &Backend) -> Cluster {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
-    isolated(|| {
-        let lab = Lab::new();
-        let backend = Backend::start(&lab.host("web"), 8080, Kind::Echo);
-        let cluster = on_both(&lab, &backend);
-        let old = cluster.wait_settled();
-        let mut own = echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80);
-        let (on_vip, through_vip) =
-            (echoing(&cluster.client, VIP4, 81), echoing(&cluster.client, VIP4, 80));
-        let (ok, out, error) = cluster.nodes[old].run_command(&["cordon"]);
-        assert!(ok, "{out}{error}");
-        is_reset(on_vip, "a connection to the VIP's own listener");
-        is_reset(through_vip, "a connection to the VIP through a listener on all addresses");
-        cluster.wait_holder_other_than(old);
-        echo(&mut own).expect("the node itself goes on");
-        echo(&mut echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80))
-            .expect("and accepts");
-    });
+    let lab = Lab::new();
+    let backend = Backend::start(&lab.host("web"), 8080, Kind::Echo);
+    let cluster = on_both(&lab, &backend);
+    let old = cluster.wait_settled();
+    let mut own = echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80);
+    let (on_vip, through_vip) =
+        (echoing(&cluster.client, VIP4, 81), echoing(&cluster.client, VIP4, 80));
+    let (ok, out, error) = cluster.nodes[old].run_command(&["cordon"]);
+    assert!(ok, "{out}{error}");
+    is_reset(on_vip, "a connection to the VIP's own listener");
+    is_reset(through_vip, "a connection to the VIP through a listener on all addresses");
+    cluster.wait_holder_other_than(old);
+    echo(&mut own).expect("the node itself goes on");
+    echo(&mut echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80)).expect("and accepts");
 }

@@ -3,7 +3,7 @@
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::node::kube_vip;
-use lab::{Host, Lab, Process, isolated_for, secs, wait_until};
+use lab::{Host, Lab, Process, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -12,75 +12,73 @@ const NAMESPACE_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/namespac
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 201);
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn pods_of_the_go_program_work() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(cluster) = Kubernetes::start(&lab, 3) else { return };
-        cluster.kubectl_ok("delete clusterrolebinding kube-vip");
-        cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
-        cluster.kubectl_ok(&format!("apply -f {MANIFEST}"));
-        let variables = cluster.kubectl_ok("-n kube-system set env daemonset/kube-vip-ds --list");
-        let start_pods = |variables: &str| -> Vec<Process> {
-            cluster.hosts.iter().map(|host| start_pod(host, variables)).collect()
-        };
-        let holders = |address: Ipv4Addr| cluster.hosts.iter().filter(|h| h.has(address)).count();
+    let lab = Lab::new();
+    let cluster = Kubernetes::start(&lab, 3);
+    cluster.kubectl_ok("delete clusterrolebinding kube-vip");
+    cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
+    cluster.kubectl_ok(&format!("apply -f {MANIFEST}"));
+    let variables = cluster.kubectl_ok("-n kube-system set env daemonset/kube-vip-ds --list");
+    let start_pods = |variables: &str| -> Vec<Process> {
+        cluster.hosts.iter().map(|host| start_pod(host, variables)).collect()
+    };
+    let holders = |address: Ipv4Addr| cluster.hosts.iter().filter(|h| h.has(address)).count();
 
-        // With `svc_election`, a Pod of the Go program has a Lease for each Service.
-        cluster.create(&lease("kubevip-web"));
-        let pods = start_pods(&format!("{variables}svc_election=true\n"));
-        for pod in &pods {
-            pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
-        }
-        assert_eq!(holders(VIP4), 0);
-        cluster.kubectl_ok("-n default delete lease kubevip-web");
-        wait_until("one node has the VIP", secs(40), || holders(VIP4) == 1);
-        let web = lab.host("web");
-        cluster.create(&service("any", "", &web, None));
-        cluster.create(&service("web", &format!("loadBalancerIP: {WEB},"), &web, None));
-        let addresses = |name: &str| {
-            let path = "{.status.loadBalancer.ingress[*].ip}";
-            cluster.kubectl_ok(&format!("get service {name} -o jsonpath={path}"))
-        };
-        wait_until("the Service has the VIP it requests", secs(40), || {
-            addresses("web") == WEB.to_string() && holders(WEB) == 1
-        });
-        assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
-        assert!(pods.iter().all(uses_lease));
-
-        // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
-        let stop = |pods: &[Process]| {
-            pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
-            pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
-        };
-        stop(&pods);
-        cluster.kubectl_ok("delete service web");
-        std::fs::write(NAMESPACE_FILE, "default").expect("/run is the test's own");
-        cluster.create(&lease("plndr-svcs-lock"));
-        let pods = start_pods(&format!("{variables}cp_enable=false\n"));
-        for pod in &pods {
-            pod.wait_for_log("may still use the Lease default/plndr-svcs-lock", secs(20));
-        }
-        cluster.kubectl_ok("-n default delete lease plndr-svcs-lock");
-        std::fs::write(NAMESPACE_FILE, "kube-system").expect("/run is the test's own");
-        let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
-        cluster.create(&service("web", &spec, &web, None));
-        wait_until("it has its VIP again", secs(40), || holders(WEB) == 1);
-        wait_until("the holder says that it has no Pod", secs(40), || {
-            pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
-        });
-
-        // With all permissions, too. `vip_leaseduration` says how long a Lease lasts.
-        stop(&pods);
-        let more = "k8s_config_file=/run/lab/super-admin.conf\nvip_leaseduration=7\n";
-        let pods = start_pods(&format!("{variables}{more}"));
-        wait_until("they take over", secs(60), || holders(VIP4) == 1 && holders(WEB) == 1);
-        assert!(pods.iter().all(uses_lease));
-        let duration =
-            "-n kube-system get lease plndr-cp-lock -o jsonpath={.spec.leaseDurationSeconds}";
-        // It is longer until the holder knows that it has a fence.
-        wait_until("it lasts 7 s", secs(40), || cluster.kubectl_ok(duration) == "7");
+    // With `svc_election`, a Pod of the Go program has a Lease for each Service.
+    cluster.create(&lease("kubevip-web"));
+    let pods = start_pods(&format!("{variables}svc_election=true\n"));
+    for pod in &pods {
+        pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
+    }
+    assert_eq!(holders(VIP4), 0);
+    cluster.kubectl_ok("-n default delete lease kubevip-web");
+    wait_until("one node has the VIP", secs(40), || holders(VIP4) == 1);
+    let web = lab.host("web");
+    cluster.create(&service("any", "", &web, None));
+    cluster.create(&service("web", &format!("loadBalancerIP: {WEB},"), &web, None));
+    let addresses = |name: &str| {
+        let path = "{.status.loadBalancer.ingress[*].ip}";
+        cluster.kubectl_ok(&format!("get service {name} -o jsonpath={path}"))
+    };
+    wait_until("the Service has the VIP it requests", secs(40), || {
+        addresses("web") == WEB.to_string() && holders(WEB) == 1
     });
+    assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
+    assert!(pods.iter().all(uses_lease));
+
+    // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
+    let stop = |pods: &[Process]| {
+        pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
+        pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
+    };
+    stop(&pods);
+    cluster.kubectl_ok("delete service web");
+    std::fs::write(NAMESPACE_FILE, "default").expect("/run is the test's own");
+    cluster.create(&lease("plndr-svcs-lock"));
+    let pods = start_pods(&format!("{variables}cp_enable=false\n"));
+    for pod in &pods {
+        pod.wait_for_log("may still use the Lease default/plndr-svcs-lock", secs(20));
+    }
+    cluster.kubectl_ok("-n default delete lease plndr-svcs-lock");
+    std::fs::write(NAMESPACE_FILE, "kube-system").expect("/run is the test's own");
+    let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
+    cluster.create(&service("web", &spec, &web, None));
+    wait_until("it has its VIP again", secs(40), || holders(WEB) == 1);
+    wait_until("the holder says that it has no Pod", secs(40), || {
+        pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
+    });
+
+    // With all permissions, too. `vip_leaseduration` says how long a Lease lasts.
+    stop(&pods);
+    let more = "k8s_config_file=/run/lab/super-admin.conf\nvip_leaseduration=7\n";
+    let pods = start_pods(&format!("{variables}{more}"));
+    wait_until("they take over", secs(60), || holders(VIP4) == 1 && holders(WEB) == 1);
+    assert!(pods.iter().all(uses_lease));
+    let duration =
+        "-n kube-system get lease plndr-cp-lock -o jsonpath={.spec.leaseDurationSeconds}";
+    // It is longer until the holder knows that it has a fence.
+    wait_until("it lasts 7 s", secs(40), || cluster.kubectl_ok(duration) == "7");
 }
 
 /// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.

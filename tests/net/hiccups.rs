@@ -2,7 +2,7 @@
 
 use kube_vip_status::metrics::render_metrics;
 use lab::net::VIP4;
-use lab::{Cluster, Lab, Node, NodeConfig, Prober, isolated, secs, wait_for, wait_until};
+use lab::{Cluster, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::thread::sleep;
 use std::time::Duration;
@@ -16,22 +16,21 @@ fn stall(node: &Node, time: Duration) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn timed_a_stall_of_a_second_costs_no_packet() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = &cluster.nodes[cluster.wait_settled()];
-        let pings = Prober::start(&cluster.client, VIP4);
-        pings.wait_answer(secs(10));
-        // Each stall is followed by a heartbeat, so these begin at different times after one.
-        for pause in [450, 550, 650, 750, 790] {
-            stall(holder, secs(1));
-            sleep(Duration::from_millis(pause));
-        }
-        pings.wait_answer(secs(10));
-        assert!(pings.outages().is_empty(), "{:?}", pings.outages());
-        let address = &holder.wait_status().vips[0];
-        assert_eq!((address.gains, address.silent_ms.len()), (1, 0));
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let pings = Prober::start(&cluster.client, VIP4);
+    pings.wait_answer(secs(10));
+    // Each stall is followed by a heartbeat, so these begin at different times after one.
+    for pause in [450, 550, 650, 750, 790] {
+        stall(holder, secs(1));
+        sleep(Duration::from_millis(pause));
+    }
+    pings.wait_answer(secs(10));
+    assert!(pings.outages().is_empty(), "{:?}", pings.outages());
+    let address = &holder.wait_status().vips[0];
+    assert_eq!((address.gains, address.silent_ms.len()), (1, 0));
 }
 
 /// Waits until the log, the history and a metric report a silence. Returns its length in ms.
@@ -46,35 +45,30 @@ fn wait_silence(node: &Node, cause: &str, words: &str) -> u64 {
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn timed_each_silence_without_a_move_is_reported() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |config: &mut NodeConfig| {
-            config.extra.push("prefer: n1".into());
-        });
-        let node = &cluster.nodes[0];
-        wait_until("n1 has the VIP", secs(30), || cluster.settled() == Some(0));
-        for other in ["n2", "n3"] {
-            assert!(node.run_command(&["cordon", other]).0);
-        }
-        let pings = Prober::start(&cluster.client, VIP4);
-        pings.wait_answer(secs(10));
-        stall(node, secs(3));
-        let reported = wait_silence(node, "stall", "kube-vip or its machine was paused");
-        pings.wait_answer(secs(10));
-        let seen = pings.longest_outage().as_millis() as u64;
-        if lab::fence::refuses_netfilter() {
-            lab::skip_part("without a fence, the VIP may expire before the hold ends");
-        } else {
-            assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, clients saw {seen} ms");
-        }
-
-        node.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
-        wait_silence(node, "removed", "another program");
-
-        node.host.detach();
-        wait_until("it gives up the address", secs(10), || !node.has_vip());
-        node.host.attach();
-        wait_silence(node, "no_quorum", "no quorum");
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, false, |config: &mut NodeConfig| {
+        config.extra.push("prefer: n1".into());
     });
+    let node = &cluster.nodes[0];
+    wait_until("n1 has the VIP", secs(30), || cluster.settled() == Some(0));
+    for other in ["n2", "n3"] {
+        assert!(node.run_command(&["cordon", other]).0);
+    }
+    let pings = Prober::start(&cluster.client, VIP4);
+    pings.wait_answer(secs(10));
+    stall(node, secs(3));
+    let reported = wait_silence(node, "stall", "kube-vip or its machine was paused");
+    pings.wait_answer(secs(10));
+    let seen = pings.longest_outage().as_millis() as u64;
+    assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, clients saw {seen} ms");
+
+    node.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
+    wait_silence(node, "removed", "another program");
+
+    node.host.detach();
+    wait_until("it gives up the address", secs(10), || !node.has_vip());
+    node.host.attach();
+    wait_silence(node, "no_quorum", "no quorum");
 }

@@ -3,10 +3,7 @@
 use lab::net::VIP4;
 use lab::node::LONG_LEASE;
 use lab::process::alive;
-use lab::{
-    Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_for,
-    isolated_with_users, secs, wait_for, wait_until,
-};
+use lab::{Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::Read;
@@ -32,54 +29,53 @@ say ends
 "#;
 
 #[test]
+#[needs(Namespaces)]
 fn hooks_run_in_order_in_every_move() {
-    isolated_for(secs(400), || {
-        let program = format!("{LAB_DIR}/hook");
-        std::fs::write(&program, PROGRAM).expect("the lab's directory is writable");
-        std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            let all = ["gaining", "gained", "losing", "lost"]
-                .map(|hook| format!("{hook}: {program}"))
-                .join(", ");
-            config.extra.push(format!("hooks: {{{all}, timeout: 1s}}"));
-            config.lease = LONG_LEASE.to_owned();
-        });
-        let mut order = vec![cluster.wait_settled()];
-        for n in 0..MOVES {
-            wait_until("`gained` has run", secs(20), || {
-                let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log"));
-                moves.is_ok_and(|text| text.lines().count() > n)
-            });
-            let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
-            let (good, _, why) =
-                cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
-            assert!(good, "move {n}: {why}");
-            assert_eq!(cluster.wait_holder_other_than(from), to, "move {n}");
-            order.push(to);
-        }
-        let log = || std::fs::read_to_string(format!("{LAB_DIR}/hooks.log")).expect("its log");
-        let begun = |hook: &str| log().matches(&format!(" {hook} begins")).count();
-        wait_for("the last has begun", secs(20), || {
-            (begun("lost") == MOVES && begun("gained") == MOVES + 1).then_some(())
-        });
-        check(&log(), &order);
-
-        let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log")).expect("its log");
-        for pair in order.windows(2) {
-            let text = format!(
-                "{VIP4} has moved from n{0} to n{1}: ordered with a command on n{0}; ",
-                pair[0] + 1,
-                pair[1] + 1
-            );
-            assert!(moves.contains(&text), "{text}: {moves}");
-        }
-
-        let failures: u64 =
-            cluster.nodes.iter().map(|node| node.wait_status().vips[0].hook_failures).sum();
-        let told: usize =
-            cluster.nodes.iter().map(|node| node.log().matches(" failed: ").count()).sum();
-        assert!(failures > 5 && told as u64 == failures, "{failures} failures, {told} told");
+    let program = format!("{LAB_DIR}/hook");
+    std::fs::write(&program, PROGRAM).expect("the lab's directory is writable");
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        let all = ["gaining", "gained", "losing", "lost"]
+            .map(|hook| format!("{hook}: {program}"))
+            .join(", ");
+        config.extra.push(format!("hooks: {{{all}, timeout: 1s}}"));
+        config.lease = LONG_LEASE.to_owned();
     });
+    let mut order = vec![cluster.wait_settled()];
+    for n in 0..MOVES {
+        wait_until("`gained` has run", secs(20), || {
+            let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log"));
+            moves.is_ok_and(|text| text.lines().count() > n)
+        });
+        let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
+        let (good, _, why) =
+            cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
+        assert!(good, "move {n}: {why}");
+        assert_eq!(cluster.wait_holder_other_than(from), to, "move {n}");
+        order.push(to);
+    }
+    let log = || std::fs::read_to_string(format!("{LAB_DIR}/hooks.log")).expect("its log");
+    let begun = |hook: &str| log().matches(&format!(" {hook} begins")).count();
+    wait_for("the last has begun", secs(20), || {
+        (begun("lost") == MOVES && begun("gained") == MOVES + 1).then_some(())
+    });
+    check(&log(), &order);
+
+    let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log")).expect("its log");
+    for pair in order.windows(2) {
+        let text = format!(
+            "{VIP4} has moved from n{0} to n{1}: ordered with a command on n{0}; ",
+            pair[0] + 1,
+            pair[1] + 1
+        );
+        assert!(moves.contains(&text), "{text}: {moves}");
+    }
+
+    let failures: u64 =
+        cluster.nodes.iter().map(|node| node.wait_status().vips[0].hook_failures).sum();
+    let told: usize =
+        cluster.nodes.iter().map(|node| node.log().matches(" failed: ").count()).sum();
+    assert!(failures > 5 && told as u64 == failures, "{failures} failures, {told} told");
 }
 
 /// Checks that in each move `losing` runs before the address is removed, and `gaining` before it is
@@ -112,49 +108,48 @@ fn check(log: &str, order: &[usize]) {
 
 /// `losing` takes a second, `gaining` half a second.
 #[test]
+#[needs(Namespaces)]
 fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has_come() {
-    isolated(|| {
-        let lab = Lab::new();
-        let server = lab.host("server");
-        let backend = Backend::start(&server, 8080, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.balancer("web", 80, false, &[backend.yaml()]);
-            let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
-            let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
-            config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
-        });
-        let from = cluster.wait_settled();
-        let to = (from + 1) % 3;
-        let (good, text, why) =
-            cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
-        assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
-
-        let serves = || {
-            let stream =
-                cluster.client.enter(|| TcpStream::connect_timeout(&(VIP4, 80).into(), secs(5)));
-            let mut name = String::new();
-            let read = |mut stream: TcpStream| {
-                // nobody resets the connection once the address has gone
-                stream.set_read_timeout(Some(secs(5)))?;
-                stream.read_to_string(&mut name)
-            };
-            stream.and_then(read).map(|_| name)
-        };
-        wait_until("the new holder serves", secs(10), || serves().is_ok());
-        cluster.nodes[to].signal(Signal::SIGTERM);
-        let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
-        let is_running = || std::fs::exists(&marker).expect("readable");
-        wait_until("its program runs", secs(10), is_running);
-        // After the program, clients are reset, and then the address is removed.
-        let mut served = 0;
-        while is_running() {
-            match serves() {
-                Ok(name) => served += usize::from(name == "server\n"),
-                Err(why) => assert!(!is_running(), "{why} after {served} answers"),
-            }
-        }
-        assert!(served > 0, "the address was gone at once, so this shows nothing");
+    let lab = Lab::new();
+    let server = lab.host("server");
+    let backend = Backend::start(&server, 8080, Kind::Name);
+    let cluster = Cluster::start_with(&lab, 3, false, |config| {
+        config.balancer("web", 80, false, &[backend.yaml()]);
+        let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
+        let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
+        config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
     });
+    let from = cluster.wait_settled();
+    let to = (from + 1) % 3;
+    let (good, text, why) =
+        cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
+    assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
+
+    let serves = || {
+        let stream =
+            cluster.client.enter(|| TcpStream::connect_timeout(&(VIP4, 80).into(), secs(5)));
+        let mut name = String::new();
+        let read = |mut stream: TcpStream| {
+            // nobody resets the connection once the address has gone
+            stream.set_read_timeout(Some(secs(5)))?;
+            stream.read_to_string(&mut name)
+        };
+        stream.and_then(read).map(|_| name)
+    };
+    wait_until("the new holder serves", secs(10), || serves().is_ok());
+    cluster.nodes[to].signal(Signal::SIGTERM);
+    let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
+    let is_running = || std::fs::exists(&marker).expect("readable");
+    wait_until("its program runs", secs(10), is_running);
+    // After the program, clients are reset, and then the address is removed.
+    let mut served = 0;
+    while is_running() {
+        match serves() {
+            Ok(name) => served += usize::from(name == "server\n"),
+            Err(why) => assert!(!is_running(), "{why} after {served} answers"),
+        }
+    }
+    assert!(served > 0, "the address was gone at once, so this shows nothing");
 }
 
 /// Returns the daemon and its child that runs programs as their users.
@@ -168,129 +163,120 @@ fn daemon_and_launcher(node: &Node) -> (Pid, Pid) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn a_hook_can_run_as_another_user_and_ends_with_the_daemon() {
-    isolated_with_users(|| {
-        let host = Lab::new().host("n1");
-        std::fs::create_dir(format!("{LAB_DIR}/said")).expect("it is new");
-        std::fs::set_permissions(format!("{LAB_DIR}/said"), std::fs::Permissions::from_mode(0o777))
-            .expect("it is ours");
-        let mut config = NodeConfig::single(&host);
-        let says =
-            |file: &str, then: &str| format!("[sh, -c, \"id -u > {LAB_DIR}/said/{file}; {then}\"]");
-        let hooks = |gained: &str| format!("hooks: {{user: root, gained: {gained}}}");
-        config.extra.push(format!(
-            "{}\nuser: \"65534\"\nhealthCheck: {{command: {}}}",
-            hooks(&says("first", "")),
-            says("plain", "")
-        ));
-        let node = Node::start(&host, &config);
-        let said = |file: &str| {
-            let text = || {
-                std::fs::read_to_string(format!("{LAB_DIR}/said/{file}"))
-                    .ok()
-                    .filter(|text| text.ends_with('\n'))
-            };
-            wait_for(file, secs(20), text).trim().to_owned()
+    let host = Lab::new().host("n1");
+    std::fs::create_dir(format!("{LAB_DIR}/said")).expect("it is new");
+    std::fs::set_permissions(format!("{LAB_DIR}/said"), std::fs::Permissions::from_mode(0o777))
+        .expect("it is ours");
+    let mut config = NodeConfig::single(&host);
+    let says =
+        |file: &str, then: &str| format!("[sh, -c, \"id -u > {LAB_DIR}/said/{file}; {then}\"]");
+    let hooks = |gained: &str| format!("hooks: {{user: root, gained: {gained}}}");
+    config.extra.push(format!(
+        "{}\nuser: \"65534\"\nhealthCheck: {{command: {}}}",
+        hooks(&says("first", "")),
+        says("plain", "")
+    ));
+    let node = Node::start(&host, &config);
+    let said = |file: &str| {
+        let text = || {
+            std::fs::read_to_string(format!("{LAB_DIR}/said/{file}"))
+                .ok()
+                .filter(|text| text.ends_with('\n'))
         };
-        assert_eq!((said("plain"), said("first")), ("65534".to_owned(), "0".to_owned()));
+        wait_for(file, secs(20), text).trim().to_owned()
+    };
+    assert_eq!((said("plain"), said("first")), ("65534".to_owned(), "0".to_owned()));
 
-        // Only the file determines which programs may run. If other users can write to it, a reload
-        // fails just like a start.
-        let pid = says("second", &format!("echo $$ > {LAB_DIR}/said/pid; sleep 1000"));
-        config.extra[0] = format!("{}\nuser: \"65534\"\nvip: [{VIP4}, 10.99.0.101]", hooks(&pid));
-        let text = config.yaml().replace(&format!("vip: \"{VIP4}\"\n"), "");
-        std::fs::write(node.file(), text).expect("writable");
-        let may = |mode| {
-            std::fs::set_permissions(node.file(), std::fs::Permissions::from_mode(mode))
-                .expect("it is ours")
-        };
-        may(0o666);
-        let (good, _, why) = node.run_command(&["reload"]);
-        assert!(!good && why.contains("could run any program as root"), "{why}");
-        may(0o644);
-        let (good, _, why) = node.run_command(&["reload"]);
-        assert!(good, "{why}");
-        assert_eq!(said("second"), "0");
-        let program: i32 = said("pid").parse().expect("a process");
-        let (daemon, _) = daemon_and_launcher(&node);
-        kill(daemon, Signal::SIGKILL).expect("it runs");
-        wait_until("the program has ended with the daemon", secs(5), || !alive(program));
-        node.wait_exit(secs(10));
-    });
+    // Only the file determines which programs may run. If other users can write to it, a reload
+    // fails just like a start.
+    let pid = says("second", &format!("echo $$ > {LAB_DIR}/said/pid; sleep 1000"));
+    config.extra[0] = format!("{}\nuser: \"65534\"\nvip: [{VIP4}, 10.99.0.101]", hooks(&pid));
+    let text = config.yaml().replace(&format!("vip: \"{VIP4}\"\n"), "");
+    std::fs::write(node.file(), text).expect("writable");
+    let may = |mode| {
+        std::fs::set_permissions(node.file(), std::fs::Permissions::from_mode(mode))
+            .expect("it is ours")
+    };
+    may(0o666);
+    let (good, _, why) = node.run_command(&["reload"]);
+    assert!(!good && why.contains("could run any program as root"), "{why}");
+    may(0o644);
+    let (good, _, why) = node.run_command(&["reload"]);
+    assert!(good, "{why}");
+    assert_eq!(said("second"), "0");
+    let program: i32 = said("pid").parse().expect("a process");
+    let (daemon, _) = daemon_and_launcher(&node);
+    kill(daemon, Signal::SIGKILL).expect("it runs");
+    wait_until("the program has ended with the daemon", secs(5), || !alive(program));
+    node.wait_exit(secs(10));
 }
 
 /// Otherwise checks that can't run any more would keep addresses away from this node forever.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why() {
-    isolated_with_users(|| {
-        let host = Lab::new().host("n1");
-        let mut config = NodeConfig::single(&host);
-        config.extra.push("user: \"65534\"\nhealthCheck: {command: \"true\", user: root}".into());
-        let node = Node::start(&host, &config);
-        wait_until("it has the VIP", secs(20), || node.has_vip());
-        let (_, launcher) = daemon_and_launcher(&node);
-        kill(launcher, Signal::SIGTERM).expect("it runs");
-        kill(launcher, Signal::SIGKILL).expect("SIGTERM is not for it");
-        node.wait_exit(secs(20));
-        assert!(!node.has_vip());
-        let log = node.log();
-        assert!(
-            log.contains("stopping: the process that runs programs as their `user` has ended"),
-            "{log}"
-        );
-    });
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    config.extra.push("user: \"65534\"\nhealthCheck: {command: \"true\", user: root}".into());
+    let node = Node::start(&host, &config);
+    wait_until("it has the VIP", secs(20), || node.has_vip());
+    let (_, launcher) = daemon_and_launcher(&node);
+    kill(launcher, Signal::SIGTERM).expect("it runs");
+    kill(launcher, Signal::SIGKILL).expect("SIGTERM is not for it");
+    node.wait_exit(secs(20));
+    assert!(!node.has_vip());
+    let log = node.log();
+    assert!(
+        log.contains("stopping: the process that runs programs as their `user` has ended"),
+        "{log}"
+    );
 }
 
 #[test]
+#[needs(Namespaces)]
 fn gained_runs_until_it_succeeds_and_after_a_repair() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut config = NodeConfig::single(&host);
-        let [api, calls] = ["api", "calls"].map(|name| format!("{LAB_DIR}/{name}"));
-        config
-            .extra
-            .push(format!("hooks: {{gained: [sh, -c, 'test -e {api} && echo >> {calls}']}}"));
-        let node = Node::start(&host, &config);
-        let count = || std::fs::read(&calls).map_or(0, |text| text.len());
-        node.wait_status_says("will run again");
-        assert_eq!((node.status_text().0, node.has_vip()), (3, true));
-        std::fs::write(api, "").expect("the lab's directory is writable");
-        wait_until("it has succeeded", secs(20), || count() == 1 && node.status_text().0 == 0);
-        host.sh(&format!("ip addr del {VIP4}/32 dev eth0"));
-        wait_until("it has run again", secs(20), || count() == 2);
-    });
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    let [api, calls] = ["api", "calls"].map(|name| format!("{LAB_DIR}/{name}"));
+    config.extra.push(format!("hooks: {{gained: [sh, -c, 'test -e {api} && echo >> {calls}']}}"));
+    let node = Node::start(&host, &config);
+    let count = || std::fs::read(&calls).map_or(0, |text| text.len());
+    node.wait_status_says("will run again");
+    assert_eq!((node.status_text().0, node.has_vip()), (3, true));
+    std::fs::write(api, "").expect("the lab's directory is writable");
+    wait_until("it has succeeded", secs(20), || count() == 1 && node.status_text().0 == 0);
+    host.sh(&format!("ip addr del {VIP4}/32 dev eth0"));
+    wait_until("it has run again", secs(20), || count() == 2);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn gained_is_stopped_when_the_address_leaves() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            let program = format!("echo $$ > {LAB_DIR}/$KUBE_VIP_NODE.pid; exec sleep 1000");
-            config.extra.push(format!(
-                "hooks: {{gained: [sh, -c, '{program}'], losing: /bin/true, timeout: 10m}}"
-            ));
-        });
-        let first = &cluster.nodes[cluster.wait_settled()];
-        first.wait_status_says("is still running");
-        let pid = std::fs::read_to_string(format!("{LAB_DIR}/{}.pid", first.id())).expect("a file");
-        assert!(first.run_command(&["handover"]).0);
-        wait_until("it has ended", secs(20), || !alive(pid.trim().parse().expect("a number")));
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        let program = format!("echo $$ > {LAB_DIR}/$KUBE_VIP_NODE.pid; exec sleep 1000");
+        config.extra.push(format!(
+            "hooks: {{gained: [sh, -c, '{program}'], losing: /bin/true, timeout: 10m}}"
+        ));
     });
+    let first = &cluster.nodes[cluster.wait_settled()];
+    first.wait_status_says("is still running");
+    let pid = std::fs::read_to_string(format!("{LAB_DIR}/{}.pid", first.id())).expect("a file");
+    assert!(first.run_command(&["handover"]).0);
+    wait_until("it has ended", secs(20), || !alive(pid.trim().parse().expect("a number")));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_that_stops_waits_for_losing() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut config = NodeConfig::single(&host);
-        let program = format!("sleep 7; ip -o addr show to {VIP4} > {LAB_DIR}/seen");
-        config.extra.push(format!("hooks: {{losing: [sh, -c, '{program}'], timeout: 30s}}"));
-        let node = Node::start(&host, &config);
-        wait_until("it has the VIP", secs(20), || node.held());
-        node.signal(Signal::SIGTERM);
-        assert!(node.wait_exit(secs(30)).success());
-        assert!(std::fs::read(format!("{LAB_DIR}/seen")).is_ok_and(|text| !text.is_empty()));
-    });
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    let program = format!("sleep 7; ip -o addr show to {VIP4} > {LAB_DIR}/seen");
+    config.extra.push(format!("hooks: {{losing: [sh, -c, '{program}'], timeout: 30s}}"));
+    let node = Node::start(&host, &config);
+    wait_until("it has the VIP", secs(20), || node.held());
+    node.signal(Signal::SIGTERM);
+    assert!(node.wait_exit(secs(30)).success());
+    assert!(std::fs::read(format!("{LAB_DIR}/seen")).is_ok_and(|text| !text.is_empty()));
 }

@@ -6,8 +6,8 @@ use lab::net::VIP4;
 use lab::node::write_config;
 use lab::sessions::{NameService, Session, add_crowd, crowd_address};
 use lab::{
-    ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated_for,
-    isolated_with_users_for, never_within, secs, wait_for, wait_until,
+    ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, never_within,
+    secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -26,33 +26,31 @@ const PRINTER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 202);
 
 /// One control plane for all these tests, because starting it takes longer than the tests.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 3) else { return };
-        cluster.kubectl_ok(&format!("apply --dry-run=server -k {MANIFESTS}"));
-        let (client, web) = (lab.host("client"), lab.host("web"));
-        let _backend = Backend::start(&web, 8080, Kind::Name);
-        let _pods: Vec<Backend> =
-            cluster.hosts[1..].iter().map(|host| Backend::start(host, 8080, Kind::Name)).collect();
-        let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 3);
+    cluster.kubectl_ok(&format!("apply --dry-run=server -k {MANIFESTS}"));
+    let (client, web) = (lab.host("client"), lab.host("web"));
+    let _backend = Backend::start(&web, 8080, Kind::Name);
+    let _pods: Vec<Backend> =
+        cluster.hosts[1..].iter().map(|host| Backend::start(host, 8080, Kind::Name)).collect();
+    let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
 
-        let begun = Instant::now();
-        let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\n"));
-        wait_holder(&nodes);
-        println!("first start: held after {} ms", begun.elapsed().as_millis());
-        wait_voters(&nodes, &["n1", "n2", "n3"]);
-        an_address_stays_with_the_machine_that_has_it(&cluster, &lab.host("printer"), &web);
-        services_get_addresses(&cluster, &client, &web);
-        an_address_is_where_its_pod_is(&cluster, &client);
-        only_the_ports_of_a_service_answer(&cluster, &client);
-        a_node_that_is_not_ready_gives_services_away(&cluster, &nodes);
-        others_take_over(&nodes, &client);
-        services_need_no_api_server(&cluster, &nodes, &client);
-        the_address_leaves_a_dead_api_server(&mut cluster, &nodes);
-        watches.iter().for_each(ArpWatch::assert_one_holder);
-    });
+    let begun = Instant::now();
+    let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\n"));
+    wait_holder(&nodes);
+    println!("first start: held after {} ms", begun.elapsed().as_millis());
+    wait_voters(&nodes, &["n1", "n2", "n3"]);
+    an_address_stays_with_the_machine_that_has_it(&cluster, &lab.host("printer"), &web);
+    services_get_addresses(&cluster, &client, &web);
+    an_address_is_where_its_pod_is(&cluster, &client);
+    only_the_ports_of_a_service_answer(&cluster, &client);
+    a_node_that_is_not_ready_gives_services_away(&cluster, &nodes);
+    others_take_over(&nodes, &client);
+    services_need_no_api_server(&cluster, &nodes, &client);
+    the_address_leaves_a_dead_api_server(&mut cluster, &nodes);
+    watches.iter().for_each(ArpWatch::assert_one_holder);
 }
 
 fn wait_holder(nodes: &[Node]) -> usize {
@@ -235,127 +233,118 @@ fn the_address_leaves_a_dead_api_server(cluster: &mut Kubernetes, nodes: &[Node]
 
 /// The nodes can't use their port, so they never find a quorum.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn the_control_plane_needs_nothing_but_its_api() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
-        cluster.join(lab.host("n3"));
-        let watch = ArpWatch::start(&lab.host("client"), VIP4);
-        let _webmin = Backend::start(&cluster.hosts[0], 10001, Kind::Name);
-        cluster.hosts[1].sh("nft 'table inet wall { chain c { type filter hook input priority 0; th dport 10001 drop; }; chain o { type filter hook output priority 0; th dport 10001 drop; }; }'");
-        let nodes = cluster.pods(SERVICES, "clusterPort: 10001\n");
-        let old = wait_holder(&nodes);
-        for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
-            wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));
-        }
-        assert!(!nodes[0].run_command(&["status", "--ready"]).0);
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 2);
+    cluster.join(lab.host("n3"));
+    let watch = ArpWatch::start(&lab.host("client"), VIP4);
+    let _webmin = Backend::start(&cluster.hosts[0], 10001, Kind::Name);
+    cluster.hosts[1].sh("nft 'table inet wall { chain c { type filter hook input priority 0; th dport 10001 drop; }; chain o { type filter hook output priority 0; th dport 10001 drop; }; }'");
+    let nodes = cluster.pods(SERVICES, "clusterPort: 10001\n");
+    let old = wait_holder(&nodes);
+    for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
+        wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));
+    }
+    assert!(!nodes[0].run_command(&["status", "--ready"]).0);
 
-        wait_until("it moves", MOVE, || {
-            nodes[1 - old].has_vip() || nodes[old].run_command(&["handover"]).0
-        });
-        nodes[1 - old].kill_both();
-        wait_until("the other server has it", MOVE, || nodes[old].has_vip());
-        assert!(nodes[old].stop(Signal::SIGTERM).success());
-        wait_until("the worker says why it doesn't take it", MOVE, || {
-            let status = nodes[2].run_command(&["status"]).1;
-            status
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" ")
-                .contains("No node has its Lease, and this one can't have it")
-        });
-        never_within("a worker has it", secs(14), || nodes[2].has_vip().then_some(()));
-        watch.assert_one_holder();
+    wait_until("it moves", MOVE, || {
+        nodes[1 - old].has_vip() || nodes[old].run_command(&["handover"]).0
     });
+    nodes[1 - old].kill_both();
+    wait_until("the other server has it", MOVE, || nodes[old].has_vip());
+    assert!(nodes[old].stop(Signal::SIGTERM).success());
+    wait_until("the worker says why it doesn't take it", MOVE, || {
+        let status = nodes[2].run_command(&["status"]).1;
+        status
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+            .contains("No node has its Lease, and this one can't have it")
+    });
+    never_within("a worker has it", secs(14), || nodes[2].has_vip().then_some(()));
+    watch.assert_one_holder();
 }
 
 /// At most five nodes vote. The others hold addresses, too.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn nodes_join_and_hold_addresses_without_a_vote() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-        let lease = format!("lease: {STEADY}\n");
-        let mut nodes = cluster.pods(SERVICES, &lease);
-        wait_voters(&nodes, &["n1", "n2", "n3"]);
-        let watch = ArpWatch::start(&lab.host("client"), WEB);
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
+    let lease = format!("lease: {STEADY}\n");
+    let mut nodes = cluster.pods(SERVICES, &lease);
+    wait_voters(&nodes, &["n1", "n2", "n3"]);
+    let watch = ArpWatch::start(&lab.host("client"), WEB);
 
-        for n in 4..=6 {
-            cluster.join(lab.host(&format!("n{n}")));
-            nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &lease));
-        }
-        wait_voters(&nodes, &["n1", "n2", "n3", "n4", "n5"]);
-        // Only the node without a vote has a Pod.
-        let last = &cluster.hosts[5];
-        cluster.create(&service("here", "externalTrafficPolicy: Local,", last, Some(last)));
-        watch.wait_answer_by(last, MOVE);
-        watch.assert_one_holder();
+    for n in 4..=6 {
+        cluster.join(lab.host(&format!("n{n}")));
+        nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &lease));
+    }
+    wait_voters(&nodes, &["n1", "n2", "n3", "n4", "n5"]);
+    // Only the node without a vote has a Pod.
+    let last = &cluster.hosts[5];
+    cluster.create(&service("here", "externalTrafficPolicy: Local,", last, Some(last)));
+    watch.wait_answer_by(last, MOVE);
+    watch.assert_one_holder();
 
-        // Only n1 has an API server.
-        wait_until("its cordon is refused", MOVE, || {
-            let knows_holder = nodes[5].wait_status().vips[0].holder.is_some();
-            knows_holder
-                && nodes[5]
-                    .run_command(&["cordon", "--force", "n1"])
-                    .2
-                    .contains("give up its Lease")
-        });
+    // Only n1 has an API server.
+    wait_until("its cordon is refused", MOVE, || {
+        let knows_holder = nodes[5].wait_status().vips[0].holder.is_some();
+        knows_holder
+            && nodes[5].run_command(&["cordon", "--force", "n1"]).2.contains("give up its Lease")
     });
 }
 
 /// A node that is the only voter could hold the VIP alone, also with a log from long ago.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        cluster.join(lab.host("n2"));
-        cluster.create(&service("a", "", &cluster.hosts[0], None));
-        // The Go program may keep the control plane's address.
-        cluster.create(
-            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-cp-lock, namespace: kube-system},
-              spec: {holderIdentity: n1, leaseDurationSeconds: 600}}",
-        );
-        let yaml = format!("services: 10.99.0.0, {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
-        let start = |host: &Host| {
-            Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
-        };
-        let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
-        let watch = ArpWatch::start(&lab.host("client"), WEB);
-        wait_voters(&nodes, &["n1", "n2"]);
-        watch.wait_answer(MOVE);
-        nodes[0].signal(Signal::SIGTERM);
-        assert!(nodes[0].wait_exit(MOVE).success());
-        wait_voters(&nodes, &["n2"]);
-        watch.wait_answer_by(&nodes[1].host, MOVE);
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    cluster.join(lab.host("n2"));
+    cluster.create(&service("a", "", &cluster.hosts[0], None));
+    // The Go program may keep the control plane's address.
+    cluster.create(
+        "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-cp-lock, namespace: kube-system},
+          spec: {holderIdentity: n1, leaseDurationSeconds: 600}}",
+    );
+    let yaml = format!("services: 10.99.0.0, {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
+    let start = |host: &Host| {
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+    };
+    let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
+    let watch = ArpWatch::start(&lab.host("client"), WEB);
+    wait_voters(&nodes, &["n1", "n2"]);
+    watch.wait_answer(MOVE);
+    nodes[0].signal(Signal::SIGTERM);
+    assert!(nodes[0].wait_exit(MOVE).success());
+    wait_voters(&nodes, &["n2"]);
+    watch.wait_answer_by(&nodes[1].host, MOVE);
 
-        // The administrator starts anew, but forgets the disk of n2.
-        nodes[1].kill_both();
-        cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
-        std::fs::remove_dir_all(nodes[0].state_dir()).expect("it has a state");
-        nodes[0].restart();
-        watch.wait_answer_by(&nodes[0].host, MOVE);
-        nodes[1].restart();
-        wait_voters(&nodes, &["n1", "n2"]);
-        watch.assert_one_holder();
+    // The administrator starts anew, but forgets the disk of n2.
+    nodes[1].kill_both();
+    cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
+    std::fs::remove_dir_all(nodes[0].state_dir()).expect("it has a state");
+    nodes[0].restart();
+    watch.wait_answer_by(&nodes[0].host, MOVE);
+    nodes[1].restart();
+    wait_voters(&nodes, &["n1", "n2"]);
+    watch.assert_one_holder();
 
-        // After `kubeadm reset`, the next cluster has another authority, and no Secret.
-        nodes.iter().for_each(Node::kill_both);
-        std::fs::write(nodes[0].state_dir().join("cluster"), "old\n").expect("it is writable");
-        cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
-        nodes[0].restart();
-        wait_voters(&nodes, &["n1"]);
-        watch.wait_answer_by(&nodes[0].host, MOVE);
-    });
+    // After `kubeadm reset`, the next cluster has another authority, and no Secret.
+    nodes.iter().for_each(Node::kill_both);
+    std::fs::write(nodes[0].state_dir().join("cluster"), "old\n").expect("it is writable");
+    cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
+    nodes[0].restart();
+    wait_voters(&nodes, &["n1"]);
+    watch.wait_answer_by(&nodes[0].host, MOVE);
 }
 
 /// Starts Pods that only serve one Service, on these many nodes. The API server is on another machine.
-fn start_with_service(lab: &Lab, count: usize) -> Option<(Kubernetes, Vec<Node>, ArpWatch)> {
-    let mut cluster = Kubernetes::start(lab, 1)?;
+fn start_with_service(lab: &Lab, count: usize) -> (Kubernetes, Vec<Node>, ArpWatch) {
+    let mut cluster = Kubernetes::start(lab, 1);
     (0..count).for_each(|n| cluster.join(lab.host(&format!("n{}", n + 2))));
     cluster.create(&service("a", "", &cluster.hosts[0], None));
     let yaml = format!("services: {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
@@ -363,7 +352,7 @@ fn start_with_service(lab: &Lab, count: usize) -> Option<(Kubernetes, Vec<Node>,
         Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
     };
     let nodes = cluster.hosts[1..].iter().map(start).collect();
-    Some((cluster, nodes, ArpWatch::start(&lab.host("client"), WEB)))
+    (cluster, nodes, ArpWatch::start(&lab.host("client"), WEB))
 }
 
 fn wait_service_holder(nodes: &[Node]) -> usize {
@@ -373,94 +362,88 @@ fn wait_service_holder(nodes: &[Node]) -> usize {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn a_lease_is_the_third_vote_of_two_nodes() {
-    isolated_for(secs(240), || {
-        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 2) else { return };
-        wait_voters(&nodes, &["n2", "n3"]);
-        wait_safe(&nodes);
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 2);
+    wait_voters(&nodes, &["n2", "n3"]);
+    wait_safe(&nodes);
 
-        // Both run and reach the API server, but not each other.
-        let wall = "table inet wall { chain i { type filter hook input priority 0; th dport 10000 drop; th sport 10000 drop; }; }";
-        nodes[0].host.sh(&format!("nft '{wall}'"));
-        wait_until("an event says so", MOVE, || {
-            cluster.kubectl_ok("get events").contains("Services depend on the API server")
-        });
-        watch.wait_answer(MOVE);
-        nodes[0].host.sh("nft delete table inet wall");
-        wait_safe(&nodes);
-
-        let old = wait_service_holder(&nodes);
-        nodes[old].kill_both();
-        watch.wait_answer_by(&nodes[1 - old].host, MOVE);
-
-        // The survivor keeps the address while it becomes the only voter.
-        cluster.kubectl_ok(&format!("delete node {}", nodes[old].id()));
-        wait_voters(&nodes, &[nodes[1 - old].id()]);
-        let log = nodes[1 - old].log();
-        let (_, after) = log.rsplit_once("now holding").expect("it holds");
-        assert!(after.contains("bootstrapped again") && !after.contains("releasing"), "{after}");
-        watch.assert_one_holder();
+    // Both run and reach the API server, but not each other.
+    let wall = "table inet wall { chain i { type filter hook input priority 0; th dport 10000 drop; th sport 10000 drop; }; }";
+    nodes[0].host.sh(&format!("nft '{wall}'"));
+    wait_until("an event says so", MOVE, || {
+        cluster.kubectl_ok("get events").contains("Services depend on the API server")
     });
+    watch.wait_answer(MOVE);
+    nodes[0].host.sh("nft delete table inet wall");
+    wait_safe(&nodes);
+
+    let old = wait_service_holder(&nodes);
+    nodes[old].kill_both();
+    watch.wait_answer_by(&nodes[1 - old].host, MOVE);
+
+    // The survivor keeps the address while it becomes the only voter.
+    cluster.kubectl_ok(&format!("delete node {}", nodes[old].id()));
+    wait_voters(&nodes, &[nodes[1 - old].id()]);
+    let log = nodes[1 - old].log();
+    let (_, after) = log.rsplit_once("now holding").expect("it holds");
+    assert!(after.contains("bootstrapped again") && !after.contains("releasing"), "{after}");
+    watch.assert_one_holder();
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
-    isolated_for(secs(240), || {
-        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
-        wait_voters(&nodes, &["n2", "n3", "n4"]);
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 3);
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
 
-        // A machine that runs obeys by itself, and returns when the taint is gone.
-        let old = wait_service_holder(&nodes);
-        let taint =
-            format!("taint node {} node.kubernetes.io/out-of-service:NoExecute", nodes[old].id());
-        cluster.kubectl_ok(&taint);
-        wait_taken_over(&nodes, old, WEB);
-        wait_until("the others drop it", MOVE, || {
-            nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
-        });
-        nodes[old].wait_for_log("out of service", MOVE);
-        cluster.kubectl_ok(&format!("{taint}-"));
-        wait_voters(&nodes, &["n2", "n3", "n4"]);
-
-        // Silence proves nothing.
-        nodes[..2].iter().for_each(Node::kill_both);
-        wait_until("an event names the cure", MOVE, || {
-            cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
-        });
-        assert!(!nodes[2].host.has(WEB));
-        // Another machine has got the address of one of them.
-        let address = format!("{{type: InternalIP, address: {}}}", nodes[0].host.ip4());
-        cluster.create(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: heir}}, status: {{addresses: [{address}]}}}}"));
-        cluster.kubectl_ok("delete node n2 n3");
-        watch.wait_answer_by(&nodes[2].host, MOVE);
-
-        // The only machine gets a new disk.
-        nodes[2].kill_both();
-        std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
-        nodes[2].restart();
-        nodes[2].wait_for_log("writes the first list", MOVE);
-        watch.wait_answer_by(&nodes[2].host, MOVE);
-        watch.assert_one_holder();
+    // A machine that runs obeys by itself, and returns when the taint is gone.
+    let old = wait_service_holder(&nodes);
+    let taint =
+        format!("taint node {} node.kubernetes.io/out-of-service:NoExecute", nodes[old].id());
+    cluster.kubectl_ok(&taint);
+    wait_taken_over(&nodes, old, WEB);
+    wait_until("the others drop it", MOVE, || {
+        nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
     });
+    nodes[old].wait_for_log("out of service", MOVE);
+    cluster.kubectl_ok(&format!("{taint}-"));
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
+
+    // Silence proves nothing.
+    nodes[..2].iter().for_each(Node::kill_both);
+    wait_until("an event names the cure", MOVE, || {
+        cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
+    });
+    assert!(!nodes[2].host.has(WEB));
+    // Another machine has got the address of one of them.
+    let address = format!("{{type: InternalIP, address: {}}}", nodes[0].host.ip4());
+    cluster.create(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: heir}}, status: {{addresses: [{address}]}}}}"));
+    cluster.kubectl_ok("delete node n2 n3");
+    watch.wait_answer_by(&nodes[2].host, MOVE);
+
+    // The only machine gets a new disk.
+    nodes[2].kill_both();
+    std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
+    nodes[2].restart();
+    nodes[2].wait_for_log("writes the first list", MOVE);
+    watch.wait_answer_by(&nodes[2].host, MOVE);
+    watch.assert_one_holder();
 }
 
 /// A narrower `nodeSelector`.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn a_pod_that_ends_in_order_is_not_waited_for() {
-    isolated_for(secs(240), || {
-        let Some((_cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
-        wait_voters(&nodes, &["n2", "n3", "n4"]);
-        nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
-        nodes[2].restart();
-        wait_voters(&nodes, &["n4"]);
-        watch.wait_answer_by(&nodes[2].host, MOVE);
-        nodes[..2].iter().for_each(Node::restart);
-        wait_voters(&nodes, &["n2", "n3", "n4"]);
-        watch.assert_one_holder();
-    });
+    let (_cluster, nodes, watch) = start_with_service(&Lab::new(), 3);
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
+    nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
+    nodes[2].restart();
+    wait_voters(&nodes, &["n4"]);
+    watch.wait_answer_by(&nodes[2].host, MOVE);
+    nodes[..2].iter().for_each(Node::restart);
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
+    watch.assert_one_holder();
 }
 
 /// Registers a node that doesn't run.
@@ -473,115 +456,105 @@ fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
 
 /// A frozen keeper makes changes wait, so that they meet, or fail.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn the_keeper_learns_every_service_and_node() {
-    isolated_for(secs(240), || {
-        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
-        let node = &nodes[0];
-        watch.wait_answer(secs(60));
-        let create = |name: &str| {
-            let address = format!("loadBalancerIP: {LAST},");
-            cluster.create(&service(name, &address, &cluster.hosts[0], None));
-            node.wait_for_log(&format!("default/{name}: it has {LAST}"), MOVE);
-        };
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 1);
+    let node = &nodes[0];
+    watch.wait_answer(secs(60));
+    let create = |name: &str| {
+        let address = format!("loadBalancerIP: {LAST},");
+        cluster.create(&service(name, &address, &cluster.hosts[0], None));
+        node.wait_for_log(&format!("default/{name}: it has {LAST}"), MOVE);
+    };
 
-        // A Service arrives while one change waits for the keeper, and another one for its turn.
-        node.signal(Signal::SIGSTOP);
-        register_node(&cluster, "n3", "10.99.0.9");
-        node.signal_daemon(Signal::SIGHUP);
-        create("b");
-        node.wait_for_log("can't use that yet", MOVE);
-        node.signal(Signal::SIGCONT);
-        wait_until("it has the new address", MOVE, || node.host.has(LAST));
-        node.wait_for_log("sending the log to n3", MOVE);
+    // A Service arrives while one change waits for the keeper, and another one for its turn.
+    node.signal(Signal::SIGSTOP);
+    register_node(&cluster, "n3", "10.99.0.9");
+    node.signal_daemon(Signal::SIGHUP);
+    create("b");
+    node.wait_for_log("can't use that yet", MOVE);
+    node.signal(Signal::SIGCONT);
+    wait_until("it has the new address", MOVE, || node.host.has(LAST));
+    node.wait_for_log("sending the log to n3", MOVE);
 
-        // The keeper reads of a deleted Service too late, when its address is in use again.
-        node.signal(Signal::SIGSTOP);
-        cluster.kubectl_ok("delete service b --wait=false");
-        node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
-        create("c");
-        wait_until("the address expires", MOVE, || !node.host.has(LAST));
-        node.signal(Signal::SIGCONT);
-        wait_until("it has the VIP again", MOVE, || node.host.has(LAST));
-    });
+    // The keeper reads of a deleted Service too late, when its address is in use again.
+    node.signal(Signal::SIGSTOP);
+    cluster.kubectl_ok("delete service b --wait=false");
+    node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+    create("c");
+    wait_until("the address expires", MOVE, || !node.host.has(LAST));
+    node.signal(Signal::SIGCONT);
+    wait_until("it has the VIP again", MOVE, || node.host.has(LAST));
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn services_and_nodes_change_while_the_file_is_edited() {
-    isolated_for(secs(240), || {
-        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
-        let node = &nodes[0];
-        watch.wait_answer(secs(60));
-        let yaml = std::fs::read_to_string(node.file()).expect("it has a file");
-        let write = |text: &str| std::fs::write(node.file(), text).expect("it is writable");
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 1);
+    let node = &nodes[0];
+    watch.wait_answer(secs(60));
+    let yaml = std::fs::read_to_string(node.file()).expect("it has a file");
+    let write = |text: &str| std::fs::write(node.file(), text).expect("it is writable");
 
-        write(&yaml.replace(SERVICES, "10.99.0.210"));
-        cluster.create(&service("b", "", &cluster.hosts[0], None));
-        wait_until("it has both addresses", MOVE, || node.host.has(WEB) && node.host.has(LAST));
+    write(&yaml.replace(SERVICES, "10.99.0.210"));
+    cluster.create(&service("b", "", &cluster.hosts[0], None));
+    wait_until("it has both addresses", MOVE, || node.host.has(WEB) && node.host.has(LAST));
 
-        write("[");
-        register_node(&cluster, "n3", "10.99.0.9");
-        node.wait_for_log("sending the log to n3", MOVE);
-    });
+    write("[");
+    register_node(&cluster, "n3", "10.99.0.9");
+    node.wait_for_log("sending the log to n3", MOVE);
 }
 
 /// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn services_need_no_address_for_the_control_plane() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-        let yaml = format!("services: {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
-        let start = |host: &Host| {
-            Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
-        };
-        let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
-        let watch = ArpWatch::start(&lab.host("client"), WEB);
-        cluster.create(&service("a", "", &cluster.hosts[0], None));
-        watch.wait_answer(MOVE);
-        wait_voters(&nodes, &["n1", "n2", "n3"]);
-        for host in &cluster.hosts {
-            host.sh(&format!(
-                "ip link add kube-ipvs0 type bridge; ip addr add {WEB} dev kube-ipvs0"
-            ));
-        }
-        for node in &nodes {
-            wait_safe(&nodes);
-            let words = ["handover", "--to", node.id()];
-            wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).0);
-            assert!(node.stop(Signal::SIGTERM).success());
-            node.restart();
-            wait_until("its Pod is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
-        }
-        wait_until("it moves to a node that has restarted", MOVE, || {
-            nodes[2].run_command(&["handover", "--to", "n3"]).0
-        });
-        watch.wait_answer_by(&nodes[2].host, MOVE);
-        watch.assert_one_holder();
-        cluster.kubectl_ok("delete service a");
-        wait_until("nobody has it", MOVE, || !cluster.hosts.iter().any(|host| host.has(WEB)));
-        assert!(nodes[0].run_command(&["status"]).0);
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
+    let yaml = format!("services: {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
+    let start = |host: &Host| {
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+    };
+    let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
+    let watch = ArpWatch::start(&lab.host("client"), WEB);
+    cluster.create(&service("a", "", &cluster.hosts[0], None));
+    watch.wait_answer(MOVE);
+    wait_voters(&nodes, &["n1", "n2", "n3"]);
+    for host in &cluster.hosts {
+        host.sh(&format!("ip link add kube-ipvs0 type bridge; ip addr add {WEB} dev kube-ipvs0"));
+    }
+    for node in &nodes {
+        wait_safe(&nodes);
+        let words = ["handover", "--to", node.id()];
+        wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).0);
+        assert!(node.stop(Signal::SIGTERM).success());
+        node.restart();
+        wait_until("its Pod is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
+    }
+    wait_until("it moves to a node that has restarted", MOVE, || {
+        nodes[2].run_command(&["handover", "--to", "n3"]).0
     });
+    watch.wait_answer_by(&nodes[2].host, MOVE);
+    watch.assert_one_holder();
+    cluster.kubectl_ok("delete service a");
+    wait_until("nobody has it", MOVE, || !cluster.hosts.iter().any(|host| host.has(WEB)));
+    assert!(nodes[0].run_command(&["status"]).0);
 }
 
 /// Two API servers and a worker. Two of the three have a Pod of a Service.
 #[test]
-#[ignore = "needs root kube-apiserver"]
+#[needs(Namespaces, Root, Kubernetes)]
 fn all_api_servers_and_all_nodes_with_a_pod_serve() {
-    isolated_with_users_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
-        cluster.join(lab.host("n3"));
-        let client = lab.host("client");
-        // A long Lease must not slow down the search for servers.
-        let more = format!("lease: {STEADY}\nspread: [6443]\n");
-        let nodes = cluster.pods(SERVICES, &more);
-        connections_to_pods_survive_a_move(&cluster, &nodes, &client);
-        only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);
-    });
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 2);
+    cluster.join(lab.host("n3"));
+    let client = lab.host("client");
+    // A long Lease must not slow down the search for servers.
+    let more = format!("lease: {STEADY}\nspread: [6443]\n");
+    let nodes = cluster.pods(SERVICES, &more);
+    connections_to_pods_survive_a_move(&cluster, &nodes, &client);
+    only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);
 }
 
 /// Waits until all nodes say that exactly these get new clients of an address.
@@ -664,32 +637,30 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
 
 /// The VIP moves from the Go program to this one and back, one node after the other.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn two_programs_never_share_the_address_during_a_migration() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-        let hosts = &cluster.hosts;
-        let watch = ArpWatch::start(&lab.host("client"), VIP4);
-        let others: Vec<Process> = hosts.iter().map(start_go_program).collect();
-        watch.wait_answer(MOVE);
-        let mut nodes = Vec::new();
-        for (host, other) in hosts.iter().zip(&others) {
-            other.signal(Signal::SIGTERM);
-            other.wait_exit(secs(10));
-            nodes.push(cluster.pod(host, SERVICES, &format!("lease: {STEADY}\n")));
-        }
-        wait_holder(&nodes);
-        wait_voters(&nodes, &["n1", "n2", "n3"]);
-        let mut others = Vec::new();
-        for node in &nodes {
-            assert!(node.stop(Signal::SIGTERM).success());
-            others.push(start_go_program(&node.host));
-        }
-        watch.wait_answer(MOVE);
-        watch.assert_one_holder();
-    });
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
+    let hosts = &cluster.hosts;
+    let watch = ArpWatch::start(&lab.host("client"), VIP4);
+    let others: Vec<Process> = hosts.iter().map(start_go_program).collect();
+    watch.wait_answer(MOVE);
+    let mut nodes = Vec::new();
+    for (host, other) in hosts.iter().zip(&others) {
+        other.signal(Signal::SIGTERM);
+        other.wait_exit(secs(10));
+        nodes.push(cluster.pod(host, SERVICES, &format!("lease: {STEADY}\n")));
+    }
+    wait_holder(&nodes);
+    wait_voters(&nodes, &["n1", "n2", "n3"]);
+    let mut others = Vec::new();
+    for node in &nodes {
+        assert!(node.stop(Signal::SIGTERM).success());
+        others.push(start_go_program(&node.host));
+    }
+    watch.wait_answer(MOVE);
+    watch.assert_one_holder();
 }
 
 /// Starts what stands for the Go program kube-vip.
@@ -702,45 +673,41 @@ fn start_go_program(host: &Host) -> Process {
 
 /// A rolling update only goes on when a new Pod is ready, and that waits for the old ones.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn a_pod_that_waits_for_the_lease_of_old_ones_is_ready() {
-    isolated_for(secs(240), || {
-        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
-        cluster.create(
-            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-svcs-lock, namespace: kube-system},
-              spec: {holderIdentity: n2, leaseDurationSeconds: 600}}",
-        );
-        let node = &cluster.pods(SERVICES, "")[0];
-        wait_until("it has the control plane's address", MOVE, || node.has_vip());
-        wait_until("it is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
-        assert!(node.wait_status().voters.is_empty());
-    });
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    cluster.create(
+        "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-svcs-lock, namespace: kube-system},
+          spec: {holderIdentity: n2, leaseDurationSeconds: 600}}",
+    );
+    let node = &cluster.pods(SERVICES, "")[0];
+    wait_until("it has the control plane's address", MOVE, || node.has_vip());
+    wait_until("it is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
+    assert!(node.wait_status().voters.is_empty());
 }
 
 /// The API server is away at the first start, and then refuses nearly everything.
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them() {
-    isolated_for(secs(240), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        let (client, web) = (lab.host("client"), lab.host("web"));
-        let _backend = Backend::start(&web, 8080, Kind::Name);
-        cluster.create(&service("a", &format!("loadBalancerIP: {WEB},"), &web, None));
-        cluster.kubectl_ok("delete clusterrolebinding kube-vip");
-        cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
-        // An API server that is starting may refuse this permission even if it exists.
-        cluster.kubectl_ok("-n kube-vip-nodes delete role,rolebinding --all");
-        cluster.servers[0].signal(Signal::SIGKILL);
-        cluster.servers[0].wait_exit(secs(5));
-        let node = &cluster.pods(SERVICES, "")[0];
-        // A refused connection, or one to the API's Service that got no answer.
-        wait_until("it says so", MOVE, || !logged_problems(node).is_empty());
-        std::thread::sleep(secs(8)); // the length of the outage
-        assert_eq!(logged_problems(node).len(), 1, "{:?}", logged_problems(node));
-        cluster.restart_server(0);
-        run_suggested_commands(&cluster, node, &client);
-    });
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    let (client, web) = (lab.host("client"), lab.host("web"));
+    let _backend = Backend::start(&web, 8080, Kind::Name);
+    cluster.create(&service("a", &format!("loadBalancerIP: {WEB},"), &web, None));
+    cluster.kubectl_ok("delete clusterrolebinding kube-vip");
+    cluster.kubectl_ok("-n kube-system delete rolebinding kube-vip");
+    // An API server that is starting may refuse this permission even if it exists.
+    cluster.kubectl_ok("-n kube-vip-nodes delete role,rolebinding --all");
+    cluster.servers[0].signal(Signal::SIGKILL);
+    cluster.servers[0].wait_exit(secs(5));
+    let node = &cluster.pods(SERVICES, "")[0];
+    // A refused connection, or one to the API's Service that got no answer.
+    wait_until("it says so", MOVE, || !logged_problems(node).is_empty());
+    std::thread::sleep(secs(8)); // the length of the outage
+    assert_eq!(logged_problems(node).len(), 1, "{:?}", logged_problems(node));
+    cluster.restart_server(0);
+    run_suggested_commands(&cluster, node, &client);
 }
 
 fn logged_problems(node: &Node) -> Vec<String> {

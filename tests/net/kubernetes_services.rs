@@ -1,7 +1,7 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
 use lab::kubernetes::{Kubernetes, MANIFESTS};
-use lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
+use lab::{Cluster, Lab, Node, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -24,149 +24,137 @@ fn addresses(cluster: &Kubernetes, service: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn services_get_addresses_and_keep_them_without_an_api_server() {
-    isolated_for(secs(300), || {
-        let lab = Lab::new();
-        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        let nodes = cluster.pods("10.99.0.200-10.99.0.209", "nodes: [single]\n");
-        let node = &nodes[0];
-        let is_told = |text: &str| {
-            wait_until(text, MOVE, || cluster.kubectl_ok("get events -A").contains(text));
-        };
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    let nodes = cluster.pods("10.99.0.200-10.99.0.209", "nodes: [single]\n");
+    let node = &nodes[0];
+    let is_told = |text: &str| {
+        wait_until(text, MOVE, || cluster.kubectl_ok("get events -A").contains(text));
+    };
 
-        cluster.create(&service("web", "default", &format!("loadBalancerIP: {FIRST},"), 80));
-        wait_until("the node has the VIP", MOVE, || node.host.has(FIRST));
-        cluster.kubectl_ok("create namespace git");
-        cluster.create(&service("ssh", "git", &format!("loadBalancerIP: {FIRST},"), 22));
-        is_told("default/web in another namespace has it");
-        cluster.kubectl_ok(
-            "-n kube-system create configmap kubevip --from-literal=allow-share-global=true",
-        );
-        wait_until("both share it", MOVE, || {
-            addresses(&cluster, "-n git ssh") == FIRST.to_string()
-        });
-        cluster.kubectl_ok("-n git delete service ssh");
+    cluster.create(&service("web", "default", &format!("loadBalancerIP: {FIRST},"), 80));
+    wait_until("the node has the VIP", MOVE, || node.host.has(FIRST));
+    cluster.kubectl_ok("create namespace git");
+    cluster.create(&service("ssh", "git", &format!("loadBalancerIP: {FIRST},"), 22));
+    is_told("default/web in another namespace has it");
+    cluster.kubectl_ok(
+        "-n kube-system create configmap kubevip --from-literal=allow-share-global=true",
+    );
+    wait_until("both share it", MOVE, || addresses(&cluster, "-n git ssh") == FIRST.to_string());
+    cluster.kubectl_ok("-n git delete service ssh");
 
-        cluster.create(&service("broadcast", "git", "loadBalancerIP: 10.99.0.255,", 80));
-        is_told("10.99.0.255 belongs to a machine, to the control plane or to the whole network");
+    cluster.create(&service("broadcast", "git", "loadBalancerIP: 10.99.0.255,", 80));
+    is_told("10.99.0.255 belongs to a machine, to the control plane or to the whole network");
 
-        cluster.create(&service("local", "default", "externalTrafficPolicy: Local,", 81));
-        is_told("no node that can have the VIP has a ready Pod of it");
-        cluster.create(
-            "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
-              metadata: {name: local, labels: {kubernetes.io/service-name: local}},
-              endpoints: [{addresses: [10.99.0.1], nodeName: n1}], ports: []}\n",
-        );
-        is_told("answers now: a node has a ready Pod");
+    cluster.create(&service("local", "default", "externalTrafficPolicy: Local,", 81));
+    is_told("no node that can have the VIP has a ready Pod of it");
+    cluster.create(
+        "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
+          metadata: {name: local, labels: {kubernetes.io/service-name: local}},
+          endpoints: [{addresses: [10.99.0.1], nodeName: n1}], ports: []}\n",
+    );
+    is_told("answers now: a node has a ready Pod");
 
-        // A node that restarts while no API server responds keeps the addresses.
-        cluster.servers[0].signal(Signal::SIGKILL);
-        cluster.servers[0].wait_exit(secs(5));
-        assert!(node.stop(Signal::SIGTERM).success());
-        assert!(!node.host.has(FIRST));
-        node.restart();
-        wait_until("it has the VIP again", MOVE, || node.host.has(FIRST));
+    // A node that restarts while no API server responds keeps the addresses.
+    cluster.servers[0].signal(Signal::SIGKILL);
+    cluster.servers[0].wait_exit(secs(5));
+    assert!(node.stop(Signal::SIGTERM).success());
+    assert!(!node.host.has(FIRST));
+    node.restart();
+    wait_until("it has the VIP again", MOVE, || node.host.has(FIRST));
 
-        // A Service that was deleted meanwhile loses its VIP.
-        cluster.restart_server(0);
-        cluster.kubectl_ok("delete service web local");
-        wait_until("the address is gone", MOVE, || !node.host.has(FIRST));
-    });
+    // A Service that was deleted meanwhile loses its VIP.
+    cluster.restart_server(0);
+    cluster.kubectl_ok("delete service web local");
+    wait_until("the address is gone", MOVE, || !node.host.has(FIRST));
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[needs(Namespaces, Kubernetes)]
 fn the_token_of_a_pod() {
-    isolated_for(secs(300), || {
-        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
-        let may = |what: &str| {
-            let account = "system:serviceaccount:kube-system:kube-vip";
-            cluster.kubectl(&format!("auth can-i {what} --as {account}")).is_ok()
-        };
-        assert!(may("patch secret/kube-vip -n kube-vip-nodes"));
-        assert!(may("create lease/plndr-cp-lock -n kube-system"));
-        for what in [
-            "create secret/kube-vip -n kube-system",
-            "get secret/kube-vip -n kube-system",
-            "create secret/other -n kube-vip-nodes",
-            "create serviceaccount -n kube-vip-nodes",
-            "create serviceaccount --subresource token -n kube-system",
-            "create lease/kube-scheduler -n kube-system",
-            "create pod -n kube-vip-nodes",
-            "patch node",
-        ] {
-            assert!(!may(what), "{what}");
-        }
-        let accounts =
-            "-n kube-vip-nodes get serviceaccounts --field-selector metadata.name!=default -o name";
-        assert_eq!(cluster.kubectl_ok(accounts), "");
-    });
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let may = |what: &str| {
+        let account = "system:serviceaccount:kube-system:kube-vip";
+        cluster.kubectl(&format!("auth can-i {what} --as {account}")).is_ok()
+    };
+    assert!(may("patch secret/kube-vip -n kube-vip-nodes"));
+    assert!(may("create lease/plndr-cp-lock -n kube-system"));
+    for what in [
+        "create secret/kube-vip -n kube-system",
+        "get secret/kube-vip -n kube-system",
+        "create secret/other -n kube-vip-nodes",
+        "create serviceaccount -n kube-vip-nodes",
+        "create serviceaccount --subresource token -n kube-system",
+        "create lease/kube-scheduler -n kube-system",
+        "create pod -n kube-vip-nodes",
+        "patch node",
+    ] {
+        assert!(!may(what), "{what}");
+    }
+    let accounts =
+        "-n kube-vip-nodes get serviceaccounts --field-selector metadata.name!=default -o name";
+    assert_eq!(cluster.kubectl_ok(accounts), "");
 }
 
 #[test]
-#[ignore = "needs kube-apiserver helm"]
+#[needs(Namespaces, Kubernetes, Program("helm"))]
 fn helm_installs_and_upgrades_the_chart() {
-    isolated_for(secs(300), || {
-        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
-        cluster.kubectl_ok("delete clusterrole,clusterrolebinding kube-vip");
-        let (host, server) = (&cluster.hosts[0], cluster.hosts[0].ip4());
-        let helm = |values: &str| {
-            host.sh(&format!(
-                "HOME=/run/lab helm upgrade --install kube-vip {MANIFESTS} --namespace kube-system --take-ownership {values} \
-                 --kubeconfig /run/lab/super-admin.conf --kube-apiserver https://{server}:6443 2>&1 || true"
-            ))
-        };
-        let get = |what: &str, path: &str| {
-            cluster
-                .kubectl_ok(&format!("-n kube-system get {what} kube-vip -o jsonpath={{{path}}}"))
-        };
-        assert!(helm("").contains("set config.services"));
-        assert!(helm("--set config.servcies=10.99.0.200").contains("schema"));
-        assert!(helm("--set config.vip=10.99.0.100").contains("deployed"));
-        assert!(get("daemonset", "..affinity").contains("control-plane"));
-        assert_eq!(cluster.kubectl_ok("get clusterrole kube-vip --ignore-not-found"), "");
-        let said = helm(
-            "--set config.services=10.99.0.200,config.clusterPort=10001,image.repository=mine,image.tag=1,nodeSelector.edge=a",
-        );
-        assert!(said.contains("deployed"), "{said}");
-        assert_eq!(
-            get("configmap", r".data.config\.yaml"),
-            "clusterPort: 10001\nservices: 10.99.0.200"
-        );
-        assert_eq!(get("daemonset", "..containers[0].image"), "mine:1");
-        assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");
-        assert_eq!(get("daemonset", "..requests.cpu"), "100m");
-        helm("--reuse-values --set config.vip=10.99.0.100");
-        assert!(
-            get("configmap", r".data.config\.yaml").contains("\nhealthCheck: kube-apiserver\n")
-        );
-        assert_eq!(get("daemonset", ".metadata.generation"), "3", "the Pods are replaced");
-    });
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    cluster.kubectl_ok("delete clusterrole,clusterrolebinding kube-vip");
+    let (host, server) = (&cluster.hosts[0], cluster.hosts[0].ip4());
+    let helm = |values: &str| {
+        host.sh(&format!(
+            "HOME=/run/lab helm upgrade --install kube-vip {MANIFESTS} --namespace kube-system --take-ownership {values} \
+             --kubeconfig /run/lab/super-admin.conf --kube-apiserver https://{server}:6443 2>&1 || true"
+        ))
+    };
+    let get = |what: &str, path: &str| {
+        cluster.kubectl_ok(&format!("-n kube-system get {what} kube-vip -o jsonpath={{{path}}}"))
+    };
+    assert!(helm("").contains("set config.services"));
+    assert!(helm("--set config.servcies=10.99.0.200").contains("schema"));
+    assert!(helm("--set config.vip=10.99.0.100").contains("deployed"));
+    assert!(get("daemonset", "..affinity").contains("control-plane"));
+    assert_eq!(cluster.kubectl_ok("get clusterrole kube-vip --ignore-not-found"), "");
+    let said = helm(
+        "--set config.services=10.99.0.200,config.clusterPort=10001,image.repository=mine,image.tag=1,nodeSelector.edge=a",
+    );
+    assert!(said.contains("deployed"), "{said}");
+    assert_eq!(
+        get("configmap", r".data.config\.yaml"),
+        "clusterPort: 10001\nservices: 10.99.0.200"
+    );
+    assert_eq!(get("daemonset", "..containers[0].image"), "mine:1");
+    assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");
+    assert_eq!(get("daemonset", "..requests.cpu"), "100m");
+    helm("--reuse-values --set config.vip=10.99.0.100");
+    assert!(get("configmap", r".data.config\.yaml").contains("\nhealthCheck: kube-apiserver\n"));
+    assert_eq!(get("daemonset", ".metadata.generation"), "3", "the Pods are replaced");
 }
 
 /// The nodes start with the VIPs that they have saved, so this needs no API server.
 #[test]
+#[needs(Namespaces)]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
     const COUNT: usize = 1000;
-    isolated_for(secs(120), || {
-        lab::node::use_program_with_kubernetes();
-        let lab = Lab::new();
-        let line = |n| format!("10.99.{}.{} fit\n", 4 + n / 250, 1 + n % 250);
-        let Cluster { nodes, .. } = Cluster::start_with(&lab, 3, false, |config| {
-            let state_dir = format!("/var/lib/kube-vip/{}", config.id);
-            std::fs::create_dir_all(&state_dir).expect("it is the test's own");
-            let list: String = (0..COUNT).map(line).collect();
-            std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
-            config.extra.push("services: 10.99.4.0/22\nkubeconfig: /dev/null".into());
-        });
-        let held = |nodes: &[Node]| -> usize {
-            // `ip` fails if the addresses change meanwhile.
-            let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[4-7][.]' || true");
-            nodes.iter().map(|node| list(node).lines().count()).sum()
-        };
-        wait_until("the nodes hold all VIPs", MOVE, || held(&nodes) == COUNT);
-        nodes[0].kill_both();
-        wait_until("the others hold all of them", MOVE, || held(&nodes[1..]) == COUNT);
+    lab::node::use_program_with_kubernetes();
+    let lab = Lab::new();
+    let line = |n| format!("10.99.{}.{} fit\n", 4 + n / 250, 1 + n % 250);
+    let Cluster { nodes, .. } = Cluster::start_with(&lab, 3, false, |config| {
+        let state_dir = format!("/var/lib/kube-vip/{}", config.id);
+        std::fs::create_dir_all(&state_dir).expect("it is the test's own");
+        let list: String = (0..COUNT).map(line).collect();
+        std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
+        config.extra.push("services: 10.99.4.0/22\nkubeconfig: /dev/null".into());
     });
+    let held = |nodes: &[Node]| -> usize {
+        // `ip` fails if the addresses change meanwhile.
+        let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[4-7][.]' || true");
+        nodes.iter().map(|node| list(node).lines().count()).sum()
+    };
+    wait_until("the nodes hold all VIPs", MOVE, || held(&nodes) == COUNT);
+    nodes[0].kill_both();
+    wait_until("the others hold all of them", MOVE, || held(&nodes[1..]) == COUNT);
 }

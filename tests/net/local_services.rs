@@ -1,6 +1,6 @@
 //! Services that run on every node, and their clients, when the VIP moves.
 
-use lab::{Cluster, Host, Lab, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, secs, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
@@ -39,28 +39,22 @@ fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn timed_a_move_ends_connections_on_which_the_client_only_receives() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| a_move_ends_connections(false, |_| [0; 4].into()));
+    a_move_ends_connections(false, |_| [0; 4].into());
 }
 
 /// The socket of an IPv4 connection is then an IPv6 socket.
 #[test]
+#[needs(Namespaces, NfTables)]
 fn timed_a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| a_move_ends_connections(false, |_| [0u8; 16].into()));
+    a_move_ends_connections(false, |_| [0u8; 16].into());
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn timed_a_move_ends_ipv6_connections() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| a_move_ends_connections(true, |_| [0u8; 16].into()));
+    a_move_ends_connections(true, |_| [0u8; 16].into());
 }
 
 /// The services start before the VIP arrives, as at boot. The recipes name the sysctl for that.
@@ -94,11 +88,13 @@ fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_service_that_listens_only_on_the_shared_address_answers_after_a_move() {
-    isolated(|| a_service_on_the_shared_address_alone_answers_after_a_move(false));
+    a_service_on_the_shared_address_alone_answers_after_a_move(false);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_service_that_listens_only_on_the_shared_ipv6_address_answers_after_a_move() {
-    isolated(|| a_service_on_the_shared_address_alone_answers_after_a_move(true));
+    a_service_on_the_shared_address_alone_answers_after_a_move(true);
 }

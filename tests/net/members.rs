@@ -2,10 +2,7 @@
 
 use lab::net::VIP4;
 use lab::node::{NodeConfig, with_node, without_node, write_config};
-use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, Prober, isolated, isolated_for, ms, never_within, secs,
-    wait_until,
-};
+use lab::{ArpWatch, Cluster, Host, Lab, Node, Prober, ms, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::Read;
@@ -35,44 +32,43 @@ fn wait_for_log(nodes: &[Node], line: &str) {
 
 /// Configuration files in the format of 2020 differ between nodes, so each one is edited by hand.
 #[test]
+#[needs(Namespaces)]
 fn nodes_with_separate_files_can_change_members() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts: Vec<Host> = (1..=4).map(|n| lab.host(&format!("n{n}"))).collect();
-        let start = |host: &Host, members: &[Host]| {
-            Node::start(
-                host,
-                &NodeConfig { own_file: true, ..NodeConfig::member(host, members, false) },
-            )
-        };
-        let nodes = hosts[..3].iter().map(|host| start(host, &hosts[..3])).collect();
-        let client = lab.host("client");
-        let mut cluster = Cluster { nodes, client, vip: VIP4.into() };
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        let holder = cluster.wait_settled();
-        reload(&cluster.nodes, &hosts, "nodes");
-        cluster.nodes.push(start(&hosts[3], &hosts));
-        wait_for_log(&cluster.nodes, "members: n4 has a vote now");
-        let log = cluster.nodes[3].log();
-        assert!(
-            !log.contains("NOBODY HOLDS") && !log.contains("another host"),
-            "who joins takes the holder for no stranger: {log}"
-        );
-        assert_eq!(cluster.wait_settled(), holder);
-        assert_eq!(
-            cluster.nodes[holder].wait_status().vips[0].gains,
-            1,
-            "the address stayed where it was"
-        );
+    let lab = Lab::new();
+    let hosts: Vec<Host> = (1..=4).map(|n| lab.host(&format!("n{n}"))).collect();
+    let start = |host: &Host, members: &[Host]| {
+        Node::start(
+            host,
+            &NodeConfig { own_file: true, ..NodeConfig::member(host, members, false) },
+        )
+    };
+    let nodes = hosts[..3].iter().map(|host| start(host, &hosts[..3])).collect();
+    let client = lab.host("client");
+    let mut cluster = Cluster { nodes, client, vip: VIP4.into() };
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    let holder = cluster.wait_settled();
+    reload(&cluster.nodes, &hosts, "nodes");
+    cluster.nodes.push(start(&hosts[3], &hosts));
+    wait_for_log(&cluster.nodes, "members: n4 has a vote now");
+    let log = cluster.nodes[3].log();
+    assert!(
+        !log.contains("NOBODY HOLDS") && !log.contains("another host"),
+        "who joins takes the holder for no stranger: {log}"
+    );
+    assert_eq!(cluster.wait_settled(), holder);
+    assert_eq!(
+        cluster.nodes[holder].wait_status().vips[0].gains,
+        1,
+        "the address stayed where it was"
+    );
 
-        assert!(cluster.nodes[0].stop(Signal::SIGTERM).success());
-        reload(&cluster.nodes[1..], &hosts[1..], "nodes");
-        wait_for_log(&cluster.nodes, "members: n1 has no vote any more");
-        // Two of the remaining three are a quorum. They wouldn't be of four.
-        assert!(cluster.nodes[1].stop(Signal::SIGTERM).success());
-        assert!(cluster.wait_settled() > 1);
-        watch.assert_one_holder();
-    });
+    assert!(cluster.nodes[0].stop(Signal::SIGTERM).success());
+    reload(&cluster.nodes[1..], &hosts[1..], "nodes");
+    wait_for_log(&cluster.nodes, "members: n1 has no vote any more");
+    // Two of the remaining three are a quorum. They wouldn't be of four.
+    assert!(cluster.nodes[1].stop(Signal::SIGTERM).success());
+    assert!(cluster.wait_settled() > 1);
+    watch.assert_one_holder();
 }
 
 /// A raw socket on this host that gets a copy of every UDP datagram.
@@ -99,265 +95,252 @@ fn join(host: &Host, id: &str, from: &Node) -> Node {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
-    isolated_for(secs(300), || {
-        let lab = Lab::new();
-        let mut cluster = Cluster::start(&lab, 3);
-        let (fourth, new) = (lab.host("n4"), lab.host("new"));
-        let holder = cluster.wait_settled();
-        let (here, other) = ((holder + 1) % 3, (holder + 2) % 3);
-        let pings = Prober::start_every(&cluster.client, VIP4, ms(20));
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        let refused = |node: &Node, edit: &dyn Fn(String) -> String, says: &str| {
-            let before = std::fs::read_to_string(node.file()).expect("its file");
-            let why = node.reload_with(edit).expect_err(says);
-            assert!(why.contains(says), "{why}");
-            node.reload_with(|_| before).expect("nothing has changed");
-        };
+    let lab = Lab::new();
+    let mut cluster = Cluster::start(&lab, 3);
+    let (fourth, new) = (lab.host("n4"), lab.host("new"));
+    let holder = cluster.wait_settled();
+    let (here, other) = ((holder + 1) % 3, (holder + 2) % 3);
+    let pings = Prober::start_every(&cluster.client, VIP4, ms(20));
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    let refused = |node: &Node, edit: &dyn Fn(String) -> String, says: &str| {
+        let before = std::fs::read_to_string(node.file()).expect("its file");
+        let why = node.reload_with(edit).expect_err(says);
+        assert!(why.contains(says), "{why}");
+        node.reload_with(|_| before).expect("nothing has changed");
+    };
 
-        edit_all(&cluster.nodes, |text| with_node(text, "n4", &fourth));
-        cluster.nodes[here].wait_status_says("a change of `nodes` is incomplete: n4 has no vote");
-        cluster.nodes.push(join(&fourth, "n4", &cluster.nodes[here]));
-        wait_for_log(&cluster.nodes, "members: n4 has a vote now");
+    edit_all(&cluster.nodes, |text| with_node(text, "n4", &fourth));
+    cluster.nodes[here].wait_status_says("a change of `nodes` is incomplete: n4 has no vote");
+    cluster.nodes.push(join(&fourth, "n4", &cluster.nodes[here]));
+    wait_for_log(&cluster.nodes, "members: n4 has a vote now");
 
-        // Replace a dead node with another machine of the same name.
-        let dead = cluster.nodes[other].id().to_owned();
-        let replace = |text| with_node(text, &dead, &new);
-        let remove_holder = |text| without_node(text, cluster.nodes[holder].id());
-        refused(&cluster.nodes[here], &remove_holder, "run `sudo kube-vip cordon");
-        refused(&cluster.nodes[here], &replace, "stop it before its address changes");
-        cluster.nodes[other].kill_both();
-        std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
-        cluster.nodes[here].wait_status_says("not seen for");
-        edit_all(cluster.nodes.iter().filter(|node| !node.ended()), replace);
-        cluster.nodes[other] = join(&new, &dead, &cluster.nodes[here]);
-        assert_eq!(cluster.wait_settled(), holder, "the new one follows");
+    // Replace a dead node with another machine of the same name.
+    let dead = cluster.nodes[other].id().to_owned();
+    let replace = |text| with_node(text, &dead, &new);
+    let remove_holder = |text| without_node(text, cluster.nodes[holder].id());
+    refused(&cluster.nodes[here], &remove_holder, "run `sudo kube-vip cordon");
+    refused(&cluster.nodes[here], &replace, "stop it before its address changes");
+    cluster.nodes[other].kill_both();
+    std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
+    cluster.nodes[here].wait_status_says("not seen for");
+    edit_all(cluster.nodes.iter().filter(|node| !node.ended()), replace);
+    cluster.nodes[other] = join(&new, &dead, &cluster.nodes[here]);
+    assert_eq!(cluster.wait_settled(), holder, "the new one follows");
 
-        // Remove a node. With its old disk and its old file it isn't a member any more.
-        edit_all(&cluster.nodes[..3], |text| without_node(text, "n4"));
-        wait_for_log(&cluster.nodes, "members: n4 has no vote any more");
-        assert!(cluster.nodes[3].stop(Signal::SIGTERM).success());
-        cluster.nodes[3].restart();
-        cluster.nodes[3].wait_status_says("refuses this node: \"n4\" at");
-        assert!(!cluster.nodes[here].run_command(&["node", "list"]).1.contains("n4"));
-        assert_eq!(
-            cluster.nodes[holder].wait_status().vips[0].gains,
-            1,
-            "the address stayed where it was"
-        );
-        assert!(pings.outages().is_empty(), "{:?}", pings.outages());
-        drop(pings);
+    // Remove a node. With its old disk and its old file it isn't a member any more.
+    edit_all(&cluster.nodes[..3], |text| without_node(text, "n4"));
+    wait_for_log(&cluster.nodes, "members: n4 has no vote any more");
+    assert!(cluster.nodes[3].stop(Signal::SIGTERM).success());
+    cluster.nodes[3].restart();
+    cluster.nodes[3].wait_status_says("refuses this node: \"n4\" at");
+    assert!(!cluster.nodes[here].run_command(&["node", "list"]).1.contains("n4"));
+    assert_eq!(
+        cluster.nodes[holder].wait_status().vips[0].gains,
+        1,
+        "the address stayed where it was"
+    );
+    assert!(pings.outages().is_empty(), "{:?}", pings.outages());
+    drop(pings);
 
-        // The keeper knows the new addresses of its peers.
-        let mut ear = raw_udp_socket(&new);
-        assert!(cluster.nodes[holder].stop(Signal::SIGTERM).success());
-        let (from, mut datagram) = (cluster.nodes[holder].host.ip4().octets(), [0; 256]);
-        while ear.read(&mut datagram).expect("it hears of the release") < 28
-            || datagram[12..16] != from
-        {}
-        wait_until("another one holds", secs(30), || {
-            cluster.nodes[here].has_vip() || cluster.nodes[other].has_vip()
-        });
-        cluster.nodes[other].kill_both();
-        wait_until("one of three holds nothing", secs(30), || cluster.holders().is_empty());
-        never_within("the one that was removed made a quorum", secs(5), || {
-            cluster.holders().first().copied()
-        });
-        watch.assert_one_holder();
-        refused(&cluster.nodes[here], &|text| with_node(text, "n4", &fourth), "needs a quorum");
+    // The keeper knows the new addresses of its peers.
+    let mut ear = raw_udp_socket(&new);
+    assert!(cluster.nodes[holder].stop(Signal::SIGTERM).success());
+    let (from, mut datagram) = (cluster.nodes[holder].host.ip4().octets(), [0; 256]);
+    while ear.read(&mut datagram).expect("it hears of the release") < 28 || datagram[12..16] != from
+    {
+    }
+    wait_until("another one holds", secs(30), || {
+        cluster.nodes[here].has_vip() || cluster.nodes[other].has_vip()
     });
+    cluster.nodes[other].kill_both();
+    wait_until("one of three holds nothing", secs(30), || cluster.holders().is_empty());
+    never_within("the one that was removed made a quorum", secs(5), || {
+        cluster.holders().first().copied()
+    });
+    watch.assert_one_holder();
+    refused(&cluster.nodes[here], &|text| with_node(text, "n4", &fourth), "needs a quorum");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = cluster.wait_settled();
-        let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
-        edit_all([here], |text| without_node(text, dropped.id()));
-        here.wait_status_says(&format!("is incomplete: {} still has a vote", dropped.id()));
-        cluster.nodes[holder].host.power_off();
-        wait_until("another node has the VIP", secs(30), || here.has_vip() || dropped.has_vip());
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+    edit_all([here], |text| without_node(text, dropped.id()));
+    here.wait_status_says(&format!("is incomplete: {} still has a vote", dropped.id()));
+    cluster.nodes[holder].host.power_off();
+    wait_until("another node has the VIP", secs(30), || here.has_vip() || dropped.has_vip());
 }
 
 /// The node with the old file would still accept the old machine, which has the same vote.
 #[test]
+#[needs(Namespaces)]
 fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (cluster, host) = (Cluster::start(&lab, 3), lab.host("new"));
-        cluster.wait_settled();
-        let [first, stale, dead] = &cluster.nodes[..] else { panic!("three nodes") };
-        dead.kill_both();
-        std::fs::remove_dir_all(dead.state_dir()).expect("its disk is gone");
-        first.wait_status_says("not seen for");
-        edit_all([first], |text| with_node(text, "n3", &host));
-        let new = join(&host, "n3", first);
-        new.wait_status_says("should have the address");
-        let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
-        never_within("it has got the log", secs(8), has_vote);
-        stale.host.detach();
-        never_within("the stale node's silence has ended its refusal", secs(8), has_vote);
-        stale.host.attach();
-        wait_until("it is back", CHANGE, || stale.wait_status().quorum);
-        edit_all([stale], |text| with_node(text, "n3", &host));
-        wait_until("it has the log", CHANGE, || has_vote().is_some());
-    });
+    let lab = Lab::new();
+    let (cluster, host) = (Cluster::start(&lab, 3), lab.host("new"));
+    cluster.wait_settled();
+    let [first, stale, dead] = &cluster.nodes[..] else { panic!("three nodes") };
+    dead.kill_both();
+    std::fs::remove_dir_all(dead.state_dir()).expect("its disk is gone");
+    first.wait_status_says("not seen for");
+    edit_all([first], |text| with_node(text, "n3", &host));
+    let new = join(&host, "n3", first);
+    new.wait_status_says("should have the address");
+    let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
+    never_within("it has got the log", secs(8), has_vote);
+    stale.host.detach();
+    never_within("the stale node's silence has ended its refusal", secs(8), has_vote);
+    stale.host.attach();
+    wait_until("it is back", CHANGE, || stale.wait_status().quorum);
+    edit_all([stale], |text| with_node(text, "n3", &host));
+    wait_until("it has the log", CHANGE, || has_vote().is_some());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts: Vec<Host> = (1..=5).map(|n| lab.host(&format!("n{n}"))).collect();
-        let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
-        let old: Vec<Node> = hosts[..2].iter().map(|host| start(host, &hosts[..2])).collect();
-        wait_until("the pair has a holder", CHANGE, || old.iter().any(Node::has_vip));
-        let new: Vec<Node> = hosts[2..].iter().map(|host| start(host, &hosts)).collect();
-        new.iter().for_each(|node| node.wait_status_says("is not in the configuration of"));
-        never_within("they have a log of their own", secs(5), || {
-            new.iter().find(|node| node.log().contains("writes the first list")).map(Node::id)
-        });
-        edit_all(&old, |_| new[0].config.yaml());
-        wait_until("all five vote", secs(90), || new[0].wait_status().voters.len() == 5);
+    let lab = Lab::new();
+    let hosts: Vec<Host> = (1..=5).map(|n| lab.host(&format!("n{n}"))).collect();
+    let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
+    let old: Vec<Node> = hosts[..2].iter().map(|host| start(host, &hosts[..2])).collect();
+    wait_until("the pair has a holder", CHANGE, || old.iter().any(Node::has_vip));
+    let new: Vec<Node> = hosts[2..].iter().map(|host| start(host, &hosts)).collect();
+    new.iter().for_each(|node| node.wait_status_says("is not in the configuration of"));
+    never_within("they have a log of their own", secs(5), || {
+        new.iter().find(|node| node.log().contains("writes the first list")).map(Node::id)
     });
+    edit_all(&old, |_| new[0].config.yaml());
+    wait_until("all five vote", secs(90), || new[0].wait_status().voters.len() == 5);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
-    isolated_for(secs(300), || {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        cluster.wait_settled();
-        let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
-        let run = |words: &[&str]| {
-            let (done, out, why) = first.run_command(words);
-            assert!(done, "{words:?}: {out}{why}");
-        };
-        run(&["cordon", "n3"]);
-        edit_all(&cluster.nodes[..2], |text| without_node(text, "n3"));
-        wait_for_log(&cluster.nodes, "members: n3 has no vote any more");
-        third.stop(Signal::SIGTERM);
-        std::fs::remove_dir_all(third.state_dir()).expect("its disk");
-        edit_all(&cluster.nodes[..2], |text| with_node(text, "n3", &third.host));
-        std::fs::copy(first.file(), third.file()).expect("it gets the file");
-        third.restart();
-        wait_for_log(&cluster.nodes, "members: n3 has a vote now");
-        if cluster.wait_settled() != 2 {
-            run(&["handover", "--to", "n3"]);
-        }
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
+    let run = |words: &[&str]| {
+        let (done, out, why) = first.run_command(words);
+        assert!(done, "{words:?}: {out}{why}");
+    };
+    run(&["cordon", "n3"]);
+    edit_all(&cluster.nodes[..2], |text| without_node(text, "n3"));
+    wait_for_log(&cluster.nodes, "members: n3 has no vote any more");
+    third.stop(Signal::SIGTERM);
+    std::fs::remove_dir_all(third.state_dir()).expect("its disk");
+    edit_all(&cluster.nodes[..2], |text| with_node(text, "n3", &third.host));
+    std::fs::copy(first.file(), third.file()).expect("it gets the file");
+    third.restart();
+    wait_for_log(&cluster.nodes, "members: n3 has a vote now");
+    if cluster.wait_settled() != 2 {
+        run(&["handover", "--to", "n3"]);
+    }
 }
 
 /// n1's list of members needs n3, which is gone permanently, or information that n2 had.
 #[test]
+#[needs(Namespaces)]
 fn recover_helps_nodes_that_can_not_agree() {
-    isolated(|| {
-        let lab = Lab::new();
-        let mut cluster = Cluster::start(&lab, 3);
-        cluster.wait_settled();
-        cluster.nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
-        cluster.nodes.pop();
-        std::fs::remove_dir_all(cluster.nodes[1].state_dir()).expect("its disk");
-        let left: Vec<Host> = cluster.nodes.iter().map(|node| node.host.clone()).collect();
-        for node in &cluster.nodes {
-            write_config(node.id(), &NodeConfig::member(&node.host, &left, false).yaml());
-            node.restart();
-        }
-        let recover = |node: &Node| node.run_command(&["node", "recover"]);
-        wait_until("the one without a log refuses", secs(30), || {
-            recover(&cluster.nodes[1])
-                .2
-                .contains("n1 has a newer log than this node: run `kube-vip node recover` there")
-        });
-        wait_until("nobody leads, or holds", secs(10), || {
-            cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()
-        });
-        let (done, out, why) = recover(&cluster.nodes[0]);
-        assert!(done && out.contains("continuing this node's log"), "{out}{why}");
-        cluster.wait_settled();
-        wait_until("there is nothing to recover", secs(30), || {
-            recover(&cluster.nodes[0]).2.contains("nothing to recover")
-        });
+    let lab = Lab::new();
+    let mut cluster = Cluster::start(&lab, 3);
+    cluster.wait_settled();
+    cluster.nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
+    cluster.nodes.pop();
+    std::fs::remove_dir_all(cluster.nodes[1].state_dir()).expect("its disk");
+    let left: Vec<Host> = cluster.nodes.iter().map(|node| node.host.clone()).collect();
+    for node in &cluster.nodes {
+        write_config(node.id(), &NodeConfig::member(&node.host, &left, false).yaml());
+        node.restart();
+    }
+    let recover = |node: &Node| node.run_command(&["node", "recover"]);
+    wait_until("the one without a log refuses", secs(30), || {
+        recover(&cluster.nodes[1])
+            .2
+            .contains("n1 has a newer log than this node: run `kube-vip node recover` there")
+    });
+    wait_until("nobody leads, or holds", secs(10), || {
+        cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()
+    });
+    let (done, out, why) = recover(&cluster.nodes[0]);
+    assert!(done && out.contains("continuing this node's log"), "{out}{why}");
+    cluster.wait_settled();
+    wait_until("there is nothing to recover", secs(30), || {
+        recover(&cluster.nodes[0]).2.contains("nothing to recover")
     });
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_leader_leaves_when_the_others_have_dropped_it() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        cluster.wait_settled();
-        let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
-        let others: Vec<&Node> = cluster.nodes.iter().filter(|it| it.id() != leader).collect();
-        assert!(others[0].run_command(&["cordon", &leader]).0);
-        wait_until("another node has the VIP", CHANGE, || {
-            cluster.nodes[cluster.wait_settled()].id() != leader
-        });
-        edit_all(others.iter().copied(), |text| without_node(text, &leader));
-        wait_until("it has no vote", CHANGE, || {
-            others.iter().all(|node| !node.wait_status().voters.contains(&leader))
-        });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
+    let others: Vec<&Node> = cluster.nodes.iter().filter(|it| it.id() != leader).collect();
+    assert!(others[0].run_command(&["cordon", &leader]).0);
+    wait_until("another node has the VIP", CHANGE, || {
+        cluster.nodes[cluster.wait_settled()].id() != leader
+    });
+    edit_all(others.iter().copied(), |text| without_node(text, &leader));
+    wait_until("it has no vote", CHANGE, || {
+        others.iter().all(|node| !node.wait_status().voters.contains(&leader))
     });
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_corrects_the_list_of_a_node_that_has_no_log() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts = ["n1", "n2", "n3", "n4"].map(|name| lab.host(name));
-        let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
-        let wrong = start(&hosts[2], &hosts[..]);
-        wrong.wait_status();
-        let others = [0, 1].map(|n| start(&hosts[n], &hosts[..3]));
-        others[0].wait_status_says("n3 refuses this node");
-        edit_all([&wrong], |text| without_node(text, "n4"));
-        wait_until("it has a vote", CHANGE, || wrong.wait_status().voters.len() == 3);
-    });
+    let lab = Lab::new();
+    let hosts = ["n1", "n2", "n3", "n4"].map(|name| lab.host(name));
+    let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
+    let wrong = start(&hosts[2], &hosts[..]);
+    wrong.wait_status();
+    let others = [0, 1].map(|n| start(&hosts[n], &hosts[..3]));
+    others[0].wait_status_says("n3 refuses this node");
+    edit_all([&wrong], |text| without_node(text, "n4"));
+    wait_until("it has a vote", CHANGE, || wrong.wait_status().voters.len() == 3);
 }
 
 /// The list of members has the same names as before, so no Raft log shows the replacements.
 #[test]
+#[needs(Namespaces)]
 fn two_replaced_machines_are_no_quorum_when_they_return() {
-    isolated_for(secs(300), || {
-        let lab = Lab::new();
-        let mut cluster = Cluster::start(&lab, 3);
-        cluster.wait_settled();
-        let old = cluster.nodes.split_off(1);
-        let kept = &cluster.nodes[0];
-        let old_text = std::fs::read_to_string(kept.file()).expect("a file");
-        for node in &old {
-            assert!(node.stop(Signal::SIGTERM).success());
-            lab::sh(&format!("mv {0} {0}.old", node.state_dir().display()));
-        }
+    let lab = Lab::new();
+    let mut cluster = Cluster::start(&lab, 3);
+    cluster.wait_settled();
+    let old = cluster.nodes.split_off(1);
+    let kept = &cluster.nodes[0];
+    let old_text = std::fs::read_to_string(kept.file()).expect("a file");
+    for node in &old {
+        assert!(node.stop(Signal::SIGTERM).success());
+        lab::sh(&format!("mv {0} {0}.old", node.state_dir().display()));
+    }
 
-        let hosts = [lab.host("m2"), lab.host("m3")];
-        edit_all([kept], |text| with_node(with_node(text, "n2", &hosts[0]), "n3", &hosts[1]));
-        let new = [join(&hosts[0], "n2", kept), join(&hosts[1], "n3", kept)];
-        kept.wait_status_says("survives the loss of any one machine");
+    let hosts = [lab.host("m2"), lab.host("m3")];
+    edit_all([kept], |text| with_node(with_node(text, "n2", &hosts[0]), "n3", &hosts[1]));
+    let new = [join(&hosts[0], "n2", kept), join(&hosts[1], "n3", kept)];
+    kept.wait_status_says("survives the loss of any one machine");
 
-        // All hosts of the lab share /run and /var/lib.
-        let start_old = |node: &Node| {
-            let text = format!("{old_text}stateDir: {}.old\n", node.state_dir().display());
-            let mut command = lab::node::kube_vip();
-            command.args(["start", "-c"]).arg(write_config(&format!("old-{}", node.id()), &text));
-            let mut shell = std::process::Command::new("sh");
-            shell.args([
-                "-c",
-                "mount -n -t tmpfs -o mode=755 tmpfs /run/kube-vip; exec \"$@\"",
-                "sh",
-            ]);
-            shell.arg(command.get_program()).args(command.get_args());
-            node.host.spawn(&format!("old-{}", node.id()), &shell)
-        };
-        let returned: Vec<_> = old.iter().map(start_old).collect();
-        for program in &returned {
-            program.wait_for_log("n1 has gone on without this node", CHANGE);
-        }
+    // All hosts of the lab share /run and /var/lib.
+    let start_old = |node: &Node| {
+        let text = format!("{old_text}stateDir: {}.old\n", node.state_dir().display());
+        let mut command = lab::node::kube_vip();
+        command.args(["start", "-c"]).arg(write_config(&format!("old-{}", node.id()), &text));
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", "mount -n -t tmpfs -o mode=755 tmpfs /run/kube-vip; exec \"$@\"", "sh"]);
+        shell.arg(command.get_program()).args(command.get_args());
+        node.host.spawn(&format!("old-{}", node.id()), &shell)
+    };
+    let returned: Vec<_> = old.iter().map(start_old).collect();
+    for program in &returned {
+        program.wait_for_log("n1 has gone on without this node", CHANGE);
+    }
 
-        // Not even a probe would stop them now.
-        for node in new.iter().chain([kept]) {
-            node.host.detach();
-        }
-        never_within("they take the VIP", secs(20), || old.iter().any(Node::has_vip).then_some(()));
-    });
+    // Not even a probe would stop them now.
+    for node in new.iter().chain([kept]) {
+        node.host.detach();
+    }
+    never_within("they take the VIP", secs(20), || old.iter().any(Node::has_vip).then_some(()));
 }

@@ -1,7 +1,7 @@
 //! A new router gives all machines addresses of another network. The advice of `status` helps.
 
 use kube_vip_status::NodeStatus;
-use lab::{ArpWatch, Cluster, Host, Lab, Node, isolated_for, secs, wait_until};
+use lab::{ArpWatch, Cluster, Host, Lab, Node, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -74,47 +74,41 @@ fn assert_survives(cluster: &Cluster, holder: usize) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn three_machines_move_to_another_network() {
-    isolated_for(secs(300), || {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        cluster.wait_settled();
-        assert_survives(&cluster, follow_advice(&cluster));
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    assert_survives(&cluster, follow_advice(&cluster));
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn a_pair_moves_to_another_router() {
-    isolated_for(secs(300), || {
-        if lab::emulator_has_no_nftables() {
-            return;
-        }
-        let lab = Lab::new();
-        let (old, new) = (lab.host("old"), lab.host("new"));
-        let setting = format!("tiebreaker: {}", old.ip4());
-        let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
-        let wait_for_vote = |router: String| {
-            let votes = |status: NodeStatus| {
-                status.tiebreaker.is_some_and(|it| it.router.as_ref() == Some(&router))
-            };
-            wait_until(&format!("{router} votes"), PATIENCE, || {
-                cluster.nodes.iter().all(|node| node.status().is_some_and(votes))
-            });
+    let lab = Lab::new();
+    let (old, new) = (lab.host("old"), lab.host("new"));
+    let setting = format!("tiebreaker: {}", old.ip4());
+    let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
+    let wait_for_vote = |router: String| {
+        let votes = |status: NodeStatus| {
+            status.tiebreaker.is_some_and(|it| it.router.as_ref() == Some(&router))
         };
-        wait_for_vote(old.ip4().to_string());
-        old.power_off();
-        let address = renumber(&old.ip4().to_string());
-        new.sh(&format!("ip -4 addr flush dev eth0; ip addr add {address}/24 dev eth0"));
-        let holder = follow_advice(&cluster);
-        wait_for_vote(address);
-        assert_survives(&cluster, holder);
-    });
+        wait_until(&format!("{router} votes"), PATIENCE, || {
+            cluster.nodes.iter().all(|node| node.status().is_some_and(votes))
+        });
+    };
+    wait_for_vote(old.ip4().to_string());
+    old.power_off();
+    let address = renumber(&old.ip4().to_string());
+    new.sh(&format!("ip -4 addr flush dev eth0; ip addr add {address}/24 dev eth0"));
+    let holder = follow_advice(&cluster);
+    wait_for_vote(address);
+    assert_survives(&cluster, holder);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_pair_without_a_routers_vote_moves_to_another_network() {
-    isolated_for(secs(300), || {
-        let cluster = Cluster::start(&Lab::new(), 2);
-        cluster.wait_settled();
-        follow_advice(&cluster);
-    });
+    let cluster = Cluster::start(&Lab::new(), 2);
+    cluster.wait_settled();
+    follow_advice(&cluster);
 }

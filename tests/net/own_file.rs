@@ -1,8 +1,8 @@
 //! Each machine owns its configuration file: `reload` only changes the node where it is typed.
 
-use crate::secrets::keygen;
+use crate::net::secrets::keygen;
 use lab::net::VIP4;
-use lab::{ArpWatch, Cluster, Lab, Node, Prober, STEADY, isolated, never_within, secs, wait_until};
+use lab::{ArpWatch, Cluster, Lab, Node, Prober, STEADY, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -23,144 +23,136 @@ fn wait_until_content(cluster: &Cluster) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_changes_one_node_and_names_the_others() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |it| it.own_file = it.id == "n3");
-        let (holder, nodes) = (cluster.wait_settled(), &cluster.nodes);
-        wait_until_content(&cluster);
-        let pings = Prober::start(&cluster.client, VIP4);
-        let said = nodes[0].reload_with(|text| format!("# a note\n{text}")).expect("applied");
-        assert!(said.trim().ends_with("nothing has changed"), "{said}");
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |it| it.own_file = it.id == "n3");
+    let (holder, nodes) = (cluster.wait_settled(), &cluster.nodes);
+    wait_until_content(&cluster);
+    let pings = Prober::start(&cluster.client, VIP4);
+    let said = nodes[0].reload_with(|text| format!("# a note\n{text}")).expect("applied");
+    assert!(said.trim().ends_with("nothing has changed"), "{said}");
 
-        let files = [read(&nodes[1]), read(&nodes[2])];
-        let said = nodes[0].reload_with(add_address).expect("applied");
-        for other in ["n2", "n3"] {
-            assert!(said.contains(&format!("the files of {other} and n1 differ in vip")), "{said}");
-        }
-        wait_until("only n1 has the second address", secs(20), || nodes[0].host.has(SECOND));
-        let (code, text) = nodes[1].status_text();
-        assert!(code == 3 && text.contains("the files of n1 and n2 differ in vip"), "{text}");
-        assert!(!text.contains("the files of n3"), "{text}");
-        assert_eq!([read(&nodes[1]), read(&nodes[2])], files);
+    let files = [read(&nodes[1]), read(&nodes[2])];
+    let said = nodes[0].reload_with(add_address).expect("applied");
+    for other in ["n2", "n3"] {
+        assert!(said.contains(&format!("the files of {other} and n1 differ in vip")), "{said}");
+    }
+    wait_until("only n1 has the second address", secs(20), || nodes[0].host.has(SECOND));
+    let (code, text) = nodes[1].status_text();
+    assert!(code == 3 && text.contains("the files of n1 and n2 differ in vip"), "{text}");
+    assert!(!text.contains("the files of n3"), "{text}");
+    assert_eq!([read(&nodes[1]), read(&nodes[2])], files);
 
-        std::fs::write(nodes[1].file(), add_address(read(&nodes[1]))).expect("writable");
-        nodes[1].wait_status_says("has changes that aren't applied yet");
-        nodes[1].reload_with(|text| text).expect("applied");
-        let said = nodes[2].reload_with(add_address).expect("applied");
-        assert!(said.trim().ends_with("was applied: vip"), "{said}");
-        wait_until_content(&cluster);
-        assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
-    });
+    std::fs::write(nodes[1].file(), add_address(read(&nodes[1]))).expect("writable");
+    nodes[1].wait_status_says("has changes that aren't applied yet");
+    nodes[1].reload_with(|text| text).expect("applied");
+    let said = nodes[2].reload_with(add_address).expect("applied");
+    assert!(said.trim().ends_with("was applied: vip"), "{said}");
+    wait_until_content(&cluster);
+    assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        cluster.wait_settled();
-        let (nodes, watch) = (&cluster.nodes, ArpWatch::start(&cluster.client, VIP4));
-        nodes[1..].iter().for_each(Node::kill_both);
-        let edit = |text| add_address(text).replace(STEADY, "3s") + "prefer: n1\n";
-        let said = nodes[0].reload_with(edit).expect("applied");
-        assert!(said.contains("was applied: lease, prefer, vip"), "{said}");
-        assert!(said.contains("n2 doesn't answer"), "{said}");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let (nodes, watch) = (&cluster.nodes, ArpWatch::start(&cluster.client, VIP4));
+    nodes[1..].iter().for_each(Node::kill_both);
+    let edit = |text| add_address(text).replace(STEADY, "3s") + "prefer: n1\n";
+    let said = nodes[0].reload_with(edit).expect("applied");
+    assert!(said.contains("was applied: lease, prefer, vip"), "{said}");
+    assert!(said.contains("n2 doesn't answer"), "{said}");
 
-        nodes[1..].iter().for_each(Node::restart);
-        nodes[2].wait_status_says("the files of n1 and n3 differ in lease, prefer, vip");
-        wait_until("n1 has the VIP", secs(60), || cluster.settled() == Some(0));
-        nodes[0].host.power_off();
-        wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));
-        watch.assert_one_holder();
-    });
+    nodes[1..].iter().for_each(Node::restart);
+    nodes[2].wait_status_says("the files of n1 and n3 differ in lease, prefer, vip");
+    wait_until("n1 has the VIP", secs(60), || cluster.settled() == Some(0));
+    nodes[0].host.power_off();
+    wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));
+    watch.assert_one_holder();
 }
 
 /// A voter that loses its disk only waits for as long as its own file says.
 #[test]
+#[needs(Namespaces)]
 fn a_longer_lease_only_counts_when_a_quorum_has_it() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = cluster.wait_settled();
-        let [holder, other] = [0, 1].map(|n| &cluster.nodes[(holder + n) % 3]);
-        let lengthen = |text: String| text.replace(STEADY, "60s");
-        let long_hold = || holder.wait_status().vips[0].hold_left_ms.filter(|ms| *ms > 10_000);
-        holder.reload_with(lengthen).expect("applied");
-        never_within("the holder relies on its long lease", secs(3), long_hold);
-        other.reload_with(lengthen).expect("applied");
-        wait_until("it relies on it", secs(30), || long_hold().is_some());
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let [holder, other] = [0, 1].map(|n| &cluster.nodes[(holder + n) % 3]);
+    let lengthen = |text: String| text.replace(STEADY, "60s");
+    let long_hold = || holder.wait_status().vips[0].hold_left_ms.filter(|ms| *ms > 10_000);
+    holder.reload_with(lengthen).expect("applied");
+    never_within("the holder relies on its long lease", secs(3), long_hold);
+    other.reload_with(lengthen).expect("applied");
+    wait_until("it relies on it", secs(30), || long_hold().is_some());
 }
 
 /// Changes the lease node by node while clients use the address.
 #[test]
+#[needs(Namespaces)]
 fn timed_another_lease_needs_no_restart() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = cluster.wait_settled();
-        let pings = Prober::start(&cluster.client, VIP4);
-        pings.wait_answer(secs(20));
-        let all = [STEADY, "20s", "3s", "800ms"];
-        for change in all.windows(2) {
-            for node in &cluster.nodes {
-                node.reload_with(|text| text.replace(change[0], change[1])).expect("applied");
-            }
-            std::thread::sleep(secs(2)); // longer than a hold by the shortest of them
-            let outages = pings.outages();
-            assert!(cluster.holders() == [holder] && outages.is_empty(), "{change:?}: {outages:?}");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let pings = Prober::start(&cluster.client, VIP4);
+    pings.wait_answer(secs(20));
+    let all = [STEADY, "20s", "3s", "800ms"];
+    for change in all.windows(2) {
+        for node in &cluster.nodes {
+            node.reload_with(|text| text.replace(change[0], change[1])).expect("applied");
         }
-    });
+        std::thread::sleep(secs(2)); // longer than a hold by the shortest of them
+        let outages = pings.outages();
+        assert!(cluster.holders() == [holder] && outages.is_empty(), "{change:?}: {outages:?}");
+    }
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_secret_is_added_and_replaced_node_by_node() {
-    isolated(|| {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.secret_file = None);
-        cluster.wait_settled();
-        let [old, new] = ["old", "new"]
-            .map(|name| std::fs::read_to_string(keygen(&cluster.client, name)).expect("a secret"));
-        let reload = |node: &Node, secrets: &str| {
-            let file = node.file().with_extension("secret");
-            std::fs::write(&file, secrets).expect("writable");
-            let line = format!("secretFile: {}\n", file.display());
-            node.reload_with(|text| text.replace(&line, "") + &line)
-        };
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        reload(&cluster.nodes[0], &old).expect("a first secret is never refused");
-        cluster.nodes[0].wait_status_says("this node has a secret and it has none");
-        cluster.nodes[1..].iter().for_each(|node| drop(reload(node, &old).expect("applied")));
-        wait_until_content(&cluster);
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| config.secret_file = None);
+    cluster.wait_settled();
+    let [old, new] = ["old", "new"]
+        .map(|name| std::fs::read_to_string(keygen(&cluster.client, name)).expect("a secret"));
+    let reload = |node: &Node, secrets: &str| {
+        let file = node.file().with_extension("secret");
+        std::fs::write(&file, secrets).expect("writable");
+        let line = format!("secretFile: {}\n", file.display());
+        node.reload_with(|text| text.replace(&line, "") + &line)
+    };
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    reload(&cluster.nodes[0], &old).expect("a first secret is never refused");
+    cluster.nodes[0].wait_status_says("this node has a secret and it has none");
+    cluster.nodes[1..].iter().for_each(|node| drop(reload(node, &old).expect("applied")));
+    wait_until_content(&cluster);
 
-        let (holder, pings) = (cluster.wait_settled(), Prober::start(&cluster.client, VIP4));
-        let why = reload(&cluster.nodes[holder], &new).expect_err("it would be cut off");
-        assert!(why.contains("no other node has the new secret"), "{why}");
-        for secrets in [old.clone() + &new, new] {
-            for node in &cluster.nodes {
-                assert!(reload(node, &secrets).expect("applied").contains("applied: the secret"));
-            }
+    let (holder, pings) = (cluster.wait_settled(), Prober::start(&cluster.client, VIP4));
+    let why = reload(&cluster.nodes[holder], &new).expect_err("it would be cut off");
+    assert!(why.contains("no other node has the new secret"), "{why}");
+    for secrets in [old.clone() + &new, new] {
+        for node in &cluster.nodes {
+            assert!(reload(node, &secrets).expect("applied").contains("applied: the secret"));
         }
-        wait_until_content(&cluster);
-        assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
-        let standby = &cluster.nodes[(holder + 1) % 3];
-        standby.stop(Signal::SIGTERM);
-        std::fs::write(standby.file().with_extension("secret"), old).expect("writable");
-        standby.restart();
-        standby.wait_status_says("it has a different secret");
-        watch.assert_one_holder();
-    });
+    }
+    wait_until_content(&cluster);
+    assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
+    let standby = &cluster.nodes[(holder + 1) % 3];
+    standby.stop(Signal::SIGTERM);
+    std::fs::write(standby.file().with_extension("secret"), old).expect("writable");
+    standby.restart();
+    standby.wait_status_says("it has a different secret");
+    watch.assert_one_holder();
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_running_node_writes_a_deleted_state_directory_again() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
-        let names = ["agreed", "longest-lease", "history"];
-        let is_complete = || names.iter().all(|name| node.state_dir().join(name).exists());
-        wait_until("it has written its files", secs(30), is_complete);
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
+    let names = ["agreed", "longest-lease", "history"];
+    let is_complete = || names.iter().all(|name| node.state_dir().join(name).exists());
+    wait_until("it has written its files", secs(30), is_complete);
 
-        std::fs::rename(node.state_dir(), node.state_dir().with_extension("deleted"))
-            .expect("moved");
-        node.wait_for_log("wrote them again", secs(30));
-        wait_until("all files are back", secs(30), is_complete);
-    });
+    std::fs::rename(node.state_dir(), node.state_dir().with_extension("deleted")).expect("moved");
+    node.wait_for_log("wrote them again", secs(30));
+    wait_until("all files are back", secs(30), is_complete);
 }

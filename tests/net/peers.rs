@@ -2,9 +2,7 @@
 //! flood the log, and only configured members of the same cluster are accepted.
 
 use lab::node::RAFT_PORT;
-use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, isolated, never_within, secs, sh, wait_until,
-};
+use lab::{ArpWatch, Cluster, Host, Lab, Node, NodeConfig, never_within, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -47,76 +45,74 @@ fn lines_about(node: &Node, who: &Host) -> usize {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn garbage_closes_its_own_connection_only() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = steady(&lab);
-        let stranger = lab.host("stranger");
-        let before = cluster.wait_settled();
-        let holder = &cluster.nodes[before];
-        let noise: Vec<u8> =
-            (0..100_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-        let cases: [(&str, &[u8]); 7] = [
-            ("a wrong greeting", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
-            ("noise", &noise),
-            ("an oversized length", &[0xff; 64]),
-            ("zeros", &[0; 4096]),
-            ("a length with nothing behind it", &[0, 0, 0, 16]),
-            ("a TLS greeting", &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]),
-            ("nothing at all", &[]),
-        ];
-        for (what, bytes) in cases {
-            let seen = lines_about(holder, &stranger);
-            let mut stream = connect(&stranger, holder);
-            // The connection may be refused while we are still writing. That counts as closed too.
-            let _ = stream.write_all(bytes);
-            wait_closed(stream, what);
-            wait_until(&format!("{what}: a log line names the stranger"), secs(10), || {
-                lines_about(holder, &stranger) > seen
-            });
-            let lines = lines_about(holder, &stranger) - seen;
-            assert!(lines <= 2, "{what}: {lines} log lines for one connection\n{}", holder.log());
-        }
-        assert_eq!(cluster.wait_settled(), before, "the holder changed");
-        assert_eq!(holder.wait_status().vips[0].gains, 1);
-    });
+    let lab = Lab::new();
+    let cluster = steady(&lab);
+    let stranger = lab.host("stranger");
+    let before = cluster.wait_settled();
+    let holder = &cluster.nodes[before];
+    let noise: Vec<u8> =
+        (0..100_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let cases: [(&str, &[u8]); 7] = [
+        ("a wrong greeting", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
+        ("noise", &noise),
+        ("an oversized length", &[0xff; 64]),
+        ("zeros", &[0; 4096]),
+        ("a length with nothing behind it", &[0, 0, 0, 16]),
+        ("a TLS greeting", &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]),
+        ("nothing at all", &[]),
+    ];
+    for (what, bytes) in cases {
+        let seen = lines_about(holder, &stranger);
+        let mut stream = connect(&stranger, holder);
+        // The connection may be refused while we are still writing. That counts as closed too.
+        let _ = stream.write_all(bytes);
+        wait_closed(stream, what);
+        wait_until(&format!("{what}: a log line names the stranger"), secs(10), || {
+            lines_about(holder, &stranger) > seen
+        });
+        let lines = lines_about(holder, &stranger) - seen;
+        assert!(lines <= 2, "{what}: {lines} log lines for one connection\n{}", holder.log());
+    }
+    assert_eq!(cluster.wait_settled(), before, "the holder changed");
+    assert_eq!(holder.wait_status().vips[0].gains, 1);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn slow_connections_and_port_scans_disturb_nobody() {
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = steady(&lab);
-        let stranger = lab.host("stranger");
-        let before = cluster.wait_settled();
-        let holder = &cluster.nodes[before];
-        let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
-        let resident = lab::process::rss_kib(holder.daemon_pid());
-        // Many connections to every node that send one byte and then nothing.
-        let slow: Vec<TcpStream> = (0..300)
-            .map(|i| {
-                let mut stream = connect(&stranger, &cluster.nodes[i % 3]);
-                let _ = stream.write_all(&[0]);
-                stream
-            })
-            .collect();
-        for _ in 0..500 {
-            drop(connect(&stranger, holder));
-        }
-        never_within("the holder changed under a port scan", secs(3), || {
-            let holders = cluster.holders();
-            (holders != [before]).then_some(holders)
-        });
-        for stream in slow {
-            wait_closed(stream, "a connection that never finishes its greeting");
-        }
-        assert_eq!(cluster.wait_settled(), before, "the holder changed");
-        let lines = lines_about(holder, &stranger);
-        assert!(lines <= 900, "{lines} log lines for 800 connections");
-        let what = format!("800 connections, {lines} log lines");
-        lab::process::assert_growth_below(8 << 10, holder.daemon_pid(), resident, &what);
-        watch.assert_one_holder();
+    let lab = Lab::new();
+    let cluster = steady(&lab);
+    let stranger = lab.host("stranger");
+    let before = cluster.wait_settled();
+    let holder = &cluster.nodes[before];
+    let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
+    let resident = lab::process::rss_kib(holder.daemon_pid());
+    // Many connections to every node that send one byte and then nothing.
+    let slow: Vec<TcpStream> = (0..300)
+        .map(|i| {
+            let mut stream = connect(&stranger, &cluster.nodes[i % 3]);
+            let _ = stream.write_all(&[0]);
+            stream
+        })
+        .collect();
+    for _ in 0..500 {
+        drop(connect(&stranger, holder));
+    }
+    never_within("the holder changed under a port scan", secs(3), || {
+        let holders = cluster.holders();
+        (holders != [before]).then_some(holders)
     });
+    for stream in slow {
+        wait_closed(stream, "a connection that never finishes its greeting");
+    }
+    assert_eq!(cluster.wait_settled(), before, "the holder changed");
+    let lines = lines_about(holder, &stranger);
+    assert!(lines <= 900, "{lines} log lines for 800 connections");
+    let what = format!("800 connections, {lines} log lines");
+    lab::process::assert_growth_below(8 << 10, holder.daemon_pid(), resident, &what);
+    watch.assert_one_holder();
 }
 
 /// n3 restarts with a configuration changed by `edit`: the log must name it as refused, it must
@@ -166,38 +162,32 @@ fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_with_an_unknown_id_is_refused() {
-    isolated(|| refused(|c| c.id = "n7".into(), &["n7", "10.99.0.3", "unknown"]));
+    refused(|c| c.id = "n7".into(), &["n7", "10.99.0.3", "unknown"]);
 }
 
 /// Each node asks for a lease of its own.
 #[test]
+#[needs(Namespaces)]
 fn a_node_with_another_lease_takes_part() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
-            if c.id == "n3" {
-                c.lease = "3s".into();
-            }
-        });
-        let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
-        cluster.wait_settled();
-        let (done, _, why) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
-        assert!(done, "{why}");
-        watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
-        cluster.nodes[2].kill_both();
-        wait_until("another node has it", secs(30), || {
-            cluster.nodes[..2].iter().any(Node::has_vip)
-        });
-        watch.assert_one_holder();
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
+        if c.id == "n3" {
+            c.lease = "3s".into();
+        }
     });
+    let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
+    cluster.wait_settled();
+    let (done, _, why) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+    assert!(done, "{why}");
+    watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
+    cluster.nodes[2].kill_both();
+    wait_until("another node has it", secs(30), || cluster.nodes[..2].iter().any(Node::has_vip));
+    watch.assert_one_holder();
 }
 
 /// Drops the datagrams for the peers' port that match `filter`.
 fn the_address_stays_without_datagrams(filter: &str) {
-    let Some(_) = lab::process::find_program("nft", "nftables") else { return };
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
     let cluster = steady(&Lab::new());
     let first = cluster.wait_settled();
     let filter = filter.replace("HOLDER", &cluster.nodes[first].host.ip4().to_string());
@@ -211,49 +201,45 @@ fn the_address_stays_without_datagrams(filter: &str) {
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn nodes_work_behind_firewalls_that_are_only_open_for_tcp() {
-    isolated(|| {
-        the_address_stays_without_datagrams("");
-    });
+    the_address_stays_without_datagrams("");
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
-    isolated(|| {
-        the_address_stays_without_datagrams("ip daddr HOLDER");
-    });
+    the_address_stays_without_datagrams("ip daddr HOLDER");
 }
 
 /// The host disappears without closing its connections, so they time out in different ways.
 #[test]
+#[needs(Namespaces)]
 fn a_silent_peer_costs_a_few_log_lines() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "700ms".into());
-        let leader = cluster.wait_settled();
-        let silent = (leader + 1) % 3;
-        let others = [leader, (leader + 2) % 3].map(|i| &cluster.nodes[i]);
-        let before = others.map(|n| n.log().lines().count());
-        cluster.nodes[silent].host.detach();
-        let words = format!("node {}: ", cluster.nodes[silent].id());
-        never_within("another node took over", secs(8), || {
-            (!cluster.holders().contains(&leader)).then(|| cluster.holders())
-        });
-        for (node, before) in others.iter().zip(before) {
-            let log = node.log();
-            let told =
-                log.lines().skip(before).filter(|l| l.contains(&words) && !l.contains("DEBUG"));
-            let told: Vec<&str> = told.collect();
-            assert!(
-                (1..=6).contains(&told.len()),
-                "{}: {} lines in 8 s\n{}",
-                node.id(),
-                told.len(),
-                told.join("\n")
-            );
-        }
-        cluster.nodes[silent].host.attach();
-        wait_until("the silent node is heard again", secs(20), || {
-            cluster.nodes[leader].wait_status().peers.iter().all(|p| p.problem.is_none())
-        });
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "700ms".into());
+    let leader = cluster.wait_settled();
+    let silent = (leader + 1) % 3;
+    let others = [leader, (leader + 2) % 3].map(|i| &cluster.nodes[i]);
+    let before = others.map(|n| n.log().lines().count());
+    cluster.nodes[silent].host.detach();
+    let words = format!("node {}: ", cluster.nodes[silent].id());
+    never_within("another node took over", secs(8), || {
+        (!cluster.holders().contains(&leader)).then(|| cluster.holders())
+    });
+    for (node, before) in others.iter().zip(before) {
+        let log = node.log();
+        let told = log.lines().skip(before).filter(|l| l.contains(&words) && !l.contains("DEBUG"));
+        let told: Vec<&str> = told.collect();
+        assert!(
+            (1..=6).contains(&told.len()),
+            "{}: {} lines in 8 s\n{}",
+            node.id(),
+            told.len(),
+            told.join("\n")
+        );
+    }
+    cluster.nodes[silent].host.attach();
+    wait_until("the silent node is heard again", secs(20), || {
+        cluster.nodes[leader].wait_status().peers.iter().all(|p| p.problem.is_none())
     });
 }

@@ -3,7 +3,7 @@
 
 use lab::node::kube_vip;
 use lab::process::{emulated, proc_status};
-use lab::{Host, Lab, Node, NodeConfig, isolated_with_users, secs, sh, wait_until};
+use lab::{Host, Lab, Node, NodeConfig, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 use std::path::Path;
 
@@ -42,160 +42,138 @@ fn assert_private_is_untouched() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn root_refuses_a_file_that_another_user_can_change() {
-    isolated_with_users(|| {
-        let (host, config) = machine();
-        let assert_refused = |place: &str| {
-            for words in [&["start"][..], &["reload"], &["check", "--here"], &["node", "cleanup"]] {
-                let out =
-                    host.run(kube_vip().args(words).args(["-c", FILE]).env_remove("SUDO_UID"));
-                let error = String::from_utf8_lossy(&out.stderr);
-                let says_why = error.contains(&format!("other users can change {place},"));
-                assert!(out.status.code() == Some(78) && says_why, "{words:?}: {out:?}");
-            }
-        };
-        std::fs::write(FILE, format!("{}{HOOK}", config.yaml())).expect("writable");
-        assert_refused("/run/lab/etc");
-        sh(&format!("chmod go-w /run/lab/etc; chown nobody {FILE}"));
-        assert_refused(FILE);
-        sh(&format!("chown root: {FILE}; chmod o+w {FILE}"));
-        assert_refused(FILE);
-        sh("mount --bind -o ro /run/lab/etc /run/lab/etc"); // others may see it without that
-        assert_refused(FILE);
-        sh(&format!("umount /run/lab/etc; chmod o-w {FILE}"));
-        assert_eq!(user_of_hook(&host, &config, FILE).as_deref(), Some("0"));
-
-        // A daemon that is no longer root refuses it too, because its keeper still is.
-        sh(&format!("echo '\nuser: nobody' >>{FILE}"));
-        let node = Node::start_file(&host, &config, Path::new(FILE));
-        node.wait_status();
-        sh("chmod g+w /run/lab/etc");
-        node.signal(Signal::SIGHUP);
-        node.wait_for_log("the change was refused: other users can change", secs(10));
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn the_daemons_user_cannot_choose_which_path_root_changes() {
-    isolated_with_users(|| {
-        let (host, config) = machine();
-        sh("touch /run/lab/private/services");
-        // Only root can change this file, but the way to its state directory is the attacker's.
-        attacker("ln -s /run/lab/private etc/state");
-        let roots = format!("{}user: nobody\nstateDir: /run/lab/etc/state\n{HOOK}", config.yaml());
-        std::fs::write("/run/lab/roots.yaml", roots).expect("writable");
-        user_of_hook(&host, &config, "/run/lab/roots.yaml");
-        assert_private_is_untouched();
-
-        // Root takes its directories back, but doesn't write through what was left in them.
-        attacker("ln -s /run/lab/private/planted /run/kube-vip/n1.vip.link");
-        std::fs::write("/run/lab/roots.yaml", format!("{}{HOOK}", config.yaml()))
-            .expect("writable");
-        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));
-        assert_eq!(sh("find /run/kube-vip -type l"), "");
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn root_gives_no_directory_away_that_has_another_use() {
-    isolated_with_users(|| {
-        let (host, config) = machine();
-        sh("cd /run/lab; touch private/passwd private/services; mkdir -m 1777 shared
-            mkdir state; touch state/had-secret");
-        for (state, starts, owner) in [
-            ("private", false, "root 700\n"),
-            ("shared", true, "root 1777\n"),
-            ("state", true, "nobody 755\n"),
-        ] {
-            let (file, state) = (format!("/run/lab/{state}.yaml"), format!("/run/lab/{state}"));
-            let text = format!("{}user: nobody\nstateDir: {state}\n{HOOK}", config.yaml());
-            std::fs::write(&file, text).expect("writable");
-            assert_eq!(user_of_hook(&host, &config, &file).is_some(), starts, "{state}");
-            assert_eq!(sh(&format!("stat -c '%U %a' {state}")), owner, "{state}");
+    let (host, config) = machine();
+    let assert_refused = |place: &str| {
+        for words in [&["start"][..], &["reload"], &["check", "--here"], &["node", "cleanup"]] {
+            let out = host.run(kube_vip().args(words).args(["-c", FILE]).env_remove("SUDO_UID"));
+            let error = String::from_utf8_lossy(&out.stderr);
+            let says_why = error.contains(&format!("other users can change {place},"));
+            assert!(out.status.code() == Some(78) && says_why, "{words:?}: {out:?}");
         }
-        assert_private_is_untouched();
-    });
+    };
+    std::fs::write(FILE, format!("{}{HOOK}", config.yaml())).expect("writable");
+    assert_refused("/run/lab/etc");
+    sh(&format!("chmod go-w /run/lab/etc; chown nobody {FILE}"));
+    assert_refused(FILE);
+    sh(&format!("chown root: {FILE}; chmod o+w {FILE}"));
+    assert_refused(FILE);
+    sh("mount --bind -o ro /run/lab/etc /run/lab/etc"); // others may see it without that
+    assert_refused(FILE);
+    sh(&format!("umount /run/lab/etc; chmod o-w {FILE}"));
+    assert_eq!(user_of_hook(&host, &config, FILE).as_deref(), Some("0"));
+
+    // A daemon that is no longer root refuses it too, because its keeper still is.
+    sh(&format!("echo '\nuser: nobody' >>{FILE}"));
+    let node = Node::start_file(&host, &config, Path::new(FILE));
+    node.wait_status();
+    sh("chmod g+w /run/lab/etc");
+    node.signal(Signal::SIGHUP);
+    node.wait_for_log("the change was refused: other users can change", secs(10));
 }
 
 #[test]
-#[ignore = "needs root"]
-fn cleanup_kills_the_units_that_an_invalid_file_names() {
-    isolated_with_users(|| {
-        let (host, _) = machine();
-        let file = "/run/lab/roots.yaml";
-        sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\necho $* >>/run/lab/said/units; exit 1' >bin/systemctl
-            chmod 755 bin/systemctl");
-        let text = "a mistake\nvip: [{systemdUnit: 'app'}]\n# systemdUnit: former\nsystemdUnit: db@1 # ours";
-        std::fs::write(file, text).expect("writable");
+#[needs(Namespaces, Root)]
+fn the_daemons_user_cannot_choose_which_path_root_changes() {
+    let (host, config) = machine();
+    sh("touch /run/lab/private/services");
+    // Only root can change this file, but the way to its state directory is the attacker's.
+    attacker("ln -s /run/lab/private etc/state");
+    let roots = format!("{}user: nobody\nstateDir: /run/lab/etc/state\n{HOOK}", config.yaml());
+    std::fs::write("/run/lab/roots.yaml", roots).expect("writable");
+    user_of_hook(&host, &config, "/run/lab/roots.yaml");
+    assert_private_is_untouched();
 
-        host.run(
-            kube_vip()
-                .args(["node", "cleanup", "-c", file])
-                .env("PATH", "/run/lab/bin:/usr/bin:/bin"),
-        );
-        let said = sh("cat /run/lab/said/units");
-        assert!(
-            said.contains("app") && said.contains("db@1") && !said.contains("former"),
-            "{said}"
-        );
-    });
+    // Root takes its directories back, but doesn't write through what was left in them.
+    attacker("ln -s /run/lab/private/planted /run/kube-vip/n1.vip.link");
+    std::fs::write("/run/lab/roots.yaml", format!("{}{HOOK}", config.yaml())).expect("writable");
+    assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));
+    assert_eq!(sh("find /run/kube-vip -type l"), "");
+}
+
+#[test]
+#[needs(Namespaces, Root)]
+fn root_gives_no_directory_away_that_has_another_use() {
+    let (host, config) = machine();
+    sh("cd /run/lab; touch private/passwd private/services; mkdir -m 1777 shared
+        mkdir state; touch state/had-secret");
+    for (state, starts, owner) in [
+        ("private", false, "root 700\n"),
+        ("shared", true, "root 1777\n"),
+        ("state", true, "nobody 755\n"),
+    ] {
+        let (file, state) = (format!("/run/lab/{state}.yaml"), format!("/run/lab/{state}"));
+        let text = format!("{}user: nobody\nstateDir: {state}\n{HOOK}", config.yaml());
+        std::fs::write(&file, text).expect("writable");
+        assert_eq!(user_of_hook(&host, &config, &file).is_some(), starts, "{state}");
+        assert_eq!(sh(&format!("stat -c '%U %a' {state}")), owner, "{state}");
+    }
+    assert_private_is_untouched();
+}
+
+#[test]
+#[needs(Namespaces, Root)]
+fn cleanup_kills_the_units_that_an_invalid_file_names() {
+    let (host, _) = machine();
+    let file = "/run/lab/roots.yaml";
+    sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\necho $* >>/run/lab/said/units; exit 1' >bin/systemctl
+        chmod 755 bin/systemctl");
+    let text =
+        "a mistake\nvip: [{systemdUnit: 'app'}]\n# systemdUnit: former\nsystemdUnit: db@1 # ours";
+    std::fs::write(file, text).expect("writable");
+
+    host.run(
+        kube_vip().args(["node", "cleanup", "-c", file]).env("PATH", "/run/lab/bin:/usr/bin:/bin"),
+    );
+    let said = sh("cat /run/lab/said/units");
+    assert!(said.contains("app") && said.contains("db@1") && !said.contains("former"), "{said}");
 }
 
 /// Otherwise a secret that has leaked would stay valid.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn a_reload_fails_if_the_daemon_may_not_read_the_secret() {
-    isolated_with_users(|| {
-        let lab = Lab::new();
-        let hosts = [lab.host("n1"), lab.host("n2")];
-        sh("umask 77; printf '%064d\\n' 7 >/run/lab/roots-secret");
-        let mut config = NodeConfig::member(&hosts[0], &hosts, false);
-        config.secret_file = Some("/run/lab/roots-secret".into());
-        config.extra.push("user: nobody".to_owned());
-        let node = Node::start(&hosts[0], &config);
-        node.wait_status();
+    let lab = Lab::new();
+    let hosts = [lab.host("n1"), lab.host("n2")];
+    sh("umask 77; printf '%064d\\n' 7 >/run/lab/roots-secret");
+    let mut config = NodeConfig::member(&hosts[0], &hosts, false);
+    config.secret_file = Some("/run/lab/roots-secret".into());
+    config.extra.push("user: nobody".to_owned());
+    let node = Node::start(&hosts[0], &config);
+    node.wait_status();
 
-        sh("printf '%064d\\n' 8 >/run/lab/roots-secret");
-        let why = node.reload_with(|text| text).expect_err("the new secret isn't in use");
-        assert!(why.contains("may not read /run/lab/roots-secret"), "{why}");
-    });
+    sh("printf '%064d\\n' 8 >/run/lab/roots-secret");
+    let why = node.reload_with(|text| text).expect_err("the new secret isn't in use");
+    assert!(why.contains("may not read /run/lab/roots-secret"), "{why}");
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
-    isolated_with_users(|| {
-        let (host, config) = machine();
-        attacker(
-            "printf \"#!/bin/sh\\nid -u >>/run/lab/said/users\" >etc/hook; chmod 755 etc/hook",
-        );
-        let hooks = "user: nobody\nhooks: {gained: /run/lab/etc/hook, user: root}";
-        std::fs::write("/run/lab/roots.yaml", config.yaml() + hooks).expect("writable");
-        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml"), None);
-    });
+    let (host, config) = machine();
+    attacker("printf \"#!/bin/sh\\nid -u >>/run/lab/said/users\" >etc/hook; chmod 755 etc/hook");
+    let hooks = "user: nobody\nhooks: {gained: /run/lab/etc/hook, user: root}";
+    std::fs::write("/run/lab/roots.yaml", config.yaml() + hooks).expect("writable");
+    assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml"), None);
 }
 
 /// See SECURITY.md.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root)]
 fn each_process_only_has_the_privileges_that_it_needs() {
-    isolated_with_users(|| {
-        let (host, config) = machine();
-        let config = NodeConfig { extra: vec!["user: nobody".to_owned()], ..config };
-        let node = Node::start(&host, &config);
-        wait_until("it has the VIP", secs(30), || node.has_vip());
-        let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
-        let permitted = |pid| {
-            sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))
-        };
-        // NET_ADMIN, NET_RAW, NET_BIND_SERVICE, and KILL for the daemon. The emulator has a thread of its own.
-        if !emulated(keeper) {
-            assert_eq!(permitted(keeper), "0000000000001000\n0000000000003400\n0000000000003420\n");
-        }
-        assert_eq!(proc_status(daemon, "CapPrm"), "0000000000000400");
-        assert!(proc_status(daemon, "Uid").starts_with("65534"));
-    });
+    let (host, config) = machine();
+    let config = NodeConfig { extra: vec!["user: nobody".to_owned()], ..config };
+    let node = Node::start(&host, &config);
+    wait_until("it has the VIP", secs(30), || node.has_vip());
+    let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
+    let permitted = |pid| {
+        sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))
+    };
+    // NET_ADMIN, NET_RAW, NET_BIND_SERVICE, and KILL for the daemon. The emulator has a thread of its own.
+    if !emulated(keeper) {
+        assert_eq!(permitted(keeper), "0000000000001000\n0000000000003400\n0000000000003420\n");
+    }
+    assert_eq!(proc_status(daemon, "CapPrm"), "0000000000000400");
+    assert!(proc_status(daemon, "Uid").starts_with("65534"));
 }

@@ -5,7 +5,7 @@ use lab::backend::Kind;
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;
-use lab::{Backend, Dns, Host, Lab, Node, NodeConfig, isolated, secs, wait_for, wait_until};
+use lab::{Backend, Dns, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -147,290 +147,269 @@ impl Stream {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_loses_no_connection() {
-    isolated(|| {
-        let rig = Rig::start(&Lab::new(), |c, names, echo| {
-            c.balancer("web", 80, true, &names[..2]);
-            c.balancer("old", 82, true, &names[..1]);
-            c.balancer("echo", 90, true, &[echo.to_owned()]);
-        });
-        let open = connect(&rig.client, VIP4, 90).expect("it accepts");
-        echoes(&open).expect("it echoes");
-        let (keeper, daemon, gains) =
-            (rig.node.keeper_pid(), rig.node.daemon_pid(), rig.node.wait_status().vips[0].gains);
-        let stream = Stream::start(&rig.client);
-        wait_until("the first two are met", secs(20), || {
-            stream.count("b1") > 5 && stream.count("b2") > 5
-        });
-
-        rig.write(|c, names, echo| {
-            c.balancer("web", 80, true, &names[1..]);
-            c.balancer("new", 81, true, &names[2..]);
-            c.balancer("echo", 90, true, &[echo.to_owned()]);
-        });
-        let said = rig.run_ok(&["reload"]);
-        assert!(said.contains("was applied: loadBalancers"), "{said}");
-        wait_until("the new one is met", secs(20), || stream.count("b3") > 5);
-        let (before, second) = (stream.count("b1"), stream.count("b2"));
-        wait_until("it goes on", secs(20), || stream.count("b2") > second + 10);
-        assert!(stream.count("b1") <= before, "the one removed is met no more");
-        assert_eq!(rig.met(3, 81), BTreeMap::from([("b3".to_owned(), 3)]));
-        wait_until("nobody listens for the load balancer removed", secs(5), || {
-            connect(&rig.client, VIP4, 82).is_err()
-        });
-        echoes(&open).expect("what was open goes on");
-
-        rig.write(|c, names, _| c.balancer("web", 80, true, names));
-        rig.run_ok(&["reload"]);
-        wait_until("nobody listens for the echo", secs(5), || {
-            connect(&rig.client, VIP4, 90).is_err()
-        });
-        wait_until("all three are met", secs(20), || stream.count("b1") > before + 5);
-        echoes(&open).expect("what was open goes on, also where its load balancer is gone");
-        assert!(rig.run_ok(&["reload"]).trim().ends_with(": nothing has changed"));
-
-        assert_eq!(stream.end(), [""; 0], "no client noticed");
-        assert_eq!((rig.node.keeper_pid(), rig.node.daemon_pid()), (keeper, daemon));
-        assert_eq!(rig.node.wait_status().vips[0].gains, gains, "the VIP stayed");
-        assert_eq!(
-            rig.node.log().matches("was applied: ").count(),
-            2,
-            "a line for each change:\n{}",
-            rig.node.log()
-        );
+    let rig = Rig::start(&Lab::new(), |c, names, echo| {
+        c.balancer("web", 80, true, &names[..2]);
+        c.balancer("old", 82, true, &names[..1]);
+        c.balancer("echo", 90, true, &[echo.to_owned()]);
     });
+    let open = connect(&rig.client, VIP4, 90).expect("it accepts");
+    echoes(&open).expect("it echoes");
+    let (keeper, daemon, gains) =
+        (rig.node.keeper_pid(), rig.node.daemon_pid(), rig.node.wait_status().vips[0].gains);
+    let stream = Stream::start(&rig.client);
+    wait_until("the first two are met", secs(20), || {
+        stream.count("b1") > 5 && stream.count("b2") > 5
+    });
+
+    rig.write(|c, names, echo| {
+        c.balancer("web", 80, true, &names[1..]);
+        c.balancer("new", 81, true, &names[2..]);
+        c.balancer("echo", 90, true, &[echo.to_owned()]);
+    });
+    let said = rig.run_ok(&["reload"]);
+    assert!(said.contains("was applied: loadBalancers"), "{said}");
+    wait_until("the new one is met", secs(20), || stream.count("b3") > 5);
+    let (before, second) = (stream.count("b1"), stream.count("b2"));
+    wait_until("it goes on", secs(20), || stream.count("b2") > second + 10);
+    assert!(stream.count("b1") <= before, "the one removed is met no more");
+    assert_eq!(rig.met(3, 81), BTreeMap::from([("b3".to_owned(), 3)]));
+    wait_until("nobody listens for the load balancer removed", secs(5), || {
+        connect(&rig.client, VIP4, 82).is_err()
+    });
+    echoes(&open).expect("what was open goes on");
+
+    rig.write(|c, names, _| c.balancer("web", 80, true, names));
+    rig.run_ok(&["reload"]);
+    wait_until("nobody listens for the echo", secs(5), || connect(&rig.client, VIP4, 90).is_err());
+    wait_until("all three are met", secs(20), || stream.count("b1") > before + 5);
+    echoes(&open).expect("what was open goes on, also where its load balancer is gone");
+    assert!(rig.run_ok(&["reload"]).trim().ends_with(": nothing has changed"));
+
+    assert_eq!(stream.end(), [""; 0], "no client noticed");
+    assert_eq!((rig.node.keeper_pid(), rig.node.daemon_pid()), (keeper, daemon));
+    assert_eq!(rig.node.wait_status().vips[0].gains, gains, "the VIP stayed");
+    assert_eq!(
+        rig.node.log().matches("was applied: ").count(),
+        2,
+        "a line for each change:\n{}",
+        rig.node.log()
+    );
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_from_addresses_to_host_names_loses_no_connection() {
-    isolated(|| {
-        let lab = Lab::new();
-        let server = lab.host("dns");
-        let _dns = Dns::start(&server, &["10.99.0.6".parse().expect("an address")]);
-        let rig = Rig::web(&lab);
-        assert_eq!(rig.address(2), "10.99.0.6:8080");
-        let stream = Stream::start(&rig.client);
-        wait_until("the first two are met", secs(20), || {
-            stream.count("b1") > 5 && stream.count("b2") > 5
-        });
-        rig.write(|c, _, _| c.balancer("web", 80, true, &["web.example:8080".into()]));
-        rig.run_ok(&["reload"]);
-        let before = stream.count("b1") + stream.count("b2");
-        wait_until("the one that the name stands for is met", secs(20), || stream.count("b3") > 5);
-        assert!(
-            stream.count("b1") + stream.count("b2") <= before + 1,
-            "at most the one that was under way"
-        );
-        assert_eq!(stream.end(), [""; 0], "no client noticed");
-        assert!(rig.run_ok(&["status"]).contains("10.99.0.6:8080 (web.example)"));
+    let lab = Lab::new();
+    let server = lab.host("dns");
+    let _dns = Dns::start(&server, &["10.99.0.6".parse().expect("an address")]);
+    let rig = Rig::web(&lab);
+    assert_eq!(rig.address(2), "10.99.0.6:8080");
+    let stream = Stream::start(&rig.client);
+    wait_until("the first two are met", secs(20), || {
+        stream.count("b1") > 5 && stream.count("b2") > 5
     });
+    rig.write(|c, _, _| c.balancer("web", 80, true, &["web.example:8080".into()]));
+    rig.run_ok(&["reload"]);
+    let before = stream.count("b1") + stream.count("b2");
+    wait_until("the one that the name stands for is met", secs(20), || stream.count("b3") > 5);
+    assert!(
+        stream.count("b1") + stream.count("b2") <= before + 1,
+        "at most the one that was under way"
+    );
+    assert_eq!(stream.end(), [""; 0], "no client noticed");
+    assert!(rig.run_ok(&["status"]).contains("10.99.0.6:8080 (web.example)"));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn health_checks_follow_reloads() {
-    isolated(|| {
-        let rig = Rig::web(&Lab::new());
-        let states = || {
-            let status = rig.node.wait_status();
-            status.machine.balancers[0].backends.iter().map(|b| b.state.name()).collect::<Vec<_>>()
-        };
-        let check = |port: u16| {
-            rig.write(|c, names, _| {
-                let check =
-                    format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
-                let backends = names[..2].join(", ");
-                c.balancers.push(format!(
-                    "{{name: web, listen: vip:80, healthCheck: {check}, backends: [{backends}]}}"
-                ));
-            });
-            rig.run_ok(&["reload"])
-        };
-        assert!(check(1).contains("was applied: loadBalancers"));
-        wait_until("nobody answers there", secs(20), || states() == ["down", "down"]);
-        check(8080);
-        wait_until("both are up", secs(20), || states() == ["up", "up"]);
-        check(1);
-        wait_until("both are down", secs(20), || states() == ["down", "down"]);
-        rig.write(|c, names, _| c.balancer("web", 80, true, &names[..2]));
-        rig.run_ok(&["reload"]);
-        wait_until("nobody checks any more", secs(20), || states() == ["up", "up"]);
-    });
+    let rig = Rig::web(&Lab::new());
+    let states = || {
+        let status = rig.node.wait_status();
+        status.machine.balancers[0].backends.iter().map(|b| b.state.name()).collect::<Vec<_>>()
+    };
+    let check = |port: u16| {
+        rig.write(|c, names, _| {
+            let check =
+                format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
+            let backends = names[..2].join(", ");
+            c.balancers.push(format!(
+                "{{name: web, listen: vip:80, healthCheck: {check}, backends: [{backends}]}}"
+            ));
+        });
+        rig.run_ok(&["reload"])
+    };
+    assert!(check(1).contains("was applied: loadBalancers"));
+    wait_until("nobody answers there", secs(20), || states() == ["down", "down"]);
+    check(8080);
+    wait_until("both are up", secs(20), || states() == ["up", "up"]);
+    check(1);
+    wait_until("both are down", secs(20), || states() == ["down", "down"]);
+    rig.write(|c, names, _| c.balancer("web", 80, true, &names[..2]));
+    rig.run_ok(&["reload"]);
+    wait_until("nobody checks any more", secs(20), || states() == ["up", "up"]);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
-    isolated(|| {
-        let rig = Rig::web(&Lab::new());
-        let as_before = || {
-            assert_eq!(rig.met(4, 80), BTreeMap::from([("b1".to_owned(), 2), ("b2".to_owned(), 2)]))
-        };
-        as_before();
-        // Errors in the file: the command reports them itself, like `check`, and the daemon logs
-        // them after a signal.
-        rig.write(|c, names, _| {
-            c.balancer("web", 80, true, &names[2..]);
-            c.balancers
-                .push("{name: more, listen: 81, balance: leastConn, backends: [10.0.0.3]}".into());
-        });
-        let (code, error) = rig.run_err(&["reload"]);
-        let problems = ["n1.yaml:10: loadBalancers[1].balance: leastConn is not one of"];
-        assert!(code == 78 && problems.iter().all(|p| error.contains(p)), "{code}: {error}");
-        rig.node.signal(Signal::SIGHUP);
-        let line = rig.node.wait_for_log("the change was refused: ", secs(10));
-        assert!(line.contains("ERROR") && problems.iter().all(|p| line.contains(p)), "{line}");
-        as_before();
-        // Changes that need a restart: the error names all of them, and nothing else is applied
-        // either.
-        let other_vip = NodeConfig {
-            vip: "10.99.0.101".parse().expect("an address"),
-            balancers: Vec::new(),
-            ..rig.node.config.clone()
-        };
-        std::fs::write(rig.node.file(), other_vip.yaml() + "user: nobody\n").expect("writable");
-        let (code, error) = rig.run_err(&["reload"]);
-        assert_eq!(code, 1, "{error}");
-        assert!(
-            error.contains("the change was refused: ")
-                && error.contains("a change of user needs a restart"),
-            "{error}"
-        );
-        as_before();
-        // A port that another program uses.
-        let taken =
-            rig.node.host.enter(|| std::net::TcpListener::bind(("0.0.0.0", 83))).expect("free");
-        rig.write(|c, names, _| {
-            c.balancer("web", 80, true, &names[2..]);
-            c.balancer("taken", 83, false, &names[2..]);
-        });
-        let (code, error) = rig.run_err(&["reload"]);
-        assert!(
-            code == 1 && error.contains("the change was refused: ") && error.contains("83"),
-            "{code}: {error}"
-        );
-        as_before();
-        drop(taken);
-        // A different file from the one it was started with.
-        let other = write_config(
-            "other",
-            &std::fs::read_to_string(rig.node.file())
-                .expect("it is there")
-                .replace("taken", "free"),
-        );
-        let out = rig.node.host.run(kube_vip().args(["reload", "-c"]).arg(other));
-        let error = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert!(!out.status.success() && error.contains("n1.yaml, whose text differs"), "{error}");
-        as_before();
-        // A file that the daemon can't read, because it has given up root's permissions.
-        let mode = |mode: u32| {
-            use std::os::unix::fs::PermissionsExt;
-            std::fs::set_permissions(rig.node.file(), std::fs::Permissions::from_mode(mode))
-                .expect("its mode");
-        };
-        mode(0);
-        let (_, error) = rig.run_err(&["reload"]);
-        let says = format!(
-            "the daemon runs as uid 0, gid 0 and may not read {}",
-            rig.node.file().display()
-        );
-        assert!(error.contains(&says), "{error}");
-        as_before();
-        mode(0o600);
-        assert!(rig.run_ok(&["reload"]).contains("was applied: loadBalancers"));
-        assert_eq!(rig.met(4, 80), BTreeMap::from([("b3".to_owned(), 4)]));
+    let rig = Rig::web(&Lab::new());
+    let as_before =
+        || assert_eq!(rig.met(4, 80), BTreeMap::from([("b1".to_owned(), 2), ("b2".to_owned(), 2)]));
+    as_before();
+    // Errors in the file: the command reports them itself, like `check`, and the daemon logs
+    // them after a signal.
+    rig.write(|c, names, _| {
+        c.balancer("web", 80, true, &names[2..]);
+        c.balancers
+            .push("{name: more, listen: 81, balance: leastConn, backends: [10.0.0.3]}".into());
     });
+    let (code, error) = rig.run_err(&["reload"]);
+    let problems = ["n1.yaml:10: loadBalancers[1].balance: leastConn is not one of"];
+    assert!(code == 78 && problems.iter().all(|p| error.contains(p)), "{code}: {error}");
+    rig.node.signal(Signal::SIGHUP);
+    let line = rig.node.wait_for_log("the change was refused: ", secs(10));
+    assert!(line.contains("ERROR") && problems.iter().all(|p| line.contains(p)), "{line}");
+    as_before();
+    // Changes that need a restart: the error names all of them, and nothing else is applied
+    // either.
+    let other_vip = NodeConfig {
+        vip: "10.99.0.101".parse().expect("an address"),
+        balancers: Vec::new(),
+        ..rig.node.config.clone()
+    };
+    std::fs::write(rig.node.file(), other_vip.yaml() + "user: nobody\n").expect("writable");
+    let (code, error) = rig.run_err(&["reload"]);
+    assert_eq!(code, 1, "{error}");
+    assert!(
+        error.contains("the change was refused: ")
+            && error.contains("a change of user needs a restart"),
+        "{error}"
+    );
+    as_before();
+    // A port that another program uses.
+    let taken = rig.node.host.enter(|| std::net::TcpListener::bind(("0.0.0.0", 83))).expect("free");
+    rig.write(|c, names, _| {
+        c.balancer("web", 80, true, &names[2..]);
+        c.balancer("taken", 83, false, &names[2..]);
+    });
+    let (code, error) = rig.run_err(&["reload"]);
+    assert!(
+        code == 1 && error.contains("the change was refused: ") && error.contains("83"),
+        "{code}: {error}"
+    );
+    as_before();
+    drop(taken);
+    // A different file from the one it was started with.
+    let other = write_config(
+        "other",
+        &std::fs::read_to_string(rig.node.file()).expect("it is there").replace("taken", "free"),
+    );
+    let out = rig.node.host.run(kube_vip().args(["reload", "-c"]).arg(other));
+    let error = String::from_utf8_lossy(&out.stderr).into_owned();
+    assert!(!out.status.success() && error.contains("n1.yaml, whose text differs"), "{error}");
+    as_before();
+    // A file that the daemon can't read, because it has given up root's permissions.
+    let mode = |mode: u32| {
+        use std::os::unix::fs::PermissionsExt;
+        std::fs::set_permissions(rig.node.file(), std::fs::Permissions::from_mode(mode))
+            .expect("its mode");
+    };
+    mode(0);
+    let (_, error) = rig.run_err(&["reload"]);
+    let says =
+        format!("the daemon runs as uid 0, gid 0 and may not read {}", rig.node.file().display());
+    assert!(error.contains(&says), "{error}");
+    as_before();
+    mode(0o600);
+    assert!(rig.run_ok(&["reload"]).contains("was applied: loadBalancers"));
+    assert_eq!(rig.met(4, 80), BTreeMap::from([("b3".to_owned(), 4)]));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn sighup_reloads_with_and_without_a_keeper() {
-    isolated(|| {
-        let lab = Lab::new();
-        let rig = Rig::web(&lab);
-        let open = connect(&rig.client, VIP4, 80).expect("it accepts");
-        rig.write(|c, names, _| {
-            c.balancer("web", 80, true, &names[2..]);
-            c.vips = vec![VIP4.to_string(), "203.0.113.9".into()];
-        });
-        rig.node.signal(Signal::SIGHUP);
-        let line = rig.node.wait_for_log("was applied: ", secs(10));
-        assert!(line.contains("was applied: loadBalancers, vip"), "{line}");
-        assert_eq!(rig.met(3, 80), BTreeMap::from([("b3".to_owned(), 3)]));
-        drop(open);
-        assert!(!rig.node.ended() && rig.node.has_vip());
-        assert!(rig.node.stop(Signal::SIGTERM).success());
-
-        let host = lab.host("n2");
-        let mut config = NodeConfig::single(&host);
-        config.balancer("web", 80, false, &[rig.names[0].yaml()]);
-        let node = Node::start_with(&host, &config, &["-d"]);
-        node.wait_status();
-        config.balancer("more", 81, false, &[rig.names[0].yaml()]);
-        std::fs::write(node.file(), config.yaml()).expect("writable");
-        node.signal(Signal::SIGHUP);
-        node.wait_for_log("was applied: loadBalancers", secs(10));
-        connect(&rig.client, host.ip4(), 81).expect("it accepts");
+    let lab = Lab::new();
+    let rig = Rig::web(&lab);
+    let open = connect(&rig.client, VIP4, 80).expect("it accepts");
+    rig.write(|c, names, _| {
+        c.balancer("web", 80, true, &names[2..]);
+        c.vips = vec![VIP4.to_string(), "203.0.113.9".into()];
     });
+    rig.node.signal(Signal::SIGHUP);
+    let line = rig.node.wait_for_log("was applied: ", secs(10));
+    assert!(line.contains("was applied: loadBalancers, vip"), "{line}");
+    assert_eq!(rig.met(3, 80), BTreeMap::from([("b3".to_owned(), 3)]));
+    drop(open);
+    assert!(!rig.node.ended() && rig.node.has_vip());
+    assert!(rig.node.stop(Signal::SIGTERM).success());
+
+    let host = lab.host("n2");
+    let mut config = NodeConfig::single(&host);
+    config.balancer("web", 80, false, &[rig.names[0].yaml()]);
+    let node = Node::start_with(&host, &config, &["-d"]);
+    node.wait_status();
+    config.balancer("more", 81, false, &[rig.names[0].yaml()]);
+    std::fs::write(node.file(), config.yaml()).expect("writable");
+    node.signal(Signal::SIGHUP);
+    node.wait_for_log("was applied: loadBalancers", secs(10));
+    connect(&rig.client, host.ip4(), 81).expect("it accepts");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_undoes_what_the_keeper_has_read_too_late() {
-    isolated(|| {
-        let rig = Rig::start(&Lab::new(), |_, _, _| {});
-        rig.node.signal(Signal::SIGSTOP);
-        rig.write(|c, _, _| c.vips = vec!["10.99.0.101".into()]);
-        let (_, why) = rig.run_err(&["reload"]);
-        assert!(why.contains("the keeper process doesn't respond"), "{why}");
-        rig.node.signal(Signal::SIGCONT);
-        rig.node.wait_for_log("reload or restart kube-vip", secs(30));
+    let rig = Rig::start(&Lab::new(), |_, _, _| {});
+    rig.node.signal(Signal::SIGSTOP);
+    rig.write(|c, _, _| c.vips = vec!["10.99.0.101".into()]);
+    let (_, why) = rig.run_err(&["reload"]);
+    assert!(why.contains("the keeper process doesn't respond"), "{why}");
+    rig.node.signal(Signal::SIGCONT);
+    rig.node.wait_for_log("reload or restart kube-vip", secs(30));
 
-        rig.write(|_, _, _| {});
-        rig.run_ok(&["reload"]);
-        wait_until("the address is back", secs(30), || rig.node.has_vip());
-    });
+    rig.write(|_, _, _| {});
+    rig.run_ok(&["reload"]);
+    wait_until("the address is back", secs(30), || rig.node.has_vip());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
-    isolated(|| {
-        let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS']}";
-        let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.into()));
-        for n in 100..105 {
-            rig.node.wait_for_log(&format!("now holding 10.99.0.{n}"), secs(20));
-            rig.write(|c, _, _| c.vips = vec![format!("10.99.0.{}", n + 1)]);
-            rig.run_ok(&["reload"]);
-            let has_run = || std::fs::metadata(format!("/run/lab/lost-10.99.0.{n}")).is_ok();
-            wait_until("the hook has run", secs(20), has_run);
-        }
-    });
+    let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS']}";
+    let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.into()));
+    for n in 100..105 {
+        rig.node.wait_for_log(&format!("now holding 10.99.0.{n}"), secs(20));
+        rig.write(|c, _, _| c.vips = vec![format!("10.99.0.{}", n + 1)]);
+        rig.run_ok(&["reload"]);
+        let has_run = || std::fs::metadata(format!("/run/lab/lost-10.99.0.{n}")).is_ok();
+        wait_until("the hook has run", secs(20), has_run);
+    }
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_whose_terminal_goes_away_stops() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let config = NodeConfig::single(&host);
-        let file = write_config("n1", &config.yaml());
-        let program: Vec<String> = std::iter::once(kube_vip().get_program().to_owned())
-            .chain(kube_vip().get_args().map(ToOwned::to_owned))
-            .map(|word| word.to_string_lossy().into_owned())
-            .collect();
-        let line = format!(
-            "exec {} start -c {} >/run/lab/inner.log 2>&1",
-            program.join(" "),
-            file.display()
-        );
-        let terminal = host.spawn("n1", Command::new("script").args(["-qfec", &line, "/dev/null"]));
-        wait_until("it holds", secs(20), || host.has(VIP4));
-        let keeper = wait_for("the program runs in the terminal", secs(10), || {
-            children(terminal.pid()).first().copied()
-        });
-        kill(Pid::from_raw(keeper), Signal::SIGHUP).expect("it runs");
-        let inner = || std::fs::read_to_string("/run/lab/inner.log").unwrap_or_default();
-        wait_until("a signal alone is a reload", secs(10), || {
-            inner().contains("nothing has changed")
-        });
-        assert!(host.has(VIP4));
-        terminal.signal(Signal::SIGKILL);
-        wait_until("the VIP is gone", secs(10), || !host.has(VIP4));
-        wait_until("it says why", secs(10), || inner().contains("the terminal was closed"));
+    let host = Lab::new().host("n1");
+    let config = NodeConfig::single(&host);
+    let file = write_config("n1", &config.yaml());
+    let program: Vec<String> = std::iter::once(kube_vip().get_program().to_owned())
+        .chain(kube_vip().get_args().map(ToOwned::to_owned))
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
+    let line =
+        format!("exec {} start -c {} >/run/lab/inner.log 2>&1", program.join(" "), file.display());
+    let terminal = host.spawn("n1", Command::new("script").args(["-qfec", &line, "/dev/null"]));
+    wait_until("it holds", secs(20), || host.has(VIP4));
+    let keeper = wait_for("the program runs in the terminal", secs(10), || {
+        children(terminal.pid()).first().copied()
     });
+    kill(Pid::from_raw(keeper), Signal::SIGHUP).expect("it runs");
+    let inner = || std::fs::read_to_string("/run/lab/inner.log").unwrap_or_default();
+    wait_until("a signal alone is a reload", secs(10), || inner().contains("nothing has changed"));
+    assert!(host.has(VIP4));
+    terminal.signal(Signal::SIGKILL);
+    wait_until("the VIP is gone", secs(10), || !host.has(VIP4));
+    wait_until("it says why", secs(10), || inner().contains("the terminal was closed"));
 }

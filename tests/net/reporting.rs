@@ -3,7 +3,7 @@
 use kube_vip_status::{MoveStatus, NodeStatus};
 
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, NodeConfig, Prober, isolated, secs, wait_for, wait_until};
+use lab::{Cluster, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -21,75 +21,67 @@ fn first_line(node: &Node) -> String {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn any_node_reports_the_holder_or_that_there_is_none() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = cluster.wait_settled();
-        let id = cluster.nodes[holder].id();
-        for (i, node) in cluster.nodes.iter().enumerate() {
-            wait_until("it knows the holder", LONG, || {
-                first_line(node).starts_with(&format!("10.99.0.100 has been on {id} for "))
-            });
-            assert_eq!(
-                output_of(node, &["status", "--holder"]),
-                (i32::from(i != holder), id.to_owned())
-            );
-            let s = node.wait_status();
-            assert_eq!((s.vips[0].holder.as_deref(), s.quorum), (Some(id), true));
-            let held_since =
-                |s: &NodeStatus| s.vips[0].held_since.expect("it is held").cast_signed();
-            let difference = held_since(&s) - held_since(&cluster.nodes[holder].wait_status());
-            assert!(difference.abs() <= 1, "the same on every node, up to rounding");
-        }
-
-        let left = &cluster.nodes[(holder + 1) % 3];
-        // A slow start is in the log too.
-        let start_log = left.log().len();
-        let count_lines = |text| left.log()[start_log..].matches(text).count();
-        let lost: Vec<&Node> = cluster.nodes.iter().filter(|node| node.id() != left.id()).collect();
-        lost.iter().for_each(|node| node.kill_both());
-        wait_until("it knows no holder", LONG, || {
-            output_of(left, &["status", "--holder"]) == (2, String::new())
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let id = cluster.nodes[holder].id();
+    for (i, node) in cluster.nodes.iter().enumerate() {
+        wait_until("it knows the holder", LONG, || {
+            first_line(node).starts_with(&format!("10.99.0.100 has been on {id} for "))
         });
-        wait_until("and who is missing", LONG, || {
-            let (code, text) = output_of(left, &["status"]);
-            let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-            let missing =
-                format!("{} and {} don't answer: start one of them", lost[0].id(), lost[1].id());
-            let why = format!(". 1 of 3 nodes is available, but 2 are needed. {missing}");
-            code == 2
-                && text.starts_with("10.99.0.100: this node has no quorum")
-                && text.contains(&why)
-        });
-        let mut s = left.wait_status();
-        let address = s.vips.remove(0);
         assert_eq!(
-            (address.holder, address.held_since, s.leader, s.quorum),
-            (None, None, None, false)
+            output_of(node, &["status", "--holder"]),
+            (i32::from(i != holder), id.to_owned())
         );
-        wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
-        let (done, _, why) = left.run_command(&["handover"]);
-        assert!(
-            !done
-                && why.contains(
-                    "can't agree on anything now: 1 of 3 nodes is available, but 2 are needed"
-                ),
-            "{why}"
-        );
-        // Without a configuration file the command finds the only node that runs here.
-        let out = left.host.run(kube_vip().args(["status", "--json"]));
-        assert!(
-            out.status.code() == Some(2)
-                && String::from_utf8_lossy(&out.stdout)
-                    .contains(&format!("\"id\": \"{}\"", left.id()))
-        );
+        let s = node.wait_status();
+        assert_eq!((s.vips[0].holder.as_deref(), s.quorum), (Some(id), true));
+        let held_since = |s: &NodeStatus| s.vips[0].held_since.expect("it is held").cast_signed();
+        let difference = held_since(&s) - held_since(&cluster.nodes[holder].wait_status());
+        assert!(difference.abs() <= 1, "the same on every node, up to rounding");
+    }
 
-        lost[0].restart();
-        wait_until("the log names a holder", LONG, || count_lines("didn't know who had it") > 0);
-        let (code, text) = output_of(left, &["status", "--holder"]);
-        assert!(code < 2, "{text}\n{}", left.log());
-        assert_eq!(count_lines("doesn't know the holder"), 1, "{}", left.log());
+    let left = &cluster.nodes[(holder + 1) % 3];
+    // A slow start is in the log too.
+    let start_log = left.log().len();
+    let count_lines = |text| left.log()[start_log..].matches(text).count();
+    let lost: Vec<&Node> = cluster.nodes.iter().filter(|node| node.id() != left.id()).collect();
+    lost.iter().for_each(|node| node.kill_both());
+    wait_until("it knows no holder", LONG, || {
+        output_of(left, &["status", "--holder"]) == (2, String::new())
     });
+    wait_until("and who is missing", LONG, || {
+        let (code, text) = output_of(left, &["status"]);
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let missing =
+            format!("{} and {} don't answer: start one of them", lost[0].id(), lost[1].id());
+        let why = format!(". 1 of 3 nodes is available, but 2 are needed. {missing}");
+        code == 2 && text.starts_with("10.99.0.100: this node has no quorum") && text.contains(&why)
+    });
+    let mut s = left.wait_status();
+    let address = s.vips.remove(0);
+    assert_eq!((address.holder, address.held_since, s.leader, s.quorum), (None, None, None, false));
+    wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
+    let (done, _, why) = left.run_command(&["handover"]);
+    assert!(
+        !done
+            && why.contains(
+                "can't agree on anything now: 1 of 3 nodes is available, but 2 are needed"
+            ),
+        "{why}"
+    );
+    // Without a configuration file the command finds the only node that runs here.
+    let out = left.host.run(kube_vip().args(["status", "--json"]));
+    assert!(
+        out.status.code() == Some(2)
+            && String::from_utf8_lossy(&out.stdout).contains(&format!("\"id\": \"{}\"", left.id()))
+    );
+
+    lost[0].restart();
+    wait_until("the log names a holder", LONG, || count_lines("didn't know who had it") > 0);
+    let (code, text) = output_of(left, &["status", "--holder"]);
+    assert!(code < 2, "{text}\n{}", left.log());
+    assert_eq!(count_lines("doesn't know the holder"), 1, "{}", left.log());
 }
 
 /// Waits until these nodes all report the same newest move and how long the address was
@@ -104,144 +96,138 @@ fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let all: Vec<&Node> = cluster.nodes.iter().collect();
-        let first = cluster.wait_settled();
-        let pings = Prober::start(&cluster.client, cluster.vip);
-        pings.wait_answer(LONG);
-        let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
-        assert!(done, "{why}");
-        let second = cluster.wait_settled();
-        let moved = agreed_move(&all, all[second]);
-        assert_eq!(moved.reason, "handover");
-        let (ms, seen) = (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis());
-        assert!(u128::from(ms) <= seen + 50, "{ms} ms are told, and {seen} ms were seen");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let all: Vec<&Node> = cluster.nodes.iter().collect();
+    let first = cluster.wait_settled();
+    let pings = Prober::start(&cluster.client, cluster.vip);
+    pings.wait_answer(LONG);
+    let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
+    assert!(done, "{why}");
+    let second = cluster.wait_settled();
+    let moved = agreed_move(&all, all[second]);
+    assert_eq!(moved.reason, "handover");
+    let (ms, seen) = (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis());
+    assert!(u128::from(ms) <= seen + 50, "{ms} ms are told, and {seen} ms were seen");
 
-        pings.wait_answer(LONG);
-        let pings = Prober::start(&cluster.client, cluster.vip);
-        pings.wait_answer(LONG);
-        all[second].host.unplug();
-        let others: Vec<&Node> =
-            all.iter().copied().filter(|node| node.id() != all[second].id()).collect();
-        let third = cluster.wait_holder_other_than(second);
-        pings.wait_answer(LONG);
-        let moved = agreed_move(&others, all[third]);
-        assert_eq!(moved.reason, "lease-expired");
-        // The others measure the outage by the heartbeats that they received, at least every
-        // second one.
-        let (ms, seen) =
-            (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis() as u32);
-        println!("{ms} ms are told, and {seen} ms were seen");
-        assert!(
-            (seen.saturating_sub(200)..seen + 600).contains(&ms),
-            "{ms} ms are told, and {seen} ms were seen"
-        );
+    pings.wait_answer(LONG);
+    let pings = Prober::start(&cluster.client, cluster.vip);
+    pings.wait_answer(LONG);
+    all[second].host.unplug();
+    let others: Vec<&Node> =
+        all.iter().copied().filter(|node| node.id() != all[second].id()).collect();
+    let third = cluster.wait_holder_other_than(second);
+    pings.wait_answer(LONG);
+    let moved = agreed_move(&others, all[third]);
+    assert_eq!(moved.reason, "lease-expired");
+    // The others measure the outage by the heartbeats that they received, at least every
+    // second one.
+    let (ms, seen) =
+        (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis() as u32);
+    println!("{ms} ms are told, and {seen} ms were seen");
+    assert!(
+        (seen.saturating_sub(200)..seen + 600).contains(&ms),
+        "{ms} ms are told, and {seen} ms were seen"
+    );
 
-        others[0].kill_both();
-        others[0].restart();
-        all[second].host.plug();
-        let words = format!("; no answer for {ms} ms");
-        for node in all {
-            wait_until("it tells the same", LONG, || {
-                output_of(node, &["status"])
-                    .1
-                    .split_whitespace()
-                    .collect::<Vec<_>>()
-                    .join(" ")
-                    .contains(&words)
-            });
-        }
-    });
+    others[0].kill_both();
+    others[0].restart();
+    all[second].host.plug();
+    let words = format!("; no answer for {ms} ms");
+    for node in all {
+        wait_until("it tells the same", LONG, || {
+            output_of(node, &["status"])
+                .1
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .contains(&words)
+        });
+    }
 }
 
 #[test]
+#[needs(Namespaces)]
 fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let first = cluster.wait_settled();
-        assert!(cluster.nodes[first].stop(Signal::SIGTERM).success());
-        let second = cluster.wait_holder_other_than(first);
-        let others: Vec<&Node> =
-            cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[first].id()).collect();
-        let first_id = cluster.nodes[first].id();
-        let moved = agreed_move(&others, &cluster.nodes[second]);
-        assert_eq!(moved.reason, "stopped");
-        assert!(cluster.nodes[second].log().contains(&format!("on eth0: {first_id} was stopped")));
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let first = cluster.wait_settled();
+    assert!(cluster.nodes[first].stop(Signal::SIGTERM).success());
+    let second = cluster.wait_holder_other_than(first);
+    let others: Vec<&Node> =
+        cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[first].id()).collect();
+    let first_id = cluster.nodes[first].id();
+    let moved = agreed_move(&others, &cluster.nodes[second]);
+    assert_eq!(moved.reason, "stopped");
+    assert!(cluster.nodes[second].log().contains(&format!("on eth0: {first_id} was stopped")));
 
-        let is_saved = |node: &&Node| {
-            let file = std::fs::read(node.state_dir().join("history")).unwrap_or_default();
-            String::from_utf8_lossy(&file).contains(cluster.nodes[second].id())
-        };
-        wait_until("the move is on disk", LONG, || others.iter().all(is_saved));
-        others.iter().for_each(|node| node.kill_both());
-        cluster.nodes.iter().for_each(Node::restart);
-        let last = wait_for("the outage is in the history", LONG, || {
-            let mut s = cluster.nodes[cluster.settled()?].status()?;
-            s.vips[0].moves.pop().filter(|last| *last != moved)
-        });
-        assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no quorum", None));
+    let is_saved = |node: &&Node| {
+        let file = std::fs::read(node.state_dir().join("history")).unwrap_or_default();
+        String::from_utf8_lossy(&file).contains(cluster.nodes[second].id())
+    };
+    wait_until("the move is on disk", LONG, || others.iter().all(is_saved));
+    others.iter().for_each(|node| node.kill_both());
+    cluster.nodes.iter().for_each(Node::restart);
+    let last = wait_for("the outage is in the history", LONG, || {
+        let mut s = cluster.nodes[cluster.settled()?].status()?;
+        s.vips[0].moves.pop().filter(|last| *last != moved)
     });
+    assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no quorum", None));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = cluster.wait_settled();
-        let last_line =
-            |node: &Node| output_of(node, &["status"]).1.lines().last().map(str::to_owned);
-        let all_say = |text: &str| {
-            wait_until(text, LONG, || {
-                cluster.nodes.iter().all(|node| last_line(node).as_deref() == Some(text))
-            });
-        };
-        all_say("This cluster survives the loss of any one machine");
-        let standbys: Vec<&Node> =
-            cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[holder].id()).collect();
-        standbys[0].host.block_frames_from(&standbys[1].host);
-        let holder = cluster.nodes[holder].id();
-        all_say(&format!(
-            "WARNING: if {holder} fails, nobody has 10.99.0.100: {} and {} can't reach each other on port 10000. Check their firewalls",
-            standbys[0].id(),
-            standbys[1].id()
-        ));
-        standbys[0].host.unblock_frames();
-        all_say("This cluster survives the loss of any one machine");
-    });
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let last_line = |node: &Node| output_of(node, &["status"]).1.lines().last().map(str::to_owned);
+    let all_say = |text: &str| {
+        wait_until(text, LONG, || {
+            cluster.nodes.iter().all(|node| last_line(node).as_deref() == Some(text))
+        });
+    };
+    all_say("This cluster survives the loss of any one machine");
+    let standbys: Vec<&Node> =
+        cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[holder].id()).collect();
+    standbys[0].host.block_frames_from(&standbys[1].host);
+    let holder = cluster.nodes[holder].id();
+    all_say(&format!(
+        "WARNING: if {holder} fails, nobody has 10.99.0.100: {} and {} can't reach each other on port 10000. Check their firewalls",
+        standbys[0].id(),
+        standbys[1].id()
+    ));
+    standbys[0].host.unblock_frames();
+    all_say("This cluster survives the loss of any one machine");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let first = cluster.wait_settled();
-        cluster.nodes[first].host.unplug();
-        // it took over without help, and remembers the previous holder
-        let second = cluster.wait_holder_other_than(first);
-        cluster.nodes[first].host.plug();
-        let node = &cluster.nodes[second];
-        let pulled = wait_for("it has it for a while, and all are back", LONG, || {
-            let s = node.status()?;
-            (s.peers.iter().all(|peer| peer.is_reachable) && s.at >= s.vips[0].held_since? + 5)
-                .then_some(s.at)
-        });
-        node.host.unplug();
-        let s = wait_for("it has lost it", LONG, || {
-            node.status().filter(|s| s.vips[0].holder.is_none())
-        });
-        assert!(s.vips[0].nobody_since >= Some(pulled), "{:?}, pulled at {pulled}", s.vips[0]);
-        let text = output_of(node, &["status"]).1;
-        assert!(text.contains("eth0 has no link here") && !text.contains("  connected"), "{text}");
-
-        let third = cluster.wait_holder_other_than(second);
-        let others: Vec<&Node> =
-            cluster.nodes.iter().filter(|other| other.id() != node.id()).collect();
-        let outage = agreed_move(&others, &cluster.nodes[third]).outage_ms;
-        // Without the fence, the others wait until the address has expired.
-        assert!(outage < Some(5000) || lab::emulator_has_no_nftables(), "{outage:?} ms are told");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let first = cluster.wait_settled();
+    cluster.nodes[first].host.unplug();
+    // it took over without help, and remembers the previous holder
+    let second = cluster.wait_holder_other_than(first);
+    cluster.nodes[first].host.plug();
+    let node = &cluster.nodes[second];
+    let pulled = wait_for("it has it for a while, and all are back", LONG, || {
+        let s = node.status()?;
+        (s.peers.iter().all(|peer| peer.is_reachable) && s.at >= s.vips[0].held_since? + 5)
+            .then_some(s.at)
     });
+    node.host.unplug();
+    let s =
+        wait_for("it has lost it", LONG, || node.status().filter(|s| s.vips[0].holder.is_none()));
+    assert!(s.vips[0].nobody_since >= Some(pulled), "{:?}, pulled at {pulled}", s.vips[0]);
+    let text = output_of(node, &["status"]).1;
+    assert!(text.contains("eth0 has no link here") && !text.contains("  connected"), "{text}");
+
+    let third = cluster.wait_holder_other_than(second);
+    let others: Vec<&Node> = cluster.nodes.iter().filter(|other| other.id() != node.id()).collect();
+    let outage = agreed_move(&others, &cluster.nodes[third]).outage_ms;
+    // Without the fence, the others wait until the address has expired.
+    let longest = if lab::fence::has_nf_tables() { 5000 } else { 15_000 };
+    assert!(outage < Some(longest), "{outage:?} ms are told");
 }
 
 /// Waits until `status` on all nodes has this exit code and contains this text.
@@ -269,109 +255,97 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
-    isolated(|| {
-        let (cluster, mut services) = start_with_service();
-        services.pop();
-        let reason = "(tcp: connect: Connection refused";
-        let warning = "WARNING: if n1 fails, clients of 10.99.0.100 get no answer: it fails on n2";
-        wait_until_all_say(&cluster, 3, &format!("{warning} {reason}"));
-        services.pop();
-        wait_until_all_say(&cluster, 2, &format!("CLIENTS GET NO ANSWER: it fails on n1 {reason}"));
-    });
+    let (cluster, mut services) = start_with_service();
+    services.pop();
+    let reason = "(tcp: connect: Connection refused";
+    let warning = "WARNING: if n1 fails, clients of 10.99.0.100 get no answer: it fails on n2";
+    wait_until_all_say(&cluster, 3, &format!("{warning} {reason}"));
+    services.pop();
+    wait_until_all_say(&cluster, 2, &format!("CLIENTS GET NO ANSWER: it fails on n1 {reason}"));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn all_nodes_show_a_frozen_keeper_on_the_standby() {
-    isolated(|| {
-        let (cluster, _services) = start_with_service();
-        cluster.nodes[1].signal(Signal::SIGSTOP);
-        wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
-        wait_until_all_say(&cluster, 3, "WARNING: if n1 fails");
-        cluster.nodes[1].signal(Signal::SIGCONT);
-        wait_until_all_say(&cluster, 0, "This cluster survives the loss of any one machine");
-    });
+    let (cluster, _services) = start_with_service();
+    cluster.nodes[1].signal(Signal::SIGSTOP);
+    wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
+    wait_until_all_say(&cluster, 3, "WARNING: if n1 fails");
+    cluster.nodes[1].signal(Signal::SIGCONT);
+    wait_until_all_say(&cluster, 0, "This cluster survives the loss of any one machine");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_drill_finds_a_firewall_that_only_the_standby_has() {
-    isolated(|| {
-        let (cluster, _services) = start_with_service();
-        // A rule of routing works without nf_tables.
-        let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
-        cluster.nodes[1].host.sh(&format!("ip rule add from 10.99.0.100 {rule}"));
-        let (has_worked, _, why) = cluster.nodes[1].run_command(&["drill"]);
-        assert!(!has_worked && why.contains("n1 gets no answer at TCP port 443"), "{why}");
-    });
+    let (cluster, _services) = start_with_service();
+    // A rule of routing works without nf_tables.
+    let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
+    cluster.nodes[1].host.sh(&format!("ip rule add from 10.99.0.100 {rule}"));
+    let (has_worked, _, why) = cluster.nodes[1].run_command(&["drill"]);
+    assert!(!has_worked && why.contains("n1 gets no answer at TCP port 443"), "{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_drill_fails_if_the_only_backend_is_switched_off() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
-        });
-        wait_until_all_say(&cluster, 0, "This cluster survives");
-        let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
-        assert!(!has_worked && why.contains("the load balancer finds no backend"), "{why}");
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
     });
+    wait_until_all_say(&cluster, 0, "This cluster survives");
+    let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
+    assert!(!has_worked && why.contains("the load balancer finds no backend"), "{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn check_does_not_call_a_machine_ready_whose_service_fails() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let service = host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-        let extra = vec!["healthCheck: {tcp: 443}".to_owned()];
-        let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
-        wait_until("it has the VIP", LONG, || node.has_vip());
-        let check = || node.run_command(&["check", "--here"]);
-        assert!(check().1.contains("n1 and ready"), "{:?}", check());
-        drop(service);
-        assert!(check().1.contains("but see the warnings above"), "{:?}", check());
-    });
+    let host = Lab::new().host("n1");
+    let service = host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+    let extra = vec!["healthCheck: {tcp: 443}".to_owned()];
+    let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
+    wait_until("it has the VIP", LONG, || node.has_vip());
+    let check = || node.run_command(&["check", "--here"]);
+    assert!(check().1.contains("n1 and ready"), "{:?}", check());
+    drop(service);
+    assert!(check().1.contains("but see the warnings above"), "{:?}", check());
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
 fn check_warns_that_firewalld_lets_spread_ports_pass() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| {
-        let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |c| c.extra.push("spread: [80]".into()));
-        let warns =
-            || cluster.nodes[0].run_command(&["check", "--here"]).2.contains("firewalld lets");
-        assert!(!warns());
-        lab::sh("mkdir /run/firewalld");
-        assert!(warns());
-    });
+    let lab = Lab::new();
+    let cluster = Cluster::start_with(&lab, 3, false, |c| c.extra.push("spread: [80]".into()));
+    let warns = || cluster.nodes[0].run_command(&["check", "--here"]).2.contains("firewalld lets");
+    assert!(!warns());
+    lab::sh("mkdir /run/firewalld");
+    assert!(warns());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
-    isolated(|| {
-        let (cluster, mut services) = start_with_service();
-        services.remove(0);
-        let moved = agreed_move(&Vec::from_iter(&cluster.nodes), &cluster.nodes[1]);
-        assert!(moved.reason == "unhealthy" && moved.why.contains("tcp: "), "{moved:?}");
-        assert!(moved.outage_ms > Some(1000), "three more checks have failed: {moved:?}");
-    });
+    let (cluster, mut services) = start_with_service();
+    services.remove(0);
+    let moved = agreed_move(&Vec::from_iter(&cluster.nodes), &cluster.nodes[1]);
+    assert!(moved.reason == "unhealthy" && moved.why.contains("tcp: "), "{moved:?}");
+    assert!(moved.outage_ms > Some(1000), "three more checks have failed: {moved:?}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn history_tells_a_lost_quorum_from_a_lost_holder() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = &cluster.nodes[cluster.wait_settled()];
-        let before = holder.wait_status().vips[0].moves.len();
-        let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
-        others().for_each(Node::kill_both);
-        holder.wait_for_log("doesn't know the holder", LONG);
-        others().for_each(Node::restart);
-        let moved = wait_for("the outage is in the history", LONG, || {
-            holder.status()?.vips[0].moves.get(before).cloned()
-        });
-        assert!(moved.why.contains("no quorum") && moved.outage_ms > Some(4000), "{moved:?}");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let before = holder.wait_status().vips[0].moves.len();
+    let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
+    others().for_each(Node::kill_both);
+    holder.wait_for_log("doesn't know the holder", LONG);
+    others().for_each(Node::restart);
+    let moved = wait_for("the outage is in the history", LONG, || {
+        holder.status()?.vips[0].moves.get(before).cloned()
     });
+    assert!(moved.why.contains("no quorum") && moved.outage_ms > Some(4000), "{moved:?}");
 }

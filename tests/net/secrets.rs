@@ -7,8 +7,7 @@ use kube_vip_holds::{NodeId, RunId};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::packet::PacketSocket;
 use lab::{
-    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, isolated, never_within, secs, wait_for,
-    wait_until,
+    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{Read, Write};
@@ -52,126 +51,119 @@ fn impersonate(follower: &Node, to: &Node) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn only_nodes_with_the_secret_are_accepted() {
-    isolated(|| {
-        let lab = Lab::new();
-        let maker = lab.host("maker");
-        let [good, bad] = ["secret", "other"].map(|name| keygen(&maker, name));
-        let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            let file = if c.id == "n3" { &bad } else { &good };
-            c.secret_file = Some(file.clone());
-        });
-        let [one, two, odd] = &cluster.nodes[..] else { panic!("three nodes") };
-        wait_until("n1 or n2 holds", secs(30), || one.has_vip() || two.has_vip());
-        let (holder, other) = if one.has_vip() { (one, two) } else { (two, one) };
-        // Named where people look: in the status, in the log once, and by `check --here`.
-        let words = "it has a different secret";
-        for (node, peer) in [(one, "n3"), (odd, "n1")] {
-            wait_until("the status names it", secs(10), || {
-                problem(node, peer).is_some_and(|why| why.starts_with(words))
-            });
-        }
-        let (_, text, _) = odd.run_command(&["status"]);
-        let first = " refuses this node: it has a different secret";
-        assert!(
-            text.lines().next().is_some_and(|line| line.contains(first)) && !text.contains("ERROR"),
-            "{text}"
-        );
-        let address = odd.wait_status().vips.remove(0);
-        assert_eq!(
-            (address.last_conflict, address.nobody_since),
-            (None, None),
-            "it can't know, and raises no alarm"
-        );
-        let told =
-            || one.log().lines().filter(|line| line.contains("n3") && line.contains(words)).count();
-        never_within("the log repeats it", secs(3), || (told() != 1).then(told));
-        let (good_now, _, err) = odd.run_command(&["check", "--here"]);
-        assert!(good_now && err.contains(&format!("warning: n1: {words}")), "{err}");
-        assert!(odd.stop(Signal::SIGTERM).success());
-
-        let address = other.host.ip4().to_string();
-        for _ in 0..3 {
-            impersonate(other, holder);
-        }
-        holder.wait_for_log("it does not know this node's secret", secs(5));
-        assert!(holder.log().lines().any(|line| line.contains(&address)), "it names the address");
-        never_within("the holder was disturbed", secs(3), || (!holder.has_vip()).then_some(()));
-        assert_eq!((holder.wait_status().vips[0].gains, problem(holder, other.id())), (1, None));
-
-        // With the right secret it is accepted.
-        std::fs::copy(one.file(), odd.file()).expect("the file is copied");
-        odd.restart();
-        wait_until("all are connected", secs(20), || {
-            cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
-        });
-        assert!(holder.has_vip() && holder.wait_status().vips[0].gains == 1);
+    let lab = Lab::new();
+    let maker = lab.host("maker");
+    let [good, bad] = ["secret", "other"].map(|name| keygen(&maker, name));
+    let cluster = Cluster::start_with(&lab, 3, false, |c| {
+        let file = if c.id == "n3" { &bad } else { &good };
+        c.secret_file = Some(file.clone());
     });
+    let [one, two, odd] = &cluster.nodes[..] else { panic!("three nodes") };
+    wait_until("n1 or n2 holds", secs(30), || one.has_vip() || two.has_vip());
+    let (holder, other) = if one.has_vip() { (one, two) } else { (two, one) };
+    // Named where people look: in the status, in the log once, and by `check --here`.
+    let words = "it has a different secret";
+    for (node, peer) in [(one, "n3"), (odd, "n1")] {
+        wait_until("the status names it", secs(10), || {
+            problem(node, peer).is_some_and(|why| why.starts_with(words))
+        });
+    }
+    let (_, text, _) = odd.run_command(&["status"]);
+    let first = " refuses this node: it has a different secret";
+    assert!(
+        text.lines().next().is_some_and(|line| line.contains(first)) && !text.contains("ERROR"),
+        "{text}"
+    );
+    let address = odd.wait_status().vips.remove(0);
+    assert_eq!(
+        (address.last_conflict, address.nobody_since),
+        (None, None),
+        "it can't know, and raises no alarm"
+    );
+    let told =
+        || one.log().lines().filter(|line| line.contains("n3") && line.contains(words)).count();
+    never_within("the log repeats it", secs(3), || (told() != 1).then(told));
+    let (good_now, _, err) = odd.run_command(&["check", "--here"]);
+    assert!(good_now && err.contains(&format!("warning: n1: {words}")), "{err}");
+    assert!(odd.stop(Signal::SIGTERM).success());
+
+    let address = other.host.ip4().to_string();
+    for _ in 0..3 {
+        impersonate(other, holder);
+    }
+    holder.wait_for_log("it does not know this node's secret", secs(5));
+    assert!(holder.log().lines().any(|line| line.contains(&address)), "it names the address");
+    never_within("the holder was disturbed", secs(3), || (!holder.has_vip()).then_some(()));
+    assert_eq!((holder.wait_status().vips[0].gains, problem(holder, other.id())), (1, None));
+
+    // With the right secret it is accepted.
+    std::fs::copy(one.file(), odd.file()).expect("the file is copied");
+    odd.restart();
+    wait_until("all are connected", secs(20), || {
+        cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
+    });
+    assert!(holder.has_vip() && holder.wait_status().vips[0].gains == 1);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
-    isolated(|| {
-        let lab = Lab::new();
-        let file = keygen(&lab.host("maker"), "secret");
-        let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.secret_file = Some(file.clone());
-        });
-        let holder = cluster.wait_settled();
-        let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
-        let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
-        let secret = read_secrets(Some(&file)).expect("it was just made").all.remove(0);
-        let (text, frames) = cluster.client.enter(move || {
-            let (socket, id) = (PacketSocket::open(), NodeId::new("new").expect("a name"));
-            let text = joining::request_config_file(address, secret, id, false, || ());
-            let mut buffer = vec![0; 1 << 16];
-            let next = || {
-                socket
-                    .receive(&mut buffer, Instant::now() + lab::ms(100))
-                    .map(|n| buffer[..n].to_vec())
-            };
-            (text.expect("it has the secret"), std::iter::from_fn(next).collect::<Vec<_>>())
-        });
-        // Ethernet, IPv4 without options, and TCP.
-        let payloads = |port_at: usize| -> Vec<u8> {
-            let is_wanted = |frame: &&Vec<u8>| {
-                frame.len() > 54 && frame[port_at..][..2] == RAFT_PORT.to_be_bytes()
-            };
-            let payload = |frame: &Vec<u8>| frame[34 + usize::from(frame[46] >> 4) * 4..].to_vec();
-            frames.iter().filter(is_wanted).flat_map(payload).collect()
-        };
-        let (received, sent) = (payloads(34), payloads(36));
-        assert!(
-            received.len() > text.len()
-                && text.contains("secretFile")
-                && sent.starts_with(&PREAMBLE)
-        );
-        assert!(!String::from_utf8_lossy(&received).contains("secretFile"), "the file is readable");
-
-        // From the address of a node, which may connect more often than a stranger.
-        let host = &other.host;
-        let mut stream = host.enter(move || TcpStream::connect(address)).expect("it listens");
-        stream.write_all(&sent).expect("it reads");
-        holder.wait_for_log("it does not know this node's secret", secs(20));
-
-        // A flood of them, which doesn't wait for a busy node.
-        let replay = || {
-            let (sent, end) = (sent.clone(), Instant::now() + secs(5));
-            host.enter(move || {
-                while Instant::now() < end {
-                    let stream = TcpStream::connect_timeout(&address, lab::ms(100));
-                    let _ = stream.and_then(|mut stream| {
-                        stream.write_all(&sent)?;
-                        stream.set_read_timeout(Some(lab::ms(100)))?;
-                        stream.read_to_end(&mut Vec::new())
-                    });
-                }
-            })
-        };
-        std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(replay))));
-        let address = &holder.wait_status().vips[0];
-        assert_eq!((address.held, address.gains, address.silent_ms.len()), (true, 1, 0));
+    let lab = Lab::new();
+    let file = keygen(&lab.host("maker"), "secret");
+    let cluster = Cluster::start_with(&lab, 3, false, |config| {
+        config.secret_file = Some(file.clone());
     });
+    let holder = cluster.wait_settled();
+    let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+    let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
+    let secret = read_secrets(Some(&file)).expect("it was just made").all.remove(0);
+    let (text, frames) = cluster.client.enter(move || {
+        let (socket, id) = (PacketSocket::open(), NodeId::new("new").expect("a name"));
+        let text = joining::request_config_file(address, secret, id, false, || ());
+        let mut buffer = vec![0; 1 << 16];
+        let next = || {
+            socket.receive(&mut buffer, Instant::now() + lab::ms(100)).map(|n| buffer[..n].to_vec())
+        };
+        (text.expect("it has the secret"), std::iter::from_fn(next).collect::<Vec<_>>())
+    });
+    // Ethernet, IPv4 without options, and TCP.
+    let payloads = |port_at: usize| -> Vec<u8> {
+        let is_wanted =
+            |frame: &&Vec<u8>| frame.len() > 54 && frame[port_at..][..2] == RAFT_PORT.to_be_bytes();
+        let payload = |frame: &Vec<u8>| frame[34 + usize::from(frame[46] >> 4) * 4..].to_vec();
+        frames.iter().filter(is_wanted).flat_map(payload).collect()
+    };
+    let (received, sent) = (payloads(34), payloads(36));
+    assert!(
+        received.len() > text.len() && text.contains("secretFile") && sent.starts_with(&PREAMBLE)
+    );
+    assert!(!String::from_utf8_lossy(&received).contains("secretFile"), "the file is readable");
+
+    // From the address of a node, which may connect more often than a stranger.
+    let host = &other.host;
+    let mut stream = host.enter(move || TcpStream::connect(address)).expect("it listens");
+    stream.write_all(&sent).expect("it reads");
+    holder.wait_for_log("it does not know this node's secret", secs(20));
+
+    // A flood of them, which doesn't wait for a busy node.
+    let replay = || {
+        let (sent, end) = (sent.clone(), Instant::now() + secs(5));
+        host.enter(move || {
+            while Instant::now() < end {
+                let stream = TcpStream::connect_timeout(&address, lab::ms(100));
+                let _ = stream.and_then(|mut stream| {
+                    stream.write_all(&sent)?;
+                    stream.set_read_timeout(Some(lab::ms(100)))?;
+                    stream.read_to_end(&mut Vec::new())
+                });
+            }
+        })
+    };
+    std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(replay))));
+    let address = &holder.wait_status().vips[0];
+    assert_eq!((address.held, address.gains, address.silent_ms.len()), (true, 1, 0));
 }
 
 /// The program of a witness without any capability, on a machine where the default directories
@@ -192,50 +184,49 @@ fn without_privileges(words: &[&str]) -> Command {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn any_user_may_run_a_witness() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
-        let config = |host: &Host| {
-            let mut config = NodeConfig::member(host, &hosts, false);
-            config.balancer("web", 80, false, &["10.99.0.77:80".to_owned()]);
-            config
-        };
-        let mut third = config(&hosts[2]);
-        third.witness = true;
-        let file = write_config("n3", &third.yaml()).display().to_string();
-        std::fs::create_dir(Path::new(LAB_DIR).join("home")).expect("a home");
-        let web = lab::Backend::start(&hosts[2], 80, lab::Kind::Name);
-        let checked = hosts[2].run(&without_privileges(&["check", "--here", "-c", &file]));
-        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-        let witness = hosts[2].spawn("n3", &without_privileges(&["start", "-c", &file]));
+    let lab = Lab::new();
+    let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
+    let config = |host: &Host| {
+        let mut config = NodeConfig::member(host, &hosts, false);
+        config.balancer("web", 80, false, &["10.99.0.77:80".to_owned()]);
+        config
+    };
+    let mut third = config(&hosts[2]);
+    third.witness = true;
+    let file = write_config("n3", &third.yaml()).display().to_string();
+    std::fs::create_dir(Path::new(LAB_DIR).join("home")).expect("a home");
+    let web = lab::Backend::start(&hosts[2], 80, lab::Kind::Name);
+    let checked = hosts[2].run(&without_privileges(&["check", "--here", "-c", &file]));
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    let witness = hosts[2].spawn("n3", &without_privileges(&["start", "-c", &file]));
 
-        let nodes = [0, 1].map(|n| Node::start(&hosts[n], &config(&hosts[n])));
-        let holder =
-            wait_for("one of the two holds", secs(30), || nodes.iter().position(Node::has_vip));
-        let heard = |node: &Node| node.wait_status().peers.iter().all(|p| p.problem.is_none());
-        wait_until("all are connected", secs(20), || nodes.iter().all(heard));
-        let status = hosts[2].run(&without_privileges(&["status", "-c", &file]));
-        let status = String::from_utf8_lossy(&status.stdout).into_owned();
-        assert!(status.contains("n3 doesn't take 10.99.0.100: it only votes"), "{status}");
+    let nodes = [0, 1].map(|n| Node::start(&hosts[n], &config(&hosts[n])));
+    let holder =
+        wait_for("one of the two holds", secs(30), || nodes.iter().position(Node::has_vip));
+    let heard = |node: &Node| node.wait_status().peers.iter().all(|p| p.problem.is_none());
+    wait_until("all are connected", secs(20), || nodes.iter().all(heard));
+    let status = hosts[2].run(&without_privileges(&["status", "-c", &file]));
+    let status = String::from_utf8_lossy(&status.stdout).into_owned();
+    assert!(status.contains("n3 doesn't take 10.99.0.100: it only votes"), "{status}");
 
-        let pid = witness.pid();
-        let caps = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-        assert!(caps.contains("CapEff:\t0000000000000000"), "{caps}");
-        assert!(lab::process::children(pid).is_empty(), "it has a keeper");
-        assert_eq!(hosts[2].sh("tail -n +2 /proc/net/packet"), "", "it has a packet socket");
-        let listens = hosts[2].sh("ss -Hltnp").matches(&format!("pid={pid},")).count();
-        println!("{listens} TCP port, {} KiB", lab::process::rss_kib(pid));
-        assert_eq!(listens, 1);
+    let pid = witness.pid();
+    let caps = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    assert!(caps.contains("CapEff:\t0000000000000000"), "{caps}");
+    assert!(lab::process::children(pid).is_empty(), "it has a keeper");
+    assert_eq!(hosts[2].sh("tail -n +2 /proc/net/packet"), "", "it has a packet socket");
+    let listens = hosts[2].sh("ss -Hltnp").matches(&format!("pid={pid},")).count();
+    println!("{listens} TCP port, {} KiB", lab::process::rss_kib(pid));
+    assert_eq!(listens, 1);
 
-        // The witness's vote completes the quorum.
-        nodes[holder].kill_both();
-        wait_until("the other holds", secs(20), || nodes[1 - holder].has_vip());
-        assert!(!hosts[2].has(third.vip));
-        witness.signal(Signal::SIGTERM);
-        assert!(witness.wait_exit(secs(10)).success());
-        drop(web);
-    });
+    // The witness's vote completes the quorum.
+    nodes[holder].kill_both();
+    wait_until("the other holds", secs(20), || nodes[1 - holder].has_vip());
+    assert!(!hosts[2].has(third.vip));
+    witness.signal(Signal::SIGTERM);
+    assert!(witness.wait_exit(secs(10)).success());
+    drop(web);
 }
 
 fn etc_of(host: &Host) -> PathBuf {
@@ -269,239 +260,217 @@ fn with_own_etc(host: &Host, words: &[&str]) -> Command {
 
 /// Other services may be private, and firewalld would accept what is redirected.
 #[test]
+#[needs(Namespaces)]
 fn up_redirects_only_a_dns_server_that_needs_it() {
-    isolated(|| {
-        let lab = Lab::new();
-        let redirect_line = |name: &str, port: u16| {
-            let host = lab.host(name);
-            crate::redirect::echo(&host, ([0; 4], port).into());
-            let (vip, peers) =
-                (lab::net::VIP4.to_string(), format!("a:{},b:10.99.0.98,c:10.99.0.99", host.ip4()));
-            let out = host.run(&with_own_etc(&host, &["init", "--vip", &vip, "--nodes", &peers]));
-            assert!(out.status.success(), "{out:?}");
-            let file = std::fs::read_to_string(etc_of(&host).join("kube-vip/config.yaml"));
-            file.expect("a file")
-                .lines()
-                .find(|line| line.starts_with("redirect"))
-                .map(str::to_owned)
-        };
-        assert_eq!(redirect_line("dns", 53).as_deref(), Some("redirect: 53/udp"));
-        assert_eq!(redirect_line("snmp", 161), None);
-        lab::sh("mkdir /run/firewalld");
-        assert_eq!(redirect_line("guarded", 53), None);
-    });
+    let lab = Lab::new();
+    let redirect_line = |name: &str, port: u16| {
+        let host = lab.host(name);
+        crate::net::redirect::echo(&host, ([0; 4], port).into());
+        let (vip, peers) =
+            (lab::net::VIP4.to_string(), format!("a:{},b:10.99.0.98,c:10.99.0.99", host.ip4()));
+        let out = host.run(&with_own_etc(&host, &["init", "--vip", &vip, "--nodes", &peers]));
+        assert!(out.status.success(), "{out:?}");
+        let file = std::fs::read_to_string(etc_of(&host).join("kube-vip/config.yaml"));
+        file.expect("a file").lines().find(|line| line.starts_with("redirect")).map(str::to_owned)
+    };
+    assert_eq!(redirect_line("dns", 53).as_deref(), Some("redirect: 53/udp"));
+    assert_eq!(redirect_line("snmp", 161), None);
+    lab::sh("mkdir /run/firewalld");
+    assert_eq!(redirect_line("guarded", 53), None);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn one_command_on_each_machine_is_enough() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts = ["pi1", "pi2", "nas"].map(|name| lab.host(name));
-        hosts[1].sh("ip link set eth0 down && ip link set eth0 name lan0 && ip link set lan0 up");
-        let vip = lab::net::VIP4;
-        let has = |host: &Host| !host.sh(&format!("ip -o addr show to {vip}")).is_empty();
-        let [one, two, nas] = hosts.each_ref().map(Host::ip4);
-        let peers = format!("pi1:{one},pi2:{two},nas:{nas}:witness");
-        let run = |host: &Host, words: &[&str]| {
-            let out = host.run(&with_own_etc(host, words));
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            (out.status.success(), text(&out.stdout), text(&out.stderr))
-        };
-        let started = |host: &Host| {
-            host.spawn(
-                host.name(),
-                &with_own_etc(host, &["start", "-c", "/etc/kube-vip/config.yaml"]),
-            )
-        };
+    let lab = Lab::new();
+    let hosts = ["pi1", "pi2", "nas"].map(|name| lab.host(name));
+    hosts[1].sh("ip link set eth0 down && ip link set eth0 name lan0 && ip link set lan0 up");
+    let vip = lab::net::VIP4;
+    let has = |host: &Host| !host.sh(&format!("ip -o addr show to {vip}")).is_empty();
+    let [one, two, nas] = hosts.each_ref().map(Host::ip4);
+    let peers = format!("pi1:{one},pi2:{two},nas:{nas}:witness");
+    let run = |host: &Host, words: &[&str]| {
+        let out = host.run(&with_own_etc(host, words));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        (out.status.success(), text(&out.stdout), text(&out.stderr))
+    };
+    let started = |host: &Host| {
+        host.spawn(host.name(), &with_own_etc(host, &["start", "-c", "/etc/kube-vip/config.yaml"]))
+    };
 
-        let (done, out, err) =
-            run(&hosts[0], &["init", "--vip", &vip.to_string(), "--nodes", &peers]);
-        assert!(done && err.is_empty(), "{out}{err}");
-        let mut running = vec![started(&hosts[0])];
-        running[0].wait_for_log("INFO", secs(10));
-        let line = out
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("sudo kube-vip "))
-            .expect("the line for the others");
-        let (words, secret): (Vec<&str>, _) =
-            (line.split(' ').collect(), out.lines().last().expect("the secret").trim());
-        set_typed_input(&hosts[1], &"ab".repeat(32));
-        wait_until("the first node names the mistake", secs(10), || {
-            // until it listens, nobody answers
-            run(&hosts[1], &words).2.contains("the secret is wrong")
-        });
-        for host in &hosts[1..] {
-            set_typed_input(host, secret);
-            let joined = wait_for("the first node answers", secs(10), || {
-                Some(run(host, &words)).filter(|(done, ..)| *done)
-            });
-            assert!(joined.2.is_empty(), "{joined:?}");
-            running.push(started(host));
-        }
-        let holder = wait_for("one of the two holds", secs(30), || hosts[..2].iter().position(has));
-        running[holder].signal(Signal::SIGTERM);
-        wait_until("the other holds", secs(20), || has(&hosts[1 - holder]) && !has(&hosts[holder]));
-        assert!(!has(&hosts[2]));
-        assert!(running[holder].wait_exit(secs(10)).success());
-
-        // It never runs without its secret.
-        let secret_file = etc_of(&hosts[holder]).join("kube-vip/secret");
-        let moved = secret_file.with_extension("moved");
-        std::fs::rename(&secret_file, &moved).expect("writable");
-        let refused = started(&hosts[holder]);
-        assert!(!refused.wait_exit(secs(10)).success());
-        refused.wait_for_log("this node had a secret, and finds none now", secs(10));
-
-        std::fs::rename(&moved, &secret_file).expect("writable");
-        running[holder] = started(&hosts[holder]);
-        running[1 - holder].signal(Signal::SIGTERM);
-        wait_until("it holds again", secs(20), || has(&hosts[holder]));
-        let (done, _, err) = run(&hosts[0], &["init", "--vip", "10.99.0.101", "--nodes", &peers]);
-        assert!(
-            !done
-                && err.contains("/etc/kube-vip/config.yaml already exists with different content"),
-            "{err}"
-        );
+    let (done, out, err) = run(&hosts[0], &["init", "--vip", &vip.to_string(), "--nodes", &peers]);
+    assert!(done && err.is_empty(), "{out}{err}");
+    let mut running = vec![started(&hosts[0])];
+    running[0].wait_for_log("INFO", secs(10));
+    let line = out
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("sudo kube-vip "))
+        .expect("the line for the others");
+    let (words, secret): (Vec<&str>, _) =
+        (line.split(' ').collect(), out.lines().last().expect("the secret").trim());
+    set_typed_input(&hosts[1], &"ab".repeat(32));
+    wait_until("the first node names the mistake", secs(10), || {
+        // until it listens, nobody answers
+        run(&hosts[1], &words).2.contains("the secret is wrong")
     });
+    for host in &hosts[1..] {
+        set_typed_input(host, secret);
+        let joined = wait_for("the first node answers", secs(10), || {
+            Some(run(host, &words)).filter(|(done, ..)| *done)
+        });
+        assert!(joined.2.is_empty(), "{joined:?}");
+        running.push(started(host));
+    }
+    let holder = wait_for("one of the two holds", secs(30), || hosts[..2].iter().position(has));
+    running[holder].signal(Signal::SIGTERM);
+    wait_until("the other holds", secs(20), || has(&hosts[1 - holder]) && !has(&hosts[holder]));
+    assert!(!has(&hosts[2]));
+    assert!(running[holder].wait_exit(secs(10)).success());
+
+    // It never runs without its secret.
+    let secret_file = etc_of(&hosts[holder]).join("kube-vip/secret");
+    let moved = secret_file.with_extension("moved");
+    std::fs::rename(&secret_file, &moved).expect("writable");
+    let refused = started(&hosts[holder]);
+    assert!(!refused.wait_exit(secs(10)).success());
+    refused.wait_for_log("this node had a secret, and finds none now", secs(10));
+
+    std::fs::rename(&moved, &secret_file).expect("writable");
+    running[holder] = started(&hosts[holder]);
+    running[1 - holder].signal(Signal::SIGTERM);
+    wait_until("it holds again", secs(20), || has(&hosts[holder]));
+    let (done, _, err) = run(&hosts[0], &["init", "--vip", "10.99.0.101", "--nodes", &peers]);
+    assert!(
+        !done && err.contains("/etc/kube-vip/config.yaml already exists with different content"),
+        "{err}"
+    );
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_first_machine_waits_for_others_with_the_secret() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts = ["pi1", "pi2", "nas", "late"].map(|name| lab.host(name));
-        let vip = lab::net::VIP4;
-        let has = |host: &Host| !host.sh(&format!("ip -o addr show to {vip}")).is_empty();
-        let keyboard = etc_of(&hosts[0]).with_extension("typed");
-        hosts[0].sh(&format!("mkfifo {}", keyboard.display()));
-        let up = hosts[0].spawn(
-            "init",
-            with_own_etc(&hosts[0], &["init", "--vip", &vip.to_string()]).env("NODE_NAME", "pi"),
+    let lab = Lab::new();
+    let hosts = ["pi1", "pi2", "nas", "late"].map(|name| lab.host(name));
+    let vip = lab::net::VIP4;
+    let has = |host: &Host| !host.sh(&format!("ip -o addr show to {vip}")).is_empty();
+    let keyboard = etc_of(&hosts[0]).with_extension("typed");
+    hosts[0].sh(&format!("mkfifo {}", keyboard.display()));
+    let up = hosts[0].spawn(
+        "init",
+        with_own_etc(&hosts[0], &["init", "--vip", &vip.to_string()]).env("NODE_NAME", "pi"),
+    );
+    let mut keyboard = std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
+    up.wait_for_log("press Enter", secs(10));
+    let said = up.output();
+    let after = |what: &str| {
+        said.lines().skip_while(|line| !line.contains(what)).nth(1).expect("one more line").trim()
+    };
+    let words = |what| {
+        let command = after(what).trim_start_matches("sudo kube-vip ");
+        command.trim_start_matches("kube-vip ").split(' ').collect::<Vec<_>>()
+    };
+    let (join, witness, secret) =
+        (words("on each other machine"), words("only votes"), after("this secret"));
+
+    set_typed_input(&hosts[1], &"ab".repeat(32));
+    for _ in 0..2 {
+        let stranger = hosts[1].run(&with_own_etc(&hosts[1], &join));
+        let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
+        assert!(
+            !stranger.status.success() && why.contains("Type the one that `kube-vip init` printed"),
+            "{why}"
         );
+    }
+    let mistyped = format!("{} has another secret: type the one above again", hosts[1].ip4());
+    up.wait_for_log(&mistyped, secs(10));
+    set_typed_input(&hosts[1], secret);
+    let joined = hosts[1].spawn("join", with_own_etc(&hosts[1], &join).env("NODE_NAME", "pi"));
+    let nas = hosts[2].spawn(
+        "nas",
+        without_privileges(&witness).env("NODE_NAME", "nas").env("vip_secret", secret),
+    );
+    for host in &hosts[1..3] {
+        up.wait_for_log(&format!("({}) is there", host.ip4()), secs(10));
+    }
+    joined.wait_for_log("press Enter on", secs(10));
+    assert_eq!(up.output().matches(&mistyped).count(), 1, "{}", up.output());
+    set_typed_input(&hosts[3], secret);
+    let leaves = hosts[3].spawn("leaves", &with_own_etc(&hosts[3], &join));
+    up.wait_for_log(&format!("({}) is there", hosts[3].ip4()), secs(10));
+    leaves.signal(Signal::SIGKILL);
+    up.wait_for_log(&format!("({}) has left. To include it, run", hosts[3].ip4()), secs(10));
+    keyboard.write_all(b"\n").expect("it reads");
+    assert!(
+        up.wait_exit(secs(10)).success() && joined.wait_exit(secs(10)).success(),
+        "{}",
+        up.output()
+    );
+    let start = |host: &Host| {
+        host.spawn(host.name(), &with_own_etc(host, &["start", "-c", "/etc/kube-vip/config.yaml"]))
+    };
+    let running = [0, 1].map(|n| start(&hosts[n]));
+    let holder = wait_for("one of the two holds", secs(30), || hosts[..2].iter().position(has));
+    running[holder].signal(Signal::SIGTERM);
+    wait_until("the other holds", secs(20), || has(&hosts[1 - holder]) && !has(&hosts[holder]));
+    assert!(
+        nas.output().contains("never on this node: it is a witness") && !has(&hosts[2]),
+        "{}",
+        nas.output()
+    );
+
+    // Another machine can join when a running node lists it.
+    set_typed_input(&hosts[3], secret);
+    let mut join = with_own_etc(&hosts[3], &["join", &hosts[1 - holder].ip4().to_string()]);
+    join.env("NODE_NAME", "late");
+    let (late, entry) =
+        (hosts[3].run(&join), format!("- {{id: late, address: {}}}", hosts[3].ip4()));
+    assert!(String::from_utf8_lossy(&late.stderr).contains(&entry), "{late:?}");
+    let (host, file) =
+        (&hosts[1 - holder], etc_of(&hosts[1 - holder]).join("kube-vip/config.yaml"));
+    host.sh(&format!("sed -i '/^nodes:/a {entry}' {}", file.display()));
+    assert!(!hosts[3].run(&join).status.success(), "it sends the text that it runs with");
+    let reloaded = host.run(&with_own_etc(host, &["reload"]));
+    assert!(reloaded.status.success(), "{reloaded:?}");
+    let late = hosts[3].run(&join);
+    assert!(late.status.success(), "{late:?}");
+    nas.signal(Signal::SIGTERM);
+    assert!(nas.wait_exit(secs(10)).success());
+    let again = hosts[2].spawn("nas2", &without_privileges(&["join", "--witness", "10.99.0.99"]));
+    again.wait_for_log("Using the configuration of the last run", secs(20));
+    again.wait_for_log("never on this node: it is a witness", secs(10));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
+    let lab = Lab::new();
+    let (router, printer) = (lab.host("router"), lab.host("printer"));
+    let set_up = |names: [&str; 2], answers: &str| {
+        let [first, second] = names.map(|name| lab.host(name));
+        first.sh(&format!("ip route add default via {}", router.ip4()));
+        let keyboard = etc_of(&first).with_extension("typed");
+        first.sh(&format!("mkfifo {}", keyboard.display()));
+        let vip = lab::net::VIP4.to_string();
+        let up = first.spawn(names[0], &with_own_etc(&first, &["init", "--vip", &vip]));
         let mut keyboard =
             std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
         up.wait_for_log("press Enter", secs(10));
-        let said = up.output();
-        let after = |what: &str| {
-            said.lines()
-                .skip_while(|line| !line.contains(what))
-                .nth(1)
-                .expect("one more line")
-                .trim()
-        };
-        let words = |what| {
-            let command = after(what).trim_start_matches("sudo kube-vip ");
-            command.trim_start_matches("kube-vip ").split(' ').collect::<Vec<_>>()
-        };
-        let (join, witness, secret) =
-            (words("on each other machine"), words("only votes"), after("this secret"));
-
-        set_typed_input(&hosts[1], &"ab".repeat(32));
-        for _ in 0..2 {
-            let stranger = hosts[1].run(&with_own_etc(&hosts[1], &join));
-            let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
-            assert!(
-                !stranger.status.success()
-                    && why.contains("Type the one that `kube-vip init` printed"),
-                "{why}"
-            );
-        }
-        let mistyped = format!("{} has another secret: type the one above again", hosts[1].ip4());
-        up.wait_for_log(&mistyped, secs(10));
-        set_typed_input(&hosts[1], secret);
-        let joined = hosts[1].spawn("join", with_own_etc(&hosts[1], &join).env("NODE_NAME", "pi"));
-        let nas = hosts[2].spawn(
-            "nas",
-            without_privileges(&witness).env("NODE_NAME", "nas").env("vip_secret", secret),
-        );
-        for host in &hosts[1..3] {
-            up.wait_for_log(&format!("({}) is there", host.ip4()), secs(10));
-        }
-        joined.wait_for_log("press Enter on", secs(10));
-        assert_eq!(up.output().matches(&mistyped).count(), 1, "{}", up.output());
-        set_typed_input(&hosts[3], secret);
-        let leaves = hosts[3].spawn("leaves", &with_own_etc(&hosts[3], &join));
-        up.wait_for_log(&format!("({}) is there", hosts[3].ip4()), secs(10));
-        leaves.signal(Signal::SIGKILL);
-        up.wait_for_log(&format!("({}) has left. To include it, run", hosts[3].ip4()), secs(10));
-        keyboard.write_all(b"\n").expect("it reads");
-        assert!(
-            up.wait_exit(secs(10)).success() && joined.wait_exit(secs(10)).success(),
-            "{}",
-            up.output()
-        );
-        let start = |host: &Host| {
-            host.spawn(
-                host.name(),
-                &with_own_etc(host, &["start", "-c", "/etc/kube-vip/config.yaml"]),
-            )
-        };
-        let running = [0, 1].map(|n| start(&hosts[n]));
-        let holder = wait_for("one of the two holds", secs(30), || hosts[..2].iter().position(has));
-        running[holder].signal(Signal::SIGTERM);
-        wait_until("the other holds", secs(20), || has(&hosts[1 - holder]) && !has(&hosts[holder]));
-        assert!(
-            nas.output().contains("never on this node: it is a witness") && !has(&hosts[2]),
-            "{}",
-            nas.output()
-        );
-
-        // Another machine can join when a running node lists it.
-        set_typed_input(&hosts[3], secret);
-        let mut join = with_own_etc(&hosts[3], &["join", &hosts[1 - holder].ip4().to_string()]);
-        join.env("NODE_NAME", "late");
-        let (late, entry) =
-            (hosts[3].run(&join), format!("- {{id: late, address: {}}}", hosts[3].ip4()));
-        assert!(String::from_utf8_lossy(&late.stderr).contains(&entry), "{late:?}");
-        let (host, file) =
-            (&hosts[1 - holder], etc_of(&hosts[1 - holder]).join("kube-vip/config.yaml"));
-        host.sh(&format!("sed -i '/^nodes:/a {entry}' {}", file.display()));
-        assert!(!hosts[3].run(&join).status.success(), "it sends the text that it runs with");
-        let reloaded = host.run(&with_own_etc(host, &["reload"]));
-        assert!(reloaded.status.success(), "{reloaded:?}");
-        let late = hosts[3].run(&join);
-        assert!(late.status.success(), "{late:?}");
-        nas.signal(Signal::SIGTERM);
-        assert!(nas.wait_exit(secs(10)).success());
-        let again =
-            hosts[2].spawn("nas2", &without_privileges(&["join", "--witness", "10.99.0.99"]));
-        again.wait_for_log("Using the configuration of the last run", secs(20));
-        again.wait_for_log("never on this node: it is a witness", secs(10));
-    });
-}
-
-#[test]
-fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (router, printer) = (lab.host("router"), lab.host("printer"));
-        let set_up = |names: [&str; 2], answers: &str| {
-            let [first, second] = names.map(|name| lab.host(name));
-            first.sh(&format!("ip route add default via {}", router.ip4()));
-            let keyboard = etc_of(&first).with_extension("typed");
-            first.sh(&format!("mkfifo {}", keyboard.display()));
-            let vip = lab::net::VIP4.to_string();
-            let up = first.spawn(names[0], &with_own_etc(&first, &["init", "--vip", &vip]));
-            let mut keyboard =
-                std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
-            up.wait_for_log("press Enter", secs(10));
-            let secret = std::fs::read_to_string(etc_of(&first).join("kube-vip/secret"));
-            set_typed_input(&second, secret.expect("it is written first").trim());
-            let join = with_own_etc(&second, &["join", &first.ip4().to_string()]);
-            let join = second.spawn(names[1], &join);
-            up.wait_for_log("is there", secs(10));
-            std::io::Write::write_all(&mut keyboard, answers.as_bytes()).expect("it reads");
-            assert!(join.wait_exit(secs(30)).success() && up.wait_exit(secs(30)).success());
-            let file = std::fs::read_to_string(etc_of(&second).join("kube-vip/config.yaml"));
-            (file.expect("a file"), up.output())
-        };
-        assert!(!set_up(["a1", "a2"], "\n").0.contains("lockAddress"));
-        router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
-        let answers = format!("\n{}\n192.0.2.9\n10.99.0.100\n10.99.0.99\n", printer.ip4());
-        let (file, said) = set_up(["b1", "b2"], &answers);
-        assert!(file.contains("\nlockAddress: 10.99.0.99\n"), "{file}");
-        for words in ["a host answers for", "is not in the network", "is a virtual IP"] {
-            assert!(said.contains(words), "{said}");
-        }
-    });
+        let secret = std::fs::read_to_string(etc_of(&first).join("kube-vip/secret"));
+        set_typed_input(&second, secret.expect("it is written first").trim());
+        let join = with_own_etc(&second, &["join", &first.ip4().to_string()]);
+        let join = second.spawn(names[1], &join);
+        up.wait_for_log("is there", secs(10));
+        std::io::Write::write_all(&mut keyboard, answers.as_bytes()).expect("it reads");
+        assert!(join.wait_exit(secs(30)).success() && up.wait_exit(secs(30)).success());
+        let file = std::fs::read_to_string(etc_of(&second).join("kube-vip/config.yaml"));
+        (file.expect("a file"), up.output())
+    };
+    assert!(!set_up(["a1", "a2"], "\n").0.contains("lockAddress"));
+    router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
+    let answers = format!("\n{}\n192.0.2.9\n10.99.0.100\n10.99.0.99\n", printer.ip4());
+    let (file, said) = set_up(["b1", "b2"], &answers);
+    assert!(file.contains("\nlockAddress: 10.99.0.99\n"), "{file}");
+    for words in ["a host answers for", "is not in the network", "is a virtual IP"] {
+        assert!(said.contains(words), "{said}");
+    }
 }

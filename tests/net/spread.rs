@@ -1,19 +1,18 @@
 //! Addresses that all nodes serve at the same time.
 
-use crate::redirect::{ask, echo};
+use crate::net::redirect::{ask, echo};
 use kube_vip_keeper::frames::{build_packet, build_ping};
 use kube_vip_status::ServerStatus;
 use kube_vip_status::metrics::render_metrics;
 use lab::net::{VIP4, VIP6};
 use lab::packet::PacketSocket;
-use lab::process::find_program;
 use lab::sessions::{
     NameService, Session, SessionLoad, add_crowd, crowd_address, crowd_socket, forget_connections,
     letter, route_to_crowd,
 };
 use lab::{
-    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_with_users,
-    ms, secs, sh, wait_for, wait_until,
+    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms, secs, sh, wait_for,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::Type;
@@ -119,131 +118,115 @@ fn hand_over(cluster: &Cluster, to: usize) {
 
 /// A program that keeps logins in its memory needs that.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn all_connections_of_a_client_reach_one_node() {
-    if lab::emulator_has_no_nftables() {
-        return;
+    let lab = Lab::new();
+    let (_servers, browser) = (start_servers(&lab), lab.host("browser"));
+    for vip in VIPS {
+        let open = |_| Session::open(&browser, (vip, PORT)).expect("a new connection").node;
+        assert_eq!((0..20).map(open).collect::<BTreeSet<_>>().len(), 1, "{vip}");
     }
-    isolated_with_users(|| {
-        let lab = Lab::new();
-        let (_servers, browser) = (start_servers(&lab), lab.host("browser"));
-        for vip in VIPS {
-            let open = |_| Session::open(&browser, (vip, PORT)).expect("a new connection").node;
-            assert_eq!((0..20).map(open).collect::<BTreeSet<_>>().len(), 1, "{vip}");
-        }
-    });
 }
 
 /// Connections stay with their node while the addresses move, while nodes are cordoned, and while
 /// kube-vip is restarted or killed there.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn no_move_and_no_restart_breaks_a_connection() {
-    if lab::emulator_has_no_nftables() {
-        return;
+    let (cluster, _services) = start_servers(&Lab::new());
+    let (nodes, client) = (&cluster.nodes, &cluster.client);
+    let mut load = SessionLoad::default();
+    for vip in VIPS {
+        nodes.iter().for_each(|node| load.add(&node.host, (vip, PORT), 1, Duration::MAX));
+        load.add(client, (vip, PORT), 2, ms(50));
     }
-    isolated_with_users(|| {
-        let (cluster, _services) = start_servers(&Lab::new());
-        let (nodes, client) = (&cluster.nodes, &cluster.client);
-        let mut load = SessionLoad::default();
+    let (mut sessions, mut holder) = (open_sessions(client, 3), cluster.wait_settled());
+    for _ in 0..3 {
+        holder = (holder + 1) % 3;
+        hand_over(&cluster, holder);
+        assert_alive(&mut sessions, "after a move");
         for vip in VIPS {
-            nodes.iter().for_each(|node| load.add(&node.host, (vip, PORT), 1, Duration::MAX));
-            load.add(client, (vip, PORT), 2, ms(50));
+            // The longer question has three fragments.
+            let answer = |n: usize| {
+                ask(&client_socket(client, (vip, UDP_PORT).into()), &vec![0; n % 2 * 4000])
+            };
+            let names: BTreeSet<_> = (0..40).map(|n| answer(n).expect("an answer")).collect();
+            assert_eq!(names.len(), 3, "{vip}");
         }
-        let (mut sessions, mut holder) = (open_sessions(client, 3), cluster.wait_settled());
-        for _ in 0..3 {
-            holder = (holder + 1) % 3;
-            hand_over(&cluster, holder);
-            assert_alive(&mut sessions, "after a move");
-            for vip in VIPS {
-                // The longer question has three fragments.
-                let answer = |n: usize| {
-                    ask(&client_socket(client, (vip, UDP_PORT).into()), &vec![0; n % 2 * 4000])
-                };
-                let names: BTreeSet<_> = (0..40).map(|n| answer(n).expect("an answer")).collect();
-                assert_eq!(names.len(), 3, "{vip}");
-            }
-        }
-        let mut without_holder = [50; 3];
-        without_holder[holder] = 0;
-        let node = &nodes[holder];
-        assert!(run(node, &["cordon"]).contains("still has connections"));
-        wait_shares(&cluster, &without_holder);
-        assert!(run(node, &["status"]).contains(&format!("{} (0 %, draining)", node.id())));
-        sessions.extend(open_sessions(client, 2));
-        run(node, &["uncordon"]);
-        wait_shares(&cluster, &[33; 3]);
-        assert_alive(&mut sessions, "after a cordon");
+    }
+    let mut without_holder = [50; 3];
+    without_holder[holder] = 0;
+    let node = &nodes[holder];
+    assert!(run(node, &["cordon"]).contains("still has connections"));
+    wait_shares(&cluster, &without_holder);
+    assert!(run(node, &["status"]).contains(&format!("{} (0 %, draining)", node.id())));
+    sessions.extend(open_sessions(client, 2));
+    run(node, &["uncordon"]);
+    wait_shares(&cluster, &[33; 3]);
+    assert_alive(&mut sessions, "after a cordon");
 
-        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-            hand_over(&cluster, holder);
-            match signal {
-                Signal::SIGKILL => node.kill_both(),
-                _ => assert!(node.stop(signal).success()),
-            }
-            wait_shares(&cluster, &without_holder);
-            assert_alive(&mut sessions, "while others have its slots");
-            let new = open_sessions(client, 2);
-            assert!(new.iter().all(|session| session.node != letter(&node.host)));
-            sessions.extend(new);
-            node.restart();
-            wait_shares(&cluster, &[33; 3]);
-            assert_alive(&mut sessions, "after its return");
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        hand_over(&cluster, holder);
+        match signal {
+            Signal::SIGKILL => node.kill_both(),
+            _ => assert!(node.stop(signal).success()),
         }
-        let counts = load.finish();
-        assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
-    });
+        wait_shares(&cluster, &without_holder);
+        assert_alive(&mut sessions, "while others have its slots");
+        let new = open_sessions(client, 2);
+        assert!(new.iter().all(|session| session.node != letter(&node.host)));
+        sessions.extend(new);
+        node.restart();
+        wait_shares(&cluster, &[33; 3]);
+        assert_alive(&mut sessions, "after its return");
+    }
+    let counts = load.finish();
+    assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        // This drain ends with the last client, however long that takes on a busy machine.
-        let (cluster, mut services) = start_services(start_cluster(&Lab::new(), |config| {
-            configure(config);
-            config.extra.retain(|line| !line.starts_with("drainTimeout"));
-        }));
-        let (nodes, client) = (&cluster.nodes, &cluster.client);
-        let mut load = SessionLoad::default();
-        VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
-        let rebooted = cluster.wait_settled();
-        let node = &nodes[rebooted];
-        assert!(run(node, &["node", "drain"]).contains("has no clients any more"));
-        services[rebooted].stop();
-        assert!(node.stop(Signal::SIGTERM).success());
-        forget_connections(&node.host);
-        // These are in the slots that it gets back.
-        let mut sessions = open_sessions(client, 2);
-        services[rebooted] = NameService::start(&node.host, PORT);
-        node.restart();
-        wait_shares(&cluster, &[33; 3]);
-        let counts = load.finish();
-        assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
+    // This drain ends with the last client, however long that takes on a busy machine.
+    let (cluster, mut services) = start_services(start_cluster(&Lab::new(), |config| {
+        configure(config);
+        config.extra.retain(|line| !line.starts_with("drainTimeout"));
+    }));
+    let (nodes, client) = (&cluster.nodes, &cluster.client);
+    let mut load = SessionLoad::default();
+    VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
+    let rebooted = cluster.wait_settled();
+    let node = &nodes[rebooted];
+    assert!(run(node, &["node", "drain"]).contains("has no clients any more"));
+    services[rebooted].stop();
+    assert!(node.stop(Signal::SIGTERM).success());
+    forget_connections(&node.host);
+    // These are in the slots that it gets back.
+    let mut sessions = open_sessions(client, 2);
+    services[rebooted] = NameService::start(&node.host, PORT);
+    node.restart();
+    wait_shares(&cluster, &[33; 3]);
+    let counts = load.finish();
+    assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
 
-        sessions.extend((0..4).flat_map(|_| open_sessions(client, 3)));
-        hand_over(&cluster, (rebooted + 1) % 3);
-        node.host.detach();
-        node.kill_both();
-        let (mut lost, mut others): (Vec<_>, Vec<_>) =
-            sessions.into_iter().partition(|session| session.node == letter(&node.host));
-        let mut shares = [50; 3];
-        shares[rebooted] = 0;
-        wait_shares(&cluster, &shares);
-        others.extend(open_sessions(client, 2));
-        std::thread::scope(|scope| {
-            // Also in slots that other nodes still share.
-            for session in &mut lost {
-                let reset = Err(ErrorKind::ConnectionReset);
-                scope.spawn(move || assert_eq!(session.ask().map_err(|e| e.kind()), reset));
-            }
-        });
-        assert_alive(&mut others, "after another node was lost");
+    sessions.extend((0..4).flat_map(|_| open_sessions(client, 3)));
+    hand_over(&cluster, (rebooted + 1) % 3);
+    node.host.detach();
+    node.kill_both();
+    let (mut lost, mut others): (Vec<_>, Vec<_>) =
+        sessions.into_iter().partition(|session| session.node == letter(&node.host));
+    let mut shares = [50; 3];
+    shares[rebooted] = 0;
+    wait_shares(&cluster, &shares);
+    others.extend(open_sessions(client, 2));
+    std::thread::scope(|scope| {
+        // Also in slots that other nodes still share.
+        for session in &mut lost {
+            let reset = Err(ErrorKind::ConnectionReset);
+            scope.spawn(move || assert_eq!(session.ask().map_err(|e| e.kind()), reset));
+        }
     });
+    assert_alive(&mut others, "after another node was lost");
 }
 
 /// Builds a frame with a packet that no connection expects. `kind` chooses protocol, port, flags, hop
@@ -277,123 +260,105 @@ fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
 /// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
 /// each would pass everything on to another one. `$STRAY_PACKETS` says how many to send.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn stray_packets_take_at_most_one_step_between_nodes() {
-    if lab::emulator_has_no_nftables() {
-        return;
+    let (cluster, _services) = start_servers(&Lab::new());
+    let (nodes, client) = (&cluster.nodes, &cluster.client);
+    let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
+    // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
+    for (n, node) in nodes[..2].iter().enumerate() {
+        assert!(node.run_command(&["node", "drain"]).2.contains("still has connections"));
+        node.signal_daemon(Signal::SIGSTOP);
+        if n == 0 {
+            node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
+            node.signal_daemon(Signal::SIGCONT);
+            run(node, &["uncordon"]);
+        }
     }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let (cluster, _services) = start_servers(&Lab::new());
-        let (nodes, client) = (&cluster.nodes, &cluster.client);
-        let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
-        // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
-        for (n, node) in nodes[..2].iter().enumerate() {
-            assert!(node.run_command(&["node", "drain"]).2.contains("still has connections"));
-            node.signal_daemon(Signal::SIGSTOP);
-            if n == 0 {
-                node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
-                node.signal_daemon(Signal::SIGCONT);
-                run(node, &["uncordon"]);
-            }
-        }
-        nodes.iter().for_each(Node::kill_both);
-        nodes[0].host.sh(&format!("nft flush ruleset; nft -f {LAB_DIR}/rules"));
-        for node in nodes {
-            // Counts what other nodes pass on, and what this one passes on or returns of that.
-            let rules = |family: &str, vip, limit: &str| {
-                format!(
-                    "add rule inet count in ether saddr != {mac} {family} daddr {vip} counter name passed meta mark set 7
-                     add rule inet count in ether saddr != {mac} {family} daddr {vip} {limit} != 170-171 counter name again
-                     add rule inet count out {family} daddr {vip} meta mark 7 counter name again\n",
-                    mac = lab::net::mac_text(client.mac())
-                )
-            };
-            let text =
-                "add table inet count\nadd counter inet count passed\nadd counter inet count again
-                add chain inet count in { type filter hook prerouting priority -600; }
-                add chain inet count out { type filter hook postrouting priority 600; }\n"
-                    .to_owned()
-                    + &rules("ip", VIPS[0], "ip ttl")
-                    + &rules("ip6", VIPS[1], "ip6 hoplimit");
-            node.host.sh(&format!("nft -f - <<E\n{text}\nE"));
-        }
-        let count: u32 =
-            std::env::var("STRAY_PACKETS").map_or(9000, |n| n.parse().expect("a number"));
-        let socket = client.enter(PacketSocket::open);
-        for n in 0..count {
-            socket.send(&stray_frame(client, &nodes[n as usize % 3].host, n, n / 3));
-        }
-        let total = |name: &str| -> u32 {
-            let read = |node: &Node| {
-                let text = node.host.sh(&format!("nft list counter inet count {name}"));
-                let mut words = text.split_whitespace().skip_while(|word| *word != "packets");
-                words.nth(1).and_then(|count| count.parse::<u32>().ok()).expect("a number")
-            };
-            nodes.iter().map(read).sum()
+    nodes.iter().for_each(Node::kill_both);
+    nodes[0].host.sh(&format!("nft flush ruleset; nft -f {LAB_DIR}/rules"));
+    for node in nodes {
+        // Counts what other nodes pass on, and what this one passes on or returns of that.
+        let rules = |family: &str, vip, limit: &str| {
+            format!(
+                "add rule inet count in ether saddr != {mac} {family} daddr {vip} counter name passed meta mark set 7
+                 add rule inet count in ether saddr != {mac} {family} daddr {vip} {limit} != 170-171 counter name again
+                 add rule inet count out {family} daddr {vip} meta mark 7 counter name again\n",
+                mac = lab::net::mac_text(client.mac())
+            )
         };
-        let mut last = u32::MAX;
-        wait_until("no packets circle", secs(10), || {
-            std::mem::replace(&mut last, total("passed")) == last
-        });
-        println!("{count} stray packets: {last} passed on, {} of them twice", total("again"));
-        assert!(last > count / 4 && last < count * 2 && total("again") == 0);
+        let text =
+            "add table inet count\nadd counter inet count passed\nadd counter inet count again
+            add chain inet count in { type filter hook prerouting priority -600; }
+            add chain inet count out { type filter hook postrouting priority 600; }\n"
+                .to_owned()
+                + &rules("ip", VIPS[0], "ip ttl")
+                + &rules("ip6", VIPS[1], "ip6 hoplimit");
+        node.host.sh(&format!("nft -f - <<E\n{text}\nE"));
+    }
+    let count: u32 = std::env::var("STRAY_PACKETS").map_or(9000, |n| n.parse().expect("a number"));
+    let socket = client.enter(PacketSocket::open);
+    for n in 0..count {
+        socket.send(&stray_frame(client, &nodes[n as usize % 3].host, n, n / 3));
+    }
+    let total = |name: &str| -> u32 {
+        let read = |node: &Node| {
+            let text = node.host.sh(&format!("nft list counter inet count {name}"));
+            let mut words = text.split_whitespace().skip_while(|word| *word != "packets");
+            words.nth(1).and_then(|count| count.parse::<u32>().ok()).expect("a number")
+        };
+        nodes.iter().map(read).sum()
+    };
+    let mut last = u32::MAX;
+    wait_until("no packets circle", secs(10), || {
+        std::mem::replace(&mut last, total("passed")) == last
     });
+    println!("{count} stray packets: {last} passed on, {} of them twice", total("again"));
+    assert!(last > count / 4 && last < count * 2 && total("again") == 0);
 }
 
 /// A router sends "packet too big" to the VIP, but another node than the holder has to
 /// know it.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
-    if lab::emulator_has_no_nftables() {
-        return;
+    let lab = Lab::new();
+    let (cluster, _services) = start_servers(&lab);
+    let (client, router) = (&cluster.client, lab.host("router"));
+    // The client's addresses are only reachable through the router.
+    router.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
+         echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding");
+    route_to_crowd(&router, client, "mtu lock 1280");
+    cluster.nodes.iter().for_each(|node| route_to_crowd(&node.host, &router, ""));
+    let any = Ipv6Addr::UNSPECIFIED.into();
+    let start = |node: &Node| Backend::start_on(&node.host, any, OTHER_PORT, Kind::Source(LENGTH));
+    let _servers: Vec<Backend> = cluster.nodes.iter().map(start).collect();
+    for n in 0..24 {
+        let to = SocketAddr::new(VIPS[n % 2], OTHER_PORT);
+        let socket = client.enter(|| crowd_socket(to, Type::STREAM)).expect("a socket");
+        socket.connect(&to.into()).expect("a new connection");
+        let mut stream = TcpStream::from(socket);
+        stream.set_read_timeout(Some(secs(10))).expect("a socket");
+        let length = std::io::copy(&mut stream, &mut std::io::sink());
+        assert_eq!(length.ok(), Some(LENGTH), "download {n}");
     }
-    isolated_with_users(|| {
-        let lab = Lab::new();
-        let (cluster, _services) = start_servers(&lab);
-        let (client, router) = (&cluster.client, lab.host("router"));
-        // The client's addresses are only reachable through the router.
-        router.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
-             echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding");
-        route_to_crowd(&router, client, "mtu lock 1280");
-        cluster.nodes.iter().for_each(|node| route_to_crowd(&node.host, &router, ""));
-        let any = Ipv6Addr::UNSPECIFIED.into();
-        let start =
-            |node: &Node| Backend::start_on(&node.host, any, OTHER_PORT, Kind::Source(LENGTH));
-        let _servers: Vec<Backend> = cluster.nodes.iter().map(start).collect();
-        for n in 0..24 {
-            let to = SocketAddr::new(VIPS[n % 2], OTHER_PORT);
-            let socket = client.enter(|| crowd_socket(to, Type::STREAM)).expect("a socket");
-            socket.connect(&to.into()).expect("a new connection");
-            let mut stream = TcpStream::from(socket);
-            stream.set_read_timeout(Some(secs(10))).expect("a socket");
-            let length = std::io::copy(&mut stream, &mut std::io::sink());
-            assert_eq!(length.ok(), Some(LENGTH), "download {n}");
-        }
-    });
 }
 
 /// The nodes have rules like those of Docker or of a NodePort, and a firewall that drops everything
 /// else. It is reloaded from a file that has old rules of kube-vip.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let (cluster, _services) = start_servers(&Lab::new());
-        let (nodes, client) = (&cluster.nodes, &cluster.client);
-        let mut containers = Vec::new();
-        for node in nodes {
-            let name = format!("in-{}", node.id());
-            let container = Lab::separate_host(&name);
-            node.host.sh(&format!(
-                "ip link add docker0 type veth peer name eth0 netns {name}
-                 ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
-                 nft -f - <<E
+    let (cluster, _services) = start_servers(&Lab::new());
+    let (nodes, client) = (&cluster.nodes, &cluster.client);
+    let mut containers = Vec::new();
+    for node in nodes {
+        let name = format!("in-{}", node.id());
+        let container = Lab::separate_host(&name);
+        node.host.sh(&format!(
+            "ip link add docker0 type veth peer name eth0 netns {name}
+             ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
+             nft -f - <<E
 table inet host {{
   chain published {{ fib daddr type local tcp dport {OTHER_PORT} dnat ip to 172.17.0.2:8080; }}
   chain arriving {{ type nat hook prerouting priority -100; jump published; }}
@@ -405,37 +370,35 @@ table inet host {{
     iif docker0 accept; oif docker0 accept; }}
 }}
 E"
-            ));
-            container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
-            containers.push((NameService::start(&container, 8080), container));
-        }
-        let open = |_| Session::open(client, (VIP4, OTHER_PORT)).expect("a new connection");
-        let mut sessions: Vec<Session> = (0..40).map(open).collect();
-        assert_eq!(sessions.iter().map(|s| s.node).collect::<BTreeSet<_>>().len(), 3);
-        for (node, (_, container)) in nodes.iter().zip(&containers) {
-            sessions.push(Session::open(&node.host, (VIP4, OTHER_PORT)).expect("from a node"));
-            sessions.push(Session::open(container, (VIP4, PORT)).expect("from a container"));
-        }
-        let holder = (cluster.wait_settled() + 1) % 3;
-        hand_over(&cluster, holder);
-        assert_alive(&mut sessions, "after a move");
+        ));
+        container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
+        containers.push((NameService::start(&container, 8080), container));
+    }
+    let open = |_| Session::open(client, (VIP4, OTHER_PORT)).expect("a new connection");
+    let mut sessions: Vec<Session> = (0..40).map(open).collect();
+    assert_eq!(sessions.iter().map(|s| s.node).collect::<BTreeSet<_>>().len(), 3);
+    for (node, (_, container)) in nodes.iter().zip(&containers) {
+        sessions.push(Session::open(&node.host, (VIP4, OTHER_PORT)).expect("from a node"));
+        sessions.push(Session::open(container, (VIP4, PORT)).expect("from a container"));
+    }
+    let holder = (cluster.wait_settled() + 1) % 3;
+    hand_over(&cluster, holder);
+    assert_alive(&mut sessions, "after a move");
 
-        let (node, cordoned) = (&nodes[holder], &nodes[(holder + 1) % 3]);
-        node.host.sh(&format!("(echo flush ruleset; nft list ruleset) > {LAB_DIR}/saved"));
-        run(cordoned, &["cordon"]);
-        node.host.sh(&format!("nft -f {LAB_DIR}/saved"));
-        let is_open = |_| {
-            Session::open(client, (VIP4, PORT)).is_some_and(|s| s.node != letter(&cordoned.host))
-        };
-        wait_until("the rules are new again", secs(20), || (0..30).all(is_open));
-        assert_alive(&mut sessions, "after the firewall was reloaded");
+    let (node, cordoned) = (&nodes[holder], &nodes[(holder + 1) % 3]);
+    node.host.sh(&format!("(echo flush ruleset; nft list ruleset) > {LAB_DIR}/saved"));
+    run(cordoned, &["cordon"]);
+    node.host.sh(&format!("nft -f {LAB_DIR}/saved"));
+    let is_open =
+        |_| Session::open(client, (VIP4, PORT)).is_some_and(|s| s.node != letter(&cordoned.host));
+    wait_until("the rules are new again", secs(20), || (0..30).all(is_open));
+    assert_alive(&mut sessions, "after the firewall was reloaded");
 
-        let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
-        cordoned.stop(Signal::SIGTERM);
-        assert_eq!(tables(), 2, "they outlive their process");
-        run(cordoned, &["node", "cleanup"]);
-        assert_eq!(tables(), 0);
-    });
+    let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
+    cordoned.stop(Signal::SIGTERM);
+    assert_eq!(tables(), 2, "they outlive their process");
+    run(cordoned, &["node", "cleanup"]);
+    assert_eq!(tables(), 0);
 }
 
 /// Makes the switch drop packets from the VIPs at a port, like a hypervisor.
@@ -449,216 +412,181 @@ E"
 }
 
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn only_nodes_serve_that_can_and_status_says_why() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let (cluster, services) = start_servers(&Lab::new());
-        let nodes = &cluster.nodes;
-        hand_over(&cluster, 0);
-        filter_shared_addresses("p2");
-        wait_shares(&cluster, &[50, 0, 50]);
-        assert!(run(&nodes[2], &["status"]).contains("the holder can't pass any on to n2"));
-        services[2].stop();
-        wait_shares(&cluster, &[100, 0, 0]);
-        open_sessions(&cluster.client, 1);
-        let uses_others = || Session::open(&nodes[2].host, (VIP4, PORT)).is_some();
-        wait_until("programs on a node without the service use another", secs(10), uses_others);
+    let (cluster, services) = start_servers(&Lab::new());
+    let nodes = &cluster.nodes;
+    hand_over(&cluster, 0);
+    filter_shared_addresses("p2");
+    wait_shares(&cluster, &[50, 0, 50]);
+    assert!(run(&nodes[2], &["status"]).contains("the holder can't pass any on to n2"));
+    services[2].stop();
+    wait_shares(&cluster, &[100, 0, 0]);
+    open_sessions(&cluster.client, 1);
+    let uses_others = || Session::open(&nodes[2].host, (VIP4, PORT)).is_some();
+    wait_until("programs on a node without the service use another", secs(10), uses_others);
 
-        sh("nft flush ruleset");
-        let _service = NameService::start(&nodes[2].host, PORT);
-        let reload = |from, to| {
-            for node in nodes {
-                node.reload_with(|text| text.replace(from, to)).expect("applied");
-            }
-        };
-        reload("id: n3,", "id: n3, weight: 3,");
-        wait_shares(&cluster, &[20, 20, 60]);
-        let metrics = render_metrics(&nodes[1].wait_status());
-        let line = format!("kube_vip_server_share_percent{{address=\"{VIP4}\",server=\"n3\"}} 60");
-        assert!(metrics.contains(&line), "{metrics}");
+    sh("nft flush ruleset");
+    let _service = NameService::start(&nodes[2].host, PORT);
+    let reload = |from, to| {
+        for node in nodes {
+            node.reload_with(|text| text.replace(from, to)).expect("applied");
+        }
+    };
+    reload("id: n3,", "id: n3, weight: 3,");
+    wait_shares(&cluster, &[20, 20, 60]);
+    let metrics = render_metrics(&nodes[1].wait_status());
+    let line = format!("kube_vip_server_share_percent{{address=\"{VIP4}\",server=\"n3\"}} 60");
+    assert!(metrics.contains(&line), "{metrics}");
 
-        reload("spread:", "#");
-        let has_rules = |node: &Node| node.host.sh("nft list tables").contains("_spread");
-        wait_until("the rules are gone", secs(20), || !nodes.iter().any(has_rules));
-        wait_until("the address is single", secs(20), || nodes[0].host.show(VIP4).contains("/32"));
-        assert!(open_sessions(&cluster.client, 1).iter().all(|session| session.node == b'1'));
-    });
+    reload("spread:", "#");
+    let has_rules = |node: &Node| node.host.sh("nft list tables").contains("_spread");
+    wait_until("the rules are gone", secs(20), || !nodes.iter().any(has_rules));
+    wait_until("the address is single", secs(20), || nodes[0].host.show(VIP4).contains("/32"));
+    assert!(open_sessions(&cluster.client, 1).iter().all(|session| session.node == b'1'));
 }
 
 /// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all VIPs.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
-    if lab::emulator_has_no_nftables() {
-        return;
+    let (cluster, _services) = start_servers(&Lab::new());
+    hand_over(&cluster, 0);
+    for n in 1..=2 {
+        sh(&format!(
+            "ip link add w{n} type veth peer name wlan0 netns n{n} address 02:99:00:00:01:0{n}
+             ip link set w{n} master br0 up; ip -n n{n} link set wlan0 up
+             ip netns exec n{n} sh -c 'echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter'
+             ip -n n{n} addr add 10.99.0.2{n}/24 dev wlan0 metric 600"
+        ));
     }
-    isolated_with_users(|| {
-        let (cluster, _services) = start_servers(&Lab::new());
-        hand_over(&cluster, 0);
-        for n in 1..=2 {
-            sh(&format!(
-                "ip link add w{n} type veth peer name wlan0 netns n{n} address 02:99:00:00:01:0{n}
-                 ip link set w{n} master br0 up; ip -n n{n} link set wlan0 up
-                 ip netns exec n{n} sh -c 'echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter'
-                 ip -n n{n} addr add 10.99.0.2{n}/24 dev wlan0 metric 600"
-            ));
-        }
-        let send_to = |from: &Host, address: Ipv4Addr, n: u8| {
-            from.sh(&format!("ip neigh replace {address} lladdr 02:99:00:00:01:0{n} dev eth0"))
-        };
-        send_to(&cluster.client, VIP4, 1);
-        send_to(&cluster.nodes[0].host, cluster.nodes[1].host.ip4(), 2);
-        for node in [b'2', b'3'] {
-            let open = || Session::open(&cluster.client, (VIP4, PORT));
-            wait_for("it gets clients", secs(20), || open().filter(|session| session.node == node));
-        }
-        let mut sessions = open_sessions(&cluster.client, 3);
-        cluster.client.sh(&format!("ip neigh del {VIP4} dev eth0"));
-        hand_over(&cluster, 2);
-        assert_alive(&mut sessions, "after the move");
-    });
+    let send_to = |from: &Host, address: Ipv4Addr, n: u8| {
+        from.sh(&format!("ip neigh replace {address} lladdr 02:99:00:00:01:0{n} dev eth0"))
+    };
+    send_to(&cluster.client, VIP4, 1);
+    send_to(&cluster.nodes[0].host, cluster.nodes[1].host.ip4(), 2);
+    for node in [b'2', b'3'] {
+        let open = || Session::open(&cluster.client, (VIP4, PORT));
+        wait_for("it gets clients", secs(20), || open().filter(|session| session.node == node));
+    }
+    let mut sessions = open_sessions(&cluster.client, 3);
+    cluster.client.sh(&format!("ip neigh del {VIP4} dev eth0"));
+    hand_over(&cluster, 2);
+    assert_alive(&mut sessions, "after the move");
 }
 
 /// Without `healthCheck`, all ports are checked.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let cluster = start_cluster(&Lab::new(), |config| {
-            config.extra =
-                vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
-        });
-        let (nodes, client) = (&cluster.nodes, &cluster.client);
-        let start = |node: &Node| {
-            let bind = || UdpSocket::bind(("0.0.0.0", UDP_PORT)).expect("a free port");
-            (NameService::start(&node.host, PORT), Some(node.host.enter(bind)))
-        };
-        let mut services: Vec<_> = nodes.iter().map(start).collect();
-        wait_shares(&cluster, &[33; 3]);
-        let on_n3 = || Session::open(client, (VIP4, PORT)).filter(|session| session.node == b'3');
-        let _session = wait_for("n3 has a client", secs(10), on_n3);
-        hand_over(&cluster, 0);
-        let remove = |node: &Node| node.reload_with(|text| lab::node::without_node(text, "n3"));
-        let why = remove(&nodes[0]).expect_err("n3 has clients");
-        assert!(why.contains("run `sudo kube-vip cordon n3`"), "{why}");
-        assert!(nodes[2].stop(Signal::SIGTERM).success());
-        services[2].0.stop();
-        wait_shares(&cluster, &[50, 50, 0]);
-        assert!(Session::open(&nodes[2].host, (VIP4, PORT)).is_some(), "n3 uses its own service");
-
-        nodes[..2].iter().for_each(|node| drop(remove(node).expect("applied")));
-        let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
-        wait_until("n3 gets no more packets", secs(20), || !has_n3());
-
-        run(&nodes[0], &["node", "drain"]);
-        assert!(run(&nodes[0], &["status"]).contains("it was drained"));
-        wait_shares(&cluster, &[0, 100, 0]);
-        services[1].1 = None;
-        wait_shares(&cluster, &[100, 0, 0]);
-        assert!(run(&nodes[1], &["status"]).contains(":53: Connection refused"));
-
-        // Clients don't reach services on the loopback address. A published port needs no socket.
-        let bind = |address| nodes[1].host.enter(|| UdpSocket::bind(address).expect("a free port"));
-        let _stub = bind((Ipv4Addr::new(127, 0, 0, 53), UDP_PORT));
-        let has_warning = |text| nodes[1].run_command(&["check", "--here"]).2.contains(text);
-        assert!(has_warning("fails on this machine now: UDP to"));
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let _container = bind((nodes[1].host.ip4(), 5353));
-        nodes[1].host.sh(&format!(
-            "nft 'add table t; add chain t c {{ type nat hook output priority -100; }};
-                  add rule t c udp dport {UDP_PORT} dnat to :5353'"
-        ));
-        wait_shares(&cluster, &[0, 100, 0]);
+    let cluster = start_cluster(&Lab::new(), |config| {
+        config.extra = vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
     });
+    let (nodes, client) = (&cluster.nodes, &cluster.client);
+    let start = |node: &Node| {
+        let bind = || UdpSocket::bind(("0.0.0.0", UDP_PORT)).expect("a free port");
+        (NameService::start(&node.host, PORT), Some(node.host.enter(bind)))
+    };
+    let mut services: Vec<_> = nodes.iter().map(start).collect();
+    wait_shares(&cluster, &[33; 3]);
+    let on_n3 = || Session::open(client, (VIP4, PORT)).filter(|session| session.node == b'3');
+    let _session = wait_for("n3 has a client", secs(10), on_n3);
+    hand_over(&cluster, 0);
+    let remove = |node: &Node| node.reload_with(|text| lab::node::without_node(text, "n3"));
+    let why = remove(&nodes[0]).expect_err("n3 has clients");
+    assert!(why.contains("run `sudo kube-vip cordon n3`"), "{why}");
+    assert!(nodes[2].stop(Signal::SIGTERM).success());
+    services[2].0.stop();
+    wait_shares(&cluster, &[50, 50, 0]);
+    assert!(Session::open(&nodes[2].host, (VIP4, PORT)).is_some(), "n3 uses its own service");
+
+    nodes[..2].iter().for_each(|node| drop(remove(node).expect("applied")));
+    let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
+    wait_until("n3 gets no more packets", secs(20), || !has_n3());
+
+    run(&nodes[0], &["node", "drain"]);
+    assert!(run(&nodes[0], &["status"]).contains("it was drained"));
+    wait_shares(&cluster, &[0, 100, 0]);
+    services[1].1 = None;
+    wait_shares(&cluster, &[100, 0, 0]);
+    assert!(run(&nodes[1], &["status"]).contains(":53: Connection refused"));
+
+    // Clients don't reach services on the loopback address. A published port needs no socket.
+    let bind = |address| nodes[1].host.enter(|| UdpSocket::bind(address).expect("a free port"));
+    let _stub = bind((Ipv4Addr::new(127, 0, 0, 53), UDP_PORT));
+    let has_warning = |text| nodes[1].run_command(&["check", "--here"]).2.contains(text);
+    assert!(has_warning("fails on this machine now: UDP to"));
+    let _container = bind((nodes[1].host.ip4(), 5353));
+    nodes[1].host.sh(&format!(
+        "nft 'add table t; add chain t c {{ type nat hook output priority -100; }};
+              add rule t c udp dport {UDP_PORT} dnat to :5353'"
+    ));
+    wait_shares(&cluster, &[0, 100, 0]);
 }
 
 /// systemd signals both processes, so the daemon learns twice that it has to stop.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn a_node_that_stops_waits_for_its_client() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let cluster = start_cluster(&Lab::new(), |config| {
-            config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
-        });
-        let _services: Vec<_> =
-            cluster.nodes.iter().map(|node| NameService::start(&node.host, PORT)).collect();
-        wait_shares(&cluster, &[33; 3]);
-        let on_n3 =
-            || Session::open(&cluster.client, (VIP4, PORT)).filter(|session| session.node == b'3');
-        let (mut session, node) = (wait_for("n3 has a client", secs(10), on_n3), &cluster.nodes[2]);
-        node.signal(Signal::SIGTERM);
-        node.signal_daemon(Signal::SIGTERM);
-        wait_shares(&cluster, &[50, 50, 0]);
-        assert!(!node.ended() && session.ask().is_ok());
-        drop(session);
-        assert!(node.wait_exit(secs(30)).success());
-        assert!(!node.log().contains("connections are still open"));
+    let cluster = start_cluster(&Lab::new(), |config| {
+        config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
     });
+    let _services: Vec<_> =
+        cluster.nodes.iter().map(|node| NameService::start(&node.host, PORT)).collect();
+    wait_shares(&cluster, &[33; 3]);
+    let on_n3 =
+        || Session::open(&cluster.client, (VIP4, PORT)).filter(|session| session.node == b'3');
+    let (mut session, node) = (wait_for("n3 has a client", secs(10), on_n3), &cluster.nodes[2]);
+    node.signal(Signal::SIGTERM);
+    node.signal_daemon(Signal::SIGTERM);
+    wait_shares(&cluster, &[50, 50, 0]);
+    assert!(!node.ended() && session.ask().is_ok());
+    drop(session);
+    assert!(node.wait_exit(secs(30)).success());
+    assert!(!node.log().contains("connections are still open"));
 }
 
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
 #[test]
-#[ignore = "needs root"]
+#[needs(Namespaces, Root, NfTables)]
 fn a_probe_is_only_returned_to_a_neighbour() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated_with_users(|| {
-        let Some(_) = find_program("nft", "nftables") else { return };
-        let (cluster, _services) = start_servers(&Lab::new());
-        let (host, client) = (&cluster.nodes[0].host, &cluster.client);
-        host.sh(&format!(
-            "ip route add {FAR4} dev eth0; nft 'add table count; add counter count sent
-             add chain count out {{ type filter hook postrouting priority 0; }}
-             add rule count out ip daddr {{ {FAR4}, {} }} ip ttl 199 counter name sent'",
-            client.ip4()
-        ));
-        let socket = client.enter(PacketSocket::open);
-        for to in [FAR4, FAR4, client.ip4()] {
-            let probe = build_ping(VIP4.into(), to.into(), 171, b"kvip");
+    let (cluster, _services) = start_servers(&Lab::new());
+    let (host, client) = (&cluster.nodes[0].host, &cluster.client);
+    host.sh(&format!(
+        "ip route add {FAR4} dev eth0; nft 'add table count; add counter count sent
+         add chain count out {{ type filter hook postrouting priority 0; }}
+         add rule count out ip daddr {{ {FAR4}, {} }} ip ttl 199 counter name sent'",
+        client.ip4()
+    ));
+    let socket = client.enter(PacketSocket::open);
+    for to in [FAR4, FAR4, client.ip4()] {
+        let probe = build_ping(VIP4.into(), to.into(), 171, b"kvip");
 
-            socket.send(&[&host.mac()[..], &client.mac(), &[8, 0], &probe].concat());
-        }
-        let counter = || host.sh("nft list counter count sent");
-        wait_until("one is returned", secs(10), || counter().contains("packets 1 "));
-    });
+        socket.send(&[&host.mac()[..], &client.mac(), &[8, 0], &probe].concat());
+    }
+    let counter = || host.sh("nft list counter count sent");
+    wait_until("one is returned", secs(10), || counter().contains("packets 1 "));
 }
 
-/// Recent kernels don't let such a container change packets.
+/// Recent kernels don't let such a container change packets. Its holder then serves alone.
 #[test]
-#[ignore = "only for a kernel that refuses these rules in a user namespace"]
-fn without_rules_the_holder_serves_alone() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated(|| {
-        let cluster = start_cluster(&Lab::new(), configure);
-        let _services: Vec<_> =
-            cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
-        let node = &cluster.nodes[0];
-        let is_refused = wait_for("the kernel has answered", secs(30), || {
-            let status = node.status()?;
-            let address = &status.vips[0];
-            let is_refused = status.machine.problems.iter().any(|it| it.text.contains("refuses"));
-            (is_refused || !address.servers.is_empty()).then_some(is_refused)
-        });
-        if !is_refused {
-            panic!("this kernel accepts the rules in a user namespace");
-        }
-        let holder = &cluster.nodes[cluster.wait_settled()];
-        let open = |_| Session::open(&cluster.client, (VIP4, PORT)).map(|session| session.node);
-        wait_until("it serves", secs(20), || {
-            (0..9).map(open).all(|n| n == Some(letter(&holder.host)))
-        });
+#[needs(Namespaces, NfTables)]
+fn in_a_user_namespace_all_clients_are_served() {
+    let cluster = start_cluster(&Lab::new(), configure);
+    let _services: Vec<_> =
+        cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
+    let node = &cluster.nodes[0];
+    let is_refused = wait_for("the kernel has answered", secs(30), || {
+        let status = node.status()?;
+        let address = &status.vips[0];
+        let is_refused = status.machine.problems.iter().any(|it| it.text.contains("refuses"));
+        (is_refused || !address.servers.is_empty()).then_some(is_refused)
     });
+
+    let holder = letter(&cluster.nodes[cluster.wait_settled()].host);
+    let is_served = |_| {
+        let session = Session::open(&cluster.client, (VIP4, PORT));
+        session.is_some_and(|session| !is_refused || session.node == holder)
+    };
+    wait_until("each connection is served", secs(20), || (0..9).all(is_served));
 }

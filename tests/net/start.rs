@@ -1,7 +1,7 @@
 //! A node starts with whatever works on its machine.
-use crate::second_network::connect;
+use crate::net::second_network::connect;
 
-use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -18,48 +18,46 @@ fn start(lab: &Lab, nodes: &[(Host, NodeConfig)]) -> Cluster {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn an_interface_can_have_an_alternative_name() {
-    isolated(|| {
-        let lab = Lab::new();
-        let mut nodes = prepare_nodes(&lab, false);
-        for ((host, config), name) in
-            nodes.iter_mut().zip(["enp3s0", "enx0123456789abcdef", "a-name-longer-than-fifteen"])
-        {
-            host.sh(&format!("ip link property add dev eth0 altname {name}"));
-            (config.own_file, config.interface) = (true, name.into());
-        }
-        let cluster = start(&lab, &nodes);
-        let mut holder = cluster.wait_settled();
-        for _ in 0..2 {
-            let node = &cluster.nodes[holder];
-            let is_fenced = node.wait_status().vips[0].fence_armed;
-            assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", node.log());
-            let next = cluster.nodes[(holder + 1) % 3].id();
-            let (is_moved, _, error) = node.run_command(&["handover", "--to", next]);
-            assert!(is_moved, "{error}");
-            holder = cluster.wait_holder_other_than(holder);
-        }
-    });
+    let lab = Lab::new();
+    let mut nodes = prepare_nodes(&lab, false);
+    for ((host, config), name) in
+        nodes.iter_mut().zip(["enp3s0", "enx0123456789abcdef", "a-name-longer-than-fifteen"])
+    {
+        host.sh(&format!("ip link property add dev eth0 altname {name}"));
+        (config.own_file, config.interface) = (true, name.into());
+    }
+    let cluster = start(&lab, &nodes);
+    let mut holder = cluster.wait_settled();
+    for _ in 0..2 {
+        let node = &cluster.nodes[holder];
+        let is_fenced = node.wait_status().vips[0].fence_armed;
+        assert_eq!(is_fenced, lab::fence::has_nf_tables(), "{}", node.log());
+        let next = cluster.nodes[(holder + 1) % 3].id();
+        let (is_moved, _, error) = node.run_command(&["handover", "--to", next]);
+        assert!(is_moved, "{error}");
+        holder = cluster.wait_holder_other_than(holder);
+    }
 }
 
 /// As at boot, the kernel still checks whether another machine has the node's address.
 #[test]
+#[needs(Namespaces)]
 fn a_node_starts_while_its_own_ipv6_address_is_being_checked() {
-    isolated(|| {
-        let lab = Lab::new();
-        let nodes = prepare_nodes(&lab, true);
-        for (host, config) in &nodes {
-            let address = config.address;
-            host.sh(&format!(
-                "ip address del {address}/64 dev eth0
-                 echo 1 > /proc/sys/net/ipv6/conf/eth0/accept_dad
-                 echo 5 > /proc/sys/net/ipv6/conf/eth0/dad_transmits
-                 ip address add {address}/64 dev eth0
-                 ip address show dev eth0 tentative | grep -q {address}"
-            ));
-        }
-        start(&lab, &nodes).wait_settled();
-    });
+    let lab = Lab::new();
+    let nodes = prepare_nodes(&lab, true);
+    for (host, config) in &nodes {
+        let address = config.address;
+        host.sh(&format!(
+            "ip address del {address}/64 dev eth0
+             echo 1 > /proc/sys/net/ipv6/conf/eth0/accept_dad
+             echo 5 > /proc/sys/net/ipv6/conf/eth0/dad_transmits
+             ip address add {address}/64 dev eth0
+             ip address show dev eth0 tentative | grep -q {address}"
+        ));
+    }
+    start(&lab, &nodes).wait_settled();
 }
 
 const SECOND_VIP: &str = "10.98.0.100";
@@ -117,73 +115,67 @@ fn a_node_without_an_interface_votes(
     });
     wait_until("the node has the VIP", secs(10), || has_second_vip(second));
     let is_fenced = second.wait_status().vips[1].fence_armed;
-    assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", second.log());
+    assert_eq!(is_fenced, lab::fence::has_nf_tables(), "{}", second.log());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_whose_interface_is_turned_off_votes_and_uses_it_later() {
-    isolated(|| {
-        a_node_without_an_interface_votes(
-            &format!("{{address: {SECOND_VIP}, interface: eth1}}"),
-            "eth1 has no link",
-            "ip link set eth1 down",
-            |host| _ = host.sh("ip link set eth1 up"),
-        );
-    });
+    a_node_without_an_interface_votes(
+        &format!("{{address: {SECOND_VIP}, interface: eth1}}"),
+        "eth1 has no link",
+        "ip link set eth1 down",
+        |host| _ = host.sh("ip link set eth1 up"),
+    );
 }
 
 /// The file doesn't name the interface, so it has to be found when it appears.
 #[test]
+#[needs(Namespaces)]
 fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
-    isolated(|| {
-        a_node_without_an_interface_votes(
-            SECOND_VIP,
-            "no interface there",
-            "ip link del eth1",
-            add_eth1,
-        );
-    });
+    a_node_without_an_interface_votes(
+        SECOND_VIP,
+        "no interface there",
+        "ip link del eth1",
+        add_eth1,
+    );
 }
 
 /// Another program on two of three nodes uses the load balancer's port.
 #[test]
+#[needs(Namespaces)]
 fn an_address_goes_to_a_node_whose_balancer_can_listen() {
-    isolated(|| {
-        let lab = Lab::new();
-        let mut nodes = prepare_nodes(&lab, false);
-        for (_, config) in &mut nodes {
-            config.balancer("web", 80, true, &["10.99.0.250:80".to_owned()]);
-        }
-        let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
-        let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();
-        let cluster = start(&lab, &nodes);
-        let fails = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.clone();
-        wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
-        let reason = fails(0).expect("its load balancer can't listen");
-        assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");
-        assert_eq!(fails(2), None);
-        cluster.nodes[2].kill_both();
-        wait_until("without a better node, another one has it", secs(30), || {
-            cluster.nodes[..2].iter().any(Node::has_vip)
-        });
-        drop(others);
-        wait_until("the load balancers listen", secs(20), || {
-            fails(0).is_none() && fails(1).is_none()
-        });
+    let lab = Lab::new();
+    let mut nodes = prepare_nodes(&lab, false);
+    for (_, config) in &mut nodes {
+        config.balancer("web", 80, true, &["10.99.0.250:80".to_owned()]);
+    }
+    let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
+    let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();
+    let cluster = start(&lab, &nodes);
+    let fails = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.clone();
+    wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
+    let reason = fails(0).expect("its load balancer can't listen");
+    assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");
+    assert_eq!(fails(2), None);
+    cluster.nodes[2].kill_both();
+    wait_until("without a better node, another one has it", secs(30), || {
+        cluster.nodes[..2].iter().any(Node::has_vip)
     });
+    drop(others);
+    wait_until("the load balancers listen", secs(20), || fails(0).is_none() && fails(1).is_none());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use() {
-    isolated(|| {
-        let (host, config) = prepare_nodes(&Lab::new(), false).remove(0);
-        let _other = host.enter(|| TcpListener::bind(("0.0.0.0", config.port))).expect("free");
-        let file = lab::node::write_config("n1", &config.yaml());
-        let out = host.run(lab::node::kube_vip().args(["start", "-c"]).arg(file));
-        let advice = format!("`sudo ss -ltnp 'sport = :{}'` and stop it", config.port);
-        let error = String::from_utf8_lossy(&out.stderr);
-        assert!(!out.status.success() && error.contains(&advice), "{error}");
-    });
+    let (host, config) = prepare_nodes(&Lab::new(), false).remove(0);
+    let _other = host.enter(|| TcpListener::bind(("0.0.0.0", config.port))).expect("free");
+    let file = lab::node::write_config("n1", &config.yaml());
+    let out = host.run(lab::node::kube_vip().args(["start", "-c"]).arg(file));
+    let advice = format!("`sudo ss -ltnp 'sport = :{}'` and stop it", config.port);
+    let error = String::from_utf8_lossy(&out.stderr);
+    assert!(!out.status.success() && error.contains(&advice), "{error}");
 }
 
 /// Starts the node again, and checks that it ends with these words.
@@ -195,46 +187,44 @@ fn assert_start_is_refused(node: &Node, words: &str) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
-    isolated(|| {
-        let cluster = Cluster::start(&Lab::new(), 3);
-        let node = &cluster.nodes[cluster.wait_settled()];
-        std::fs::write(node.file(), "vip: 10.99.0.300\n").expect("writable");
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let node = &cluster.nodes[cluster.wait_settled()];
+    std::fs::write(node.file(), "vip: 10.99.0.300\n").expect("writable");
 
-        let (_, status, warning) = node.run_command(&["status"]);
-        assert!(status.contains("has changes that aren't applied yet"), "{status}");
-        assert!(warning.contains("10.99.0.300") && warning.contains("can't start"), "{warning}");
-        let (is_cleaned, _, why) = node.run_command(&["node", "cleanup"]);
-        assert!(!is_cleaned && why.contains("still running") && node.has_vip(), "{why}");
+    let (_, status, warning) = node.run_command(&["status"]);
+    assert!(status.contains("has changes that aren't applied yet"), "{status}");
+    assert!(warning.contains("10.99.0.300") && warning.contains("can't start"), "{warning}");
+    let (is_cleaned, _, why) = node.run_command(&["node", "cleanup"]);
+    assert!(!is_cleaned && why.contains("still running") && node.has_vip(), "{why}");
 
-        node.kill_both();
-        let (is_cleaned, said, why) = node.run_command(&["node", "cleanup"]);
-        assert!(is_cleaned && !node.has_vip(), "{said}{why}");
-        assert!(node.host.has(node.host.ip4()));
-        assert_start_is_refused(node, "10.99.0.300");
-    });
+    node.kill_both();
+    let (is_cleaned, said, why) = node.run_command(&["node", "cleanup"]);
+    assert!(is_cleaned && !node.has_vip(), "{said}{why}");
+    assert!(node.host.has(node.host.ip4()));
+    assert_start_is_refused(node, "10.99.0.300");
 }
 
 /// The service manager tries again until the address is there.
 #[test]
+#[needs(Namespaces)]
 fn a_node_does_not_start_before_it_has_its_address() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.own_file = config.id == "n1";
-        });
-        cluster.wait_settled();
-
-        for node in &cluster.nodes[..2] {
-            let address = format!("{}/24 dev eth0", node.host.ip4());
-            node.stop(Signal::SIGTERM);
-            node.host.sh(&format!("ip address del {address}"));
-            assert_start_is_refused(node, "Unless it still waits for DHCP");
-
-            node.host.sh(&format!("ip address add {address}"));
-            node.restart();
-            cluster.wait_settled();
-        }
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.own_file = config.id == "n1";
     });
+    cluster.wait_settled();
+
+    for node in &cluster.nodes[..2] {
+        let address = format!("{}/24 dev eth0", node.host.ip4());
+        node.stop(Signal::SIGTERM);
+        node.host.sh(&format!("ip address del {address}"));
+        assert_start_is_refused(node, "Unless it still waits for DHCP");
+
+        node.host.sh(&format!("ip address add {address}"));
+        node.restart();
+        cluster.wait_settled();
+    }
 
     let unit = include_str!("../../configs/kube-vip.service");
     assert!(unit.contains("\nRestart=always\n") && unit.contains("\nStartLimitIntervalSec=0\n"));
@@ -242,38 +232,36 @@ fn a_node_does_not_start_before_it_has_its_address() {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_that_had_a_secret_does_not_start_without_one() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, mut config) = prepare_nodes(&lab, false).remove(0);
-        let node = Node::start(&host, &config);
-        let marker = node.state_dir().join("had-secret");
-        wait_until("it has noted that it has a secret", secs(30), || marker.exists());
-        assert_eq!(std::fs::read(&marker).expect("readable"), b"");
+    let lab = Lab::new();
+    let (host, mut config) = prepare_nodes(&lab, false).remove(0);
+    let node = Node::start(&host, &config);
+    let marker = node.state_dir().join("had-secret");
+    wait_until("it has noted that it has a secret", secs(30), || marker.exists());
+    assert_eq!(std::fs::read(&marker).expect("readable"), b"");
 
-        node.stop(Signal::SIGTERM);
-        config.secret_file = None;
-        std::fs::write(node.file(), config.yaml()).expect("writable");
-        assert_start_is_refused(&node, &format!("remove {}", marker.display()));
+    node.stop(Signal::SIGTERM);
+    config.secret_file = None;
+    std::fs::write(node.file(), config.yaml()).expect("writable");
+    assert_start_is_refused(&node, &format!("remove {}", marker.display()));
 
-        std::fs::remove_file(&marker).expect("writable");
-        node.restart();
-        node.wait_status();
-    });
+    std::fs::remove_file(&marker).expect("writable");
+    node.restart();
+    node.wait_status();
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_second_start_is_refused_and_changes_nothing() {
-    isolated(|| {
-        let lab = Lab::new();
-        let host = lab.host("n1");
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        wait_until("the address is held", secs(20), || node.has_vip() && node.held());
-        let list = || host.sh("ls -ln /run/kube-vip /var/lib/kube-vip/n1");
-        wait_until("it has saved its first move", secs(20), || list().contains(" history\n"));
-        let before = list();
-        let (is_started, _, error) = node.run_command(&["start"]);
-        assert!(!is_started && error.contains("kube-vip is already running"), "{error}");
-        assert!(node.has_vip() && list() == before, "{before}\n{}", list());
-    });
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    wait_until("the address is held", secs(20), || node.has_vip() && node.held());
+    let list = || host.sh("ls -ln /run/kube-vip /var/lib/kube-vip/n1");
+    wait_until("it has saved its first move", secs(20), || list().contains(" history\n"));
+    let before = list();
+    let (is_started, _, error) = node.run_command(&["start"]);
+    assert!(!is_started && error.contains("kube-vip is already running"), "{error}");
+    assert!(node.has_vip() && list() == before, "{before}\n{}", list());
 }

@@ -4,9 +4,7 @@
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
 use lab::process::{emulated, proc_status, threads};
-use lab::{
-    Backend, Cluster, Kind, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until,
-};
+use lab::{Backend, Cluster, Kind, Lab, Node, NodeConfig, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 
 /// Bits from linux/capability.h.
@@ -23,179 +21,171 @@ fn status_text(node: &Node) -> (bool, String, String) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn status_shows_leader_holder_and_traffic() {
-    isolated(|| {
-        let lab = Lab::new();
-        let web = lab.host("web");
-        let backend = Backend::start(&web, 8080, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.balancer("shop", 80, true, &[backend.yaml()])
-        });
-        let holder = cluster.wait_settled();
-        let leader = cluster.nodes[holder].wait_status().leader;
-        for (i, node) in cluster.nodes.iter().enumerate() {
-            let json = node.wait_status();
-            assert_eq!((json.id.as_str(), &json.leader), (node.id(), &leader));
-            let vip = &json.vips[0];
-            assert_eq!((vip.address.as_str(), vip.interface.as_str()), ("10.99.0.100", "eth0"));
-            assert_eq!(
-                json.machine.balancers[0].serving,
-                i == holder,
-                "VIP:80 is served by the holder alone"
-            );
-            assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
+    let lab = Lab::new();
+    let web = lab.host("web");
+    let backend = Backend::start(&web, 8080, Kind::Name);
+    let cluster =
+        Cluster::start_with(&lab, 3, false, |c| c.balancer("shop", 80, true, &[backend.yaml()]));
+    let holder = cluster.wait_settled();
+    let leader = cluster.nodes[holder].wait_status().leader;
+    for (i, node) in cluster.nodes.iter().enumerate() {
+        let json = node.wait_status();
+        assert_eq!((json.id.as_str(), &json.leader), (node.id(), &leader));
+        let vip = &json.vips[0];
+        assert_eq!((vip.address.as_str(), vip.interface.as_str()), ("10.99.0.100", "eth0"));
+        assert_eq!(
+            json.machine.balancers[0].serving,
+            i == holder,
+            "VIP:80 is served by the holder alone"
+        );
+        assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
 
-            assert!(
-                vip.fence_armed != json.machine.problems.iter().any(|it| it.topic == "fence"),
-                "fenced, or the reason why not: {json:?}"
-            );
-            assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");
-            assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
-            let (ok, table, error) = status_text(node);
-            assert!(ok, "{error}");
-            for word in [cluster.nodes[holder].id(), "10.99.0.100", "shop", "n1", "n2", "n3"] {
-                assert!(table.contains(word), "no {word:?} in\n{table}");
-            }
+        assert!(
+            vip.fence_armed != json.machine.problems.iter().any(|it| it.topic == "fence"),
+            "fenced, or the reason why not: {json:?}"
+        );
+        assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");
+        assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
+        let (ok, table, error) = status_text(node);
+        assert!(ok, "{error}");
+        for word in [cluster.nodes[holder].id(), "10.99.0.100", "shop", "n1", "n2", "n3"] {
+            assert!(table.contains(word), "no {word:?} in\n{table}");
         }
-        let index = holder;
-        let holder = &cluster.nodes[index];
-        wait_until("connections are counted", secs(20), || {
-            let _ = cluster.client.enter(|| std::net::TcpStream::connect(("10.99.0.100", 80)));
-            let b = &holder.wait_status().machine.balancers[0];
-            b.accepted > 0 && b.bytes_out >= 4 && b.backends[0].connected > 0
-        });
-        // The status shows when a peer dies.
-        let dead = &cluster.nodes[(index + 1) % 3];
-        dead.kill_both();
-        wait_until("the dead peer's last contact grows old", secs(20), || {
-            let peers = holder.wait_status().peers;
-            peers.iter().any(|p| {
-                p.id == dead.id()
-                    && (p.problem.is_some() || p.last_contact_ms.is_none_or(|ms| ms > 1000))
-            })
-        });
+    }
+    let index = holder;
+    let holder = &cluster.nodes[index];
+    wait_until("connections are counted", secs(20), || {
+        let _ = cluster.client.enter(|| std::net::TcpStream::connect(("10.99.0.100", 80)));
+        let b = &holder.wait_status().machine.balancers[0];
+        b.accepted > 0 && b.bytes_out >= 4 && b.backends[0].connected > 0
+    });
+    // The status shows when a peer dies.
+    let dead = &cluster.nodes[(index + 1) % 3];
+    dead.kill_both();
+    wait_until("the dead peer's last contact grows old", secs(20), || {
+        let peers = holder.wait_status().peers;
+        peers.iter().any(|p| {
+            p.id == dead.id()
+                && (p.problem.is_some() || p.last_contact_ms.is_none_or(|ms| ms > 1000))
+        })
     });
 }
 
 #[test]
+#[needs(Namespaces)]
 fn status_without_a_daemon_says_so() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        node.wait_status();
-        assert!(node.stop(Signal::SIGTERM).success());
-        let (ok, out, error) = status_text(&node);
-        assert!(!ok, "{out}");
-        assert!(
-            error.contains("n1") && error.to_lowercase().contains("running"),
-            "not a helpful error: {error:?}"
-        );
-        assert_eq!(
-            error.trim().lines().count().min(4),
-            error.trim().lines().count(),
-            "an error, not an essay: {error}"
-        );
-    });
+    let host = Lab::new().host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    node.wait_status();
+    assert!(node.stop(Signal::SIGTERM).success());
+    let (ok, out, error) = status_text(&node);
+    assert!(!ok, "{out}");
+    assert!(
+        error.contains("n1") && error.to_lowercase().contains("running"),
+        "not a helpful error: {error:?}"
+    );
+    assert_eq!(
+        error.trim().lines().count().min(4),
+        error.trim().lines().count(),
+        "an error, not an essay: {error}"
+    );
 }
 
 /// When a configuration file is broken, people need the commands for the running node most.
 #[test]
+#[needs(Namespaces)]
 fn commands_work_while_the_configuration_file_is_invalid() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, server) = (lab.host("n1"), lab.host("web"));
-        let backend = Backend::start(&server, 8080, Kind::Name);
-        let mut config = NodeConfig::single(&host);
-        config.balancer("shop", 80, true, &[backend.yaml()]);
-        let node = Node::start(&host, &config);
-        wait_until("the VIP is held", secs(20), || node.has_vip() && node.held());
-        let sound = config.yaml();
-        for bad in [
-            format!("{sound}nonsense: 1\n"),
-            sound.replace("interface", "inter face"),
-            format!("{sound}- {{broken"),
-        ] {
-            std::fs::write(node.file(), &bad).expect("the lab's directory is writable");
-            for words in [&["status"][..], &["status", "--json"]] {
-                let out = host.run(lab::node::kube_vip().args(words));
-                assert!(
-                    out.status.code() == Some(3) && !out.stdout.is_empty() && out.stderr.is_empty(),
-                    "{words:?}: {out:?}\n{bad}"
-                );
-            }
-            let (ok, _, error) = node.run_command(&["reload"]);
-            assert!(!ok && error.contains("n1.yaml:"), "what needs the file refuses it: {error}");
-        }
-        let by_socket = |words: &[&str]| {
-            host.run(lab::node::kube_vip().args(words).args(["-c", "/run/kube-vip/n1.sock"]))
-        };
-        assert_eq!(by_socket(&["status"]).status.code(), Some(3));
-        assert!(node.stop(Signal::SIGTERM).success());
-        let gone = by_socket(&["status"]);
-        assert!(
-            !gone.status.success()
-                && String::from_utf8_lossy(&gone.stderr).contains("isn't running"),
-            "{gone:?}"
-        );
-    });
-}
-
-#[test]
-fn each_process_may_do_only_its_own_part() {
-    isolated(|| {
-        let lab = Lab::new();
-        let host = lab.host("n1");
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        wait_until("the VIP is held", secs(20), || node.has_vip());
-        let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
-        for which in ["CapEff", "CapPrm"] {
-            let (k, d) = (capabilities(keeper, which), capabilities(daemon, which));
-            assert_eq!(k & !(NET_ADMIN | NET_RAW | NET_BIND_SERVICE), 0, "keeper {which} {k:#x}");
-            assert_ne!(k & NET_ADMIN, 0, "keeper {which} {k:#x}");
-            assert_eq!(d & !NET_BIND_SERVICE, 0, "daemon {which} {d:#x}");
-        }
-        for pid in [keeper, daemon] {
-            assert_eq!(
-                capabilities(pid, "CapInh") | capabilities(pid, "CapAmb"),
-                0,
-                "nothing to pass on to a program it starts"
+    let lab = Lab::new();
+    let (host, server) = (lab.host("n1"), lab.host("web"));
+    let backend = Backend::start(&server, 8080, Kind::Name);
+    let mut config = NodeConfig::single(&host);
+    config.balancer("shop", 80, true, &[backend.yaml()]);
+    let node = Node::start(&host, &config);
+    wait_until("the VIP is held", secs(20), || node.has_vip() && node.held());
+    let sound = config.yaml();
+    for bad in [
+        format!("{sound}nonsense: 1\n"),
+        sound.replace("interface", "inter face"),
+        format!("{sound}- {{broken"),
+    ] {
+        std::fs::write(node.file(), &bad).expect("the lab's directory is writable");
+        for words in [&["status"][..], &["status", "--json"]] {
+            let out = host.run(lab::node::kube_vip().args(words));
+            assert!(
+                out.status.code() == Some(3) && !out.stdout.is_empty() && out.stderr.is_empty(),
+                "{words:?}: {out:?}\n{bad}"
             );
-            assert_eq!(proc_status(pid, "NoNewPrivs"), "1");
         }
-        assert_eq!(threads(keeper), 3, "its loop, the thread for the deadlines, and the worker");
-        assert!(emulated(keeper) || proc_status(keeper, "Seccomp") == "2");
-        assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
-    });
+        let (ok, _, error) = node.run_command(&["reload"]);
+        assert!(!ok && error.contains("n1.yaml:"), "what needs the file refuses it: {error}");
+    }
+    let by_socket = |words: &[&str]| {
+        host.run(lab::node::kube_vip().args(words).args(["-c", "/run/kube-vip/n1.sock"]))
+    };
+    assert_eq!(by_socket(&["status"]).status.code(), Some(3));
+    assert!(node.stop(Signal::SIGTERM).success());
+    let gone = by_socket(&["status"]);
+    assert!(
+        !gone.status.success() && String::from_utf8_lossy(&gone.stderr).contains("isn't running"),
+        "{gone:?}"
+    );
 }
 
 #[test]
+#[needs(Namespaces)]
+fn each_process_may_do_only_its_own_part() {
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    wait_until("the VIP is held", secs(20), || node.has_vip());
+    let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
+    for which in ["CapEff", "CapPrm"] {
+        let (k, d) = (capabilities(keeper, which), capabilities(daemon, which));
+        assert_eq!(k & !(NET_ADMIN | NET_RAW | NET_BIND_SERVICE), 0, "keeper {which} {k:#x}");
+        assert_ne!(k & NET_ADMIN, 0, "keeper {which} {k:#x}");
+        assert_eq!(d & !NET_BIND_SERVICE, 0, "daemon {which} {d:#x}");
+    }
+    for pid in [keeper, daemon] {
+        assert_eq!(
+            capabilities(pid, "CapInh") | capabilities(pid, "CapAmb"),
+            0,
+            "nothing to pass on to a program it starts"
+        );
+        assert_eq!(proc_status(pid, "NoNewPrivs"), "1");
+    }
+    assert_eq!(threads(keeper), 3, "its loop, the thread for the deadlines, and the worker");
+    assert!(emulated(keeper) || proc_status(keeper, "Seccomp") == "2");
+    assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
+}
+
+#[test]
+#[needs(Namespaces)]
 fn the_log_shows_what_happened_without_repetition() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.extra.clear());
-        let leader = cluster.wait_settled();
-        let leader_id = cluster.nodes[leader].id().to_owned();
-        for node in &cluster.nodes {
-            wait_until("the log names the leader", secs(10), || node.log().contains(&leader_id));
-        }
-        wait_until("the holder's log names the VIP", secs(10), || {
-            cluster.nodes[leader].log().contains("10.99.0.100")
-        });
-        let lines = |n: &Node| {
-            n.log().lines().filter(|l| !l.contains("DEBUG") && !l.contains("TRACE")).count()
-        };
-        let before: Vec<usize> = cluster.nodes.iter().map(lines).collect();
-        never_within("an undisturbed cluster chatters", secs(3), || {
-            cluster
-                .nodes
-                .iter()
-                .zip(&before)
-                .find(|(n, b)| lines(n) > **b + 10)
-                .map(|(n, _)| n.id().to_owned())
-        });
-        for node in &cluster.nodes {
-            assert!(!node.log().contains("panicked"), "{}", node.log());
-        }
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.extra.clear());
+    let leader = cluster.wait_settled();
+    let leader_id = cluster.nodes[leader].id().to_owned();
+    for node in &cluster.nodes {
+        wait_until("the log names the leader", secs(10), || node.log().contains(&leader_id));
+    }
+    wait_until("the holder's log names the VIP", secs(10), || {
+        cluster.nodes[leader].log().contains("10.99.0.100")
     });
+    let lines =
+        |n: &Node| n.log().lines().filter(|l| !l.contains("DEBUG") && !l.contains("TRACE")).count();
+    let before: Vec<usize> = cluster.nodes.iter().map(lines).collect();
+    never_within("an undisturbed cluster chatters", secs(3), || {
+        cluster
+            .nodes
+            .iter()
+            .zip(&before)
+            .find(|(n, b)| lines(n) > **b + 10)
+            .map(|(n, _)| n.id().to_owned())
+    });
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("panicked"), "{}", node.log());
+    }
 }
 
 /// Returns the scheduling policy of each thread of a process, starting with the first: 0 is the
@@ -216,58 +206,54 @@ fn policies(pid: i32) -> Vec<u32> {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_daemon_runs_in_real_time_if_the_machine_allows_it() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        wait_until("the VIP is held", secs(20), || node.has_vip());
-        let is_allowed = lab::sh("chrt --rr 20 echo yes || true").contains("yes");
-        let policies = self::policies(node.daemon_pid());
-        println!("daemon's threads: {policies:?}");
-        assert_eq!(policies[0], if is_allowed { 2 } else { 0 }, "{}", node.log());
-        assert!(policies[1..].iter().all(|p| *p == 0), "helper threads run as usual: {policies:?}");
-    });
+    let host = Lab::new().host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    wait_until("the VIP is held", secs(20), || node.has_vip());
+    let is_allowed = lab::sh("chrt --rr 20 echo yes || true").contains("yes");
+    let policies = self::policies(node.daemon_pid());
+    println!("daemon's threads: {policies:?}");
+    assert_eq!(policies[0], if is_allowed { 2 } else { 0 }, "{}", node.log());
+    assert!(policies[1..].iter().all(|p| *p == 0), "helper threads run as usual: {policies:?}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_log_level_changes_nothing_else() {
-    isolated(|| {
-        let lab = Lab::new();
-        let host = lab.host("n1");
-        let config = NodeConfig::single(&host);
-        let file = lab::node::write_config("n1", &config.yaml());
-        let keeper =
-            host.spawn("n1", lab::node::kube_vip().args(["start", "--log", "2", "-c"]).arg(file));
-        wait_until("it holds", secs(10), || host.has(config.vip));
-        never_within("it ended by itself", secs(1), || keeper.exited());
-        assert!(host.has(config.vip));
-        keeper.signal(Signal::SIGTERM);
-        assert!(keeper.wait_exit(secs(10)).success());
-        assert!(!host.has(config.vip));
-        assert_eq!(keeper.output(), "");
-    });
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let config = NodeConfig::single(&host);
+    let file = lab::node::write_config("n1", &config.yaml());
+    let keeper =
+        host.spawn("n1", lab::node::kube_vip().args(["start", "--log", "2", "-c"]).arg(file));
+    wait_until("it holds", secs(10), || host.has(config.vip));
+    never_within("it ended by itself", secs(1), || keeper.exited());
+    assert!(host.has(config.vip));
+    keeper.signal(Signal::SIGTERM);
+    assert!(keeper.wait_exit(secs(10)).success());
+    assert!(!host.has(config.vip));
+    assert_eq!(keeper.output(), "");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, stranger) = (lab.host("n1"), lab.host("stranger"));
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        wait_until("the VIP is held", secs(20), || node.has_vip() && node.held());
-        let mac = stranger.mac();
-        let announce =
-            Arp { op: 1, sha: mac, spa: VIP4, tha: [0; 6], tpa: VIP4 }.frame([0xff; 6], mac);
-        // The keeper reports one claim per 10 s, so the second takes a while.
-        wait_until("two claims are counted", secs(40), || {
-            stranger.enter(|| PacketSocket::open().send(&announce));
-            let status = node.wait_status();
-            status.vips[0].conflicts > 1 && status.vips[0].last_conflict == Some(mac_text(mac))
-        });
-        let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
-        assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
-        let (_, table, _) = node.run_command(&["status"]);
-        assert!(table.contains("claims  ERROR") && table.contains(&mac_text(mac)), "{table}");
-        assert!(node.has_vip(), "a stranger alone takes nothing away");
+    let lab = Lab::new();
+    let (host, stranger) = (lab.host("n1"), lab.host("stranger"));
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    wait_until("the VIP is held", secs(20), || node.has_vip() && node.held());
+    let mac = stranger.mac();
+    let announce = Arp { op: 1, sha: mac, spa: VIP4, tha: [0; 6], tpa: VIP4 }.frame([0xff; 6], mac);
+    // The keeper reports one claim per 10 s, so the second takes a while.
+    wait_until("two claims are counted", secs(40), || {
+        stranger.enter(|| PacketSocket::open().send(&announce));
+        let status = node.wait_status();
+        status.vips[0].conflicts > 1 && status.vips[0].last_conflict == Some(mac_text(mac))
     });
+    let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
+    assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
+    let (_, table, _) = node.run_command(&["status"]);
+    assert!(table.contains("claims  ERROR") && table.contains(&mac_text(mac)), "{table}");
+    assert!(node.has_vip(), "a stranger alone takes nothing away");
 }

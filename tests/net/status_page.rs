@@ -5,7 +5,7 @@
 
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
-use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, isolated, secs, wait_until};
+use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -46,120 +46,116 @@ fn holder(nodes: &[Node]) -> usize {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn the_page_shows_the_status_and_nothing_else() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, desk) = (lab.host("n1"), lab.host("desk"));
-        let node = Node::start(
-            &host,
-            &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
-        );
-        wait_until("the address is held", LONG, || node.has_vip() && node.held());
-        wait_until("Prometheus is told", LONG, || {
-            get(&desk, &node, "/metrics")
-                .1
-                .contains("kube_vip_address_held{address=\"10.99.0.100\"} 1\n")
-        });
-        let json = get(&desk, &node, "/status.json").1;
-        assert!(json.contains("\"holder\": \"n1\""), "{json}");
-        assert_eq!(get(&desk, &node, "/healthz"), ("200".to_owned(), "ok\n".to_owned()));
-        assert!(get(&desk, &node, "/").1.ends_with("</script>\n"));
-        assert_eq!(get(&desk, &node, "/../etc/passwd").0, "404");
-        // A request that never ends is neither buffered nor waited for.
-        let endless = http(
-            &desk,
-            page(&node),
-            &format!("GET / HTTP/1.1\r\nHost: n1\r\nCookie: {}", "x".repeat(20_000)),
-        );
-        assert!(endless.0.is_empty() || endless.0.contains(" 200 "), "{endless:?}");
+    let lab = Lab::new();
+    let (host, desk) = (lab.host("n1"), lab.host("desk"));
+    let node = Node::start(
+        &host,
+        &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
+    );
+    wait_until("the address is held", LONG, || node.has_vip() && node.held());
+    wait_until("Prometheus is told", LONG, || {
+        get(&desk, &node, "/metrics")
+            .1
+            .contains("kube_vip_address_held{address=\"10.99.0.100\"} 1\n")
     });
+    let json = get(&desk, &node, "/status.json").1;
+    assert!(json.contains("\"holder\": \"n1\""), "{json}");
+    assert_eq!(get(&desk, &node, "/healthz"), ("200".to_owned(), "ok\n".to_owned()));
+    assert!(get(&desk, &node, "/").1.ends_with("</script>\n"));
+    assert_eq!(get(&desk, &node, "/../etc/passwd").0, "404");
+    // A request that never ends is neither buffered nor waited for.
+    let endless = http(
+        &desk,
+        page(&node),
+        &format!("GET / HTTP/1.1\r\nHost: n1\r\nCookie: {}", "x".repeat(20_000)),
+    );
+    assert!(endless.0.is_empty() || endless.0.contains(" 200 "), "{endless:?}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_taken_port_turns_off_only_the_page() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, desk) = (lab.host("n1"), lab.host("desk"));
-        let other = host.enter(|| TcpListener::bind(("0.0.0.0", 8080))).expect("free");
-        let node = Node::start(
-            &host,
-            &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
-        );
-        wait_until("the address is held", LONG, || node.has_vip() && node.held());
-        let status = node.run_command(&["status"]).1;
-        assert!(
-            status.contains("ERROR: the status page is off: `statusPage` can't listen"),
-            "{status}"
-        );
-        drop(other);
-        wait_until("the page is off no more", LONG, || {
-            node.wait_status().machine.problems.iter().all(|it| it.topic != "off")
-        });
-        assert_eq!(get(&desk, &node, "/healthz").0, "200");
+    let lab = Lab::new();
+    let (host, desk) = (lab.host("n1"), lab.host("desk"));
+    let other = host.enter(|| TcpListener::bind(("0.0.0.0", 8080))).expect("free");
+    let node = Node::start(
+        &host,
+        &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
+    );
+    wait_until("the address is held", LONG, || node.has_vip() && node.held());
+    let status = node.run_command(&["status"]).1;
+    assert!(
+        status.contains("ERROR: the status page is off: `statusPage` can't listen"),
+        "{status}"
+    );
+    drop(other);
+    wait_until("the page is off no more", LONG, || {
+        node.wait_status().machine.problems.iter().all(|it| it.topic != "off")
     });
+    assert_eq!(get(&desk, &node, "/healthz").0, "200");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_reload_starts_moves_and_ends_the_page() {
-    isolated(|| {
-        let lab = Lab::new();
-        let (host, desk) = (lab.host("n1"), lab.host("desk"));
-        let node = Node::start(&host, &NodeConfig::single(&host));
-        node.wait_status();
-        let is_open = |port| desk.enter(|| TcpStream::connect((host.ip4(), port)).is_ok());
-        for (line, open) in
-            [("statusPage: 80", [true, false]), ("statusPage: 81", [false, true]), ("", [false; 2])]
-        {
-            std::fs::write(node.file(), node.config.yaml() + line).expect("writable");
-            let (has_worked, _, why) = node.run_command(&["reload"]);
-            assert!(has_worked, "{why}");
-            wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
-        }
-        let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
-        std::fs::write(node.file(), node.config.yaml() + "statusPage: 82").expect("writable");
+    let lab = Lab::new();
+    let (host, desk) = (lab.host("n1"), lab.host("desk"));
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    node.wait_status();
+    let is_open = |port| desk.enter(|| TcpStream::connect((host.ip4(), port)).is_ok());
+    for (line, open) in
+        [("statusPage: 80", [true, false]), ("statusPage: 81", [false, true]), ("", [false; 2])]
+    {
+        std::fs::write(node.file(), node.config.yaml() + line).expect("writable");
         let (has_worked, _, why) = node.run_command(&["reload"]);
-        assert!(!has_worked && why.contains("`sudo ss -ltnp 'sport = :82'`"), "{why}");
-    });
+        assert!(has_worked, "{why}");
+        wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
+    }
+    let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
+    std::fs::write(node.file(), node.config.yaml() + "statusPage: 82").expect("writable");
+    let (has_worked, _, why) = node.run_command(&["reload"]);
+    assert!(!has_worked && why.contains("`sudo ss -ltnp 'sport = :82'`"), "{why}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_thousand_connections_to_the_page_disturb_nobody() {
-    isolated(|| {
-        raise_fd_limit().expect("more descriptors");
-        let (nodes, desk) = nodes(&Lab::new(), |_| {});
-        let holder = &nodes[holder(&nodes)];
-        let gains = || holder.wait_status().vips[0].gains;
-        assert_eq!(gains(), 1);
-        let place = page(holder);
-        let connect = || TcpStream::connect(place).expect("it listens");
-        desk.enter(|| {
-            let silent: Vec<TcpStream> = (0..1000).map(|_| connect()).collect();
-            let mut answered = 0;
-            for n in 0..1000 {
-                let mut stream = connect();
-                let path = ["/", "/metrics", "/status.json"][n % 3];
-                // Connections that came long before the others may have been closed without a
-                // response.
-                let asked = write!(stream, "GET {path} HTTP/1.1\r\nHost: pi\r\n\r\n");
-                let mut answer = String::new();
-                answered += usize::from(
-                    asked.is_ok()
-                        && stream.read_to_string(&mut answer).is_ok()
-                        && answer.contains(" 200 OK"),
-                );
-            }
-            assert!(
-                answered > 900,
-                "{answered} of 1000 had an answer beside {} who say nothing",
-                silent.len()
+    raise_fd_limit().expect("more descriptors");
+    let (nodes, desk) = nodes(&Lab::new(), |_| {});
+    let holder = &nodes[holder(&nodes)];
+    let gains = || holder.wait_status().vips[0].gains;
+    assert_eq!(gains(), 1);
+    let place = page(holder);
+    let connect = || TcpStream::connect(place).expect("it listens");
+    desk.enter(|| {
+        let silent: Vec<TcpStream> = (0..1000).map(|_| connect()).collect();
+        let mut answered = 0;
+        for n in 0..1000 {
+            let mut stream = connect();
+            let path = ["/", "/metrics", "/status.json"][n % 3];
+            // Connections that came long before the others may have been closed without a
+            // response.
+            let asked = write!(stream, "GET {path} HTTP/1.1\r\nHost: pi\r\n\r\n");
+            let mut answer = String::new();
+            answered += usize::from(
+                asked.is_ok()
+                    && stream.read_to_string(&mut answer).is_ok()
+                    && answer.contains(" 200 OK"),
             );
-        });
-        assert!(holder.has_vip() && gains() == 1, "the address went away: {}", holder.log());
-        println!(
-            "deadlines of heartbeats fired at most {:?} ms late",
-            holder.wait_status().loop_delay_ms
+        }
+        assert!(
+            answered > 900,
+            "{answered} of 1000 had an answer beside {} who say nothing",
+            silent.len()
         );
     });
+    assert!(holder.has_vip() && gains() == 1, "the address went away: {}", holder.log());
+    println!(
+        "deadlines of heartbeats fired at most {:?} ms late",
+        holder.wait_status().loop_delay_ms
+    );
 }
 
 /// Returns the CPU time of all threads of a process.
@@ -173,33 +169,31 @@ fn cpu_time(pid: i32) -> Duration {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn open_pages_cost_a_node_almost_nothing() {
-    isolated(|| {
-        let (nodes, desk) = nodes(&Lab::new(), |_| {});
-        let node = &nodes[holder(&nodes)];
-        const LOOKS: u32 = 300;
-        for (path, who, seconds) in
-            [("/metrics", "Prometheus", 5), ("/status.json", "an open page", 1)]
-        {
-            let (before, begun) = (cpu_time(node.daemon_pid()), Instant::now());
-            std::thread::sleep(secs(2));
-            let idle = (cpu_time(node.daemon_pid()) - before).as_secs_f64()
-                / begun.elapsed().as_secs_f64();
-            let (before, begun) = (cpu_time(node.daemon_pid()), Instant::now());
-            (0..LOOKS).for_each(|_| assert_eq!(get(&desk, node, path).0, "200"));
-            let spent = (cpu_time(node.daemon_pid()) - before).as_secs_f64()
-                - idle * begun.elapsed().as_secs_f64();
-            let each = spent.max(0.0) / f64::from(LOOKS);
-            let share = each / f64::from(seconds);
-            println!(
-                "{who}: {:.0} µs each time, {:.4} % of a core every {seconds} s; idle {:.2} %",
-                each * 1e6,
-                share * 100.0,
-                idle * 100.0
-            );
-            assert!(share < 0.02, "{who} costs {share} of a core");
-        }
-    });
+    let (nodes, desk) = nodes(&Lab::new(), |_| {});
+    let node = &nodes[holder(&nodes)];
+    const LOOKS: u32 = 300;
+    for (path, who, seconds) in [("/metrics", "Prometheus", 5), ("/status.json", "an open page", 1)]
+    {
+        let (before, begun) = (cpu_time(node.daemon_pid()), Instant::now());
+        std::thread::sleep(secs(2));
+        let idle =
+            (cpu_time(node.daemon_pid()) - before).as_secs_f64() / begun.elapsed().as_secs_f64();
+        let (before, begun) = (cpu_time(node.daemon_pid()), Instant::now());
+        (0..LOOKS).for_each(|_| assert_eq!(get(&desk, node, path).0, "200"));
+        let spent = (cpu_time(node.daemon_pid()) - before).as_secs_f64()
+            - idle * begun.elapsed().as_secs_f64();
+        let each = spent.max(0.0) / f64::from(LOOKS);
+        let share = each / f64::from(seconds);
+        println!(
+            "{who}: {:.0} µs each time, {:.4} % of a core every {seconds} s; idle {:.2} %",
+            each * 1e6,
+            share * 100.0,
+            idle * 100.0
+        );
+        assert!(share < 0.02, "{who} costs {share} of a core");
+    }
 }
 
 /// Waits until the text of the page has all these words.
@@ -211,71 +205,62 @@ fn expect_page(browser: &Browser, words: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs chromedriver"]
+#[needs(Namespaces, Program("chromedriver"), Program("chromium"))]
 fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
-    isolated(|| {
-        let lab = Lab::new();
-        let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
-        let (nodes, desk) = nodes(&lab, |config| {
-            config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]);
-            config.extra.push("healthCheck: {tcp: 443}\nprefer: pi1".to_owned());
-            (config.witness, config.own_file) = (config.id == "pi3", true);
-        });
-        let [first, second, watched] = &nodes[..] else { unreachable!("there are three") };
-        let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-        let (_service, standby_service) = (listen(first), listen(second));
-        let Some(browser) = Browser::start(&desk) else { return };
-        wait_until("pi1 has the VIP", LONG, || first.has_vip());
-        browser.open(&format!("http://{}/", page(watched)));
-        browser.evaluate("window.neverLoadedAgain = true");
-        let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
-        expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
-        assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
-
-        drop(standby_service);
-        expect_page(&browser, &["needs attention", "If pi1 fails", "Connection refused"]);
-        if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
-            browser.screenshot(900, Path::new(&file));
-        }
-        assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
-
-        let _standby_service = listen(second);
-        first.kill_both();
-        expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
-        second.kill_both();
-        expect_page(&browser, &["nobody holds it", "don't answer: start one of them"]);
-        watched.stop(nix::sys::signal::Signal::SIGKILL);
-        expect_page(&browser, &["pi3 doesn't answer"]);
-        assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");
+    let lab = Lab::new();
+    let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
+    let (nodes, desk) = nodes(&lab, |config| {
+        config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]);
+        config.extra.push("healthCheck: {tcp: 443}\nprefer: pi1".to_owned());
+        (config.witness, config.own_file) = (config.id == "pi3", true);
     });
+    let [first, second, watched] = &nodes[..] else { unreachable!("there are three") };
+    let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+    let (_service, standby_service) = (listen(first), listen(second));
+    let browser = Browser::start(&desk);
+    wait_until("pi1 has the VIP", LONG, || first.has_vip());
+    browser.open(&format!("http://{}/", page(watched)));
+    browser.evaluate("window.neverLoadedAgain = true");
+    let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
+    expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
+    assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
+
+    drop(standby_service);
+    expect_page(&browser, &["needs attention", "If pi1 fails", "Connection refused"]);
+    if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
+        browser.screenshot(900, Path::new(&file));
+    }
+    assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
+
+    let _standby_service = listen(second);
+    first.kill_both();
+    expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
+    second.kill_both();
+    expect_page(&browser, &["nobody holds it", "don't answer: start one of them"]);
+    watched.stop(nix::sys::signal::Signal::SIGKILL);
+    expect_page(&browser, &["pi3 doesn't answer"]);
+    assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");
 }
 
 #[test]
-#[ignore = "needs root chromedriver"]
+#[needs(Namespaces, Root, NfTables, Program("chromedriver"), Program("chromium"))]
 fn a_browser_sees_a_drain() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    lab::isolated_with_users(|| {
-        let (nodes, desk) =
-            nodes(&Lab::new(), |config| config.extra.push("spread: [443]".to_owned()));
-        let _services: Vec<_> =
-            nodes.iter().map(|node| Backend::start(&node.host, 443, Kind::Echo)).collect();
-        let Some(browser) = Browser::start(&desk) else { return };
-        holder(&nodes);
-        browser.open(&format!("http://{}/", page(&nodes[0])));
-        expect_page(&browser, &["All is well", "33 % of new clients"]);
-        let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 443))));
-        let has_clients = |node: &&Node| {
-            node.host.sh("ss -tnH state established sport = :443").contains(&desk.ip4().to_string())
-        };
-        let server =
-            lab::wait_for("a node has the clients", LONG, || nodes.iter().find(has_clients));
-        let _cordon = server
-            .host
-            .spawn("cordon", lab::node::kube_vip().args(["cordon", "-c"]).arg(server.file()));
-        expect_page(&browser, &["Draining", "3 open, ", " left", "50 % of new clients"]);
-    });
+    let (nodes, desk) = nodes(&Lab::new(), |config| config.extra.push("spread: [443]".to_owned()));
+    let _services: Vec<_> =
+        nodes.iter().map(|node| Backend::start(&node.host, 443, Kind::Echo)).collect();
+    let browser = Browser::start(&desk);
+    holder(&nodes);
+    browser.open(&format!("http://{}/", page(&nodes[0])));
+    expect_page(&browser, &["All is well", "33 % of new clients"]);
+    let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 443))));
+    let has_clients = |node: &&Node| {
+        node.host.sh("ss -tnH state established sport = :443").contains(&desk.ip4().to_string())
+    };
+    let server = lab::wait_for("a node has the clients", LONG, || nodes.iter().find(has_clients));
+    let _cordon = server
+        .host
+        .spawn("cordon", lab::node::kube_vip().args(["cordon", "-c"]).arg(server.file()));
+    expect_page(&browser, &["Draining", "3 open, ", " left", "50 % of new clients"]);
 }
 
 /// Runs promtool(1) with these arguments and this input.
@@ -301,44 +286,41 @@ fn promtool(words: &[&str], input: &str) {
 }
 
 #[test]
-#[ignore = "needs promtool"]
+#[needs(Namespaces, Program("promtool"))]
 fn prometheus_understands_metrics_rules_and_dashboard() {
-    isolated(|| {
-        let lab = Lab::new();
-        let web = Backend::start(&lab.host("web"), 80, Kind::Web);
-        let (nodes, desk) = nodes(&lab, |config| config.balancer("web", 80, true, &[web.yaml()]));
-        wait_until("the page is served", LONG, || get(&desk, &nodes[0], "/healthz").0 == "200");
-        let metrics = lab::wait_for("the VIP has a holder", LONG, || {
-            Some(get(&desk, &nodes[0], "/metrics").1).filter(|it| it.contains("survives_failure"))
-        });
-        promtool(&["check", "metrics"], &metrics);
-        promtool(&["test", "rules", "tests/alerts.yaml"], "");
-
-        // Check the dashboard's queries as if they were rules. They must only use metrics that
-        // exist.
-        let board: serde_json::Value =
-            serde_json::from_str(include_str!("../../configs/monitoring/dashboard.json"))
-                .expect("JSON");
-        let targets = board["panels"]
-            .as_array()
-            .expect("panels")
-            .iter()
-            .flat_map(|panel| panel["targets"].as_array());
-        let asked: Vec<&str> =
-            targets.flatten().filter_map(|target| target["expr"].as_str()).collect();
-        let rules: String =
-            asked.iter().map(|expr| format!("  - {{record: asked, expr: '{expr}'}}\n")).collect();
-        std::fs::write("/run/lab/asked.yaml", format!("groups:\n- name: board\n  rules:\n{rules}"))
-            .expect("writable");
-        promtool(&["check", "rules", "/run/lab/asked.yaml"], "");
-        let rules = include_str!("../../configs/monitoring/alerts.yaml");
-        let words = asked
-            .iter()
-            .copied()
-            .chain([rules])
-            .flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
-        for name in words.filter(|word| word.starts_with("kube_vip_")) {
-            assert!(metrics.contains(&format!("# TYPE {name} ")), "there is no {name}");
-        }
+    let lab = Lab::new();
+    let web = Backend::start(&lab.host("web"), 80, Kind::Web);
+    let (nodes, desk) = nodes(&lab, |config| config.balancer("web", 80, true, &[web.yaml()]));
+    wait_until("the page is served", LONG, || get(&desk, &nodes[0], "/healthz").0 == "200");
+    let metrics = lab::wait_for("the VIP has a holder", LONG, || {
+        Some(get(&desk, &nodes[0], "/metrics").1).filter(|it| it.contains("survives_failure"))
     });
+    promtool(&["check", "metrics"], &metrics);
+    promtool(&["test", "rules", "tests/alerts.yaml"], "");
+
+    // Check the dashboard's queries as if they were rules. They must only use metrics that
+    // exist.
+    let board: serde_json::Value =
+        serde_json::from_str(include_str!("../../configs/monitoring/dashboard.json"))
+            .expect("JSON");
+    let targets = board["panels"]
+        .as_array()
+        .expect("panels")
+        .iter()
+        .flat_map(|panel| panel["targets"].as_array());
+    let asked: Vec<&str> = targets.flatten().filter_map(|target| target["expr"].as_str()).collect();
+    let rules: String =
+        asked.iter().map(|expr| format!("  - {{record: asked, expr: '{expr}'}}\n")).collect();
+    std::fs::write("/run/lab/asked.yaml", format!("groups:\n- name: board\n  rules:\n{rules}"))
+        .expect("writable");
+    promtool(&["check", "rules", "/run/lab/asked.yaml"], "");
+    let rules = include_str!("../../configs/monitoring/alerts.yaml");
+    let words = asked
+        .iter()
+        .copied()
+        .chain([rules])
+        .flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
+    for name in words.filter(|word| word.starts_with("kube_vip_")) {
+        assert!(metrics.contains(&format!("# TYPE {name} ")), "there is no {name}");
+    }
 }

@@ -4,9 +4,7 @@
 use kube_vip_sys::clock;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;
-use lab::{
-    Host, LAB_DIR, Lab, NodeConfig, Process, isolated, ms, never_within, secs, wait_for, wait_until,
-};
+use lab::{Host, LAB_DIR, Lab, NodeConfig, Process, ms, never_within, secs, wait_for, wait_until};
 use nix::cmsg_space;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{
@@ -112,110 +110,103 @@ impl Manager {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_single_node_notifies_its_manager_until_it_hangs() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut manager = Manager::listen("n1");
-        let limit = ms(1200);
-        let keeper = manager.start(&host, &NodeConfig::single(&host), Some(limit));
-        let daemon = wait_for("the keeper has a child", secs(10), || {
-            children(keeper.pid()).first().copied()
-        });
-        manager.wait_for("READY=1", secs(10));
-        manager.wait_for("STATUS=10.99.0.100 is on n1", secs(10));
-        let fed = manager.count("WATCHDOG=1");
-        wait_until("the watchdog is fed again and again", secs(20), || {
-            manager.count("WATCHDOG=1") >= fed + 10
-        });
-        let times: Vec<_> =
-            manager.heard.iter().filter(|h| h.line == "WATCHDOG=1").map(|h| h.at).collect();
-        let mut gaps: Vec<Duration> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        gaps.sort();
-        assert!(
-            gaps[gaps.len() / 2] < limit / 2,
-            "the usual time between two is less than half of the watchdog's: {gaps:?}"
-        );
-
-        let signal = |signal| kill(Pid::from_raw(daemon), signal).expect("the daemon runs");
-        signal(Signal::SIGSTOP);
-        wait_until("its hold ends", secs(10), || !host.has(lab::net::VIP4));
-        manager.read_new();
-        never_within("a daemon that hangs is alive to its manager", limit * 2, || {
-            manager.read_new().pop()
-        });
-        signal(Signal::SIGCONT);
-        let fed = manager.count("WATCHDOG=1");
-        wait_until("it is alive again", secs(10), || manager.count("WATCHDOG=1") > fed);
-
-        keeper.signal(Signal::SIGTERM);
-        assert!(keeper.wait_exit(secs(15)).success());
-        manager.wait_for("STOPPING=1", secs(1));
-        assert_eq!(
-            (manager.count("READY=1"), manager.count("STOPPING=1")),
-            (1, 1),
-            "{:?}",
-            manager.heard
-        );
-        let strangers: Vec<_> = manager.heard.iter().filter(|h| h.pid != daemon).collect();
-        assert!(strangers.is_empty(), "all comes from the daemon: {strangers:?}");
-        let statuses = manager.statuses();
-        assert!(statuses.windows(2).all(|pair| pair[0] != pair[1]), "changes only: {statuses:?}");
+    let host = Lab::new().host("n1");
+    let mut manager = Manager::listen("n1");
+    let limit = ms(1200);
+    let keeper = manager.start(&host, &NodeConfig::single(&host), Some(limit));
+    let daemon =
+        wait_for("the keeper has a child", secs(10), || children(keeper.pid()).first().copied());
+    manager.wait_for("READY=1", secs(10));
+    manager.wait_for("STATUS=10.99.0.100 is on n1", secs(10));
+    let fed = manager.count("WATCHDOG=1");
+    wait_until("the watchdog is fed again and again", secs(20), || {
+        manager.count("WATCHDOG=1") >= fed + 10
     });
+    let times: Vec<_> =
+        manager.heard.iter().filter(|h| h.line == "WATCHDOG=1").map(|h| h.at).collect();
+    let mut gaps: Vec<Duration> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    gaps.sort();
+    assert!(
+        gaps[gaps.len() / 2] < limit / 2,
+        "the usual time between two is less than half of the watchdog's: {gaps:?}"
+    );
+
+    let signal = |signal| kill(Pid::from_raw(daemon), signal).expect("the daemon runs");
+    signal(Signal::SIGSTOP);
+    wait_until("its hold ends", secs(10), || !host.has(lab::net::VIP4));
+    manager.read_new();
+    never_within("a daemon that hangs is alive to its manager", limit * 2, || {
+        manager.read_new().pop()
+    });
+    signal(Signal::SIGCONT);
+    let fed = manager.count("WATCHDOG=1");
+    wait_until("it is alive again", secs(10), || manager.count("WATCHDOG=1") > fed);
+
+    keeper.signal(Signal::SIGTERM);
+    assert!(keeper.wait_exit(secs(15)).success());
+    manager.wait_for("STOPPING=1", secs(1));
+    assert_eq!(
+        (manager.count("READY=1"), manager.count("STOPPING=1")),
+        (1, 1),
+        "{:?}",
+        manager.heard
+    );
+    let strangers: Vec<_> = manager.heard.iter().filter(|h| h.pid != daemon).collect();
+    assert!(strangers.is_empty(), "all comes from the daemon: {strangers:?}");
+    let statuses = manager.statuses();
+    assert!(statuses.windows(2).all(|pair| pair[0] != pair[1]), "changes only: {statuses:?}");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_watchdog_of_another_process_is_not_fed() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut manager = Manager::listen("n1");
-        let file = write_config("n1", &NodeConfig::single(&host).yaml());
-        let mut command = kube_vip();
-        command.args(["start", "-d", "-c"]).arg(file).env("NOTIFY_SOCKET", &manager.path);
-        let keeper =
-            host.spawn("n1", command.env("WATCHDOG_USEC", "400000").env("WATCHDOG_PID", "1"));
-        manager.wait_for("READY=1", secs(10));
-        never_within("fed", secs(1), || {
-            manager.read_new().into_iter().find(|h| h.line == "WATCHDOG=1")
-        });
-        keeper.signal(Signal::SIGTERM);
-        assert!(keeper.wait_exit(secs(15)).success());
+    let host = Lab::new().host("n1");
+    let mut manager = Manager::listen("n1");
+    let file = write_config("n1", &NodeConfig::single(&host).yaml());
+    let mut command = kube_vip();
+    command.args(["start", "-d", "-c"]).arg(file).env("NOTIFY_SOCKET", &manager.path);
+    let keeper = host.spawn("n1", command.env("WATCHDOG_USEC", "400000").env("WATCHDOG_PID", "1"));
+    manager.wait_for("READY=1", secs(10));
+    never_within("fed", secs(1), || {
+        manager.read_new().into_iter().find(|h| h.line == "WATCHDOG=1")
     });
+    keeper.signal(Signal::SIGTERM);
+    assert!(keeper.wait_exit(secs(15)).success());
 }
 
 #[test]
+#[needs(Namespaces)]
 fn each_node_of_a_cluster_reports_the_holder() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
-        let mut managers: Vec<Manager> =
-            ["n1", "n2", "n3"].iter().map(|name| Manager::listen(name)).collect();
-        let start = |managers: &[Manager], i: usize| {
-            let config = NodeConfig { ..NodeConfig::member(&hosts[i], &hosts, false) };
-            managers[i].start(&hosts[i], &config, Some(secs(10)))
-        };
-        // Its peers are down. The boot continues anyway, but not immediately.
-        let begun = clock::now();
-        let first = start(&managers, 0);
-        let waiting = "STATUS=10.99.0.100: this node has no quorum, so it doesn't know the holder. 1 of 3 nodes is available, but 2 are needed. n2 and n3 don't answer";
-        managers[0].wait_for(waiting, secs(30));
-        managers[0].wait_for("READY=1", secs(30));
-        assert!(clock::now() - begun > secs(14), "{:?}", managers[0].heard);
+    let lab = Lab::new();
+    let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
+    let mut managers: Vec<Manager> =
+        ["n1", "n2", "n3"].iter().map(|name| Manager::listen(name)).collect();
+    let start = |managers: &[Manager], i: usize| {
+        let config = NodeConfig { ..NodeConfig::member(&hosts[i], &hosts, false) };
+        managers[i].start(&hosts[i], &config, Some(secs(10)))
+    };
+    // Its peers are down. The boot continues anyway, but not immediately.
+    let begun = clock::now();
+    let first = start(&managers, 0);
+    let waiting = "STATUS=10.99.0.100: this node has no quorum, so it doesn't know the holder. 1 of 3 nodes is available, but 2 are needed. n2 and n3 don't answer";
+    managers[0].wait_for(waiting, secs(30));
+    managers[0].wait_for("READY=1", secs(30));
+    assert!(clock::now() - begun > secs(14), "{:?}", managers[0].heard);
 
-        let all = [first, start(&managers, 1), start(&managers, 2)];
-        let vip = lab::net::VIP4;
-        let holder =
-            wait_for("one of them holds", secs(30), || (0..3).find(|&i| hosts[i].has(vip)));
-        let on = |i: usize| format!("STATUS={vip} is on n{}", i + 1);
-        for manager in &mut managers {
-            manager.wait_for(&on(holder), secs(30));
-            manager.wait_for("READY=1", secs(10));
-        }
-        all[holder].signal(Signal::SIGTERM);
-        assert!(all[holder].wait_exit(secs(15)).success());
-        managers[holder].wait_for("STOPPING=1", secs(1));
-        let next = wait_for("another holds", secs(30), || {
-            (0..3).find(|&i| i != holder && hosts[i].has(vip))
-        });
-        managers[next].wait_for(&on(next), secs(30));
-    });
+    let all = [first, start(&managers, 1), start(&managers, 2)];
+    let vip = lab::net::VIP4;
+    let holder = wait_for("one of them holds", secs(30), || (0..3).find(|&i| hosts[i].has(vip)));
+    let on = |i: usize| format!("STATUS={vip} is on n{}", i + 1);
+    for manager in &mut managers {
+        manager.wait_for(&on(holder), secs(30));
+        manager.wait_for("READY=1", secs(10));
+    }
+    all[holder].signal(Signal::SIGTERM);
+    assert!(all[holder].wait_exit(secs(15)).success());
+    managers[holder].wait_for("STOPPING=1", secs(1));
+    let next =
+        wait_for("another holds", secs(30), || (0..3).find(|&i| i != holder && hosts[i].has(vip)));
+    managers[next].wait_for(&on(next), secs(30));
 }

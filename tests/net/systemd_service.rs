@@ -6,7 +6,7 @@
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::{children, proc_status};
-use lab::{Host, Lab, NodeConfig, Process, isolated, secs, wait_for, wait_until};
+use lab::{Host, Lab, NodeConfig, Process, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -32,9 +32,7 @@ fn values(key: &str) -> Vec<String> {
 
 fn analyze(words: &[&str], unit: &Path) -> Output {
     let output = Command::new("systemd-analyze").args(words).arg(unit).output();
-    output.unwrap_or_else(|e| {
-        panic!("can't start systemd-analyze: {e}; install it: apt-get install systemd")
-    })
+    output.expect("systemd-analyze can be started")
 }
 
 /// Writes a copy of the unit that refers to the program of this build.
@@ -49,6 +47,7 @@ fn unit_for_this_build(name: &str) -> PathBuf {
 }
 
 #[test]
+#[needs(Program("systemd-analyze"))]
 fn systemd_understands_every_line() {
     let unit = unit_for_this_build("verify");
     let out = analyze(&["verify", "--man=no"], &unit);
@@ -60,6 +59,7 @@ fn systemd_understands_every_line() {
 /// The threshold is in tenths. What remains is the host's network with two capabilities, packet
 /// sockets, and capset, which drops the capabilities.
 #[test]
+#[needs(Program("systemd-analyze"))]
 fn the_security_exposure_does_not_grow() {
     let unit = unit_for_this_build("security");
     let out = analyze(&["security", "--offline=true", "--no-pager", "--threshold=22"], &unit);
@@ -124,69 +124,67 @@ fn signal_both(keeper: &Process, signal: Signal) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn three_nodes_work_with_only_the_units_privileges() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
-        let files: Vec<PathBuf> = hosts
-            .iter()
-            .map(|host| {
-                let mut config = NodeConfig::member(host, &hosts, false);
-                config.balancer("low", 80, false, &["10.99.0.1:9".into()]);
-                write_config(&config.id, &config.yaml())
-            })
-            .collect();
-        let nodes: Vec<Process> =
-            hosts.iter().zip(&files).map(|(host, file)| start(host, file)).collect();
-        let holder = |not: usize| (0..3).find(|&i| i != not && hosts[i].has(VIP4));
-        let first = wait_for("one holds", secs(30), || holder(3));
-        let daemon = children(nodes[first].pid())[0];
-        for (pid, capabilities) in
-            [(nodes[first].pid(), "0000000000003400"), (daemon, "0000000000000400")]
-        {
-            assert_eq!(
-                proc_status(pid, "CapPrm"),
-                capabilities,
-                "NET_ADMIN, NET_RAW and NET_BIND_SERVICE; the last alone"
-            );
-            assert_eq!(proc_status(pid, "CapAmb"), "0000000000000000");
-        }
-        let log = nodes[first].output();
-        assert!(!log.contains("at its deadline (Operation not permitted"), "{log}");
+    let lab = Lab::new();
+    let hosts: Vec<Host> = ["n1", "n2", "n3"].iter().map(|name| lab.host(name)).collect();
+    let files: Vec<PathBuf> = hosts
+        .iter()
+        .map(|host| {
+            let mut config = NodeConfig::member(host, &hosts, false);
+            config.balancer("low", 80, false, &["10.99.0.1:9".into()]);
+            write_config(&config.id, &config.yaml())
+        })
+        .collect();
+    let nodes: Vec<Process> =
+        hosts.iter().zip(&files).map(|(host, file)| start(host, file)).collect();
+    let holder = |not: usize| (0..3).find(|&i| i != not && hosts[i].has(VIP4));
+    let first = wait_for("one holds", secs(30), || holder(3));
+    let daemon = children(nodes[first].pid())[0];
+    for (pid, capabilities) in
+        [(nodes[first].pid(), "0000000000003400"), (daemon, "0000000000000400")]
+    {
+        assert_eq!(
+            proc_status(pid, "CapPrm"),
+            capabilities,
+            "NET_ADMIN, NET_RAW and NET_BIND_SERVICE; the last alone"
+        );
+        assert_eq!(proc_status(pid, "CapAmb"), "0000000000000000");
+    }
+    let log = nodes[first].output();
+    assert!(!log.contains("at its deadline (Operation not permitted"), "{log}");
 
-        signal_both(&nodes[first], Signal::SIGTERM);
-        assert!(nodes[first].wait_exit(secs(15)).success());
-        assert!(!hosts[first].has(VIP4), "ended in order, with the VIP");
-        run(&hosts[first], "ExecStopPost", &files[first]);
-        let second = wait_for("another holds", secs(30), || holder(first));
+    signal_both(&nodes[first], Signal::SIGTERM);
+    assert!(nodes[first].wait_exit(secs(15)).success());
+    assert!(!hosts[first].has(VIP4), "ended in order, with the VIP");
+    run(&hosts[first], "ExecStopPost", &files[first]);
+    let second = wait_for("another holds", secs(30), || holder(first));
 
-        // All its processes are dead, but the kernel still has the VIP. ExecStopPost= handles
-        // that.
-        signal_both(&nodes[second], Signal::SIGSTOP);
-        let pids = children(nodes[second].pid());
-        nodes[second].signal(Signal::SIGKILL);
-        pids.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("it runs"));
-        nodes[second].wait_exit(secs(5));
-        run(&hosts[second], "ExecStopPost", &files[second]);
-        assert!(!hosts[second].has(VIP4), "swept");
-    });
+    // All its processes are dead, but the kernel still has the VIP. ExecStopPost= handles
+    // that.
+    signal_both(&nodes[second], Signal::SIGSTOP);
+    let pids = children(nodes[second].pid());
+    nodes[second].signal(Signal::SIGKILL);
+    pids.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("it runs"));
+    nodes[second].wait_exit(secs(5));
+    run(&hosts[second], "ExecStopPost", &files[second]);
+    assert!(!hosts[second].has(VIP4), "swept");
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_missing_capability_is_named() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let file = write_config("n1", &NodeConfig::single(&host).yaml());
-        let mut poorer = Command::new("setpriv");
-        let granted = command("ExecStart", &file);
-        let words = granted
-            .get_args()
-            .map(|w| w.to_string_lossy().replace("+net_admin,", "").replace("+net_admin", ""));
-        poorer.args(words).env("STATE_DIRECTORY", "/var/lib/kube-vip");
-        let out = host.run(&poorer);
-        let told = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert_eq!(out.status.code(), Some(77), "{told}");
-        assert!(told.contains("CAP_NET_ADMIN"), "{told}");
-        wait_until("nothing was added", secs(1), || !host.has(VIP4));
-    });
+    let host = Lab::new().host("n1");
+    let file = write_config("n1", &NodeConfig::single(&host).yaml());
+    let mut poorer = Command::new("setpriv");
+    let granted = command("ExecStart", &file);
+    let words = granted
+        .get_args()
+        .map(|w| w.to_string_lossy().replace("+net_admin,", "").replace("+net_admin", ""));
+    poorer.args(words).env("STATE_DIRECTORY", "/var/lib/kube-vip");
+    let out = host.run(&poorer);
+    let told = String::from_utf8_lossy(&out.stderr).into_owned();
+    assert_eq!(out.status.code(), Some(77), "{told}");
+    assert!(told.contains("CAP_NET_ADMIN"), "{told}");
+    wait_until("nothing was added", secs(1), || !host.has(VIP4));
 }

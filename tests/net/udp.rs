@@ -1,9 +1,9 @@
 //! UDP through an address that moves: real DNS servers, and sessions that identify clients by the
 //! content of their packets.
 
-use crate::vip_health_checks::{answering_node, dnsmasq, is_missing};
+use crate::net::vip_health_checks::{answering_node, dnsmasq};
 use lab::net::VIP4;
-use lab::{Cluster, Host, Lab, Process, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, Process, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -23,43 +23,38 @@ fn cluster(lab: &Lab, port: u16, servers: &[Host], more: &str) -> Cluster {
 }
 
 #[test]
-#[ignore = "needs dnsmasq"]
+#[needs(Namespaces, Program("dnsmasq"))]
 fn dns_servers_share_an_address_and_one_of_them_can_die() {
-    isolated(|| {
-        if is_missing() {
-            return;
-        }
-        let lab = Lab::new();
-        let hosts = ["dns1", "dns2"].map(|name| lab.host(name));
-        let servers: Vec<Process> = hosts.iter().map(dnsmasq).collect();
-        let cluster = cluster(&lab, 53, &hosts, "healthCheck: {dns: server.lan}");
-        let holder = cluster.wait_settled();
-        let both = BTreeSet::from(hosts.each_ref().map(Host::ip4));
-        let seen = |n: usize| -> BTreeSet<Option<Ipv4Addr>> {
-            (0..n).map(|_| answering_node(&cluster)).collect()
-        };
-        wait_until("both answer", secs(30), || seen(8) == both.iter().copied().map(Some).collect());
+    let lab = Lab::new();
+    let hosts = ["dns1", "dns2"].map(|name| lab.host(name));
+    let servers: Vec<Process> = hosts.iter().map(dnsmasq).collect();
+    let cluster = cluster(&lab, 53, &hosts, "healthCheck: {dns: server.lan}");
+    let holder = cluster.wait_settled();
+    let both = BTreeSet::from(hosts.each_ref().map(Host::ip4));
+    let seen = |n: usize| -> BTreeSet<Option<Ipv4Addr>> {
+        (0..n).map(|_| answering_node(&cluster)).collect()
+    };
+    wait_until("both answer", secs(30), || seen(8) == both.iter().copied().map(Some).collect());
 
-        servers[0].signal(Signal::SIGKILL);
-        wait_until("it has ended", secs(10), || servers[0].exited().is_some());
-        assert_eq!(
-            seen(50),
-            BTreeSet::from([Some(hosts[1].ip4())]),
-            "each question has an answer at once"
-        );
+    servers[0].signal(Signal::SIGKILL);
+    wait_until("it has ended", secs(10), || servers[0].exited().is_some());
+    assert_eq!(
+        seen(50),
+        BTreeSet::from([Some(hosts[1].ip4())]),
+        "each question has an answer at once"
+    );
 
-        let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
-        assert!(moved, "{said}{errors}");
-        let other = cluster.wait_holder_other_than(holder);
-        wait_until("the next holder answers", secs(10), || {
-            answering_node(&cluster) == Some(hosts[1].ip4())
-        });
-        let balancer = cluster.nodes[other].wait_status().machine.balancers.remove(0);
-        assert!(
-            balancer.open == 0 && balancer.accepted > 0,
-            "each question was over with its answer: {balancer:?}"
-        );
+    let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
+    assert!(moved, "{said}{errors}");
+    let other = cluster.wait_holder_other_than(holder);
+    wait_until("the next holder answers", secs(10), || {
+        answering_node(&cluster) == Some(hosts[1].ip4())
     });
+    let balancer = cluster.nodes[other].wait_status().machine.balancers.remove(0);
+    assert!(
+        balancer.open == 0 && balancer.accepted > 0,
+        "each question was over with its answer: {balancer:?}"
+    );
 }
 
 /// Like WireGuard and QUIC, this server identifies clients by what they send and not by their
@@ -122,31 +117,29 @@ impl Client {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn sessions_survive_a_move_of_their_address() {
-    isolated(|| {
-        let lab = Lab::new();
-        let hosts = ["s1", "s2", "s3"].map(|name| lab.host(name));
-        hosts.iter().for_each(session_server);
-        let cluster = cluster(&lab, PORT, &hosts, "balance: sourceHash");
-        let mut holder = cluster.wait_settled();
-        let mut clients: Vec<Client> =
-            (1..=12).map(|id| Client::new(&cluster.client, id)).collect();
+    let lab = Lab::new();
+    let hosts = ["s1", "s2", "s3"].map(|name| lab.host(name));
+    hosts.iter().for_each(session_server);
+    let cluster = cluster(&lab, PORT, &hosts, "balance: sourceHash");
+    let mut holder = cluster.wait_settled();
+    let mut clients: Vec<Client> = (1..=12).map(|id| Client::new(&cluster.client, id)).collect();
+    clients.iter_mut().for_each(Client::greet);
+    let used = cluster.nodes[holder].wait_status().machine.balancers[0]
+        .backends
+        .iter()
+        .filter(|backend| backend.open > 0)
+        .count();
+    assert!(used > 1, "they are spread");
+    for _ in 0..3 {
+        let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
+        assert!(moved, "{said}{errors}");
+        let longest = clients.iter_mut().map(Client::ask).max();
+        println!("the longest wait of a client over the move: {longest:?}");
+        holder = cluster.wait_holder_other_than(holder);
         clients.iter_mut().for_each(Client::greet);
-        let used = cluster.nodes[holder].wait_status().machine.balancers[0]
-            .backends
-            .iter()
-            .filter(|backend| backend.open > 0)
-            .count();
-        assert!(used > 1, "they are spread");
-        for _ in 0..3 {
-            let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
-            assert!(moved, "{said}{errors}");
-            let longest = clients.iter_mut().map(Client::ask).max();
-            println!("the longest wait of a client over the move: {longest:?}");
-            holder = cluster.wait_holder_other_than(holder);
-            clients.iter_mut().for_each(Client::greet);
-        }
-        cluster.nodes[holder].signal(Signal::SIGKILL);
-        clients.iter_mut().for_each(Client::greet);
-    });
+    }
+    cluster.nodes[holder].signal(Signal::SIGKILL);
+    clients.iter_mut().for_each(Client::greet);
 }

@@ -1,47 +1,49 @@
-//! A cluster in which some nodes run an earlier build, as during an upgrade. `.ci/run upgrade` builds
-//! that one, and names it in `$KUBE_VIP_EARLIER_BIN`.
+//! A cluster in which some nodes run an earlier build, as during an upgrade. This needs that build, so it
+//! is no test: `.ci/run upgrade` makes one, and runs `cargo test --test system -- --upgrade-from PROGRAM`.
 
 use super::secrets::keygen;
 use lab::net::VIP4;
 use lab::node::{binary, write_config};
 use lab::{
-    ArpWatch, Backend, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, isolated_for, secs,
-    wait_until,
+    ArpWatch, Backend, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, Users,
+    isolated_program, secs, wait_until,
 };
 use nix::sys::signal::Signal;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
+use std::process::ExitCode;
 use std::time::Duration;
 
 /// A move that nobody has announced takes longer: the others wait for the lease of [`STEADY`].
 const LONGEST_GAP: Duration = Duration::from_secs(1);
 
-#[test]
-#[ignore = "needs KUBE_VIP_EARLIER_BIN"]
-fn timed_nodes_are_upgraded_and_rolled_back_one_after_the_other() {
-    let earlier = std::env::var_os("KUBE_VIP_EARLIER_BIN").expect("run `.ci/run upgrade`");
-    isolated_for(secs(300), || {
-        let lab = Lab::new();
-        let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
-        let cluster = start_cluster(&lab, &backend, &earlier);
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        let client = Prober::tcp(&cluster.client, SocketAddr::from((VIP4, 80)));
-        client.wait_answer(secs(10));
-        for program in [&binary(), &earlier] {
-            for index in 0..cluster.nodes.len() {
-                replace_program(&cluster, index, program);
-                work_together(&cluster, index);
-                client.wait_answer(secs(10));
-            }
+pub fn main(earlier: &str) -> ExitCode {
+    isolated_program(Users::usual(), secs(600), || upgrade_and_roll_back(earlier.into()));
+    println!("the nodes were upgraded and rolled back one after the other");
+    ExitCode::SUCCESS
+}
+
+fn upgrade_and_roll_back(earlier: OsString) {
+    let lab = Lab::new();
+    let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
+    let cluster = start_cluster(&lab, &backend, &earlier);
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    let client = Prober::tcp(&cluster.client, SocketAddr::from((VIP4, 80)));
+    client.wait_answer(secs(10));
+    for program in [&binary(), &earlier] {
+        for index in 0..cluster.nodes.len() {
+            replace_program(&cluster, index, program);
+            work_together(&cluster, index);
+            client.wait_answer(secs(10));
         }
-        let gap = client.longest_outage();
-        println!("{} connections, longest gap {gap:?}", client.probes().len());
-        assert!(gap < LONGEST_GAP, "no answer for {gap:?}:\n{}", watch.story());
-        for program in [&binary(), &earlier] {
-            replace_all_at_once(&cluster, program);
-        }
-        watch.assert_one_holder();
-    });
+    }
+    let gap = client.longest_outage();
+    println!("{} connections, longest gap {gap:?}", client.probes().len());
+    assert!(gap < LONGEST_GAP, "no answer for {gap:?}:\n{}", watch.story());
+    for program in [&binary(), &earlier] {
+        replace_all_at_once(&cluster, program);
+    }
+    watch.assert_one_holder();
 }
 
 /// Starts three nodes with a secret.

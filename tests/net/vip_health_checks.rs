@@ -2,8 +2,8 @@
 
 use lab::net::VIP4;
 use lab::{
-    ArpWatch, Backend, Cluster, Dns, Host, Kind, Lab, Node, NodeConfig, Process, isolated,
-    never_within, secs, skip, wait_for, wait_until,
+    ArpWatch, Backend, Cluster, Dns, Host, Kind, Lab, Node, NodeConfig, Process, never_within,
+    secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -21,14 +21,6 @@ pub fn dnsmasq(host: &Host) -> Process {
     let mut command = Command::new("dnsmasq");
     command.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", &own]);
     host.spawn(&format!("dns-{}", host.name()), &command)
-}
-
-pub fn is_missing() -> bool {
-    let missing = Command::new("dnsmasq").arg("--version").output().is_err();
-    if missing {
-        skip("there is no dnsmasq; apt-get install dnsmasq-base");
-    }
-    missing
 }
 
 /// Returns the address of the node that answers a client of the VIP.
@@ -69,135 +61,115 @@ fn wait_answer_of(cluster: &Cluster, node: usize) {
 }
 
 #[test]
-#[ignore = "needs dnsmasq"]
+#[needs(Namespaces, Program("dnsmasq"))]
 fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
-    isolated(|| {
-        if is_missing() {
-            return;
-        }
-        let (cluster, mut servers) = start_pair("{dns: server.lan}", "");
-        let watch = ArpWatch::start(&cluster.client, VIP4);
-        let first = cluster.wait_settled();
-        let other = 1 - first;
-        wait_answer_of(&cluster, first);
+    let (cluster, mut servers) = start_pair("{dns: server.lan}", "");
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    let first = cluster.wait_settled();
+    let other = 1 - first;
+    wait_answer_of(&cluster, first);
 
-        let begun = std::time::Instant::now();
-        servers[first] = None;
-        wait_answer_of(&cluster, other);
-        println!("killed: clients have an answer again after {:?}", begun.elapsed());
-        assert!(
-            cluster.nodes[first].log().contains(
-                "the health check fails on this node: dns: no answer: Connection refused"
-            )
-        );
+    let begun = std::time::Instant::now();
+    servers[first] = None;
+    wait_answer_of(&cluster, other);
+    println!("killed: clients have an answer again after {:?}", begun.elapsed());
+    assert!(
+        cluster.nodes[first]
+            .log()
+            .contains("the health check fails on this node: dns: no answer: Connection refused")
+    );
 
-        // The service fails there too. No other node is better, and the status says so.
-        servers[other].take().expect("it runs").signal(Signal::SIGKILL);
-        let why = wait_for("the holder knows", MOVE, || problem(&cluster, other));
-        assert_eq!(why, "dns: no answer: Connection refused");
-        never_within("it moves to a node that is no better", secs(2), || {
-            (cluster.holders() != [other]).then_some(())
-        });
-        let (_, table, _) = cluster.nodes[other].run_command(&["status"]);
-        let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.contains("CLIENTS GET NO ANSWER: it fails on "), "{table}");
-
-        // A service that hangs is no better. The first one that answers gets the VIP.
-        servers[other] = Some(dnsmasq(&cluster.nodes[other].host));
-        wait_until("it works again", MOVE, || problem(&cluster, other).is_none());
-        servers[first] = Some(dnsmasq(&cluster.nodes[first].host));
-        wait_until("so does the other", MOVE, || problem(&cluster, first).is_none());
-        assert_eq!(cluster.wait_settled(), other, "it stays where it is");
-        let begun = std::time::Instant::now();
-        servers[other].as_ref().expect("it runs").signal(Signal::SIGSTOP);
-        wait_answer_of(&cluster, first);
-        println!("hangs: clients have an answer again after {:?}", begun.elapsed());
-        watch.assert_one_holder();
+    // The service fails there too. No other node is better, and the status says so.
+    servers[other].take().expect("it runs").signal(Signal::SIGKILL);
+    let why = wait_for("the holder knows", MOVE, || problem(&cluster, other));
+    assert_eq!(why, "dns: no answer: Connection refused");
+    never_within("it moves to a node that is no better", secs(2), || {
+        (cluster.holders() != [other]).then_some(())
     });
+    let (_, table, _) = cluster.nodes[other].run_command(&["status"]);
+    let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains("CLIENTS GET NO ANSWER: it fails on "), "{table}");
+
+    // A service that hangs is no better. The first one that answers gets the VIP.
+    servers[other] = Some(dnsmasq(&cluster.nodes[other].host));
+    wait_until("it works again", MOVE, || problem(&cluster, other).is_none());
+    servers[first] = Some(dnsmasq(&cluster.nodes[first].host));
+    wait_until("so does the other", MOVE, || problem(&cluster, first).is_none());
+    assert_eq!(cluster.wait_settled(), other, "it stays where it is");
+    let begun = std::time::Instant::now();
+    servers[other].as_ref().expect("it runs").signal(Signal::SIGSTOP);
+    wait_answer_of(&cluster, first);
+    println!("hangs: clients have an answer again after {:?}", begun.elapsed());
+    watch.assert_one_holder();
 }
 
 /// All DNS servers forward to the same upstream servers, and those are slow or unreachable for a
 /// while.
 #[test]
+#[needs(Namespaces)]
 fn an_address_stays_while_all_dns_servers_are_slow() {
-    isolated(|| {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.extra.push("healthCheck: {dns: server.lan, localhost: true}".into());
-        });
-        let servers: Vec<Dns> =
-            cluster.nodes.iter().map(|node| Dns::start(&node.host, &[node.host.ip4()])).collect();
-        wait_until("all are known to work", MOVE, || {
-            (0..3).all(|i| problem(&cluster, i).is_none())
-        });
-        let first = cluster.wait_settled();
-        std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
-        let failures =
-            || cluster.nodes[first].log().matches("health check fails on this node").count();
-        let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
-        for slow in [3000, 9000] {
-            // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
-            let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
-            std::thread::sleep(Duration::from_millis(slow));
-            drop(looked_up);
-            never_within("it moves", secs(4), || (cluster.holders() != [first]).then_some(()));
-            assert_eq!(cluster.nodes[first].wait_status().vips[0].gains, gains, "it has stayed");
-            assert_eq!(failures() > before, slow > 3000, "one slow answer is no failure");
-        }
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.push("healthCheck: {dns: server.lan, localhost: true}".into());
     });
+    let servers: Vec<Dns> =
+        cluster.nodes.iter().map(|node| Dns::start(&node.host, &[node.host.ip4()])).collect();
+    wait_until("all are known to work", MOVE, || (0..3).all(|i| problem(&cluster, i).is_none()));
+    let first = cluster.wait_settled();
+    std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
+    let failures = || cluster.nodes[first].log().matches("health check fails on this node").count();
+    let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
+    for slow in [3000, 9000] {
+        // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
+        let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
+        std::thread::sleep(Duration::from_millis(slow));
+        drop(looked_up);
+        never_within("it moves", secs(4), || (cluster.holders() != [first]).then_some(()));
+        assert_eq!(cluster.nodes[first].wait_status().vips[0].gains, gains, "it has stayed");
+        assert_eq!(failures() > before, slow > 3000, "one slow answer is no failure");
+    }
 }
 
 #[test]
-#[ignore = "needs dnsmasq"]
+#[needs(Namespaces, Program("dnsmasq"))]
 fn a_strict_address_needs_a_working_service() {
-    isolated(|| {
-        if is_missing() {
-            return;
-        }
-        let (cluster, mut servers) = start_pair("{dns: server.lan, tcp: 53, strict: true}", "");
-        servers.fill_with(|| None);
-        wait_until("nobody has it", MOVE, || cluster.holders().is_empty());
-        servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
-        wait_answer_of(&cluster, 0);
-    });
+    let (cluster, mut servers) = start_pair("{dns: server.lan, tcp: 53, strict: true}", "");
+    servers.fill_with(|| None);
+    wait_until("nobody has it", MOVE, || cluster.holders().is_empty());
+    servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
+    wait_answer_of(&cluster, 0);
 }
 
 /// It doesn't move back immediately, because each move disturbs clients.
 #[test]
-#[ignore = "needs dnsmasq"]
+#[needs(Namespaces, Program("dnsmasq"))]
 fn a_preferred_node_gets_its_address_back_once_its_service_has_worked_for_a_while() {
-    isolated(|| {
-        if is_missing() {
-            return;
-        }
-        let (cluster, mut servers) = start_pair("{dns: server.lan, interval: 100ms}", "prefer: n1");
-        wait_answer_of(&cluster, 0);
-        servers[0] = None;
-        wait_answer_of(&cluster, 1);
-        let begun = std::time::Instant::now();
-        servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
-        wait_answer_of(&cluster, 0);
-        assert!(begun.elapsed() >= secs(10), "{:?}", begun.elapsed());
-    });
+    let (cluster, mut servers) = start_pair("{dns: server.lan, interval: 100ms}", "prefer: n1");
+    wait_answer_of(&cluster, 0);
+    servers[0] = None;
+    wait_answer_of(&cluster, 1);
+    let begun = std::time::Instant::now();
+    servers[0] = Some(dnsmasq(&cluster.nodes[0].host));
+    wait_answer_of(&cluster, 0);
+    assert!(begun.elapsed() >= secs(10), "{:?}", begun.elapsed());
 }
 
 /// The command runs without privileges and inherits none of the daemon's file descriptors.
 #[test]
+#[needs(Namespaces)]
 fn a_check_command_runs_without_privileges() {
-    isolated(|| {
-        let host = Lab::new().host("n1");
-        let mut config = NodeConfig::single(&host);
-        config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
-        let node = Node::start(&host, &config);
-        let checked = |why: &String| why != "command: not checked yet";
-        let why = wait_for("it has ended", MOVE, || {
-            node.wait_status().vips[0].service_problem.clone().filter(checked)
-        });
-        let inherited =
-            // inherited from the process that started the test
-            host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");
-        assert_eq!(why, format!("command: exit status: 3: {inherited} CapEff: 0000000000000000"));
-        wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
+    let node = Node::start(&host, &config);
+    let checked = |why: &String| why != "command: not checked yet";
+    let why = wait_for("it has ended", MOVE, || {
+        node.wait_status().vips[0].service_problem.clone().filter(checked)
     });
+    let inherited =
+        // inherited from the process that started the test
+        host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(why, format!("command: exit status: 3: {inherited} CapEff: 0000000000000000"));
+    wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
 }
 
 fn exit_code(node: &Node) -> i32 {
@@ -214,76 +186,71 @@ fn follow_with(lines: &[&str]) -> Cluster {
 }
 
 fn listen(node: &Node, ip: Ipv4Addr) -> TcpListener {
-    node.host.sh("sysctl -qw net.ipv4.ip_nonlocal_bind=1");
+    node.host.sh("echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind");
     node.host.enter(|| TcpListener::bind((ip, 80)).expect("a free port"))
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_service_may_listen_only_on_the_shared_address() {
-    isolated(|| {
-        let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 200ms}"]);
-        let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
-        let first = cluster.wait_settled();
-        wait_until("all is well", MOVE, || exit_code(&cluster.nodes[first]) == 0);
-        let first = cluster.wait_settled();
-        services.remove(first);
-        let second = cluster.wait_holder_other_than(first);
-        let line = format!("{VIP4}: failover from n{} to n{} (unhealthy)", first + 1, second + 1);
-        cluster.nodes.iter().for_each(|node| _ = node.wait_for_log(&line, MOVE));
-        assert_ne!(exit_code(&cluster.nodes[second]), 0);
-    });
+    let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 200ms}"]);
+    let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
+    let first = cluster.wait_settled();
+    wait_until("all is well", MOVE, || exit_code(&cluster.nodes[first]) == 0);
+    let first = cluster.wait_settled();
+    services.remove(first);
+    let second = cluster.wait_holder_other_than(first);
+    let line = format!("{VIP4}: failover from n{} to n{} (unhealthy)", first + 1, second + 1);
+    cluster.nodes.iter().for_each(|node| _ = node.wait_for_log(&line, MOVE));
+    assert_ne!(exit_code(&cluster.nodes[second]), 0);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn an_address_does_not_circle_among_services_that_ignore_it() {
-    isolated(|| {
-        let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 100ms}", "prefer: n1"]);
-        let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
-        let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("VIP"));
-        wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
-        let last = cluster.wait_settled();
-        never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
-    });
+    let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 100ms}", "prefer: n1"]);
+    let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
+    let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("VIP"));
+    wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
+    let last = cluster.wait_settled();
+    never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn with_strict_a_failing_standby_is_normal() {
-    isolated(|| {
-        let cluster = follow_with(&["healthCheck: {tcp: 80, localhost: true, strict: true}"]);
-        let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
-        assert_eq!(cluster.wait_settled(), 1);
-        wait_until("all is well", MOVE, || cluster.nodes.iter().all(|it| exit_code(it) == 0));
-    });
+    let cluster = follow_with(&["healthCheck: {tcp: 80, localhost: true, strict: true}"]);
+    let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
+    assert_eq!(cluster.wait_settled(), 1);
+    wait_until("all is well", MOVE, || cluster.nodes.iter().all(|it| exit_code(it) == 0));
 }
 
 #[test]
+#[needs(Namespaces)]
 fn prefer_counts_again_after_a_handover() {
-    isolated(|| {
-        let cluster = follow_with(&["prefer: [n1, n2]"]);
-        wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
-        let (_, text, _) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
-        assert!(text.contains("kube-vip cordon n1"), "{text}");
-        never_within("it returns at once", secs(3), || (cluster.holders() != [2]).then_some(()));
-        assert_eq!(cluster.wait_holder_other_than(2), 0);
-    });
+    let cluster = follow_with(&["prefer: [n1, n2]"]);
+    wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
+    let (_, text, _) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+    assert!(text.contains("kube-vip cordon n1"), "{text}");
+    never_within("it returns at once", secs(3), || (cluster.holders() != [2]).then_some(()));
+    assert_eq!(cluster.wait_holder_other_than(2), 0);
 }
 
 #[test]
+#[needs(Namespaces)]
 fn an_address_moves_to_a_node_that_reaches_a_backend_and_stays_if_none_does() {
-    isolated(|| {
-        let lab = Lab::new();
-        let server = lab.host("server");
-        let backend = Backend::start(&server, 90, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.extra.push(format!(
-                "loadBalancers: [{{listen: 'vip:80', healthCheck: {{tcp: true, interval: 200ms}}, backends: ['{}']}}]",
-                backend.address()
-            ));
-        });
-        let first = cluster.wait_settled();
-        server.sh(&format!("ip route add blackhole {}", cluster.nodes[first].host.ip4()));
-        let second = cluster.wait_holder_other_than(first);
-        backend.kill(&server);
-        never_within("it moves", secs(14), || (cluster.holders() != [second]).then_some(()));
+    let lab = Lab::new();
+    let server = lab.host("server");
+    let backend = Backend::start(&server, 90, Kind::Name);
+    let cluster = Cluster::start_with(&lab, 3, false, |config| {
+        config.extra.push(format!(
+            "loadBalancers: [{{listen: 'vip:80', healthCheck: {{tcp: true, interval: 200ms}}, backends: ['{}']}}]",
+            backend.address()
+        ));
     });
+    let first = cluster.wait_settled();
+    server.sh(&format!("ip route add blackhole {}", cluster.nodes[first].host.ip4()));
+    let second = cluster.wait_holder_other_than(first);
+    backend.kill(&server);
+    never_within("it moves", secs(14), || (cluster.holders() != [second]).then_some(()));
 }

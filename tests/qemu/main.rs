@@ -32,7 +32,7 @@ fn main() {
         eprintln!("{why}");
         std::process::exit(64);
     });
-    lab::isolated_program(STEP_TIMEOUT * 6, || {
+    lab::isolated_program(lab::Users::usual(), STEP_TIMEOUT * 6, || {
         // As process 1 of its namespace: all other processes in there end with it.
         let result = catch_unwind(AssertUnwindSafe(|| story::run(&options)));
         std::process::exit(result.unwrap_or(1));

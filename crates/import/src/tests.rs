@@ -324,7 +324,8 @@ pub(crate) fn import_random(name: &str, sample: &str) {
     let nodes = machine(1, &[2], "state MASTER").replace("10.0.0.100", "10.0.0.200");
     // Tells which program the file belongs to.
     let start = sample.lines().nth(1).expect("a second line");
-    let rounds = std::env::var("ROUNDS").map_or(200, |rounds| rounds.parse().expect("a number"));
+    let rounds = std::env::var("ROUNDS")
+        .map_or(searches::size(50, 200), |rounds| rounds.parse().expect("a number"));
     let mut random = fastrand::Rng::with_seed(rounds);
     let mut next = |end: usize| random.usize(..end.max(1));
     let parts: Vec<&str> = sample.split_inclusive([' ', '\n']).collect();

@@ -1,5 +1,6 @@
 //! For nodes of a Kubernetes cluster: a Lease decides which node holds the VIPs, and Services
 //! of type LoadBalancer get addresses.
+#![cfg(feature = "enabled")] // see Cargo.toml
 #![warn(unreachable_pub)]
 
 pub mod api; // a client of the API server

@@ -25,7 +25,7 @@ mod weather;
 
 use contest::{Contestant, Kind, Setting};
 use fault::Fault;
-use lab::{isolated_program_with_users, ms, secs};
+use lab::{isolated_program, ms, secs};
 use options::Options;
 use plan::{ENDLESS_ENOUGH, Plan};
 use scene::Scene;
@@ -47,7 +47,9 @@ fn main() {
         std::process::exit(64);
     });
     let limit = secs(7200);
-    isolated_program_with_users(limit, || std::process::exit(measure(&options)));
+    isolated_program(lab::Users::of_machine_if_root(), limit, || {
+        std::process::exit(measure(&options))
+    });
 }
 
 /// Runs the requested measurements and returns the exit code.

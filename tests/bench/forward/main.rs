@@ -47,7 +47,7 @@ fn main() {
         eprintln!("{why}");
         std::process::exit(64);
     });
-    isolated_program(secs(7200), || std::process::exit(run(&options)));
+    isolated_program(lab::Users::usual(), secs(7200), || std::process::exit(run(&options)));
 }
 
 /// Runs the requested measurements. Returns 1 if a program failed in any of them.

@@ -22,7 +22,7 @@ fn main() {
 
 /// Calls `measure` with a settled cluster and the index of its holder.
 fn with_cluster(lease: &str, measure: impl FnOnce(&Cluster, usize)) {
-    lab::isolated_program(secs(600), || {
+    lab::isolated_program(lab::Users::usual(), secs(600), || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             lease.clone_into(&mut config.lease);
             config.balancer("web", 80, true, &["10.99.0.1:8080".to_owned()]);

@@ -1,7 +1,7 @@
 //! A real browser on a host: headless Chromium, controlled through ChromeDriver (W3C WebDriver over
 //! plain HTTP).
 
-use super::{Host, LAB_DIR, Process, secs, skip, wait_until};
+use super::{Host, LAB_DIR, Process, secs, wait_until};
 use serde_json::{Value, json};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -58,14 +58,8 @@ fn answer(stream: &mut impl BufRead) -> io::Result<(String, String)> {
 }
 
 impl Browser {
-    /// Returns `None` and marks the test as skipped if Chromium isn't installed on this machine.
-    pub fn start(host: &Host) -> Option<Browser> {
-        let there =
-            |name: &str| Command::new(name).arg("--version").stdout(Stdio::null()).status().is_ok();
-        if !there("chromedriver") || !there("chromium") {
-            skip("there is no browser; as root: apt-get install chromium chromium-driver");
-            return None;
-        }
+    /// The test needs the programs `chromium` and `chromedriver`.
+    pub fn start(host: &Host) -> Browser {
         let mut driver = Command::new("chromedriver");
         // everything it leaves behind disappears with the test
         driver.arg(format!("--port={DRIVER}")).env("HOME", LAB_DIR).env("TMPDIR", LAB_DIR);
@@ -81,7 +75,7 @@ impl Browser {
             &json!({"capabilities": {"alwaysMatch": wanted}}),
         );
         browser.session = format!("/session/{}", made["sessionId"].as_str().expect("a session"));
-        Some(browser)
+        browser
     }
 
     /// Sends a WebDriver command and returns the `value` of the response.

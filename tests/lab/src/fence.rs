@@ -12,7 +12,8 @@ pub fn lifetime(host: &Host, address: IpAddr) -> Duration {
     secs(seconds.and_then(|n| n.parse().ok()).unwrap_or(0))
 }
 
-/// Returns true if this process can't talk to nf_tables.
-pub fn refuses_netfilter() -> bool {
-    Netlink::open(Protocol::NetlinkNetFilter, 0).is_err_and(|e| e as i32 == libc::EPROTONOSUPPORT)
+/// Returns true if this process can talk to nf_tables. QEMU's user mode has no such sockets.
+pub fn has_nf_tables() -> bool {
+    let socket = Netlink::open(Protocol::NetlinkNetFilter, 0);
+    !socket.is_err_and(|errno| errno as i32 == libc::EPROTONOSUPPORT)
 }

@@ -8,7 +8,7 @@
 
 use super::net::VIP4;
 use super::node::{use_program_with_kubernetes, write_config};
-use super::{Host, LAB_DIR, Lab, Node, NodeConfig, Process, secs, sh, skip, wait_until};
+use super::{Host, LAB_DIR, Lab, Node, NodeConfig, Process, secs, sh, wait_until};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
@@ -16,8 +16,6 @@ use std::process::Command;
 /// Where a Pod finds its service account. In the test's private `/run`.
 const ACCOUNT_DIR: &str = "/run/secrets/kubernetes.io/serviceaccount";
 pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs/kubernetes");
-const PROGRAMS: [&str; 7] =
-    ["kubeadm", "kube-apiserver", "kube-proxy", "kubectl", "etcd", "nft", "curl"];
 
 pub struct Kubernetes {
     pub hosts: Vec<Host>,
@@ -37,17 +35,8 @@ pub fn environment() -> Vec<(&'static str, &'static str)> {
 }
 
 impl Kubernetes {
-    /// Starts a control plane on `count` hosts: n1, n2, … Returns `None` and marks the test as
-    /// skipped if this machine lacks the programs.
-    pub fn start(lab: &Lab, count: usize) -> Option<Kubernetes> {
-        if let Some(missing) =
-            PROGRAMS.iter().find(|name| Command::new(name).arg("--version").output().is_err())
-        {
-            skip(&format!(
-                "there is no {missing} on PATH; `scripts/test` gets it by micromamba where that is installed"
-            ));
-            return None;
-        }
+    /// Starts a control plane on `count` hosts: n1, n2, … The test needs [`crate::Need::Kubernetes`].
+    pub fn start(lab: &Lab, count: usize) -> Kubernetes {
         use_program_with_kubernetes();
         let hosts: Vec<Host> = (1..=count).map(|n| lab.host(&format!("n{n}"))).collect();
         let database = lab.host("etcd");
@@ -79,7 +68,7 @@ impl Kubernetes {
         for n in 0..count {
             cluster.register(n, "node-role.kubernetes.io/control-plane: \"\"");
         }
-        Some(cluster)
+        cluster
     }
 
     /// Adds a worker.

@@ -1,7 +1,9 @@
 //! The bridge and its hosts. Each host is a network namespace with one interface, `eth0`.
 
 use super::{Process, sh, wait_until};
+use nix::ifaddrs::getifaddrs;
 use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::SockaddrStorage;
 use std::cell::Cell;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,13 +33,16 @@ struct HostData {
 }
 
 impl Lab {
-    /// Creates the bridge. Call once per test, inside `isolated`.
+    /// Creates the bridge. Call once per test, inside its namespaces.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Lab {
         // No snooping, because a real unmanaged switch floods multicast too. No IPv6 on the bridge
         // itself, because it is a switch and not a host.
-        sh("ip link set lo up; ip link add br0 type bridge stp_state 0 forward_delay 0 mcast_snooping 0
-            echo 1 > /proc/sys/net/ipv6/conf/br0/disable_ipv6; ip link set br0 up; mkdir -p /run/netns");
+        run_ip(
+            "link set lo up
+                link add br0 type bridge stp_state 0 forward_delay 0 mcast_snooping 0",
+        );
+        sh("echo 1 > /proc/sys/net/ipv6/conf/br0/disable_ipv6; exec ip link set br0 up");
         Lab { hosts: Cell::new(0) }
     }
 
@@ -89,23 +94,29 @@ impl Host {
     /// Creates its namespace and connects it to the bridge: at first, and after [`Self::power_off`].
     pub fn power_on(&self) {
         let (name, number) = (self.name(), self.inner.number);
-        // Set accept_dad before eth0 arrives, so that addresses are usable immediately, even
-        // link-local ones.
-        sh(&format!(
-            "ip netns add {name}
-             ip netns exec {name} sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'
-             ip -n {name} link set lo up
-             ip link add p{number} type veth peer name eth0 netns {name} address 02:99:00:00:00:{number:02x}
-             ip link set p{number} master br0 up
-             ip -n {name} addr add {}/24 dev eth0
-             ip -n {name} addr add {}/64 dev eth0 nodad
-             ip -n {name} link set eth0 up",
-            self.ip4(),
-            self.ip6()
+        sh(&format!("exec ip netns add {name}"));
+
+        // Set before eth0 arrives, so that addresses are usable immediately, even link-local ones.
+        let setting = "/proc/sys/net/ipv6/conf/default/accept_dad";
+        self.enter(|| std::fs::write(setting, "0")).expect("the host has IPv6");
+
+        let mac = mac_text(self.mac());
+        run_ip(&format!(
+            "link add p{number} type veth peer name eth0 netns {name} address {mac}
+             link set p{number} master br0 up"
         ));
-        wait_until(&format!("eth0 of {name} is up"), Duration::from_secs(10), || {
-            self.sh("ip -o link show eth0; ip -6 -o addr show dev eth0 scope link")
-                .contains("state UP")
+        self.enter(|| {
+            run_ip(&format!(
+                "link set lo up
+                 addr add {}/24 dev eth0
+                 addr add {}/64 dev eth0 nodad
+                 link set eth0 up",
+                self.ip4(),
+                self.ip6()
+            ));
+            wait_until(&format!("eth0 of {name} is up"), Duration::from_secs(10), || {
+                run_ip("link show eth0").contains("state UP")
+            });
         });
     }
 
@@ -189,7 +200,20 @@ impl Host {
 
     /// Returns true if the kernel has `ip` on eth0. This doesn't rely on any daemon.
     pub fn has(&self, ip: impl Into<IpAddr>) -> bool {
-        !self.show(ip).is_empty()
+        let ip = ip.into();
+        let is_wanted = |address: SockaddrStorage| match ip {
+            IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|found| found.ip() == ip),
+            IpAddr::V6(ip) => address.as_sockaddr_in6().is_some_and(|found| found.ip() == ip),
+        };
+
+        self.enter(|| {
+            let mut entries = getifaddrs().expect("the kernel lists its addresses");
+            entries.any(|entry| {
+                // The name of an IPv4 address is its label, such as `eth0:1`.
+                let interface = entry.interface_name.split(':').next();
+                interface == Some("eth0") && entry.address.is_some_and(is_wanted)
+            })
+        })
     }
 
     /// Returns what the kernel shows about `ip` on eth0 (lifetimes, flags, protocol), or an empty
@@ -244,6 +268,12 @@ impl Host {
     pub fn unblock_frames(&self) {
         sh(&format!("tc qdisc del dev p{} clsact 2>/dev/null || true", self.inner.number));
     }
+}
+
+/// Runs a command of ip(8) for each line, in the network namespace of the calling thread. One process
+/// for all is much faster than one for each.
+fn run_ip(lines: &str) -> String {
+    sh(&format!("exec ip -batch - <<END\n{lines}\nEND"))
 }
 
 /// Formats a MAC address as ip(8) does.

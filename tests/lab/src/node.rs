@@ -1,8 +1,10 @@
 //! `kube-vip` running on a host: its configuration, its two processes, and its status.
 
 use super::net::{VIP4, VIP6};
-use super::process::{alive, children};
+use super::process::{alive, built_program, children};
 use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, sh, wait_for, wait_until};
+use kube_vip_control::protocol::{OutputFormat, StatusQuery};
+use kube_vip_control::socket::query_status;
 use kube_vip_status::{NodeStatus, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -12,13 +14,14 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Raft port of every node.
 pub const RAFT_PORT: u16 = 10000;
 
-/// The secret that nodes have by default. Each isolated test gets this file.
+/// The secret that nodes have by default. Each test in namespaces gets this file.
 pub const SECRET_FILE: &str = "/run/lab-secret";
 
 /// The lease in tests, which is the default one.
@@ -138,26 +141,28 @@ impl NodeConfig {
     }
 }
 
+static BUILT_BINARY: OnceLock<&str> = OnceLock::new();
 static NEEDS_KUBERNETES: AtomicBool = AtomicBool::new(false);
 
-/// Makes this test use the program with support for Kubernetes. Only for an isolated test, which is
-/// alone in its process.
+/// Makes this test use the program with support for Kubernetes. Each test is alone in its process.
 pub fn use_program_with_kubernetes() {
     NEEDS_KUBERNETES.store(true, Ordering::Relaxed);
 }
 
-/// Returns the program to test: the one that `scripts/test` names in `$KUBE_VIP_BIN` or
-/// `$KUBE_VIP_KUBERNETES_BIN`, or else the one that Cargo built with this test.
+/// Names the program that Cargo has built with this test: `env!("CARGO_BIN_EXE_kube-vip")`.
+pub fn set_built_binary(path: &'static str) {
+    BUILT_BINARY.set(path).expect("it is set only once");
+}
+
+/// Returns the program to test: the one in `$KUBE_VIP_BIN` or `$KUBE_VIP_KUBERNETES_BIN`, or else the
+/// one of [`set_built_binary`].
 pub fn binary() -> OsString {
     let variable = match NEEDS_KUBERNETES.load(Ordering::Relaxed) {
         true => "KUBE_VIP_KUBERNETES_BIN",
         false => "KUBE_VIP_BIN",
     };
-    std::env::var_os(variable).unwrap_or_else(|| {
-        let test = std::env::current_exe().expect("the test binary has a path");
-        let profile = test.ancestors().nth(2).expect("tests are in target/PROFILE/deps");
-        profile.join("kube-vip").into()
-    })
+    let built = || BUILT_BINARY.get().map(OsString::from);
+    std::env::var_os(variable).or_else(built).unwrap_or_else(|| panic!("${variable} is not set"))
 }
 
 /// Returns a command that runs [`binary`].
@@ -166,7 +171,7 @@ pub fn kube_vip() -> Command {
 }
 
 fn command_for(program: &OsStr) -> Command {
-    let mut command = Command::new(program);
+    let mut command = built_program(program);
     command.envs(kubernetes::environment());
     command
 }
@@ -241,7 +246,26 @@ impl Node {
 
     /// Returns the exit code and the output of `kube-vip status`.
     pub fn status_text(&self) -> (i32, String) {
-        let out = self.host.run(self.kube_vip().args(["status", "-c"]).arg(&self.file));
+        self.query_status(OutputFormat::Table)
+    }
+
+    /// Tests poll the status, and starting the program each time would take most of their processor
+    /// time. So this sends the program's request itself, if the node has its usual socket.
+    fn query_status(&self, format: OutputFormat) -> (i32, String) {
+        let socket = PathBuf::from(format!("/run/kube-vip/{}.sock", self.id()));
+        if socket.exists() && *self.program.borrow() == binary() {
+            return match query_status(&socket, StatusQuery::Everything, format) {
+                Ok((text, exit_code)) => (exit_code.into(), text),
+                Err(_) => (-1, String::new()),
+            };
+        }
+
+        let mut command = self.kube_vip();
+        command.args(["status", "-c"]).arg(&self.file);
+        if format == OutputFormat::Json {
+            command.arg("--json");
+        }
+        let out = self.host.run(&command);
         (out.status.code().unwrap_or(-1), String::from_utf8_lossy(&out.stdout).into_owned())
     }
 
@@ -363,12 +387,10 @@ impl Node {
         (out.status.success() || has_shown, text(&out.stdout), text(&out.stderr))
     }
 
-    /// Returns the output of `kube-vip status --json`, or `None` if the node doesn't respond.
+    /// Returns what `kube-vip status --json` prints, or `None` if the node doesn't respond.
     pub fn status(&self) -> Option<NodeStatus> {
-        let out = self.host.run(self.kube_vip().args(["status", "--json", "-c"]).arg(&self.file));
-        (!out.stdout.is_empty()).then(|| {
-            serde_json::from_slice(&out.stdout).expect("status --json prints the snapshot")
-        })
+        let (_exit_code, json) = self.query_status(OutputFormat::Json);
+        (!json.is_empty()).then(|| serde_json::from_str(&json).expect("the node's status as JSON"))
     }
 
     /// Like [`Self::status`], but waits until the node responds.
@@ -491,6 +513,11 @@ impl Cluster {
 
     /// Returns the index of the holder if the cluster is stable (see [`Self::wait_settled`]).
     pub fn settled(&self) -> Option<usize> {
+        // The kernels are much cheaper to ask than the nodes.
+        if self.holders().len() != 1 {
+            return None;
+        }
+
         let running: Vec<&Node> = self.nodes.iter().filter(|node| !node.ended()).collect();
         let views: Vec<NodeStatus> =
             running.iter().map(|node| node.status()).collect::<Option<_>>()?;

@@ -188,6 +188,11 @@ impl ArpWatch {
     }
 }
 
+/// Where an Ethernet frame has the IP address of an ARP packet's sender (RFC 826).
+const ARP_SENDER_OFFSET: u32 = 28;
+/// Where it has the target address of a neighbour advertisement (RFC 4861 section 4.4).
+const NDP_TARGET_OFFSET: u32 = 62;
+
 /// Sends the requests as ARP probes (RFC 5227: sender IP 0), with the request's number as the
 /// sender MAC. A late reply can therefore still be matched to its request, and hosts don't add us
 /// to their neighbour tables.
@@ -198,8 +203,17 @@ fn watch_arp(
     stop: &AtomicBool,
     ready: &dyn Fn(),
 ) {
+    // Otherwise each observer would wake up for the questions and answers of all others.
     let socket = PacketSocket::open();
+    match vip {
+        IpAddr::V4(vip) => socket.only_receive(ARP_SENDER_OFFSET, vip.octets()),
+        IpAddr::V6(vip) => {
+            let [.., a, b, c, d] = vip.octets();
+            socket.only_receive(NDP_TARGET_OFFSET + 12, [a, b, c, d]);
+        }
+    }
     ready();
+
     let mut next = Instant::now();
     let mut buffer = [0u8; 2048];
     while !stop.load(Ordering::Relaxed) {

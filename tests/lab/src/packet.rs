@@ -8,6 +8,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
 };
 use nix::sys::time::TimeSpec;
+use socket2::{SockFilter, SockRef};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -36,6 +37,20 @@ impl PacketSocket {
         let eth0 = eth0.expect("this host has eth0");
         bind(fd.as_raw_fd(), &eth0).expect("a packet socket can be bound to eth0");
         PacketSocket { fd, mac: eth0.addr().expect("eth0 has a MAC") }
+    }
+
+    /// Lets the kernel drop all frames that don't have these bytes at this offset.
+    pub fn only_receive(&self, offset: u32, bytes: [u8; 4]) {
+        use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
+
+        // Classic BPF; see the kernel's Documentation/networking/filter.rst.
+        let program = [
+            SockFilter::new((BPF_LD | BPF_W | BPF_ABS) as u16, 0, 0, offset),
+            SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, 1, u32::from_be_bytes(bytes)),
+            SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, u32::MAX),
+            SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, 0),
+        ];
+        SockRef::from(&self.fd).attach_filter(&program).expect("the filter is valid");
     }
 
     /// Sends one frame. It is lost if the queue is full or the link is down, as on a real network.

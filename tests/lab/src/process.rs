@@ -1,10 +1,11 @@
 //! Processes started by a test. Each is killed by its id when dropped. Its output goes to a file
 //! that is printed if the test fails.
 
-use super::{LAB_DIR, skip, wait_for};
+use super::{LAB_DIR, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -89,19 +90,46 @@ impl Drop for Process {
     }
 }
 
-/// Finds an installed program. Returns `None` and marks the test as skipped if it isn't installed.
-pub fn find_program(name: &str, packages: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    // on Debian these aren't in an ordinary user's PATH
-    let sbin = ["/usr/sbin", "/usr/local/sbin"].map(PathBuf::from);
-    let found = std::env::split_paths(&path)
-        .chain(sbin)
-        .map(|dir| dir.join(name))
-        .find(|file| file.is_file());
-    if found.is_none() {
-        skip(&format!("{name} is not installed; apt-get install {packages}"));
-    }
-    found
+/// Names the emulator, if the kernel can't start the programs of this build by itself. See cross/emulate.
+pub(crate) const EMULATOR_VARIABLE: &str = "KUBE_VIP_EMULATOR";
+
+/// Returns a command that starts a program of this build, which may be for another architecture.
+pub fn built_program(program: impl AsRef<OsStr>) -> Command {
+    let Some(emulator) = std::env::var_os(EMULATOR_VARIABLE) else {
+        return Command::new(program);
+    };
+
+    let mut command = Command::new(emulator);
+    command.arg(program);
+    command
+}
+
+/// Returns a command that starts this test binary again.
+pub fn this_program() -> Command {
+    built_program(std::env::current_exe().expect("the test binary has a path"))
+}
+
+/// Returns `$PATH` with the directories that an ordinary user's lacks on Debian.
+pub(crate) fn path_with_sbin() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+    path
+}
+
+/// Finds an installed program.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = path_with_sbin();
+    std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
+}
+
+/// Ends this process if it still runs after `limit`, and prints the lab's logs.
+pub(crate) fn exit_after(limit: Duration) {
+    std::thread::spawn(move || {
+        std::thread::sleep(limit);
+        eprintln!("\nstill not done after {limit:?}: ending this test");
+        print_logs();
+        std::process::exit(102);
+    });
 }
 
 /// Returns true if this process exists and isn't a zombie.
@@ -143,6 +171,11 @@ pub fn emulated(pid: i32) -> bool {
     exe.file_name().is_some_and(|name| name.to_string_lossy().starts_with("qemu-"))
 }
 
+/// Returns true if this test is [`emulated`].
+pub fn is_emulated() -> bool {
+    emulated(std::process::id() as i32)
+}
+
 /// Returns the number of threads of a process, without the emulator's own thread.
 #[track_caller]
 pub fn threads(pid: i32) -> u32 {
@@ -151,12 +184,11 @@ pub fn threads(pid: i32) -> u32 {
 }
 
 /// Panics if the resident memory of a process has grown by more than `bound` KiB since it was
-/// `before`. Skipped under an emulator.
+/// `before`.
 #[track_caller]
 pub fn assert_growth_below(bound: u64, pid: i32, before: u64, what: &str) {
-    if emulated(pid) {
-        return skip("memory (all else is tested): what is resident is the emulator's");
-    }
+    // The emulator keeps the code that it has translated.
+    let bound = if emulated(pid) { bound + (32 << 10) } else { bound };
     let grown = rss_kib(pid).saturating_sub(before);
     println!("{what}: grew by {grown} KiB");
     assert!(grown < bound, "{what}: grew by {grown} KiB, bound {bound}");

@@ -2,7 +2,7 @@
 
 use super::plan::node_of;
 use super::site::{Site, VIPS};
-use crate::judge::{Check, Finding};
+use crate::nemesis::judge::{Check, Finding};
 use lab::{secs, sh};
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use super::plan::{
     DEFAULT_LEASE, Episode, Event, Fallback, HOLDER, Life, Onset, ROUTER, Split, SplitKind, Twist,
     node_of,
 };
-use crate::rng::Rng;
+use crate::nemesis::rng::Rng;
 use lab::{ms, secs};
 
 struct Author {

@@ -1,6 +1,6 @@
 //! Judges what must never happen in a life, by the answers that the observer has got. Pure.
 
-use crate::judge::{self, Check, Finding, Period};
+use crate::nemesis::judge::{self, Check, Finding, Period};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -100,7 +100,7 @@ mod tests {
             answered_by: names.split_whitespace().map(str::to_owned).collect(),
         };
         let questions: Vec<Question> = answers.iter().zip(0..).map(question).collect();
-        let findings = record.judge(crate::setup::v4(100), &questions);
+        let findings = record.judge(crate::nemesis::setup::v4(100), &questions);
         findings.iter().map(|finding| finding.check).collect()
     }
 

@@ -5,10 +5,10 @@
 
 use super::plan::{Fallback, HOLDER, ROUTER, Split, SplitKind, node_of};
 use super::record::Question;
-use crate::judge::{self, Check, Finding, Holders};
-use crate::machine::Machine;
-use crate::setup::{ROUTERS, SERVICE_PORTS, v4, v6};
-use crate::world::call;
+use crate::nemesis::judge::{self, Check, Finding, Holders};
+use crate::nemesis::machine::Machine;
+use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS, v4, v6};
+use crate::nemesis::world::call;
 use lab::{ArpWatch, Host, LAB_DIR, Lab, ms, patient, sh};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

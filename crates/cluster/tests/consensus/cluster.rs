@@ -1,6 +1,6 @@
 //! Members that elect a leader, write, restart, and lose contact or their disks.
 
-use crate::world::{ADDRESS, World, hand_over, id, ids};
+use crate::consensus::world::{ADDRESS, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::ClusterCommand;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Damaged frames. None may crash openraft or prevent the members from agreeing afterwards.
 //! openraft's debug assertions are enabled here.
 
-use crate::world::{ADDRESS, Forge, World, hand_over, id, ids};
+use crate::consensus::world::{ADDRESS, Forge, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::types::{
     AppendEntriesRequest, AppendError, LeaderId, LogId, Membership, NodeId, RaftRequest,
     SnapshotMeta, StoredMembership, Vote, VoteResponse,

@@ -1,7 +1,7 @@
 //! Configurations, member lists and disks that change at a bad moment: what the members solve
 //! themselves, and what needs `kube-vip node recover`.
 
-use crate::world::{World, hand_over, id, ids};
+use crate::consensus::world::{World, hand_over, id, ids};
 use kube_vip_cluster::consensus::RemovalEvidence;
 use kube_vip_sys::runtime;
 use std::time::Duration;

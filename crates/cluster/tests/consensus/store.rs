@@ -1,6 +1,6 @@
 //! The state directory: openraft's own test suite, crashes, damaged files, and disks that fail.
 
-use crate::world::{ADDRESS, Temp, World, hand_over, id, ids};
+use crate::consensus::world::{ADDRESS, Temp, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::runtime::SmolRuntime;
 use kube_vip_cluster::consensus::store::{RaftStore, SavedRaftState};
 use kube_vip_cluster::consensus::types::{LeaderId, LogEntry, LogId, TypeConfig, Vote};
@@ -158,67 +158,61 @@ fn limit_files(size: &str) {
 }
 
 #[test]
+#[needs(Namespaces)]
 fn a_node_with_a_failing_disk_does_not_vote_until_it_works() {
-    lab::isolated(|| {
-        let mut world = World::new();
-        world.start("abc", "abc");
-        let (leader, _) = world.until_leader();
-        let order = |to| hand_over(ADDRESS, to);
-        world.write(&leader, order("a")).unwrap();
-        limit_files("0");
-        assert!(world.write(&leader, order("b")).is_err());
-        world.until("nobody can write", |w| {
-            ids("abc").iter().any(|id| !w.agree(id.as_str()).raft_status().is_disk_ok)
-        });
-        assert_eq!(
-            world.handed_to(&leader).as_deref(),
-            Some("a"),
-            "what was agreed on stays known"
-        );
-        limit_files("unlimited");
-        world.until("all can write again", |w| {
-            ids("abc").iter().all(|id| w.agree(id.as_str()).raft_status().is_disk_ok)
-        });
-        world.until("somebody leads", |w| w.leader().is_some());
-        let (leader, _) = world.until_leader();
-        world.run(Duration::from_secs(10));
-        world.write(&leader, order("c")).unwrap();
+    let mut world = World::new();
+    world.start("abc", "abc");
+    let (leader, _) = world.until_leader();
+    let order = |to| hand_over(ADDRESS, to);
+    world.write(&leader, order("a")).unwrap();
+    limit_files("0");
+    assert!(world.write(&leader, order("b")).is_err());
+    world.until("nobody can write", |w| {
+        ids("abc").iter().any(|id| !w.agree(id.as_str()).raft_status().is_disk_ok)
     });
+    assert_eq!(world.handed_to(&leader).as_deref(), Some("a"), "what was agreed on stays known");
+    limit_files("unlimited");
+    world.until("all can write again", |w| {
+        ids("abc").iter().all(|id| w.agree(id.as_str()).raft_status().is_disk_ok)
+    });
+    world.until("somebody leads", |w| w.leader().is_some());
+    let (leader, _) = world.until_leader();
+    world.run(Duration::from_secs(10));
+    world.write(&leader, order("c")).unwrap();
 }
 
 #[test]
+#[needs(Namespaces)]
 fn full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later() {
-    lab::isolated(|| {
-        let mut world = World::new();
-        let mount = world.dir.0.display().to_string();
-        let state = world.state_dir(&id("a"));
-        lab::sh(&format!(
-            "mount -t tmpfs -o size=64k none {mount}; cat /dev/zero > {mount}/fill || true"
-        ));
-        let refusal = || {
-            SmolRuntime::run(async {
-                let begun = match RaftStore::open(&state, &id("a")) {
-                    Ok(store) => store.save_all().await,
-                    Err(problem) => Err(problem),
-                };
-                begun.expect_err("it is refused").to_string()
-            })
-        };
-        assert!(refusal().contains("free some space"));
-        lab::sh(&format!("rm -r {mount}/*; mount --options-mode ignore -o remount,ro {mount}"));
-        assert!(refusal().contains("remount"));
-        lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
-        world.start("a", "a");
-        world.until("it has written its list", |w| w.members("a") == "a");
-        world.kill("a");
-        // A memory card that has become read-only: the node starts and knows what was agreed.
-        lab::sh(&format!("mount --options-mode ignore -o remount,ro {mount}"));
-        world.start("a", "a");
-        assert_eq!(world.members("a"), "a");
-        world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
-        lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
-        world.until_leader();
-        world.kill("a");
-        lab::sh(&format!("umount -l {mount}"));
-    });
+    let mut world = World::new();
+    let mount = world.dir.0.display().to_string();
+    let state = world.state_dir(&id("a"));
+    lab::sh(&format!(
+        "mount -t tmpfs -o size=64k none {mount}; cat /dev/zero > {mount}/fill || true"
+    ));
+    let refusal = || {
+        SmolRuntime::run(async {
+            let begun = match RaftStore::open(&state, &id("a")) {
+                Ok(store) => store.save_all().await,
+                Err(problem) => Err(problem),
+            };
+            begun.expect_err("it is refused").to_string()
+        })
+    };
+    assert!(refusal().contains("free some space"));
+    lab::sh(&format!("rm -r {mount}/*; mount --options-mode ignore -o remount,ro {mount}"));
+    assert!(refusal().contains("remount"));
+    lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
+    world.start("a", "a");
+    world.until("it has written its list", |w| w.members("a") == "a");
+    world.kill("a");
+    // A memory card that has become read-only: the node starts and knows what was agreed.
+    lab::sh(&format!("mount --options-mode ignore -o remount,ro {mount}"));
+    world.start("a", "a");
+    assert_eq!(world.members("a"), "a");
+    world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
+    lab::sh(&format!("mount --options-mode ignore -o remount,rw {mount}"));
+    world.until_leader();
+    world.kill("a");
+    lab::sh(&format!("umount -l {mount}"));
 }

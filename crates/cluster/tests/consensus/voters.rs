@@ -1,6 +1,6 @@
 //! Nodes that find each other: the leader chooses the voters, and the other nodes get the log.
 
-use crate::world::{ADDRESS, LOST_VOTER_TIMEOUT, World, hand_over, ids};
+use crate::consensus::world::{ADDRESS, LOST_VOTER_TIMEOUT, World, hand_over, ids};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Nodes with a secret, and attackers: some use a node's address, others sit between two nodes.
 
-use crate::recorder::{ack, greeting, id, note, plain_frame, spec};
-use crate::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};
-use crate::world::{Host, Port, World};
+use crate::peers::recorder::{ack, greeting, id, note, plain_frame, spec};
+use crate::peers::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};
+use crate::peers::world::{Host, Port, World};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest};
 use kube_vip_cluster::peers::frame::{FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{PeerStream, PeerTransport, Route};

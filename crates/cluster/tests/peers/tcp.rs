@@ -1,8 +1,11 @@
 //! Real sockets on loopback addresses. Each node has its own thread.
 
-use crate::recorder::{Recorder, ack, greeting, id, note, spec};
+use crate::peers::log_lines::{logged, record_log};
+use crate::peers::recorder::{Recorder, ack, greeting, id, note, spec};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusTransport};
-use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerNetworkSettings, PeerSockets, Route};
+use kube_vip_cluster::peers::{
+    PeerMessage, PeerNetwork, PeerNetworkSettings, PeerSockets, PeerTransport, Route,
+};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_holds::RunId;
 use kube_vip_sys::reactor;
@@ -10,11 +13,10 @@ use kube_vip_sys::runtime::{enter_env, real_env};
 use smol::LocalExecutor;
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc;
-use std::sync::{Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -138,35 +140,6 @@ fn read_all(mut stream: TcpStream) -> Vec<u8> {
     }
 }
 
-/// Everything logged by this process.
-static LINES: Mutex<Vec<String>> = Mutex::new(Vec::new());
-
-struct Lines;
-
-impl log::Log for Lines {
-    fn enabled(&self, _: &log::Metadata) -> bool {
-        true
-    }
-    fn log(&self, record: &log::Record) {
-        if record.level() <= log::Level::Info {
-            LINES.lock().expect("no panic").push(record.args().to_string());
-        }
-    }
-    fn flush(&self) {}
-}
-
-fn log_lines() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        log::set_logger(&Lines).expect("the only one");
-        log::set_max_level(log::LevelFilter::Debug);
-    });
-}
-
-fn logged(part: &str) -> usize {
-    LINES.lock().expect("no panic").iter().filter(|line| line.contains(part)).count()
-}
-
 #[test]
 fn messages_requests_and_notices_arrive() {
     let [a, b, c] = addresses();
@@ -238,35 +211,34 @@ fn idle_connections_of_strangers_do_not_block_peers() {
 }
 
 /// The kernel's queue of connections is short, and drops whatever comes while it is full.
+/// `virtual_time` tests when a node shuts strangers out. In its namespaces, this test has the
+/// capability that recent kernels ask for; see `packet::admit_only`.
 #[test]
-fn a_flood_of_strangers_does_not_reach_the_queue_of_connections() {
-    let [a, b, stranger] = addresses();
-    let members = [("a", a), ("b", b)];
-    let one = Node::start("a", &members);
-    let is_admitted = || {
+#[needs(Namespaces, NoEmulator)]
+fn strangers_that_are_shut_out_do_not_reach_the_queue_of_connections() {
+    lab::sh("ip link set lo up");
+    let [own, peer, stranger] = addresses();
+    let can_connect = |from: IpAddr, patience: Duration| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        socket.bind(&SocketAddr::new(stranger, 0).into()).expect("a loopback address");
-        let to = SocketAddr::new(a, 10000).into();
-        socket.connect_timeout(&to, Duration::from_millis(500)).is_ok()
+        socket.bind(&SocketAddr::new(from, 0).into()).expect("a loopback address");
+        socket.connect_timeout(&SocketAddr::new(own, 10000).into(), patience).is_ok()
     };
 
-    // With a pause for the node after each few, the queue is never full.
-    let shut_out = (0..5000).find(|count| {
-        if count % 50 == 0 {
-            dial(b, a).read_exact(&mut [0]).expect("a peer is greeted");
-        }
-        !is_admitted()
-    });
-    assert!(shut_out.is_some());
+    let test = async {
+        let sockets = PeerSockets::open((own, 10000).into()).expect("the address is free");
+        sockets.admit_only(&[peer]);
+        assert!(can_connect(peer, LONG));
+        assert!(!can_connect(stranger, Duration::from_millis(500)));
 
-    let other = Node::start("b", &members);
-    talk(("a", &one), ("b", &other));
-    dial(stranger, a).read_exact(&mut [0]).expect("after the flood, a stranger is greeted");
+        sockets.admit_all();
+        assert!(can_connect(stranger, LONG));
+    };
+    reactor::block_on(test).expect("epoll");
 }
 
 #[test]
 fn refused_connections_get_a_reason_that_is_logged_once() {
-    log_lines();
+    record_log();
     let [a, b, stranger] = addresses();
     let members = [("a", a), ("b", b)];
     let _one = Node::start("a", &members);
@@ -294,7 +266,7 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
 
 #[test]
 fn many_strangers_do_not_hide_the_errors_of_a_peer() {
-    log_lines();
+    record_log();
     let [a, b, ..] = addresses::<2>();
     let _one = Node::start("a", &[("a", a), ("b", b)]);
     let IpAddr::V4(own) = a else { panic!("it is one of 127.0.0.0/8") };
@@ -312,21 +284,6 @@ fn many_strangers_do_not_hide_the_errors_of_a_peer() {
     read_all(other_program);
     let line = format!("from {b} (the address of b): it is not kube-vip");
     lab::wait_until("the log names it", LONG, || logged(&line) == 1);
-}
-
-#[test]
-fn a_peer_with_ever_new_errors_is_logged_only_a_few_times() {
-    log_lines();
-    let [a, b] = addresses();
-    let peer = TcpListener::bind((b, 10000)).expect("a node address");
-    let _one = Node::start("a", &[("a", a), ("b", b)]);
-    for n in 0..12 {
-        let (mut stream, _) = peer.accept().expect("it calls again");
-        stream.write_all(&[0, 0xff, 0, n]).expect("sent");
-        read_all(stream);
-    }
-    let told = logged(&format!("can't connect to {b}:10000"));
-    assert!((1..=8).contains(&told), "{told}");
 }
 
 #[test]

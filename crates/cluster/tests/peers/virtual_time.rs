@@ -1,11 +1,13 @@
 //! Measures exactly how long things take and how much is sent, on a virtual clock.
 
-use crate::recorder::{Recorder, ack, id, note, spec};
-use crate::world::{Host, Port, Sent, World};
-use kube_vip_cluster::peers::{PeerNetwork, PeerNetworkSettings, PeerView, Route};
+use crate::peers::log_lines::{logged, record_log};
+use crate::peers::recorder::{Recorder, ack, id, note, spec};
+use crate::peers::world::{Host, Port, Sent, World};
+use kube_vip_cluster::peers::{PeerNetwork, PeerNetworkSettings, PeerTransport, PeerView, Route};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::RunId;
-use std::cell::RefCell;
+use kube_vip_sys::runtime::spawn;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -298,4 +300,56 @@ fn adding_and_removing_members_does_not_disturb_the_others() {
     world.run(&all, || a.problems() == 0 && c.problems() == 0);
     until_heard(&world, &a, &c, &all);
     assert!(!c.has_heard("a note 1") && !b.has_heard("a disconnected"));
+}
+
+#[test]
+fn a_peer_with_ever_new_errors_is_logged_only_a_few_times() {
+    record_log();
+    let world = Rc::new(World::default());
+    let address_of_b = MEMBERS[1].1;
+
+    // Each message of b announces a frame that is too long, by another number of bytes.
+    let forgeries = Rc::new(Cell::new(0u8));
+    let counter = forgeries.clone();
+    world.attacker.replace(Some(Box::new(move |from, _, bytes| {
+        if from != address_of_b {
+            return bytes;
+        }
+        counter.set(counter.get() + 1);
+        vec![0, 0xff, 0, counter.get()]
+    })));
+
+    let nodes = [0, 1].map(|me| Node::start(&world, me, 1));
+    world.run(&hosts(nodes.each_ref()), || forgeries.get() >= 100);
+    let lines = logged(&format!("can't connect to {address_of_b}:10000"));
+    assert!((1..=8).contains(&lines), "{lines} lines in the log");
+}
+
+#[test]
+fn a_flood_of_strangers_shuts_out_strangers_for_a_while_but_no_peer() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[]);
+    let caller = world.host();
+    let [a, b, c] = hosts(nodes.each_ref());
+    let can_connect = |from: IpAddr| {
+        let port = Port::stolen(&world, from);
+        let outcome = Rc::new(Cell::new(None));
+        let place = outcome.clone();
+        caller.inside(|| {
+            spawn(async move {
+                let result = port.connect((MEMBERS[0].1, 10000).into()).await;
+                place.set(Some(result.is_ok()));
+            })
+        });
+        world.run(&[a, b, c, &caller], || outcome.get().is_some());
+        outcome.get() == Some(true)
+    };
+
+    let stranger = IpAddr::from([10, 0, 0, 99]);
+    let admitted = (0..5000).take_while(|_| can_connect(stranger)).count();
+    assert!((256..5000).contains(&admitted), "{admitted} strangers were admitted");
+    assert!(can_connect(MEMBERS[1].1), "a peer is shut out");
+
+    world.run_for(&[a, b, c], Duration::from_secs(3));
+    assert!(can_connect(stranger), "strangers are still shut out after the flood");
 }

@@ -22,6 +22,8 @@ pub struct World {
     sleepers: RefCell<Vec<(Instant, Sender<()>)>>,
     listeners: RefCell<BTreeMap<IpAddr, Sender<(ConnectionEnd, IpAddr)>>>,
     datagram_sockets: RefCell<BTreeMap<IpAddr, Sender<Datagram>>>,
+    /// The only addresses that may connect to a node, while it admits no others.
+    admitted: RefCell<BTreeMap<IpAddr, Vec<IpAddr>>>,
     /// Pairs of addresses that can't reach each other.
     pub cut: RefCell<Vec<[IpAddr; 2]>>,
     pub writes: RefCell<Vec<Sent>>,
@@ -173,6 +175,10 @@ impl PeerTransport for Port {
         while world.is_cut(from, to) {
             sleep(Duration::from_secs(1)).await; // until TCP retransmits the SYN
         }
+        if world.admitted.borrow().get(&to).is_some_and(|senders| !senders.contains(&from)) {
+            return Err(ErrorKind::TimedOut.into());
+        }
+
         let ((out, theirs), (back, into)) = (unbounded(), unbounded());
         let connection = world.connections.get() + 1;
         world.connections.set(connection);
@@ -195,6 +201,14 @@ impl PeerTransport for Port {
 
     async fn accept(&self) -> io::Result<(ConnectionEnd, IpAddr)> {
         self.callers.recv().await.map_err(io::Error::other)
+    }
+
+    fn admit_only(&self, senders: &[IpAddr]) {
+        self.world.admitted.borrow_mut().insert(self.address, senders.to_vec());
+    }
+
+    fn admit_all(&self) {
+        self.world.admitted.borrow_mut().remove(&self.address);
     }
 
     fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {

@@ -26,7 +26,7 @@ fn scene(size: Size) -> World {
 
 #[test]
 fn random_faults_break_no_rule() {
-    for seed in 0..60 {
+    for seed in 0..searches::size(10, 60) {
         assert_eq!(Chaos::run(seed, &Plan::default()).world.failure, None, "seed {seed}");
     }
 }

@@ -42,7 +42,7 @@ fn recovered(voters: &[usize]) -> Members {
 
 #[test]
 fn random_faults_of_a_pair_break_no_rule() {
-    for seed in 0..300 {
+    for seed in 0..searches::size(40, 300) {
         assert_eq!(run_pair(seed).failure, None, "seed {seed}");
     }
 }

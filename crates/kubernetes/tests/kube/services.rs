@@ -1,7 +1,7 @@
 //! Addresses for Services, with an API server that stores them.
 
-use crate::server::{ReceivedRequest, Reply, Server};
-use crate::{json_reply, run};
+use crate::kube::server::{ReceivedRequest, Reply, Server};
+use crate::kube::{json_reply, run};
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
@@ -67,7 +67,7 @@ fn start_server(name: &str, can_patch: bool) -> Server {
 /// Runs the thread until all Services have a VIP. Returns the number of these addresses.
 fn allocate(server: &Server) -> usize {
     let settings = ServiceControllerSettings {
-        client: crate::client(server),
+        client: crate::kube::client(server),
         allowed: parse_pools("10.0.0.0/16").expect("a range"),
         saved: Default::default(),
     };

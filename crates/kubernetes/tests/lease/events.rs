@@ -1,7 +1,7 @@
 //! What a node is told about its addresses, step by step, with an API server that answers at once.
 
-use crate::node::{LEASE, UNFENCED_DELAY};
-use crate::store::Store;
+use crate::lease::node::{LEASE, UNFENCED_DELAY};
+use crate::lease::store::Store;
 use kube_vip_holds::{
     Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Offer, Reason, Release,
 };

@@ -1,0 +1,153 @@
+//! What `nft list ruleset` prints for each kind of table is in the folder `rules`. `BLESS=1` writes
+//! those files.
+
+use kube_vip_common::ip_network::IpNet;
+use kube_vip_keeper::HoldSource;
+use kube_vip_keeper::decisions::FenceEntry;
+use kube_vip_keeper::kernel::nft::{Nft, Table, Transaction};
+use kube_vip_keeper::rules::fence::FenceRules;
+use kube_vip_keeper::rules::resets::{self, EndingConnections};
+use kube_vip_keeper::rules::{ServedAddress, redirect, spread, table_address, table_name};
+use kube_vip_spread::{Server, SpreadPort, SpreadPorts, slot_of};
+use lab::sh;
+use std::net::IpAddr;
+
+const HTTP: SpreadPort = SpreadPort { port: 80, is_udp: false };
+const DNS: SpreadPort = SpreadPort { port: 53, is_udp: true };
+
+/// Returns the address with this number in the network of the tests.
+fn ip(is_ipv6: bool, number: u8) -> IpAddr {
+    if is_ipv6 {
+        [0xfd00, 0, 0, 0, 0, 0, 0, number.into()].into()
+    } else {
+        [10, 0, 0, number].into()
+    }
+}
+
+fn own(is_ipv6: bool) -> IpNet {
+    IpNet::new_assert(ip(is_ipv6, 1), if is_ipv6 { 64 } else { 24 })
+}
+
+fn served(is_ipv6: bool) -> ServedAddress {
+    ServedAddress {
+        address: ip(is_ipv6, 9),
+        spread: SpreadPorts { ports: vec![HTTP], is_service: false },
+        redirect: vec![DNS],
+        own: Some(own(is_ipv6)),
+        interfaces: vec!["eth0".into()],
+    }
+}
+
+fn fence(open_ports: Vec<(IpAddr, Vec<SpreadPort>)>, held: &[IpAddr]) -> Vec<Table> {
+    let (name, sources) = (table_name(ip(false, 9)), vec![HoldSource::Sessions]);
+    let entry = FenceEntry { source: Some(HoldSource::Sessions), only_arp: false };
+    let entries: Vec<_> = held.iter().map(|address| (*address, entry)).collect();
+    let services_except = (!open_ports.is_empty()).then(|| vec![ip(false, 8)]);
+    let max_holds = [std::time::Duration::from_millis(3200); 3]; // exact with any tick of the kernel
+    FenceRules { name, token: *b"token", sources, max_holds, open_ports, services_except }
+        .tables(&entries, true)
+        .into()
+}
+
+fn spread_table(is_ipv6: bool) -> Table {
+    let (node, address) = (Default::default(), ip(is_ipv6, 2));
+    let other = Server {
+        node,
+        address,
+        weight: 1,
+        is_reachable: true,
+        owned: 0b00_1111,
+        next: 0,
+        former: 0b11_0000,
+    };
+    spread::build_table(&served(is_ipv6), own(is_ipv6), vec![&other], 0b11_1100, true)
+}
+
+fn write(old: &[Table], new: &[Table]) {
+    let mut transaction = Transaction::default();
+    for table in new {
+        transaction.write(old.iter().find(|old| old.id == table.id), table);
+    }
+    Nft::open().commit(transaction).expect("the kernel accepts it");
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn the_kernel_has_the_rules_in_the_checked_files() {
+    let (address, redirected_to) = (ip(false, 9), Some(ip(false, 1)));
+    let ending =
+        EndingConnections { address, is_present: true, redirected_to, lasting_ports: vec![80] };
+    for (name, tables) in [
+        ("fence", fence(Vec::new(), &[address])),
+        ("fence-with-spread-and-services", fence(vec![(address, vec![HTTP])], &[ip(true, 9)])),
+        ("redirect", redirect::tables(&table_name(address), &[served(false), served(true)])),
+        ("resets", vec![resets::table(&ending)]),
+        ("spread", vec![spread_table(false)]),
+        ("spread-ipv6", vec![spread_table(true)]),
+    ] {
+        let file = format!("{}/tests/keeper/rules/{name}.nft", env!("CARGO_MANIFEST_DIR"));
+        write(&[], &tables);
+        let listed = sh("nft list ruleset");
+        if std::env::var_os("BLESS").is_some() {
+            std::fs::write(&file, &listed).expect("the folder is writable");
+        }
+        // Versions of nft(8) print differently, so this one has to print both.
+        let expected = sh(&format!("nft flush ruleset; nft -f {file}; nft list ruleset"));
+        assert_eq!(listed, expected, "{file} is out of date: BLESS=1 scripts/test rules::");
+        sh("nft flush ruleset");
+    }
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn a_changed_table_is_like_a_new_one() {
+    let many = |range: std::ops::Range<u32>| -> Vec<IpAddr> {
+        range.map(|n| n.to_be_bytes().into()).collect()
+    };
+    let (old, new) = (
+        fence(Vec::new(), &many(1..4000)),
+        fence(vec![(ip(false, 9), vec![DNS])], &many(2000..6000)),
+    );
+    let list = || sh("nft list ruleset | tr -s ', \\t' '\\n' | sort; nft flush ruleset");
+    write(&[], &new);
+    let expected = list();
+    for known in [&old[..], &[]] {
+        write(&[], &old);
+        write(known, &new);
+        assert!(list() == expected, "with {} known tables", known.len());
+    }
+}
+
+/// A node searches for connections in its former slots.
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn the_kernel_agrees_about_the_slot_of_a_client() {
+    let mut script = "ip link set lo up; nft 'add table inet t; add chain inet t c { type filter hook input priority 0; }'\n".to_owned();
+    let clients = [false, true].map(|is_ipv6| (1..4).map(move |n| ip(is_ipv6, n)));
+    for client in clients.into_iter().flatten() {
+        let (family, slot) =
+            (if client.is_ipv4() { "ip" } else { "ip6" }, slot_of(client).trailing_zeros());
+        // The kernel adds the route of an IPv6 address a moment after the VIP.
+        script += &format!(
+            "ip addr add {client} dev lo nodad
+             until ip route get {client} | grep -q ^local; do sleep 0.01; done
+             nft add rule inet t c {family} saddr {client} jhash {family} saddr mod 60 seed 0x6b76 == {slot} counter\n"
+        );
+    }
+    sh(&script);
+    for client in [false, true].into_iter().flat_map(|is_ipv6| (1..4).map(move |n| ip(is_ipv6, n)))
+    {
+        let socket = std::net::UdpSocket::bind((client, 0)).expect("a port");
+        socket.send_to(b"?", socket.local_addr().expect("bound")).expect("a route");
+        socket.recv(&mut [0]).expect("it arrives");
+    }
+    assert_eq!(sh("nft list ruleset").matches("packets 1 ").count(), 6);
+}
+
+#[test]
+fn a_table_is_named_after_its_address() {
+    for address in [ip(false, 9), ip(true, 9)] {
+        assert_eq!(table_address(&spread::table_id(address).name), Some(address));
+    }
+    assert_eq!(["filter", "kube-vip_", "kube-vip_x"].map(table_address), [None; 3]);
+}

@@ -1,0 +1,147 @@
+//! The nemesis: real nodes with many features, under random faults that overlap. It judges only
+//! what clients and administrators see. `judge::Check` lists the checks.
+//!
+//! ```text
+//!   seed ─▶ plan ─▶ faults ─▶ world: machines with the setup, clients, observers ─▶ judge
+//!   `run` gives each plan its own namespaces, and shrinks one that fails.
+//! ```
+//!
+//! `life` has plans of another kind, in which the cluster grows and shrinks.
+//!
+//! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
+
+mod faults;
+mod judge;
+mod life;
+mod machine;
+mod plan;
+#[allow(dead_code)]
+#[path = "../sim/rng.rs"]
+mod rng;
+pub mod run;
+mod scenario;
+mod setup;
+mod world;
+
+use judge::Check;
+use plan::Plan;
+use scenario::Scenario;
+
+/// `.ci/run plans` plays such plans with a witness, with five nodes and with two.
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn three_nodes_survive_random_faults() {
+    let plan = Plan::from_seed(5, 1);
+    assert_eq!(plan.nodes, 3, "choose another seed");
+
+    let outcome = run::run("three-nodes", &Scenario::Rounds(plan));
+    assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
+/// Plays a file in `plans`. Each has once made the program fail.
+fn assert_passes(name: &str) {
+    let file = format!("{}/tests/nemesis/plans/{name}.plan", env!("CARGO_MANIFEST_DIR"));
+    let plan = run::read_plan(file.as_ref()).expect("a plan");
+    let outcome = run::run(name, &plan);
+    assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_removed_partner_stays_out() {
+    assert_passes("removed-partner");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn two_removed_machines_stay_out_although_they_are_a_quorum() {
+    assert_passes("two-removed-are-a-quorum");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn the_split_brain_of_a_partner_with_an_old_secret_ends() {
+    assert_passes("partner-with-old-secret");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_growing_pair_with_a_lost_disk_stays_one_cluster() {
+    assert_passes("growing-pair");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_cluster_with_two_new_disks_still_fails_over() {
+    assert_passes("two-reflashed");
+}
+
+/// Plays a plan that does harm behind the judge's back. Each check must fail with these words.
+fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
+    let plan = format!("spread no\n{plan}"); // which would need root
+    let outcome = run::run(name, &plan.parse().expect("a plan"));
+    assert!(outcome.has_begun(), "{}", outcome.report());
+    for (check, words) in expected {
+        let is_found = outcome.findings.iter().any(|f| f.check == *check && f.text.contains(words));
+        assert!(is_found, "{check:?} should fail with `{words}`\n{}", outcome.report());
+    }
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_second_holder_and_a_crash_are_found() {
+    let plan = "round
+        0 0 server sh for a in 10.99.0.100 fd00:99::101; do ip addr add $a dev eth0; done
+        2 1 n1 sh kill -KILL $(ip netns pids n3)";
+    let expected = [
+        (Check::OneHolder, "a stranger answered for 10.99.0.100"),
+        (Check::OneHolder, "a stranger answered for fd00:99::101"),
+        (Check::NoCrash, "n3 ended by itself"),
+    ];
+    assert_finds("second-holder", plan, &expected);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_move_during_a_hiccup_is_found() {
+    let plan = "round\n0 hiccup 10.99.0.100 cable";
+    assert_finds("hiccup", plan, &[(Check::Stays, "but it lost 10.99.0.100")]);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_missing_failover_is_found() {
+    let plan = "patience 1\nround
+        0 0 n2 sh ip link set eth0 down
+        0 failover n1 power";
+    assert_finds("no-failover", plan, &[(Check::Failover, "without n1, ")]);
+}
+
+/// The nodes can't see a route that only concerns clients.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_broken_promise_is_found() {
+    let plan = "patience 1\nwitness n3\nround
+        0 0 n2 sh ip route add blackhole 10.99.0.201
+        1 15 n1 trust status";
+    assert_finds("broken-promise", plan, &[(Check::Promise, "without n1, client 10.99.0.201")]);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_client_without_an_answer_is_found() {
+    let plan = "patience 1\nround
+        0 0 server sh ip -n client route add prohibit 10.99.0.103";
+    assert_finds("no-answer", plan, &[(Check::Heals, "isn't served at 10.99.0.103:8080")]);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_status_that_is_not_content_is_found() {
+    let plan = format!(
+        "patience 3\nround
+        0 0 n3 sh mount -n --bind /run/lab/n3/run /run/kube-vip; {:?} cordon",
+        lab::node::kube_vip()
+    );
+    assert_finds("cordoned", &plan, &[(Check::Status, "cordoned is true")]);
+}
