@@ -252,17 +252,20 @@ mod tests {
 
     #[test]
     fn set_normal_priority_removes_inherited_priorities() {
-        let raised = std::thread::spawn(|| {
+        let test = || {
             let allowed =
                 setpriority_process(None, -20).is_ok() && set_scheduler(libc::SCHED_RR, 1).is_ok();
             assert!(!allowed || scheduling() == ("2".into(), "-20".into()), "{:?}", scheduling());
-            std::thread::spawn(|| {
+
+            // If a user has started the tests with nice(1), that value stays.
+            let nice = getpriority_process(None).expect("a thread has a nice value").max(0);
+            let child = std::thread::spawn(|| {
                 set_normal_priority();
                 scheduling()
-            })
-            .join()
-        });
-        let scheduling = raised.join().expect("no panic").expect("no panic");
-        assert_eq!(scheduling, ("0".into(), "0".into()), "SCHED_OTHER, nice 0");
+            });
+            let scheduling = child.join().expect("no panic");
+            assert_eq!(scheduling, ("0".into(), nice.to_string()), "SCHED_OTHER, nice {nice}");
+        };
+        std::thread::spawn(test).join().expect("no panic");
     }
 }
