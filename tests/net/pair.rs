@@ -602,7 +602,7 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
 }
 
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, Program("nft"))]
 fn the_last_of_three_goes_on_and_the_others_return_together() {
     let cluster = Cluster::start(&Lab::new(), 3);
     cluster.wait_settled();
