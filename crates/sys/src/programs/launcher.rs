@@ -263,7 +263,8 @@ mod tests {
     /// Runs `test` with a launcher whose configuration allows the program `before`, and after a
     /// reload the program `after`.
     fn with_launcher<T>(before: &str, after: &str, test: impl FnOnce(&OwnedFd) -> T) -> T {
-        let (before, after) = (own_command(&[before]), own_command(&[after]));
+        let before = own_command(&[before]);
+        let after = own_command(&[after]);
         let (daemon, launcher_end) = ipc::socket_pair().expect("a socket");
         let thread = std::thread::spawn(move || {
             let first = std::cell::Cell::new(Some(before));
