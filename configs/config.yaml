@@ -25,10 +25,6 @@ vip: 192.168.0.100
 # Programs to run when the VIP moves, e.g. {gained: /usr/local/bin/start-it}
 #hooks:
 
-# A systemd unit that runs only on the node with the VIP, e.g. postgresql. kube-vip starts it after the VIP has
-# arrived, and stops it before the VIP leaves
-#systemdUnit:
-
 # Ports that NAT translates to the node's address, e.g. [53/udp], for a service that answers or listens only there.
 # firewalld lets everybody reach them
 #redirect:
@@ -48,8 +44,8 @@ vip: 192.168.0.100
 #lease: 2s
 
 # With two nodes, the tiebreaker: true (the default router), the address of a host in one of their networks, or false
-# (none, and so no failover). Without this key: true, but a VIP with `systemdUnit` doesn't fail over
-#tiebreaker:
+# (none, and so no failover)
+#tiebreaker: true
 
 # With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP range. Its ARP entry is
 # their lock. Without this key: a link-local IPv6 address

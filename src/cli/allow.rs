@@ -6,7 +6,6 @@ use super::{ProgramExit, install, load_config, print};
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::preflight::{self, UntrustedFile};
 use kube_vip_config::{Config, ConfigError};
-use kube_vip_node::{self as node, UnitError};
 use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use kube_vip_sys::{capabilities, file};
 use nix::unistd::geteuid;
@@ -17,8 +16,6 @@ use std::process::Command;
 
 /// The user and group in the systemd unit.
 pub(crate) const SERVICE_USER: &str = "kube-vip";
-const RULE_DIRECTORY: &str = "/etc/polkit-1/rules.d";
-const RULE_FILE: &str = "/etc/polkit-1/rules.d/50-kube-vip.rules";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/kube-vip.service.d";
 const DROP_IN_FILE: &str = "/etc/systemd/system/kube-vip.service.d/allow.conf";
 
@@ -64,22 +61,12 @@ pub(crate) enum AllowError {
     Untrusted(#[from] UntrustedFile),
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("{}", .0.explain("this machine"))]
-    Unit(#[from] UnitError),
-    #[error(
-        "`systemdUnit` needs polkit 0.106 or newer. Install it, e.g. with `sudo apt install polkitd`"
-    )]
-    NoPolkit,
     #[error(
         "the daemon itself must not run as root. Write `user: {SERVICE_USER}` at the top level of {DEFAULT_CONFIG_PATH}, on all nodes"
     )]
     OtherUser,
     #[error("other users can change {}, and so could replace a program. Run {}. If it is only data in an argument, move the command into a script", quote_path(&.0.path), .0.advice())]
     Replaceable(OpenPlace),
-    #[error(
-        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `systemdUnit`, name a service that has a unit file, and only such parts"
-    )]
-    NoUnitFile(String),
     #[error("`{0}` has failed")]
     Command(String),
     #[error(transparent)]
@@ -107,23 +94,7 @@ pub(crate) fn run() -> Result<ProgramExit, AllowError> {
         return Err(UntrustedFile::Open(place).into());
     }
     let config = load_config(file)?.config;
-    let (mut units, mut enabled) = (Vec::new(), Vec::new());
-    for unit in config.units() {
-        let facts = node::inspect_unit(unit, None)?;
-        if let Some(name) = facts.without_file {
-            return Err(AllowError::NoUnitFile(name));
-        }
-        enabled.extend(facts.names.first().filter(|name| facts.enabled.contains(name)).cloned());
-        units.extend(facts.names);
-    }
-    if !units.is_empty() && !Path::new(RULE_DIRECTORY).exists() {
-        return Err(AllowError::NoPolkit);
-    }
     check_programs(&config)?;
-    set_file(RULE_FILE, (!units.is_empty()).then(|| render_rule(&units)).as_deref())?;
-    for unit in &enabled {
-        run_command(&["systemctl", "disable", "--quiet", "--", unit])?;
-    }
     let programs = config.programs_with_user();
     let mut drop_in = DROP_IN.to_owned();
     if programs
@@ -137,9 +108,6 @@ pub(crate) fn run() -> Result<ProgramExit, AllowError> {
         );
     }
     allow_programs(Some(drop_in).filter(|_| !programs.is_empty()))?;
-    if !units.is_empty() {
-        print(&format!("kube-vip may start, stop and kill {}.", units.join(", ")));
-    }
     for (user, command) in programs {
         print(&format!("kube-vip may run as {user}: {command:?}"));
     }
@@ -158,20 +126,6 @@ fn check_programs(config: &Config) -> Result<(), AllowError> {
         }
     }
     Ok(())
-}
-
-/// Returns the polkit rule for exactly these units.
-fn render_rule(units: &[String]) -> String {
-    format!(
-        r#"// Written by `kube-vip allow`.
-polkit.addRule(function(action, subject) {{
-  if (subject.user == "{SERVICE_USER}" && action.id == "org.freedesktop.systemd1.manage-units" &&
-      {units:?}.indexOf(action.lookup("unit")) >= 0 &&
-      /^(start|stop|kill|reset-failed)$/.test(action.lookup("verb")))
-    return polkit.Result.YES;
-}});
-"#
-    )
 }
 
 /// Makes the service start as root, or no longer.

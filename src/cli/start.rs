@@ -17,7 +17,7 @@ use kube_vip_config::{
 use kube_vip_control::socket;
 use kube_vip_keeper::{
     self as keeper, CleanupReport, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig,
-    KeeperLinkEnd, KeeperOpenErrorKind,
+    KeeperLinkEnd,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
@@ -279,7 +279,7 @@ fn interface_address(vip: &VipConfig) -> InterfaceAddress {
 }
 
 /// `node cleanup`: removes VIPs that an earlier run left on this machine, with their firewall
-/// rules, and kills their units.
+/// rules.
 pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     preflight::check_file_owner(&args.config)?;
     // systemd sets this variable after it has stopped the program. The clients stay connected.
@@ -288,19 +288,14 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
         Ok(resolved) => resolved.config,
         Err(problems) => {
             eprintln!("{problems}");
-            return clean_up_without_config(&args.config, keeps_spread);
+            return clean_up_without_config(keeps_spread);
         }
     };
 
     let removed =
         keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
-    let units = match &removed {
-        Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
-        _ => node::kill_units(config.units()),
-    };
 
     let mut lines = describe_cleanup(removed?);
-    lines.extend(units);
     if lines.is_empty() {
         let vips = join_all(config.vips.iter().map(|vip| vip.address));
         lines.push(format!("nothing to do: {vips} isn't on this machine"));
@@ -308,20 +303,16 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     Ok(print(&lines.join("\n")))
 }
 
-/// Removes the VIPs of all keepers that have ended, and kills the units that the invalid `file`
-/// still names. Nothing that the daemon's user can write has a say in that.
-fn clean_up_without_config(file: &Path, keeps_spread: bool) -> Outcome {
+/// Removes the VIPs of all keepers that have ended.
+/// Nothing that the daemon's user can write has a say in that.
+fn clean_up_without_config(keeps_spread: bool) -> Outcome {
     if !list_sockets_of_this_network().is_empty() {
         return Err("kube-vip is still running on this machine: stop it first".into());
     }
 
     let removed = keeper::remove_all_leftovers(keeps_spread);
-    let text = std::fs::read(file).unwrap_or_default();
-    let names = config::find_unit_names(&String::from_utf8_lossy(&text));
-    let units = node::kill_units(names.iter());
 
     let mut lines = describe_cleanup(removed?);
-    lines.extend(units);
     if lines.is_empty() {
         lines.push("nothing to do: kube-vip has left no VIP on this machine".to_owned());
     }

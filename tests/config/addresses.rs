@@ -263,8 +263,8 @@ fn the_configuration_shows_which_ports_are_for_clients() {
         (&format!("{balancer}\nhealthCheck: {{tcp: 81}}"), "TCP port 80"),
         ("healthCheck: {http: 'http://localhost:81/'}", "TCP port 81"),
         ("healthCheck: {http: 'http://localhost:81/'}\nredirect: [82]", "TCP port 82"),
-        ("systemdUnit: postgresql\nredirect: [5432]", "TCP port 5432"),
-        ("systemdUnit: postgresql", "TCP port 9"),
+        ("redirect: [5432]", "TCP port 5432"),
+        ("", "TCP port 9"),
     ] {
         let text = format!("nodes: ['a:10.0.0.1', 'b:10.0.0.2']\nvip: 10.0.0.100\n{keys}\n");
         let config = crate::config::load(&text, &["10.0.0.1"]).expect("a valid file");

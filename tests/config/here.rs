@@ -115,12 +115,6 @@ fn check_here_verifies_the_users_of_hooks() {
 }
 
 #[test]
-fn a_machine_without_the_unit_is_not_ready() {
-    let (code, out, err) = check_here("unit", "systemdUnit: no-such-service\n");
-    assert!(code == 77 || code == 78 && err.contains(".yaml: systemdUnit: "), "{out}{err}");
-}
-
-#[test]
 fn a_state_directory_that_cannot_be_made_is_reported() {
     let file = std::env::temp_dir().join(format!("kube-vip-file-{}", std::process::id()));
     std::fs::write(&file, "").expect("a file");

@@ -9,16 +9,19 @@ use nix::unistd::Pid;
 use std::io::Read;
 use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::process::Command;
 
 const MOVES: usize = 50;
 
-/// Logs when it begins and ends, and whether the address is on its host at that time. Some runs
-/// hang, some write a lot, some fail.
+/// Logs when it begins and ends, and whether the address is on its host at that time. Some runs of
+/// `gaining` and `losing` hang, some write a lot, some fail.
 const PROGRAM: &str = r#"#!/bin/sh
 log=/run/lab/hooks.log
 here() { test -n "$(ip -o addr show to 10.99.0.100)" && echo there || echo away; }
 say() { echo "$(date +%s%N) $KUBE_VIP_NODE $KUBE_VIP_HOOK $1 $(here) $KUBE_VIP_FROM-$KUBE_VIP_TO" >> $log; }
+test $KUBE_VIP_REASON = standby && exit
 say begins
+test $KUBE_VIP_HOOK = lost && exit
 test $KUBE_VIP_HOOK = gained && echo "$KUBE_VIP_TEXT" >> /run/lab/moves.log && exit
 case $(($(wc -l < $log) % 17)) in
     3) sleep 1000 ;;
@@ -279,4 +282,120 @@ fn a_node_that_stops_waits_for_losing() {
     node.signal(Signal::SIGTERM);
     assert!(node.wait_exit(secs(30)).success());
     assert!(std::fs::read(format!("{LAB_DIR}/seen")).is_ok_and(|text| !text.is_empty()));
+}
+
+/// Keeps the name of the last hook in a file, like a role on the disk. It waits as long as there is a
+/// file `block-HOOK`, and logs if another hook of its node still runs.
+const ROLE_PROGRAM: &str = r#"#!/bin/sh
+cd /run/lab
+exec 9>$KUBE_VIP_NODE.lock
+flock --nonblock 9 || echo $KUBE_VIP_NODE $KUBE_VIP_HOOK >>overlaps
+echo $$ >$KUBE_VIP_NODE.$KUBE_VIP_HOOK.pid
+while test -e block-$KUBE_VIP_HOOK; do sleep 0.05 9>&-; done
+echo $KUBE_VIP_HOOK >$KUBE_VIP_NODE.role
+"#;
+
+/// Returns the key `hooks`, with [`ROLE_PROGRAM`] and these further keys.
+fn role_hooks(more: &str) -> String {
+    let program = format!("{LAB_DIR}/role");
+    std::fs::write(&program, ROLE_PROGRAM).expect("the lab's directory is writable");
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
+    format!("hooks: {{gained: {program}, losing: {program}, lost: {program}, {more}}}")
+}
+
+fn read_lab_file(name: &str) -> String {
+    std::fs::read_to_string(format!("{LAB_DIR}/{name}")).unwrap_or_default().trim().to_owned()
+}
+
+fn wait_for_role(node: &Node, hook: &str) {
+    let file = format!("{}.role", node.id());
+    wait_until(&format!("{file} says {hook}"), secs(20), || read_lab_file(&file) == hook);
+    assert_eq!(read_lab_file("overlaps"), "");
+}
+
+/// Returns the process of a hook that is blocked.
+fn wait_for_hook(node: &Node, hook: &str) -> i32 {
+    let file = format!("{}.{hook}.pid", node.id());
+    wait_for(&file, secs(20), || read_lab_file(&file).parse().ok().filter(|pid| alive(*pid)))
+}
+
+#[test]
+#[needs(Namespaces)]
+fn lost_runs_at_the_start_and_no_move_waits_for_it() {
+    let hooks = role_hooks("");
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.push(hooks.clone());
+    });
+    let holder = cluster.wait_settled();
+    let first = &cluster.nodes[holder];
+    let second = &cluster.nodes[(holder + 1) % 3];
+    wait_for_role(first, "gained");
+    wait_for_role(second, "lost");
+
+    lab::sh("touch /run/lab/block-lost");
+    for to in [second, first, second, first] {
+        let (is_done, _, why) = to.run_command(&["handover", "--to", to.id()]);
+        assert!(is_done && to.has_vip(), "{why}");
+    }
+
+    lab::sh("rm /run/lab/block-lost");
+    wait_for_role(first, "gained");
+    wait_for_role(second, "lost");
+    assert!(!first.log().contains("failed"), "{}", first.log());
+}
+
+/// systemd's SIGTERM goes to all processes of the service, so it may hit `lost` too.
+#[test]
+#[needs(Namespaces)]
+fn a_node_that_stops_lets_a_slow_lost_succeed() {
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    config.extra.push(role_hooks(""));
+    let node = Node::start(&host, &config);
+    wait_for_role(&node, "gained");
+
+    // That is longer than a stop may take without hooks.
+    lab::sh("touch /run/lab/block-lost");
+    let _timer =
+        host.spawn("timer", Command::new("sh").args(["-c", "sleep 11; rm /run/lab/block-lost"]));
+    node.signal(Signal::SIGTERM);
+    kill(Pid::from_raw(wait_for_hook(&node, "lost")), Signal::SIGTERM).expect("it runs");
+
+    assert!(node.wait_exit(secs(40)).success());
+    assert_eq!(read_lab_file("n1.role"), "lost");
+}
+
+#[test]
+#[needs(Namespaces, Root)]
+fn gained_of_root_is_killed_when_the_vip_leaves() {
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    config.extra.push(role_hooks("user: root") + "\nuser: nobody");
+    lab::sh("touch /run/lab/block-gained");
+    let node = Node::start(&host, &config);
+    let gained = wait_for_hook(&node, "gained");
+
+    node.signal(Signal::SIGTERM);
+    node.wait_exit(secs(20));
+    assert!(!alive(gained));
+    wait_for_role(&node, "lost");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reload_runs_a_new_hook_which_ends_with_the_daemon() {
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    let node = Node::start(&host, &config);
+    wait_until("it has the VIP", secs(20), || node.held());
+
+    lab::sh("touch /run/lab/block-gained");
+    config.extra.push(role_hooks(""));
+    std::fs::write(node.file(), config.yaml()).expect("writable");
+    assert!(node.run_command(&["reload"]).0);
+    let gained = wait_for_hook(&node, "gained");
+    assert_eq!(read_lab_file("n1.role"), "", "`lost` isn't true");
+
+    kill(Pid::from_raw(node.daemon_pid()), Signal::SIGKILL).expect("it runs");
+    wait_until("`gained` has ended", secs(20), || !alive(gained));
 }

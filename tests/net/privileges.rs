@@ -112,24 +112,6 @@ fn root_gives_no_directory_away_that_has_another_use() {
     assert_private_is_untouched();
 }
 
-#[test]
-#[needs(Namespaces, Root)]
-fn cleanup_kills_the_units_that_an_invalid_file_names() {
-    let (host, _) = machine();
-    let file = "/run/lab/roots.yaml";
-    sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\necho $* >>/run/lab/said/units; exit 1' >bin/systemctl
-        chmod 755 bin/systemctl");
-    let text =
-        "a mistake\nvip: [{systemdUnit: 'app'}]\n# systemdUnit: former\nsystemdUnit: db@1 # ours";
-    std::fs::write(file, text).expect("writable");
-
-    host.run(
-        kube_vip().args(["node", "cleanup", "-c", file]).env("PATH", "/run/lab/bin:/usr/bin:/bin"),
-    );
-    let said = sh("cat /run/lab/said/units");
-    assert!(said.contains("app") && said.contains("db@1") && !said.contains("former"), "{said}");
-}
-
 /// Otherwise a secret that has leaked would stay valid.
 #[test]
 #[needs(Namespaces, Root)]

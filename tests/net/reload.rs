@@ -377,13 +377,13 @@ fn a_reload_undoes_what_the_keeper_has_read_too_late() {
 #[test]
 #[needs(Namespaces)]
 fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
-    let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS']}";
+    let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS-$KUBE_VIP_FROM']}";
     let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.into()));
     for n in 100..105 {
         rig.node.wait_for_log(&format!("now holding 10.99.0.{n}"), secs(20));
         rig.write(|c, _, _| c.vips = vec![format!("10.99.0.{}", n + 1)]);
         rig.run_ok(&["reload"]);
-        let has_run = || std::fs::metadata(format!("/run/lab/lost-10.99.0.{n}")).is_ok();
+        let has_run = || std::fs::metadata(format!("/run/lab/lost-10.99.0.{n}-n1")).is_ok();
         wait_until("the hook has run", secs(20), has_run);
     }
 }

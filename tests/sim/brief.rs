@@ -146,14 +146,6 @@ fn decisions_reach_a_node_whose_disk_is_full() {
 }
 
 #[test]
-fn after_a_cold_start_an_address_returns_to_where_its_unit_ran() {
-    // In some worlds it would return by chance.
-    for seed in 1..=searches::size(1, 3) {
-        go_through(&["handover", COLD_START], Setup { units: true, ..plain(seed) });
-    }
-}
-
-#[test]
 fn with_one_of_three_machines_off_some_loss_moves_nothing() {
     let sum = simulate(1, |n| Setup { length: 300 * SEC, ..Setup::plain(n, Plan::Loss(5)) });
     assert!(sum.counts["packets lost"] > 500, "{:?}", sum.counts);
@@ -177,8 +169,9 @@ fn a_group_stays_together() {
 }
 
 #[test]
-fn a_unit_runs_on_one_node_only() {
-    suffer(&["handover", "node cut off", "SIGTERM"], 2, |setup| Setup { units: true, ..setup });
+fn what_hooks_switch_on_stays_on_only_at_the_holder() {
+    let faults = &["handover", "node cut off", "power cut"];
+    suffer(faults, 2, |setup| Setup { hooks: true, ..setup });
 }
 
 #[test]

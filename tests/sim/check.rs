@@ -13,8 +13,8 @@ const LIFETIMES: [Time; 2] = [7 * SEC, 2 * SEC];
 const MAX_REMOVAL_DELAY: Time = 1500 * MS;
 /// Time that a keeper has to remove the VIP after it continues from a pause or a stall.
 const REMOVAL_TIME: Time = 20 * MS;
-/// Time that a daemon has to kill a unit after it continues from a pause.
-const UNIT_KILL_TIME: Time = 500 * MS;
+/// Time that a running daemon has to let its hooks catch up with a VIP.
+const HOOK_TIME: Time = 2 * SEC;
 
 /// Under this name, the outages contain how long the addresses of a group were on different nodes.
 const SPLIT: &str = "a group was on two nodes";
@@ -59,8 +59,8 @@ pub struct Check {
     /// The longest time that a healthy quorum needed until every address had a holder again.
     pub slowest: Time,
     waiting: bool,
-    /// When each node last had no daemon that could stop a unit.
-    unable: Vec<Time>,
+    /// Since when the role of a VIP has been wrong, by node and VIP.
+    wrong_roles: BTreeMap<(usize, usize), Time>,
     /// How long addresses were unreachable, by event.
     pub outages: BTreeMap<&'static str, Vec<Time>>,
 }
@@ -79,7 +79,7 @@ impl Check {
             allowed_overlap: 0,
             slowest: 0,
             waiting: true,
-            unable: vec![0; setup.nodes],
+            wrong_roles: BTreeMap::new(),
             outages: BTreeMap::new(),
         }
     }
@@ -125,18 +125,26 @@ impl Check {
         }
     }
 
-    /// Checks that the unit of an address never runs on two nodes, unless one of them can't stop it.
-    pub fn units(&mut self, now: Time, hosts: &[Host]) {
+    /// Checks that hooks switch the role of a VIP on where it answers, and off on the other nodes.
+    pub fn roles(&mut self, now: Time, hosts: &[Host]) {
         for host in hosts {
-            if host.daemon.as_ref().is_none_or(|d| d.paused || d.pause_after.is_some()) {
-                self.unable[host.index] = now;
-            }
-        }
-        for vip in 0..hosts[0].units.len() {
-            let is_able = |host: &&Host| now > self.unable[host.index] + UNIT_KILL_TIME;
-            let running = hosts.iter().filter(|host| host.powered && host.units[vip]);
-            if running.filter(is_able).count() > 1 {
-                self.fail(format!("the unit of address {vip} runs on two nodes"));
+            let can_act = host.daemon.as_ref().is_some_and(|daemon| !daemon.paused)
+                && host.keeper.as_ref().is_some_and(|keeper| !keeper.paused)
+                && now > host.kernel.stalled_until();
+
+            for (vip, &is_on) in host.roles.iter().enumerate() {
+                let answering = &self.tracks[vip].answering;
+                let is_wrong = !answering.is_empty() && is_on != answering.contains(&host.index);
+                if !is_wrong || !can_act {
+                    self.wrong_roles.remove(&(host.index, vip));
+                    continue;
+                }
+
+                let since = *self.wrong_roles.entry((host.index, vip)).or_insert(now);
+                if now > since + HOOK_TIME {
+                    let node = host.index + 1;
+                    self.fail(format!("node{node} has the wrong role for address {vip}"));
+                }
             }
         }
     }

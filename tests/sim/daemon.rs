@@ -14,7 +14,8 @@ use kube_vip_node::{Node, NodeParts, ProgramRunner, report};
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::runtime::{self, Notify};
 use smol::future::FutureExt;
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
@@ -56,7 +57,7 @@ impl Daemon {
         });
         let (run, within, effect_sender) = (env.run, inside.clone(), env.effect_sender());
         let live = async move {
-            let run_program = simulated_systemctl(effect_sender.clone());
+            let run_program = simulated_hooks(effect_sender.clone());
             let ended = live(config, id, run_program, &within).await;
             effect_sender.effect(Effect::Exit(ended.map_err(|e| e.to_string())));
         };
@@ -105,33 +106,25 @@ impl Daemon {
     }
 }
 
-/// The longest time that `systemctl` takes.
-const MAX_SYSTEMCTL_TIME: Time = 60 * MS;
+/// The longest time that a hook takes.
+const MAX_HOOK_TIME: Time = 300 * MS;
 
-/// Runs `systemctl VERB … -- UNIT`. The name of a unit is the number of its address.
-fn simulated_systemctl(effect_sender: EffectSender) -> ProgramRunner {
-    let running = Rc::new(std::cell::RefCell::new(std::collections::BTreeMap::new()));
-    Box::new(move |program| {
-        let (effect_sender, running) = (effect_sender.clone(), running.clone());
+/// Runs the programs `on N` and `off N`, which switch the role of the VIP with that number. The worst
+/// case is that a kill comes too late to prevent that.
+fn simulated_hooks(effect_sender: EffectSender) -> ProgramRunner {
+    let running = Rc::new(RefCell::new(BTreeSet::new()));
+    Box::new(move |program, _kill| {
+        let effect_sender = effect_sender.clone();
+        let running = running.clone();
         Box::pin(async move {
-            let time = runtime::random_u64() % MAX_SYSTEMCTL_TIME;
-            runtime::sleep(Duration::from_nanos(time)).await;
-            let unit = program.command.last().and_then(|unit| unit.split('.').next());
-            let vip = unit.and_then(|unit| unit.parse().ok()).expect("one of the units");
-            let runs = match program.command[1].as_str() {
-                "start" => true,
-                "stop" | "kill" => false,
-                // It has no parts, never fails, and has ended when `stop` returns.
-                "show" => {
-                    let runs = running.borrow().get(&vip) == Some(&true);
-                    let state = if runs { "active" } else { "inactive" };
-                    return Ok(format!("LoadState=loaded\nActiveState={state}\n"));
-                }
-                _ => return Ok(String::new()),
-            };
-            running.borrow_mut().insert(vip, runs);
-            effect_sender.effect(Effect::Unit { vip, runs });
-            Ok(String::new())
+            let vip = program.command[1].parse().expect("the number of a VIP");
+            let is_alone = running.borrow_mut().insert(vip);
+            assert!(is_alone, "two hooks of address {vip} overlap");
+
+            runtime::sleep(Duration::from_nanos(runtime::random_u64() % MAX_HOOK_TIME)).await;
+            running.borrow_mut().remove(&vip);
+            effect_sender.effect(Effect::Role { vip, is_on: program.command[0] == "on" });
+            Ok(())
         })
     })
 }
@@ -157,5 +150,6 @@ async fn live(
     let ended = signal.or(node.wait_for_end()).await;
     // if this times out, the daemon still exits, only later
     let _ = runtime::timeout(STOP_TIMEOUT, node.stop()).await;
+    node.finish_hooks().await;
     ended
 }

@@ -33,8 +33,8 @@ pub struct Host {
     /// The run that is starting: its keeper is removing leftover addresses.
     pub starting: Option<u64>,
     pub runs: u64,
-    /// The addresses whose systemd units run here.
-    pub units: Vec<bool>,
+    /// For each VIP with hooks, whether they have switched its role on. That survives a power cut.
+    pub roles: Vec<bool>,
     /// Its configuration has a different lease from the others.
     pub other_timing: bool,
     /// That of the newest run.
@@ -66,7 +66,7 @@ impl Host {
             unit: 0,
             starting: None,
             runs: 0,
-            units: vec![false; setup.vips.len()],
+            roles: vec![false; if setup.hooks { setup.vips.len() } else { 0 }],
             other_timing: false,
             secret: ExitSecret([0; 32]),
             root: root.to_path_buf(),
@@ -93,7 +93,6 @@ impl Host {
             setup.addresses(),
         );
         self.powered = true;
-        self.units.fill(false);
     }
 
     /// Returns its configuration, from the same file as on every node.
@@ -117,8 +116,11 @@ impl Host {
             let prefer = prefer
                 .map_or(String::new(), |first| format!(", prefer: [{}]", ids(first).join(", ")));
             let group = if setup.is_grouped(vip) { ", group: router" } else { "" };
-            let unit = if setup.units { format!(", systemdUnit: '{vip}'") } else { String::new() };
-            let _ = writeln!(text, "- {{address: '{address}'{prefer}{group}{unit}}}");
+            let hooks = match setup.hooks {
+                true => format!(", hooks: {{gained: on {vip}, lost: off {vip}}}"),
+                false => String::new(),
+            };
+            let _ = writeln!(text, "- {{address: '{address}'{prefer}{group}{hooks}}}");
         }
         let draft = check_text(&self.root.join("config.yaml"), &text, &ConfigOverrides::default())
             .expect("a sound configuration");
@@ -128,7 +130,7 @@ impl Host {
         let service = VipConfig {
             prefer: Default::default(),
             group: None,
-            unit: None,
+            hooks: Default::default(),
             spread: SpreadPorts { ports: Vec::new(), is_service: true },
             ..config.vips[0].clone()
         };
@@ -154,7 +156,7 @@ impl Host {
             Some(k) => format!(
                 "{}{}",
                 if k.paused { "stopped " } else { "" },
-                if k.is_in_call() { "in call" } else { "systemdUnit" }
+                if k.is_in_call() { "in call" } else { "runs" }
             ),
         };
         let daemon = match &self.daemon {

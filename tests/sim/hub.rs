@@ -80,10 +80,10 @@ pub enum Effect {
         job: BlockingJob,
         done: Rc<JobDone>,
     },
-    /// systemd has started or stopped the unit of this address.
-    Unit {
+    /// A hook has switched the role of this VIP on or off.
+    Role {
         vip: usize,
-        runs: bool,
+        is_on: bool,
     },
     Exit(Result<(), String>),
 }

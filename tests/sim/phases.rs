@@ -33,9 +33,6 @@ const RECOVER_INTERVAL: Time = 20 * SEC;
 /// which takes several disk writes of up to several seconds each.
 const ELECTION_EXTRA: Time = 20 * SEC;
 
-/// How long the calls of `systemctl` take that stop a unit.
-const UNIT_STOP_TIME: Time = 200 * MS;
-
 /// How long a command may wait for a new leader.
 const ELECTION_TIME: Time = 10 * SEC;
 
@@ -182,12 +179,7 @@ impl World {
             let early = if lingers { self.setup.session(false) / MS } else { 0 };
             // Without its keeper, a daemon sends heartbeats until the address is certainly gone,
             // but can't report when exactly that happened.
-            // Without a link, the time in which a unit stops isn't counted.
-            let late = match event {
-                "keeper killed" => early,
-                CABLE_CUT if self.setup.units => UNIT_STOP_TIME / MS,
-                _ => 0,
-            };
+            let late = if event == "keeper killed" { early } else { 0 };
             let fits = |ms: u64| {
                 ms + late + beats >= away * 9 / 10 && ms <= (longest[to] + early + beats) * 10 / 9
             };
@@ -430,27 +422,17 @@ impl World {
         }
     }
 
-    /// Checks that the addresses have left the node if they had to, and that after a cold start, one
-    /// with a unit has returned to its last holder.
+    /// Checks that the addresses have left the node if they had to.
     fn check_places(&mut self, name: &str, node: usize) {
         let must_leave = DECISIONS.contains(&name) || name == SERVICE_FAILS;
-        // Only a disk remembers the holder.
-        let must_return = |vip| {
-            name == COLD_START
-                && self.setup.units
-                && self.setup.full_disks == 0
-                && self.setup.vips.get(vip) == Some(&None)
-        };
-        let wrong = self.check.tracks.iter().enumerate().find_map(|(vip, track)| {
+        let stayed = self.check.tracks.iter().position(|track| {
             // `prefer` may have brought it back.
             let is_back = name == "handover" && track.moved.is_some();
-            if must_leave && !is_back && track.event.is_some() && track.answering == [node] {
-                return Some(format!("node{} still has address {vip} after: {name}", node + 1));
-            }
-            (must_return(vip) && track.moved.is_some())
-                .then(|| format!("address {vip} hasn't returned to the node on which its unit ran"))
+            must_leave && !is_back && track.event.is_some() && track.answering == [node]
         });
-        wrong.into_iter().for_each(|why| self.check.fail(why));
+        if let Some(vip) = stayed {
+            self.check.fail(format!("node{} still has address {vip} after: {name}", node + 1));
+        }
     }
 
     /// Returns how long this event may make an address unreachable.
@@ -461,8 +443,7 @@ impl World {
         if let "handover" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT | SERVICE_FAILS =
             name
         {
-            let unit = if self.setup.units && name == CABLE_CUT { UNIT_STOP_TIME } else { 0 };
-            return self.setup.lease() + unit + 100 * MS; // the keeper proves that the address is gone
+            return self.setup.lease() + 100 * MS; // the keeper proves that the address is gone
         }
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =

@@ -239,9 +239,9 @@ impl World {
                 drop(rng);
                 self.hub.at(due, SimEvent::Disk { node, run, job });
             }
-            Effect::Unit { vip, runs } => {
-                self.hub.note(node, if runs { "unit runs" } else { "unit stops" }, vip as u64, 0);
-                self.hosts[node].units[vip] = runs;
+            Effect::Role { vip, is_on } => {
+                self.hub.note(node, if is_on { "role on" } else { "role off" }, vip as u64, 0);
+                self.hosts[node].roles[vip] = is_on;
             }
             Effect::Exit(ended) => {
                 self.hub.note(
@@ -326,7 +326,6 @@ impl World {
     }
 
     fn restart_later(&mut self, node: usize) {
-        self.hosts[node].units.fill(false); // `ExecStopPost=` kills them
         let pause = self.hub.rng().spread(SEC / 50, SEC);
         self.plan_unit(node, pause);
     }

@@ -43,8 +43,8 @@ pub struct Setup {
     /// A machine outside of the cluster uses all these addresses, so no node may ever answer for
     /// them.
     pub in_use: bool,
-    /// Each address of the configuration has a systemd unit, which runs only where the VIP is.
-    pub units: bool,
+    /// Each address of the configuration has hooks, which switch a role on and off.
+    pub hooks: bool,
     pub plan: Plan,
 }
 
@@ -101,7 +101,7 @@ impl Setup {
             skew: *rng.pick(&[0, 1_000, 100_000, 100_000]),
             full_disks: if rng.chance(0.25) { rng.within(1, nodes as u64) as usize } else { 0 },
             in_use: false,
-            units: rng.chance(0.2),
+            hooks: rng.chance(0.2),
             plan: Plan::Usual,
         }
     }
@@ -115,7 +115,7 @@ impl Setup {
             lease_ms: 250,
             fenced: vec![true; 3],
             full_disks: 0,
-            units: false,
+            hooks: false,
             plan,
             ..Self::new(seed, 3)
         }

@@ -92,7 +92,7 @@ impl World {
                 self.check.fail("a daemon would have ended by a panic".to_string());
             }
             self.check.answers(self.hub.now(), &mut self.hosts);
-            self.check.units(self.hub.now(), &self.hosts);
+            self.check.roles(self.hub.now(), &self.hosts);
             if self.check.violation.is_some() {
                 break;
             }

@@ -5,7 +5,7 @@ use crate::{FailingServices, ForwarderConfig, ForwarderOptions, ListenError};
 use futures_channel::mpsc::{self, UnboundedSender};
 use futures_channel::oneshot;
 use kube_vip_status::BalancerStatus;
-use kube_vip_sys::programs::{ProgramError, ProgramSpec};
+use kube_vip_sys::programs::{KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::reactor::relay;
 use kube_vip_sys::runtime::LocalFuture;
 use smol::future::{FutureExt, pending};
@@ -128,12 +128,16 @@ impl ForwarderHandle {
         self.call(async |forwarder| forwarder.service_monitor.check_now()).await;
     }
 
-    /// Runs a program with normal priority. Dropping the future kills it.
+    /// Runs a program with normal priority; see [`ProgramSpec::run`].
     ///
     /// # Errors
     /// Returns an error if the program can't be started or fails.
-    pub async fn run_program(&self, program: ProgramSpec) -> Result<String, ProgramError> {
-        self.call(async move |_| program.run().await)
+    pub async fn run_program(
+        &self,
+        program: ProgramSpec,
+        kill: KillRequest,
+    ) -> Result<(), ProgramError> {
+        self.call(async move |_| program.run(kill).await)
             .await
             .unwrap_or(Err(ProgramError::NoForwarder))
     }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::mem::discriminant;
-use std::net::IpAddr;
 
 /// A hash for each key that should have the same value on all nodes.
 ///
@@ -20,16 +19,10 @@ pub struct SettingsDigest {
     keys: BTreeMap<String, u64>,
 }
 
-/// A running node can't apply a change.
+/// A running node can't apply a change of these keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RefusedChange {
-    #[error("a change of {0} needs a restart. Restart kube-vip, or undo the change")]
-    NeedsRestart(String),
-    #[error(
-        "{unit} would move from {from} to {to}, and run twice until all nodes have this file. First remove it from `systemdUnit` and reload on all nodes, then add it again"
-    )]
-    MovedUnit { unit: String, from: IpAddr, to: IpAddr },
-}
+#[error("a change of {0} needs a restart. Restart kube-vip, or undo the change")]
+pub struct NeedsRestart(String);
 
 impl SettingsDigest {
     pub(crate) fn new(config: &Config, nodes: &[NodeKeys]) -> Self {
@@ -50,7 +43,6 @@ impl SettingsDigest {
             ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
             ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
             ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
-            ("systemdUnit", hash_per_vip(config, |vip| &vip.unit)),
             ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
             ("tiebreaker", hash_set([config.tiebreaker])),
             ("lockAddress", hash_set(config.lock_address)),
@@ -92,7 +84,7 @@ fn hash_per_vip<T: Debug + Default + PartialEq>(config: &Config, key: fn(&VipCon
 ///
 /// # Errors
 /// A running node can't apply some of the changes.
-pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange> {
+pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> {
     let pairs = || old.vips.iter().flat_map(|a| new.vips.iter().map(move |b| (a, b)));
     let kept = || pairs().filter(|(a, b)| a.address == b.address);
     let new_interfaces = || kept().filter(|(a, b)| a.interface != b.interface);
@@ -119,12 +111,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange>
     ];
     let keys: Vec<&str> = changed_keys(need_restart).collect();
     if !keys.is_empty() {
-        return Err(RefusedChange::NeedsRestart(keys.join(", ")));
-    }
-    for (a, b) in pairs().filter(|(a, b)| a.unit == b.unit && a.address != b.address) {
-        if let Some(unit) = a.unit.clone().filter(|_| old.has_cluster() || old.has_lease()) {
-            return Err(RefusedChange::MovedUnit { unit, from: a.address, to: b.address });
-        }
+        return Err(NeedsRestart(keys.join(", ")));
     }
     let mut keys = old.digest.differences(&new.digest);
     keys.extend(changed_keys([
@@ -176,23 +163,6 @@ loadBalancers:
     }
 
     #[test]
-    fn a_unit_does_not_move_to_another_address() {
-        let with = |vips: &str| config(&FILE.replace("10.0.0.9", vips));
-        let old = with("[{address: 10.0.0.9, systemdUnit: db}, 10.0.0.10]");
-        for moved in [
-            "[10.0.0.9, {address: 10.0.0.10, systemdUnit: db}]",
-            "[{address: 10.0.0.11, systemdUnit: db}]",
-        ] {
-            let why = list_changes(&old, &with(moved)).expect_err(moved).to_string();
-            assert!(why.starts_with("db.service would move from 10.0.0.9 to 10.0.0.1"), "{why}");
-        }
-        assert_eq!(
-            list_changes(&old, &with("[10.0.0.9, 10.0.0.10]")),
-            Ok("systemdUnit".to_owned())
-        );
-    }
-
-    #[test]
     fn only_the_meaning_of_two_files_is_compared() {
         let differences =
             |a: &str, b: &str| config(a).digest.differences(&config(b).digest).join(" ");
@@ -220,7 +190,7 @@ loadBalancers:
 
     #[test]
     fn names_changes_and_refuses_those_that_need_a_restart() {
-        let restart_error = |keys: &str| Err(RefusedChange::NeedsRestart(keys.to_owned()));
+        let restart_error = |keys: &str| Err(NeedsRestart(keys.to_owned()));
         for (from, to, expected) in [
             ("", "", Ok("")),
             ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("vip")),

@@ -35,22 +35,6 @@ pub(crate) fn text_fingerprint(text: &str) -> u64 {
     digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
 
-/// Returns the values of `systemdUnit` in a text that may be invalid in any way.
-pub fn find_unit_names(text: &str) -> Vec<String> {
-    let is_in_name = |c: char| c.is_ascii_alphanumeric() || ":-_.@\\".contains(c);
-    let read_name = |value: &str| -> String {
-        let unquoted = value.trim_start_matches([' ', '"', '\'']);
-        unquoted.chars().take_while(|c| is_in_name(*c)).collect()
-    };
-
-    text.lines()
-        .filter_map(|line| line.split('#').next())
-        .flat_map(|line| line.split("systemdUnit:").skip(1))
-        .map(read_name)
-        .filter(|name| name.starts_with(|c: char| c.is_ascii_alphanumeric()))
-        .collect()
-}
-
 /// If the file belongs to another program, returns what to do instead.
 pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
     let explain_line = |line: &str| match line.split_whitespace().next()? {

@@ -29,7 +29,6 @@ pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub(crate) use diagnostics::Diagnostics;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
-pub use file::find_unit_names;
 pub use sample::{quote_yaml, render_file, render_sample};
 pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;

@@ -135,8 +135,6 @@ pub struct VipConfig {
     pub group: Option<IpAddr>,
     pub health_check: Option<VipHealthCheck>,
     pub hooks: Hooks,
-    /// A systemd unit that runs only on the node with the VIP, e.g. `nginx.service`.
-    pub unit: Option<String>,
     /// The ports that all nodes serve together, whichever has the VIP.
     pub spread: SpreadPorts,
     /// The ports whose packets are translated to the holder's address.
@@ -146,12 +144,10 @@ pub struct VipConfig {
 /// Which host may be the tiebreaker of two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TiebreakerChoice {
-    /// The default router, but it lets no node take a VIP that has a unit.
-    #[default]
-    Unset,
-    Off,
     /// The default router.
+    #[default]
     On,
+    Off,
     Named(IpAddr),
 }
 
@@ -181,19 +177,21 @@ impl VipConfig {
 
     /// Returns the programs of `hooks`.
     fn hook_programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
-        let Hooks { gaining, gained, losing, lost, unable, user, .. } = &self.hooks;
-        let commands = [gaining, gained, losing, lost, unable];
-        let commands = commands.into_iter().filter(|words| !words.is_empty());
-        let user = user.as_deref();
-        commands.map(move |command| ConfiguredProgram { key: "hooks", command, user })
+        let user = self.hooks.user.as_deref();
+        self.hooks.commands().map(move |command| ConfiguredProgram { key: "hooks", command, user })
     }
 
-    /// Returns how long a move of the address may wait for its unit, and for its programs: `losing`,
-    /// `gaining`, and one before each.
+    /// Returns how long a move of the VIP may wait for its hooks.
     fn max_move_time(&self) -> Duration {
-        let hook_count = if self.hook_programs().next().is_some() { 4 } else { 0 };
-        self.hooks.short_timeout() * hook_count
-            + self.hooks.unit_stop_timeout() * self.unit.is_some().into()
+        let mut time = Duration::ZERO;
+        if !self.hooks.losing.is_empty() {
+            time += self.hooks.short_timeout();
+        }
+        if !self.hooks.gaining.is_empty() {
+            // `lost` may still run on the next holder.
+            time += self.hooks.long_timeout() + self.hooks.short_timeout();
+        }
+        time
     }
 }
 
@@ -216,12 +214,7 @@ impl Config {
         !self.disable_vip && !self.witness
     }
 
-    /// Returns the systemd units that this node runs when it has their VIPs.
-    pub fn units(&self) -> impl Iterator<Item = &String> {
-        self.vips.iter().filter_map(|vip| vip.unit.as_ref()).filter(|_| self.can_hold())
-    }
-
-    /// Returns how long the slowest move of an address may wait for programs and units.
+    /// Returns how long the slowest move of an address may wait for hooks.
     pub fn max_move_time(&self) -> Duration {
         self.vips.iter().map(VipConfig::max_move_time).max().unwrap_or_default()
     }

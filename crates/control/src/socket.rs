@@ -320,7 +320,7 @@ pub fn query_drill_plans(
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
 /// Blocks; only for the command line.
 pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, ControlError> {
-    // The daemon has the real limits: its lease, and those for clients, hooks and units.
+    // The daemon has the real limits: its lease, and those for clients and hooks.
     let may_wait = matches!(
         command,
         ControlCommand::Handover { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain

@@ -51,7 +51,7 @@ pub enum ToKeeper {
     /// The same, but read only the lists of Services and nodes that come from Kubernetes. The
     /// configuration file may have changes that nobody has asked to apply.
     ReloadLists,
-    /// The daemon needs this much longer to stop, because it waits for clients, units or peers.
+    /// The daemon needs this much longer to stop, because it waits for clients, hooks or peers.
     DelayStop(Duration),
     /// Send a frame to the router of a pair, on the interface with this index.
     Router(u32, RouterEntry, RouterFrame),

@@ -6,7 +6,7 @@ use kube_vip_cluster::peers;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::ConfigError;
-use kube_vip_config::diff::RefusedChange;
+use kube_vip_config::diff::NeedsRestart;
 use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_control::protocol::PROMISE_QUESTION;
 use kube_vip_control::socket::BindError;
@@ -152,7 +152,7 @@ pub enum ReloadError {
     #[error(transparent)]
     Invalid(#[from] ConfigError),
     #[error(transparent)]
-    Refused(#[from] RefusedChange),
+    Refused(#[from] NeedsRestart),
     #[error(transparent)]
     Untrusted(#[from] UntrustedFile),
     #[error(transparent)]

@@ -210,8 +210,6 @@ impl SharedHistory {
             let mut placement = Placement { handover, ..Placement::default() };
             if config.has_cluster() && !vip.spread.is_service {
                 placement.failures = history.failures(vip.address, &node.me).0;
-                placement.was_elsewhere =
-                    history.last_holder(vip.address).is_some_and(|id| *id != node.me);
             }
             (placement != Placement::default()).then_some((vip.address, placement))
         };

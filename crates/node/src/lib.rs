@@ -14,7 +14,7 @@
 //! | `driver` | turns events into the core's inputs, and carries out its outputs |
 //! | `report` | reads all features, for `status` and the log |
 //! | `node` | puts the features together |
-//! | `hooks`, `unit`, `pair`, `spread`, `leases`, … | the features. Each only sees the context |
+//! | `hooks`, `pair`, `spread`, `leases`, … | the features. Each only sees the context |
 //! | `context`, `settings` | the configuration, the peers and the keeper |
 //! | `core` | all decisions about VIPs. Pure |
 #![warn(unreachable_pub)]
@@ -39,11 +39,9 @@ mod services; // results of health checks
 mod settings;
 mod spread; // which nodes serve a VIP together
 mod stored; // small files in the state directory
-mod unit; // runs a systemd unit only on the holder
 
 pub use context::{Context, NodeParts, ProgramRunner};
 pub use daemon::kubernetes::services::{allowed_service_vips, saved_service_vips};
 pub use daemon::{DaemonParts, commands, run_daemon};
 pub use node::Node;
 pub use settings::{keeper_peers, max_hold_time};
-pub use unit::{UnitError, UnitFacts, inspect_unit, kill_units};

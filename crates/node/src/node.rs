@@ -9,7 +9,6 @@ use crate::leases::Leases;
 use crate::pair::Pair;
 use crate::services::Services;
 use crate::spread::{Spread, SpreadWork};
-use crate::unit::Units;
 use kube_vip_keeper::KeeperReloadError;
 use smol::lock::Mutex;
 use std::cell::Cell;
@@ -23,7 +22,6 @@ pub struct Node {
     pub(crate) history: Rc<SharedHistory>,
     pub(crate) pair: Pair,
     pub(crate) hooks: Rc<HookQueues>,
-    pub(crate) units: Rc<Units>,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) services: Services,
     pub(crate) failed_components: FailedComponents,

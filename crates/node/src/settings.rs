@@ -1,7 +1,7 @@
 //! Derives the settings of the other parts from the configuration.
 
 use crate::core::Timings;
-use crate::core::address::{AddressSettings, Hook};
+use crate::core::address::AddressSettings;
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_config::{ClusterNode, Config, HolderChoice, TiebreakerChoice, VipConfig};
@@ -65,14 +65,12 @@ pub(crate) fn address_settings(config: &Config) -> Vec<AddressSettings> {
                 _ if config.has_lease() && !is_service => HoldSource::Lease,
                 _ => HoldSource::Sessions,
             },
-            hooks: Hook::ALL.map(|hook| !hook.command(&vip.hooks).is_empty()),
-            has_unit: vip.unit.is_some(),
+            has_hooks: vip.hooks.commands().next().is_some(),
+            has_unable_hook: !vip.hooks.unable.is_empty(),
             is_service,
             anchor: vip.group,
             preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
-            // Anybody in the network can forge a router's answers.
-            needs_partner: config.tiebreaker == TiebreakerChoice::Off
-                || config.tiebreaker == TiebreakerChoice::Unset && vip.unit.is_some(),
+            needs_partner: config.tiebreaker == TiebreakerChoice::Off,
         }
     };
     config.vips.iter().map(settings).collect()

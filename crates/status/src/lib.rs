@@ -107,8 +107,6 @@ pub struct VipStatus {
     pub moves_with: Option<String>,
     /// The node that should have it, according to the members.
     pub wanted_on: Option<String>,
-    /// In a pair, the router's vote isn't enough to take it.
-    pub needs_partner: bool,
     /// True if this node has it, according to the keeper.
     pub held: bool,
     /// How long this node may keep it without another acknowledged heartbeat, in ms.

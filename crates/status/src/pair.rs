@@ -26,10 +26,6 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
             }
             (None, _) => (holder, TESTING.to_owned()),
             (Some(_), Some(why)) => ("either machine".to_owned(), why.clone()),
-            (Some(_), None) if a.needs_partner => {
-                let why = "it has `systemdUnit`, and anybody could forge a router's answers. `tiebreaker: true` accepts that";
-                (holder, why.to_owned())
-            }
             (Some(router), None) => {
                 let lacks_router = |machine: &&MachineStatus| {
                     machine.votes.as_ref().is_some_and(|votes| !votes.has_router)

@@ -146,6 +146,13 @@ pub(crate) fn unblock_signals_for(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
 }
 
+/// Has the kernel kill the process of `command` when the thread that starts it ends. A later change of
+/// its user undoes that (PR_SET_PDEATHSIG(2const)).
+pub(crate) fn end_with_this_thread(command: &mut Command) {
+    // SAFETY: only async-signal-safe functions are allowed between fork and exec. This is a system call.
+    unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)) };
+}
+
 /// Returns true if this process has a controlling terminal that is still open (tty_ioctl(4),
 /// vhangup(2)).
 pub fn has_terminal() -> bool {

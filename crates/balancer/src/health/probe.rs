@@ -210,10 +210,14 @@ impl HealthProbe {
                     variables.push(("backend".to_owned(), address));
                     variables.push(("backend_port".to_owned(), port));
                 }
-                Ok(programs::run_program(user.as_deref(), command, &variables)
-                    .await
-                    .map(drop)
-                    .map_err(|e| e.to_string()))
+                Ok(programs::run_program(
+                    user.as_deref(),
+                    command,
+                    &variables,
+                    std::future::pending(),
+                )
+                .await
+                .map_err(|e| e.to_string()))
             }
             HealthCheckKind::Tcp => {
                 progress.stage.set("connect");

@@ -13,8 +13,6 @@ use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, Spread
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The types of systemd units. Without one of these endings, a name means a service.
-const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
 /// The keeper's table of addresses has a fixed size.
 pub const MAX_VIPS: usize = 256;
 /// Maximum number of ports in `redirect` of one address.
@@ -63,7 +61,7 @@ pub(crate) fn check_vips(
     let health_check =
         file.health_check.as_ref().map(|entry| build_vip_check(entry, "healthCheck", diagnostics));
     let mut checked = Vec::new();
-    for (n, vip) in vips.iter().enumerate() {
+    for n in 0..vips.len() {
         let mut config = check_vip(n, file, diagnostics);
         config.health_check = config.health_check.or_else(|| health_check.clone());
         // A node without the service must not get clients.
@@ -81,15 +79,6 @@ pub(crate) fn check_vips(
             .health_check
             .iter_mut()
             .for_each(|health_check| health_check.strict |= common.has_lease());
-        // The unit of a group runs with its first address.
-        let has_same_unit = |other: &VipConfig| {
-            config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)
-        };
-        if checked.iter().any(has_same_unit) {
-            config.unit = None;
-        }
-        let section = if vip.systemd_unit.is_some() { &item_path("vip", n) } else { "" };
-        check_unit(&config, &checked, &key_path(section, "systemdUnit"), diagnostics);
         checked.push(config);
     }
     let count = checked.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
@@ -125,38 +114,6 @@ fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
             continue;
         };
         diagnostics.add_problem(key, format!("{address} is {what}. {advice}"));
-    }
-}
-
-/// Checks that the unit belongs to one address, and that nodes without it can get the VIP.
-fn check_unit(vip: &VipConfig, earlier: &[VipConfig], path: &str, diagnostics: &mut Diagnostics) {
-    let Some(unit) = &vip.unit else { return };
-    if let Some(other) = earlier.iter().find(|other| other.unit == vip.unit) {
-        let text = format!(
-            "{unit} already runs where {} is, and {} may be on another node. A unit can only have one address, or a `group` of them",
-            other.address, vip.address
-        );
-        diagnostics.add_problem(path, text);
-    }
-    let follows_it = |(key, check): &(&str, HealthCheck)| match &check.kind {
-        HealthCheckKind::Command { command, .. } if *key == "unit" => {
-            command.last().is_some_and(|followed| full_unit_name(followed) == *unit)
-        }
-        _ => false,
-    };
-    if vip.health_check.iter().flat_map(|health_check| &health_check.checks).any(follows_it) {
-        let text = format!(
-            "{unit} only runs on the node with the VIP, so `healthCheck` would find it on no other node. Remove it there: the VIP moves anyway if the unit fails"
-        );
-        diagnostics.add_problem(path, text);
-    }
-}
-
-/// Returns the name as systemd completes it.
-fn full_unit_name(unit: &str) -> String {
-    match unit.rsplit_once('.') {
-        Some((_, kind)) if UNIT_TYPES.contains(&kind) => unit.to_owned(),
-        _ => format!("{unit}.service"),
     }
 }
 
@@ -207,7 +164,6 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
             .as_ref()
             .map(|entry| build_vip_check(entry, &path("healthCheck"), diagnostics)),
         hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
-        unit: vip.systemd_unit.as_deref().or(file.systemd_unit.as_deref()).map(full_unit_name),
         spread: SpreadPorts { ports, is_service: false },
         redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
     }

@@ -1,6 +1,6 @@
 //! Root trusts a configuration file that only root can change, and refuses any other.
 //!
-//! The file names users, programs, units and paths. Whoever can change it could act as root.
+//! The file names users, programs and paths. Whoever can change it could act as root.
 
 use crate::{Config, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT};
 use kube_vip_sys::capabilities;

@@ -37,10 +37,6 @@ pub(crate) struct FileKeys {
     pub health_check: Option<CheckKeys>,
     /// Programs to run when the VIP moves, e.g. {gained: /usr/local/bin/start-it}.
     pub hooks: Option<Hooks>,
-    /// A systemd unit that runs only on the node with the VIP, e.g. postgresql. kube-vip starts
-    /// it after the VIP has arrived, and stops it before the VIP leaves.
-    #[serde(deserialize_with = "read::unit")]
-    pub systemd_unit: Option<String>,
     /// Ports that NAT translates to the node's address, e.g. [53/udp], for a service that
     /// answers or listens only there. firewalld lets everybody reach them.
     #[serde(deserialize_with = "read::ports")]
@@ -61,8 +57,7 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
     /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
-    /// networks, or false (none, and so no failover). Without this key: true, but a VIP with
-    /// `systemdUnit` doesn't fail over.
+    /// networks, or false (none, and so no failover). Default: `true`.
     #[serde(deserialize_with = "read::router")]
     pub tiebreaker: TiebreakerChoice,
     /// With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP
@@ -154,8 +149,6 @@ pub(crate) struct AddressKeys {
     pub prefer: Vec<String>,
     pub health_check: Option<CheckKeys>,
     pub hooks: Option<Hooks>,
-    #[serde(default, deserialize_with = "read::unit")]
-    pub systemd_unit: Option<String>,
     #[serde(default, deserialize_with = "read::ports")]
     pub redirect: Option<Vec<SpreadPort>>,
     #[serde(default, deserialize_with = "read::ports")]
@@ -182,6 +175,7 @@ pub(crate) struct CheckKeys {
     #[serde(deserialize_with = "read::http_target")]
     pub http: Option<String>,
     /// Only for a VIP: this systemd unit must be active.
+    #[serde(deserialize_with = "read::unit")]
     pub unit: Option<String>,
     /// This program must exit with code 0. It finds a backend in KUBE_VIP_BACKEND and
     /// KUBE_VIP_BACKEND_PORT.
@@ -229,7 +223,7 @@ pub(crate) struct CheckKeys {
     pub strict: bool,
 }
 
-/// In `hooks`. They run one after another, and without privileges unless `user` is set. Their
+/// In `hooks`. Those of one VIP run one after another, and without privileges unless `user` is set. Their
 /// environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`.
 /// The reason is a fixed code, such as `lease-expired`. `gained` also gets `_TEXT`, a sentence about the move.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -238,37 +232,40 @@ pub struct Hooks {
     /// Runs before the node gets the VIP, which waits for it.
     pub gaining: Vec<String>,
     /// Runs whenever the VIP has been added, and up to ten more times until it succeeds. So it
-    /// must be safe to repeat. It is stopped when the VIP leaves.
+    /// must be safe to repeat. It is killed when the VIP leaves.
     pub gained: Vec<String>,
     /// Runs before the VIP leaves, which waits for it. Doesn't run if the node fails.
     pub losing: Vec<String>,
-    /// Runs when the VIP is gone from the node.
+    /// Runs when the VIP is gone from the node, and when the node starts. Like gained, it is repeated
+    /// until it succeeds. No other node waits for it.
     pub lost: Vec<String>,
-    /// Runs when a fault, such as a broken link, keeps the VIP from the node.
+    /// Runs when a fault, such as a broken link, keeps the VIP from the node. lost follows when the
+    /// fault has ended.
     pub unable: Vec<String>,
     /// Run the programs as this user. Works only if root starts kube-vip.
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// A program that takes longer is stopped, and so is the `systemdUnit`.
-    /// Without this key: 30s for gained, 2s for the other programs, and 90s for the unit.
+    /// A program that takes longer is killed. Without this key: 30s for gained and lost, and 2s for
+    /// the others.
     #[serde(deserialize_with = "read::hook_timeout")]
     pub timeout: Option<Duration>,
 }
 
 impl Hooks {
+    /// Returns the configured programs, each with its arguments.
+    pub fn commands(&self) -> impl Iterator<Item = &Vec<String>> {
+        let all = [&self.gaining, &self.gained, &self.losing, &self.lost, &self.unable];
+        all.into_iter().filter(|command| !command.is_empty())
+    }
+
     /// Returns the timeout of the programs that can delay a move.
     pub fn short_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(2))
     }
 
-    /// Returns the timeout of `gained`, which may call an API.
-    pub fn gained_timeout(&self) -> Duration {
+    /// Returns the timeout of `gained` and `lost`, which may call an API or stop a service.
+    pub fn long_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
-    }
-
-    /// Returns how long the unit may take to stop. The default is systemd's.
-    pub fn unit_stop_timeout(&self) -> Duration {
-        self.timeout.unwrap_or(Duration::from_secs(90))
     }
 }
 

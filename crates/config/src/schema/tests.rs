@@ -158,7 +158,7 @@ fn exactly_the_listed_keys_need_a_restart() {
         let (text, value) = match &*name {
             "nodes" => (LISTED, "[{id: a, address: 10.0.0.1}, b:10.0.0.3]"),
             "vip" | "tiebreaker" | "lockAddress" => (LISTED, "10.0.0.8"),
-            "prefer" | "interface" | "systemdUnit" | "user" => (LISTED, "b"),
+            "prefer" | "interface" | "user" => (LISTED, "b"),
             "healthCheck" => (LISTED, "{tcp: 443}"),
             "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),
             "redirect" | "spread" | "statusPage" => (LISTED, "80"),

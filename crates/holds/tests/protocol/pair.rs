@@ -235,7 +235,7 @@ fn without_a_router_the_holder_keeps_the_address_and_nobody_takes_it() {
 }
 
 #[test]
-fn the_router_has_no_vote_under_another_list_or_for_a_unit_or_beside_a_copy() {
+fn the_router_has_no_vote_under_another_list_or_if_it_is_switched_off_or_beside_a_copy() {
     let changes: [fn(&mut World, usize); 3] = [
         |world, node| world.set_members(node, members(1, 2, &[&[0, 1]])),
         |world, node| world.set_offer(node, FIRST, Some(Offer { needs_partner: true, ..FIT })),

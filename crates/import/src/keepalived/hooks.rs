@@ -6,7 +6,7 @@
 use super::addresses::Instance;
 use super::default_user;
 use super::programs::{self, base_name, to_program};
-use crate::output::{Hooks, Vip};
+use crate::output::Hooks;
 use crate::replaced::OldBalancer;
 use crate::source::{Statement, take_all};
 use kube_vip_config::values::check_unit;
@@ -58,36 +58,18 @@ impl Program<'_> {
     }
 }
 
-/// Returns the hooks of `vip`, and the systemd unit that they only started and stopped.
-///
-/// `instances` are its own on all machines. `earlier` are the addresses before it.
-pub fn read(
-    instances: &[&Instance<'_>],
-    vip: &Vip,
-    earlier: &[Vip],
-    replaced: &[&OldBalancer],
-) -> (Hooks, Option<String>) {
+/// Returns the hooks of a VIP. `instances` are its own on all machines.
+pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
     let mut all: Vec<_> = instances.iter().flat_map(|instance| list_programs(instance)).collect();
     // `notify_backup` of any machine comes before `notify_stop`.
     all.sort_by_key(|program| program.statement.is("notify_stop"));
-    // A unit can only belong to one group.
-    let is_free = |unit: &String| {
-        earlier.iter().all(|other| other.unit.as_ref() != Some(unit) || other.group == vip.group)
-    };
-    let is_replaced = |unit: &str| replaced.iter().any(|old| old.name == unit);
-    let unit = find_unit(&all).filter(|unit| is_free(unit) && !is_replaced(unit));
     all.retain(|program| {
-        match program.controlled_unit(&["start", "restart", "reload", "stop"]) {
-            Some(name) if is_replaced(name) => {
-                program.statement.changed(&format!("It was left out: kube-vip replaces {name}."))
-            }
-            Some(name) if unit.as_deref() == Some(name) => program.statement.changed(&format!(
-                "With `systemdUnit: {name}`, the service runs only where the address is."
-            )),
-            _ => return true,
-        }
+        let unit = program.controlled_unit(&["start", "restart", "reload", "stop"]);
+        let Some(old) = replaced.iter().find(|old| Some(old.name) == unit) else { return true };
+        program.statement.changed(&format!("It was left out: kube-vip replaces {}.", old.name));
         false
     });
+
     let mut events = BTreeSet::new();
     let used: Vec<_> = all.iter().filter(|program| events.insert(program.event)).collect();
     let commands = |hook| -> Vec<_> {
@@ -103,22 +85,30 @@ pub fn read(
                 .lost(&format!("`{hook}` has another program for this event. Call it from there."));
             continue;
         }
-        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` must be safe to repeat. `lost` doesn't run when a machine starts without the address.");
-        programs::report_changes(statement, command, [&program.user, &user], instance.own);
+        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
+        programs::report_user(statement, &program.user, &user);
+        if instance.own.is_some_and(|own| programs::list_addresses(command).contains(&own)) {
+            statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
+        }
     }
     // keepalived had no limit.
     let timeout = (!used.is_empty()).then_some(Duration::from_secs(60));
-    (Hooks { gained, lost, unable, user, timeout }, unit)
+    let mut hooks = Hooks { gained, lost, unable, user, timeout, ..Hooks::default() };
+
+    // With `losing`, the unit has stopped before a handover lets the next holder start its own.
+    if let Some(stop) = used.iter().find(|program| stops_started_unit(program, &used)) {
+        hooks.losing = stop.command.clone();
+        hooks.unit = stop.controlled_unit(&["stop"]).map(str::to_owned);
+    }
+    hooks
 }
 
-/// Returns the systemd unit that is started with the address, and stopped without it.
-fn find_unit(programs: &[Program<'_>]) -> Option<String> {
-    let units = |hook, verbs| {
-        let programs = programs.iter().filter(move |program| program.hook() == hook);
-        programs.filter_map(move |program| program.controlled_unit(verbs))
-    };
-    let mut started = units("gained", &["start", "restart"][..]);
-    started.find(|unit| units("lost", &["stop"]).any(|other| other == *unit)).map(str::to_owned)
+/// Returns true if `program` stops a unit without the VIP, which one of `all` starts with the VIP.
+fn stops_started_unit(program: &Program<'_>, all: &[&Program<'_>]) -> bool {
+    let Some(unit) = program.controlled_unit(&["stop"]) else { return false };
+    let mut gained = all.iter().filter(|other| other.hook() == "gained");
+    program.hook() == "lost"
+        && gained.any(|other| other.controlled_unit(&["start", "restart"]) == Some(unit))
 }
 
 /// Reads the programs of an instance, and those of its `vrrp_sync_group` if it is the first member.

@@ -55,8 +55,7 @@ pub fn read_services(instances: &[Instance<'_>], replaced: &[&OldBalancer], conf
     // The addresses of an instance arrive together, so its programs run with the first one.
     for n in 0..config.vips.len() {
         let own: Vec<_> = instances.iter().filter(|instance| instance.vip == n).collect();
-        (config.vips[n].hooks, config.vips[n].unit) =
-            hooks::read(&own, &config.vips[n], &config.vips[..n], replaced);
+        config.vips[n].hooks = hooks::read(&own, replaced);
     }
     // All addresses of a group move together, so they prefer and follow the same.
     for group in config.vips.iter().map(|vip| vip.group.clone()).collect::<BTreeSet<_>>() {

@@ -11,7 +11,9 @@ use crate::output::Check;
 use crate::source::{SourceFile, Statement, find_groups};
 use kube_vip_config::values::check_unit;
 use regex_lite::Regex;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 /// Names of the machine itself.
 pub const LOCAL_HOSTS: [&str; 4] = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
@@ -205,22 +207,25 @@ pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Optio
     users.flatten().min_by_key(|user| *user != "root").cloned()
 }
 
-/// Reports what is different for a program of the new file, which had the user `old` and has `new` now.
-/// `own` is the address of the machine that ran it.
-pub fn report_changes(
-    statement: &Statement,
-    program: &[String],
-    [old, new]: [&Option<String>; 2],
-    own: Option<IpAddr>,
-) {
-    if let Some(user) = new.as_ref().filter(|_| old != new) {
+/// Reports if a program of the new file, which had the user `old`, has another one now.
+pub fn report_user(statement: &Statement, old: &Option<String>, new: &Option<String>) {
+    if let Some(user) = new
+        && old != new
+    {
         statement
             .changed(&format!("It runs as the user {user}, which it shares with other programs."));
     }
-    let line = program.join(" ");
-    if own.is_some_and(|own| {
-        regex!(r"[\d.]+").find_iter(&line).any(|ip| ip.as_str().parse() == Ok(own))
-    }) {
-        statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
-    }
+}
+
+/// Returns the IP addresses in a command, and in the scripts on this machine that it names. Those that
+/// mean the machine itself are left out.
+pub fn list_addresses(command: &[String]) -> BTreeSet<IpAddr> {
+    let scripts = command.iter().filter(|word| Path::new(word).is_file());
+    let mut texts = command.to_vec();
+    texts.extend(scripts.filter_map(|path| read_script(path)));
+
+    let pattern = regex!(r"\d+\.\d+\.\d+\.\d+|[[:xdigit:]]*(:[[:xdigit:]]*){2,7}");
+    let words = texts.iter().flat_map(|text| pattern.find_iter(text));
+    let addresses = words.filter_map(|word| word.as_str().parse::<IpAddr>().ok());
+    addresses.filter(|address| !address.is_loopback() && !address.is_unspecified()).collect()
 }

@@ -30,14 +30,16 @@ pub fn read(
 ) -> Option<Tracking> {
     let mut tracked: Vec<_> = instances.iter().flat_map(|one| list_tracked(one, vips)).collect();
     tracked.retain(|Tracked { definition, check, .. }| {
-        let is_own_unit = |vip: &&Vip| check.kind == "unit" && vip.unit == check.host;
         let old = replaced.iter().find(|old| old.is_checked_by(check));
         old.inspect(|old| {
             definition.changed(&format!("It was left out: kube-vip replaces {}.", old.name))
         });
-        // The address also moves if the unit in `systemdUnit` fails.
-        old.is_none() && !vips.iter().any(is_own_unit)
+        old.is_none()
     });
+    for one in &mut tracked {
+        allow_stopped_unit(one, vips);
+    }
+
     // Other machines can have the same checks with other names for their interfaces or programs.
     let machine = tracked.first()?.instance.machine;
     let used = tracked.iter().filter(|one| one.instance.machine == machine).map(|one| &one.check);
@@ -47,17 +49,13 @@ pub fn read(
     let command = (!command.is_empty()).then(|| Check { command, ..Check::new("command") });
     let checks = built_in.iter().copied().cloned().chain(command).collect();
     let follow = Tracking { checks, user, pace: common_pace(used, &programs) };
-    for Tracked { instance, definition, is_strict, check } in &tracked {
+    for Tracked { definition, is_strict, check, .. } in &tracked {
         let is_in = |list: &[&Check]| list.iter().any(|other| other.describe() == check.describe());
         if is_in(&built_in) {
             definition.changed(&format!("`healthCheck` checks {} instead.", check.describe()));
         } else if is_in(&programs) {
-            programs::report_changes(
-                definition,
-                &check.command,
-                [&check.user, &follow.user],
-                instance.own,
-            );
+            programs::report_user(definition, &check.user, &follow.user);
+            report_fixed_hosts(definition, &check.command, vips);
         } else {
             definition.lost("All machines get the checks of the first file that has any.");
             continue;
@@ -73,6 +71,34 @@ pub fn read(
         }
     }
     Some(follow)
+}
+
+/// A unit that the hooks start isn't active on a standby, so its check only asks whether it has failed.
+fn allow_stopped_unit(tracked: &mut Tracked<'_>, vips: &[&Vip]) {
+    let check = &mut tracked.check;
+    let is_of_hooks = check.kind == "unit" && vips.iter().any(|vip| vip.hooks.unit == check.host);
+    if !is_of_hooks {
+        return;
+    }
+    let Some(unit) = check.host.take() else { return };
+
+    check.kind = "command";
+    check.command = programs::shell(format!("! systemctl is-failed {unit}"));
+    tracked.definition.changed(&format!(
+        "{unit} only runs on the holder, so `healthCheck` asks whether it has failed. After a repair, type `systemctl reset-failed`."
+    ));
+}
+
+/// Warns of a program that would ask the same machine from all nodes. A file needn't say which address
+/// its machine has, so any but a VIP may be that.
+fn report_fixed_hosts(definition: &Statement, command: &[String], vips: &[&Vip]) {
+    for host in programs::list_addresses(command) {
+        if vips.iter().all(|vip| vip.address != host) {
+            definition.changed(&format!(
+                "All nodes now check {host}, and fail together. If that is the address of one machine of the cluster, write 127.0.0.1 instead."
+            ));
+        }
+    }
 }
 
 /// Returns the checks that get a key of their own, and those that have to run as programs.

@@ -36,9 +36,6 @@ impl Config {
                 self.notes.push(format!("`redirect` makes the DNS server answer from {}, and opens its port in firewalld. Pi-hole, dnsmasq and BIND don't need it.", vip.address));
             }
         }
-        if self.needs_root() || self.vips.iter().any(|vip| vip.unit.is_some()) {
-            self.notes.push("Type `sudo kube-vip allow` on each machine: `systemdUnit` and programs with a `user` need it.".to_owned());
-        }
     }
 
     /// Returns true if a program has a user of its own. Then root starts the daemon, which needs one, too.

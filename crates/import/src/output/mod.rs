@@ -50,8 +50,6 @@ pub struct Vip {
     pub group: String,
     pub health_check: Option<Tracking>,
     pub hooks: Hooks,
-    /// A systemd unit that runs only on the node with the address.
-    pub unit: Option<String>,
     /// Ports that are translated to the node's address. `finish` sets them.
     pub redirect: Vec<String>,
 }
@@ -70,7 +68,6 @@ impl Vip {
             group: address.to_string(),
             health_check: None,
             hooks: Hooks::default(),
-            unit: None,
             redirect: Vec::new(),
         }
     }
@@ -98,10 +95,13 @@ pub struct Pace {
 #[derive(Default)]
 pub struct Hooks {
     pub gained: Vec<String>,
+    pub losing: Vec<String>,
     pub lost: Vec<String>,
     pub unable: Vec<String>,
     pub user: Option<String>,
     pub timeout: Option<Duration>,
+    /// The systemd unit that these programs start and stop.
+    pub unit: Option<String>,
 }
 
 /// A load balancer.

@@ -151,6 +151,7 @@ impl ToValue for Hooks {
     fn value(&self) -> Option<Value> {
         map(&[
             ("gained", &self.gained),
+            ("losing", &self.losing),
             ("lost", &self.lost),
             ("unable", &self.unable),
             ("user", &self.user),
@@ -323,12 +324,7 @@ impl Config {
         if known + usize::from(self.node_address_unknown) != 2 {
             return;
         }
-        if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            page.fill_in("whether the router may be the tiebreaker, although the unit in `systemdUnit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
-            page.line("#tiebreaker: true");
-        } else {
-            page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `tiebreaker: ADDRESS`");
-        }
+        page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `tiebreaker: ADDRESS`");
         page.comment("Without such a host, as with two rented servers, there is no failover. Add a witness then.");
     }
 
@@ -342,7 +338,6 @@ impl Config {
                 ("prefer", &one_or_list(&prefer)),
                 ("healthCheck", &vip.health_check),
                 ("hooks", &vip.hooks),
-                ("systemdUnit", &vip.unit),
                 ("redirect", &vip.redirect),
             ])
         };

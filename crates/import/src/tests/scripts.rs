@@ -160,7 +160,6 @@ fn checks_keep_their_pace_and_user() {
         assert_eq!(follow(&config), format!("command: [/bin/ask], {wanted}"));
         assert!(!summary.contains("checks it with") && !summary.contains("the user"), "{summary}");
     }
-    assert_has(&import(&file(1, &["script /bin/ask"], "")).1, &["`sudo kube-vip allow`"]);
     let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
     assert!(!import(&(secure + &file(1, &["script /bin/ask"], ""))).0.contains("user:"));
 }
@@ -217,11 +216,35 @@ fn nothing_of_a_second_machine_is_lost_in_silence() {
 }
 
 #[test]
-fn an_address_does_not_follow_its_own_unit() {
+fn a_unit_that_hooks_start_need_not_run_on_a_standby() {
     let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
     let (config, summary) = import(&file(1, &["script \"pidof a\""], hooks));
-    assert_has(&summary, &["`sudo kube-vip allow`"]);
-    assert!(config.contains("\nsystemdUnit: a\n") && follow(&config).is_empty(), "{config}");
+    assert_has(&follow(&config), &["command: [/bin/sh, -c, \"! systemctl is-failed a\"]"]);
+    assert_has(&summary, &["a only runs on the holder"]);
+}
+
+/// Without `unicast_src_ip`, the file doesn't say that this is the machine's own address.
+#[test]
+fn a_check_of_one_fixed_machine_is_reported() {
+    let script = std::env::temp_dir().join(format!("kube-vip-fixed-{}", std::process::id()));
+    std::fs::write(&script, "#!/bin/sh\ndig @10.0.0.7 a.example").expect("writable");
+
+    for (command, host) in [
+        ("dig @10.0.0.7 a.example", Some("10.0.0.7")),
+        ("curl -f http://10.0.0.7:81/", Some("10.0.0.7")),
+        ("curl -f http://[fd00::7]:81/", Some("fd00::7")),
+        ("</dev/tcp/10.0.0.7/53", Some("10.0.0.7")),
+        (&script.to_string_lossy(), Some("10.0.0.7")),
+        ("/bin/ask 127.0.0.1 ::1 10.0.0.100", None),
+    ] {
+        let (_, summary) = import(&format!(
+            "vrrp_script s {{\nscript \"{command}\"\n}}
+            vrrp_instance ONE {{\nvirtual_ipaddress {{\n10.0.0.100\n}}\ntrack_script {{\ns\n}}\n}}"
+        ));
+        let warning = summary.split_once("All nodes now check ");
+        assert_eq!(warning.and_then(|(_, rest)| rest.split(',').next()), host, "{command}");
+    }
+    std::fs::remove_file(script).expect("removed");
 }
 
 #[test]
@@ -261,20 +284,18 @@ fn programs_run_when_they_ran_before() {
         ],
     );
     assert_has(&summary, &["(and 2 more): It is in `hooks`"]);
-    // A unit does the same, and more.
+
     let (config, _) = instance(
         "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
     );
-    assert_has(&config, &["\nsystemdUnit: dhcpd\n"]);
-    assert!(!config.contains("hooks"), "{config}");
-    let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
-    let (config, summary) =
-        import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
-    assert_eq!(config.matches("  systemdUnit: dhcpd\n").count(), 1, "{config}");
-    assert_has(&config, &["gained: [systemctl, start, dhcpd]", "lost: [systemctl, stop, dhcpd]"]);
     assert_has(
-        &summary,
-        &["(and 1 more): With `systemdUnit: dhcpd`", "(and 1 more): It is in `hooks`"],
+        &config,
+        &[
+            "gained: [/bin/systemctl, start, dhcpd]",
+            "losing: [/bin/systemctl, stop, dhcpd]",
+            "lost: [/bin/systemctl, stop, dhcpd]",
+            "user: root",
+        ],
     );
 
     let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");

@@ -15,7 +15,7 @@ use kube_vip_config::Config;
 use kube_vip_holds::{Instant, NodeId, RunId};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_keeper_client::KeeperClient;
-use kube_vip_sys::programs::{ProgramError, ProgramSpec};
+use kube_vip_sys::programs::{KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::debug;
 use loop_delay::LoopDelay;
@@ -37,8 +37,9 @@ pub struct NodeParts {
     pub run_program: ProgramRunner,
 }
 
-/// Runs a program to its end, for hooks and units.
-pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, ProgramError>>>;
+/// Runs a hook, as [`ProgramSpec::run`] does.
+pub type ProgramRunner =
+    Box<dyn Fn(ProgramSpec, KillRequest) -> LocalFuture<Result<(), ProgramError>>>;
 
 /// The part of a node that all features share.
 pub struct Context {

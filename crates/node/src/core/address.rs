@@ -1,7 +1,7 @@
 //! The life of one VIP on this node. Pure.
 //!
 //! ```text
-//! Idle ─▶ Probing ─▶ Gaining ─▶ Adding ─▶ Held ─▶ Losing ─▶ StoppingUnit ─▶ Resetting ─▶ Removing
+//! Idle ─▶ Probing ─▶ Gaining ─▶ Adding ─▶ Held ─▶ Losing ─▶ Resetting ─▶ Removing
 //! ```
 //!
 //! Stages that aren't needed are left out. Without a quorum, the next one is always `Removing`.
@@ -44,8 +44,6 @@ const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 const REFUSAL_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(60);
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
-/// How long after its start a node leaves a VIP with a unit to its last holder.
-const LAST_HOLDER_WAIT: Duration = Duration::from_secs(10);
 /// How often the log repeats that a host claims the VIP.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -54,10 +52,10 @@ const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 pub(crate) struct AddressSettings {
     pub address: IpAddr,
     pub source: HoldSource,
-    /// For which [`Hook`]s a program is configured.
-    pub hooks: [bool; 5],
-    /// A systemd unit runs only where the VIP is.
-    pub has_unit: bool,
+    /// A program is configured for some [`Hook`]. All hooks are reported then, because each one ends the
+    /// state that the last one described.
+    pub has_hooks: bool,
+    pub has_unable_hook: bool,
     /// It belongs to a Kubernetes Service.
     pub is_service: bool,
     /// The first VIP of its group.
@@ -79,7 +77,6 @@ pub(crate) enum Stage {
     Held,
     /// The `losing` program runs.
     Losing,
-    StoppingUnit,
     /// The load balancer resets its clients.
     Resetting,
     Removing,
@@ -93,7 +90,8 @@ pub(crate) enum Hook {
     Gained,
     /// The VIP has to go. It is removed after the program has ended, or when the hold ends.
     Losing,
-    /// The VIP was removed, or was never added after `Gaining`.
+    /// The VIP isn't on this node: it was removed, it was never added after `Gaining`, or the node has
+    /// just started.
     Lost,
     /// A fault prevents this node from having the VIP, which it could have before.
     Unable,
@@ -111,7 +109,8 @@ pub(crate) enum AddressInput {
     /// The load balancer has reset the connections to the VIP.
     ClientsReset,
     HookEnded(Hook, HoldId),
-    UnitStopped(HoldId),
+    /// Run `gained` or `lost`, whichever is true, although the VIP hasn't moved.
+    RepeatHook,
     /// Sets or removes an obstacle.
     Obstacle(Obstacle, Option<Scope>),
     /// It was silent for this time without a move.
@@ -130,7 +129,7 @@ pub(crate) enum Action {
     /// True: let the load balancer serve clients of the VIP. False: reset these clients, and report
     /// [`AddressInput::ClientsReset`] when that is done.
     Serve(bool),
-    /// Run the program, and report [`AddressInput::HookEnded`].
+    /// Run the program. For `gaining` and `losing`, report [`AddressInput::HookEnded`].
     RunHook(Hook, Box<Hold>),
     /// For the source of its holds.
     Source(HoldSource, HoldInput),
@@ -248,7 +247,7 @@ pub(crate) struct Address {
 impl Address {
     /// Probes at once. That usually ends before the voters have chosen the first holder.
     pub(crate) fn new(settings: AddressSettings, now: Instant) -> Self {
-        let mut address = Self {
+        Self {
             settings,
             stage: Stage::Idle,
             hold: Hold::default(),
@@ -262,11 +261,7 @@ impl Address {
             timers: BTreeMap::new(),
             claim_log: LogOnce::new(CLAIM_LOG_INTERVAL, 16),
             actions: vec![Action::Keeper(KeeperOrder::Probe)],
-        };
-        if settings.has_unit {
-            address.obstruct_until(Obstacle::LastHolder, now + LAST_HOLDER_WAIT);
         }
-        address
     }
 
     pub(crate) fn handle(&mut self, input: AddressInput, now: Instant) {
@@ -288,11 +283,9 @@ impl Address {
                 self.add()
             }
             (AddressInput::HookEnded(Hook::Losing, id), Stage::Losing) if id == self.hold.id => {
-                self.stop_unit(now);
-            }
-            (AddressInput::UnitStopped(id), Stage::StoppingUnit) if id == self.hold.id => {
                 self.reset_clients(now);
             }
+            (AddressInput::RepeatHook, _) => self.repeat_hook(),
             (AddressInput::Obstacle(obstacle, scope), _) => _ = self.set_obstacle(obstacle, scope),
             (AddressInput::Silent(time, why), _) => {
                 *self.tally.silences.entry(why).or_default() += time;
@@ -339,12 +332,22 @@ impl Address {
         !self.obstacles.contains_key(&Obstacle::NoLink)
     }
 
+    /// Returns true if the caller has to wait for [`AddressInput::HookEnded`].
     pub(crate) fn run_hook(&mut self, hook: Hook) -> bool {
-        let is_configured = self.settings.hooks[hook as usize];
-        if is_configured {
+        if self.settings.has_hooks {
             self.actions.push(Action::RunHook(hook, self.hold.clone().into()));
         }
-        is_configured
+        self.settings.has_hooks
+    }
+
+    /// Runs `gained` or `lost`, whichever is true. A move that is under way ends with one of them anyway.
+    pub(crate) fn repeat_hook(&mut self) {
+        let action = match self.stage {
+            Stage::Idle | Stage::Probing => Action::RunHook(Hook::Lost, Box::default()),
+            Stage::Held => Action::RunHook(Hook::Gained, self.hold.clone().into()),
+            _ => return,
+        };
+        self.actions.push(action);
     }
 
     /// Closes the connections that a lost VIP has left open.
@@ -393,7 +396,6 @@ impl Address {
     fn on_added(&mut self, took: Duration, now: Instant) {
         self.enter(Stage::Held, None);
         self.hold.added_at = Some(now);
-        self.obstacles.remove(&Obstacle::LastHolder);
         (self.tally.gains, self.tally.refusals) = (self.tally.gains + 1, 0);
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
@@ -428,17 +430,9 @@ impl Address {
             Stage::Adding => self.reset_clients(now),
             Stage::Held => match self.has_link() && self.run_hook(Hook::Losing) {
                 true => self.enter(Stage::Losing, None),
-                false => self.stop_unit(now),
+                false => self.reset_clients(now),
             },
             _ => {}
-        }
-    }
-
-    fn stop_unit(&mut self, now: Instant) {
-        if self.settings.has_unit {
-            self.enter(Stage::StoppingUnit, None)
-        } else {
-            self.reset_clients(now)
         }
     }
 
@@ -514,9 +508,6 @@ impl Address {
             (self.tally.conflicting_mac, self.silent_since) = (None, None);
             self.obstacles.remove(&Obstacle::AddressConflict);
             self.close_old_connections();
-        }
-        if holder.is_some() {
-            self.obstacles.remove(&Obstacle::LastHolder);
         }
         if holder != self.holder.0 {
             // Later, each move has its own line.
@@ -654,10 +645,6 @@ pub(crate) fn backoff(range: RangeInclusive<Duration>, earlier_count: u32) -> Du
 }
 
 impl Hook {
-    /// In the order of the discriminants.
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
-
     /// Returns the hook's key in the configuration.
     pub(crate) fn key(self) -> &'static str {
         ["gaining", "gained", "losing", "lost", "unable"][self as usize]

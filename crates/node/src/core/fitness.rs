@@ -27,8 +27,6 @@ pub enum Obstacle {
     AddressConflict,
     /// It belongs to a Kubernetes Service, and this node has too many VIPs.
     Full,
-    /// This node has just started, and the node on which the unit ran last may be about to.
-    LastHolder,
     Witness,
     /// The VIP is the control plane's, and this machine has never had an API server.
     Worker,
@@ -44,7 +42,6 @@ pub enum Obstacle {
     NodeNotReady,
     /// It is cordoned, or has the label `exclude-from-external-load-balancers`.
     NodeExcluded,
-    Unit,
     /// Another machine claims this node's address, so it needs more grants than others.
     DuplicateNode,
     /// Another VIP of the group has an obstacle.
@@ -75,7 +72,6 @@ impl Obstacle {
             Self::RequiredService | Self::Service => "health-check",
             Self::NoApiServer | Self::Worker => "no-api-server",
             Self::Full => "full",
-            Self::LastHolder | Self::Unit => "systemd-unit",
             Self::Cordoned | Self::NodeExcluded => "cordoned",
             Self::NoBackend => "no-backend",
             Self::NoPod | Self::EndingPod => "no-pod",
@@ -107,8 +103,8 @@ impl Obstacle {
 
     /// Returns true if something is broken on this machine. The `unable` hook reports that.
     pub fn is_fault(self) -> bool {
-        use Obstacle::{Foreign, FrozenKeeper, NoLink, Refused, Unit};
-        self.is_service() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused | Unit)
+        use Obstacle::{Foreign, FrozenKeeper, NoLink, Refused};
+        self.is_service() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused)
     }
 }
 
@@ -130,13 +126,11 @@ impl fmt::Display for Obstacle {
             Self::Worker => "it has no API server",
             Self::AddressConflict => "another machine uses the VIP",
             Self::Full => "it has as many other VIPs as a node can have",
-            Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
             Self::Witness => "it only votes",
             Self::Cordoned => "it is cordoned",
             Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
-            Self::Unit => "the unit of the VIP doesn't work there",
             Self::DuplicateNode => "another machine claims its node address",
             Self::Group => "it can't serve another VIP of the group",
         })

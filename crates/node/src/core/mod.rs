@@ -89,8 +89,6 @@ pub(crate) struct Placement {
     pub handover: u64,
     /// How often in a row this node has failed with the VIP.
     pub failures: u32,
-    /// Another node had the VIP last.
-    pub was_elsewhere: bool,
 }
 
 /// Whether the kernel silences this node's addresses at their deadline.
@@ -134,10 +132,47 @@ struct Entry {
     /// The worst obstacle of this VIP itself. Those of other VIPs in its group aren't included.
     obstacle: Option<Obstacle>,
     offer: Option<Offer>,
-    /// Since when a new fault deserves the `unable` hook. `None` during a fault.
-    able_since: Option<Instant>,
+    fault_report: FaultReport,
     /// The longest lease when the holder last changed. The voter forgets it with that session.
     last_lease: Duration,
+}
+
+/// What the hooks of a VIP have been told about faults of this node.
+#[derive(Clone, Copy)]
+enum FaultReport {
+    /// A fault that begins at `counts_from` or later deserves the `unable` hook.
+    NoFault { counts_from: Instant },
+    /// The fault has been there since the start, so nothing has changed.
+    Untold,
+    /// `unable` was the last hook.
+    Told,
+}
+
+impl Entry {
+    /// Runs `unable` when a fault begins to keep the VIP away, and `lost` when it ends. A holder isn't
+    /// unable, even if it only has the VIP because no other node is better.
+    fn report_fault(&mut self, has_fault: bool, now: Instant) {
+        let is_away = self.address.stage <= Stage::Probing;
+        let is_unable = has_fault && is_away && self.address.settings.has_unable_hook;
+
+        self.fault_report = match self.fault_report {
+            FaultReport::NoFault { counts_from } if is_unable && now < counts_from => {
+                FaultReport::Untold
+            }
+            FaultReport::NoFault { .. } if is_unable => {
+                self.address.run_hook(Hook::Unable);
+                FaultReport::Told
+            }
+            FaultReport::Told if !is_unable => {
+                if is_away {
+                    self.address.repeat_hook();
+                }
+                FaultReport::NoFault { counts_from: now }
+            }
+            FaultReport::Untold if !is_unable => FaultReport::NoFault { counts_from: now },
+            unchanged => unchanged,
+        };
+    }
 }
 
 /// The state of all VIPs on this node.
@@ -237,6 +272,10 @@ impl Core {
         self.urgent_outputs.pop_front().or_else(|| self.outputs.pop_front())
     }
 
+    pub(crate) fn has_outputs(&self) -> bool {
+        !self.urgent_outputs.is_empty() || !self.outputs.is_empty()
+    }
+
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub(crate) fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
@@ -316,12 +355,9 @@ impl Core {
             .iter()
             .chain(&address.obstacles)
             .chain(self.services.get(&ip).into_iter().flatten());
-        let was_elsewhere =
-            self.placements.get(&ip).is_some_and(|placement| placement.was_elsewhere);
         let is_full = is_service && address.stage == Stage::Idle && self.is_full();
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
-            .filter(move |obstacle| *obstacle != Obstacle::LastHolder || was_elsewhere)
             // The Go program respects our Leases, so it is only an obstacle where the nodes vote.
             .filter(move |obstacle| {
                 *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
@@ -512,13 +548,12 @@ impl Core {
                 let mut address = Address::new(settings, now);
                 let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
                 address.handle(AddressInput::Holder(holder), now);
-                let able_since = Some(now + FIRST_CHECKS_TIME);
                 Entry {
                     address,
                     is_configured: true,
                     obstacle: None,
                     offer: None,
-                    able_since,
+                    fault_report: FaultReport::NoFault { counts_from: now + FIRST_CHECKS_TIME },
                     last_lease: Duration::ZERO,
                 }
             });
@@ -634,7 +669,7 @@ impl Core {
         }
         let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
         let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
-        let Placement { handover, failures, .. } =
+        let Placement { handover, failures } =
             self.placements.get(&ip).copied().unwrap_or_default();
         let probation = probation(failures);
         let offer = Offer { fitness, anchor, handover, preference, probation, needs_partner };
@@ -644,10 +679,8 @@ impl Core {
         let offer = entry.is_configured.then_some(offer);
         let old_offer = std::mem::replace(&mut entry.offer, offer);
         entry.obstacle = obstacle;
-        if fault.is_none() {
-            entry.able_since.get_or_insert(now);
-        } else if entry.able_since.take().is_some_and(|since| since <= now) && takes_part {
-            entry.address.run_hook(Hook::Unable);
+        if takes_part {
+            entry.report_fault(fault.is_some(), now);
         }
         let is_gone = offer.is_none() && entry.address.stage == Stage::Idle;
         if is_gone {

@@ -25,8 +25,8 @@ fn plain(last: u8) -> AddressSettings {
     AddressSettings {
         address: ip(last),
         source: HoldSource::Sessions,
-        hooks: [false, false, false, false, true],
-        has_unit: false,
+        has_hooks: true,
+        has_unable_hook: true,
         is_service: false,
         anchor: None,
         preference: 0,
@@ -59,7 +59,8 @@ struct Scene {
     /// Messages from the first node to the second one are lost.
     cuts: Vec<(usize, NodeId)>,
     probe_count: usize,
-    unable_count: usize,
+    /// The keys of the hooks that have run, except those that announce a move.
+    hooks: Vec<&'static str>,
 }
 
 impl Scene {
@@ -92,7 +93,7 @@ impl Scene {
             are_keepers_frozen: false,
             cuts: Vec::new(),
             probe_count: 0,
-            unable_count: 0,
+            hooks: Vec::new(),
         }
     }
 
@@ -143,7 +144,10 @@ impl Scene {
             Output::Address(address, Action::Serve(false)) => {
                 self.tell(node, Input::Address(address, AddressInput::ClientsReset));
             }
-            Output::Address(_, Action::RunHook(Hook::Unable, _)) => self.unable_count += 1,
+            Output::Address(vip, Action::RunHook(hook @ (Hook::Gaining | Hook::Losing), hold)) => {
+                self.tell(node, Input::Address(vip, AddressInput::HookEnded(hook, hold.id)));
+            }
+            Output::Address(_, Action::RunHook(hook, _)) => self.hooks.push(hook.key()),
             Output::Address(..) | Output::Deadline(..) => {}
         }
     }
@@ -297,26 +301,28 @@ fn the_worst_obstacle_gives_the_fitness() {
 }
 
 #[test]
-fn the_program_unable_runs_once_for_each_fault_but_not_for_decisions() {
-    let failing = |scope| service(Some((Obstacle::Service, scope)));
+fn unable_is_the_last_hook_only_while_a_fault_keeps_the_vip_away() {
+    let failing = || service(Some((Obstacle::Service, Scope::Always)));
+    let strict = |scope| service(Some((Obstacle::RequiredService, scope)));
+    let steps = [
+        (strict(Scope::Always), ""), // it hasn't been checked yet
+        (service(None), "gained"),
+        (failing(), ""), // no other node is better
+        (link(1, false), "lost unable"),
+        (link(1, true), "gained"),
+        (strict(Scope::Taking), ""),
+        (strict(Scope::Always), "lost unable"),
+        (link(1, false), ""),
+        (link(1, true), ""),
+        (strict(Scope::Taking), "lost"),
+        (Input::Obstacle(Obstacle::Cordoned, true), ""),
+        (Input::Obstacle(Obstacle::Stopping, true), ""),
+    ];
+
     let mut scene = Scene::new(1, &[plain(1)]);
-    for (step, (input, count)) in [
-        (failing(Scope::Always), 0), // it hasn't been checked yet
-        (service(None), 0),
-        (link(1, false), 1),
-        (failing(Scope::Always), 1),
-        (link(1, true), 1),
-        (service(None), 1),
-        (Input::Obstacle(Obstacle::Cordoned, true), 1),
-        (failing(Scope::Taking), 1),
-        (failing(Scope::Always), 2),
-        (service(None), 2),
-        (Input::Obstacle(Obstacle::Stopping, true), 2),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        assert_eq!(scene.tell(0, input).after(1000).unable_count, count, "step {step}");
+    for (step, (input, expected)) in steps.into_iter().enumerate() {
+        scene.tell(0, input).after(2000);
+        assert_eq!(std::mem::take(&mut scene.hooks).join(" "), expected, "step {step}");
     }
 }
 
@@ -379,27 +385,6 @@ fn a_full_node_takes_no_more_addresses_of_services() {
     assert_eq!(held(scene.tell(0, Input::Addresses(all.clone())).after(3000)).len(), 3);
     all.push(plain(6));
     assert_eq!(scene.tell(0, Input::Addresses(all)).after(3000).holder(6), Some(0), "no Service");
-}
-
-#[test]
-fn an_address_with_a_unit_waits_a_while_for_its_last_holder() {
-    let start = |last_holder| {
-        let mut scene = Scene::new(3, &[AddressSettings { has_unit: true, ..plain(1) }]);
-        for node in 0..3 {
-            let placement =
-                Placement { was_elsewhere: node != last_holder, ..Placement::default() };
-            scene.tell(node, Input::Placements([(ip(1), placement)].into()));
-        }
-        assert_eq!(scene.tell(last_holder, link(1, false)).after(5000).holder(1), None);
-        scene
-    };
-    for last_holder in 0..3 {
-        assert!(start(last_holder).after(7000).holder(1).is_some(), "it stays away");
-        let mut scene = start(last_holder);
-        assert_eq!(scene.tell(last_holder, link(1, true)).after(2000).holder(1), Some(last_holder));
-        let next = scene.tell(last_holder, link(1, false)).after(1).holder(1);
-        assert!(next.is_some(), "the wait is over");
-    }
 }
 
 /// One of the other two voters grants nothing, so the node needs its own vote.

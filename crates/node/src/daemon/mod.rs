@@ -165,9 +165,9 @@ impl Daemon {
             balancer: balancer.clone(),
             run_program: {
                 let balancer = balancer.clone();
-                Box::new(move |program| {
+                Box::new(move |program, kill| {
                     let balancer = balancer.clone();
-                    Box::pin(async move { balancer.run_program(program).await })
+                    Box::pin(async move { balancer.run_program(program, kill).await })
                 })
             },
             run,
@@ -338,13 +338,15 @@ impl Daemon {
         if result.is_ok() {
             self.leave_found_nodes().await;
         }
+        self.node.finish_hooks().await;
         result
     }
 
     /// Tells the keeper and systemd how long all steps of a stop may take together.
     fn announce_stop_time(&self, config: &Config) {
         let lease = settings::longest_lease(config).max(self.node.core().longest_lease());
-        let time = config.drain_timeout + config.max_move_time() + lease * 4 + STOP_TIMEOUT;
+        let hook_time = config.max_move_time() + self.node.hooks.max_stop_time();
+        let time = config.drain_timeout + hook_time + lease * 4 + STOP_TIMEOUT;
         self.node.send_to_keeper(ToKeeper::DelayStop(time));
         self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
     }

@@ -67,7 +67,6 @@ impl Node {
             history: Rc::new(SharedHistory::read(&config.state_dir)),
             pair: Pair::default(),
             hooks: Rc::default(),
-            units: Rc::default(),
             spread: Rc::default(),
             services: Services::default(),
             failed_components: FailedComponents::default(),
@@ -103,11 +102,23 @@ impl Node {
     /// If this takes too long, the keeper removes the VIPs without the daemon.
     pub async fn stop(&self) {
         self.handle(Input::Obstacle(Obstacle::Stopping, true));
-        let is_done = || self.core().is_idle() && self.hooks.is_idle() && self.units.is_idle();
-        self.wait_for(|| is_done().then_some(())).await;
+        self.wait_for(|| self.core().is_idle().then_some(())).await;
         self.leases.wait_for_release(self).await;
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
+        }
+    }
+
+    /// Lets the hooks of a node that has stopped come to their end. No other node waits for that.
+    pub async fn finish_hooks(&self) {
+        // The last hooks may still be among the outputs.
+        while self.core().has_outputs() {
+            yield_now().await;
+        }
+
+        let finished = self.wait_for(|| self.hooks.may_stop().then_some(()));
+        if runtime::timeout(self.hooks.max_stop_time(), finished).await.is_err() {
+            warn!("the hooks take too long: exiting anyway");
         }
     }
 
@@ -163,13 +174,12 @@ impl Node {
     }
 
     fn use_config(self: &Rc<Self>, new: &Config) {
-        let old = self.config.replace(Rc::new(new.clone()));
-        self.hooks.configure(&new.vips);
+        self.config.replace(Rc::new(new.clone()));
         self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
         self.handle(Input::Timing(settings::timing(new)));
         self.history.update_placements(self);
         self.handle(Input::Addresses(settings::address_settings(new)));
-        self.units.manage_new_units(&self.context, &old.vips);
+        self.hooks.configure(self, &new.vips);
     }
 
     /// Replaces the services that fail on this node, and the obstacles for VIPs of Kubernetes

@@ -207,6 +207,7 @@ impl Pair {
     pub(crate) fn can_use_router(&self, node: &Context) -> bool {
         let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
         is_in_force
+            && !router_settings(node).is_off
             && self
                 .allowed_router(node)
                 .is_some_and(|router| find_interface(node, &router).is_some())

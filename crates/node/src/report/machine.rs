@@ -85,8 +85,6 @@ pub(crate) fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStat
     // On the holder, it matters more that clients get no answer than that it is cordoned.
     let failing = || core.obstacles(local, Scope::Always).find(|it| it.impact() == Impact::Failing);
     let own = local.held_since().and_then(|_| failing()).or_else(|| core.obstacle(local));
-    // A unit that restarts doesn't lower the bid.
-    let own = own.or_else(|| node.units.find_problem(node, address).map(|_| Obstacle::Unit));
     // Nor does a keeper that is only late: new bids would add to an overload.
     let is_frozen = local.held_since().is_none() && node.is_keeper_silent();
     if let Some(obstacle) = is_frozen.then_some(Obstacle::FrozenKeeper).or(own) {
@@ -126,9 +124,6 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
             if let Some((reason, since)) = node.services.explain(address) {
                 (status.reason, status.failing_ms) = (reason, Some(to_millis(now() - since)));
             }
-        }
-        Obstacle::Unit => {
-            status.reason = node.units.find_problem(node, address).unwrap_or(status.reason)
         }
         _ => {}
     }
@@ -242,7 +237,7 @@ impl Obstacle {
                 Impact::Excluded
             }
             _ if self.fitness() < Fitness::Poor => Impact::Unable,
-            Self::Service | Self::NoBackend | Self::Unit => Impact::Failing,
+            Self::Service | Self::NoBackend => Impact::Failing,
             _ => Impact::LastChoice,
         }
     }

@@ -173,7 +173,6 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
         held: local.held_since().is_some(),
         hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
-        needs_partner: local.settings.needs_partner,
         lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
         silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),

@@ -176,11 +176,11 @@ fn finds_a_standby_that_would_take_the_address_but_not_answer() {
     );
 }
 
-/// A unit that restarts doesn't lower a bid, so it matters whom the voters would really choose.
+/// A report can be newer than a bid, so it matters whom the voters would really choose.
 #[test]
 fn asks_the_bids_which_standby_is_next() {
     let mut s = healthy("abc");
-    obstruct(&mut s, "b", Impact::Failing, "its unit restarts");
+    obstruct(&mut s, "b", Impact::Failing, "its health check fails");
     let nodes = ["b", "c"].map(|id| NodeId::new(id).expect("a name"));
     for (preferred, is_safe) in [("b", false), ("c", true)] {
         let bid = |anchor, node: &NodeId| Bid {

@@ -12,7 +12,7 @@
 //!
 //! The launcher and its programs end with the daemon. If the launcher ends first, the daemon stops.
 
-use super::ProgramError;
+use super::{KILL_TIMEOUT, ProgramError, unless};
 use crate::capabilities::{self, UserLogin};
 use crate::reactor::{self, AsyncFd};
 use crate::{ipc, process};
@@ -20,7 +20,7 @@ use kube_vip_common::encoding;
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 use smol::LocalExecutor;
-use smol::future::{or, pending};
+use smol::future::pending;
 use smol::lock::Semaphore;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -115,14 +115,15 @@ pub async fn wait_for_exit() -> Result<(), LauncherEnded> {
     Err(LauncherEnded(cause.unwrap_or_else(|| io::Error::other("it sent an unexpected message"))))
 }
 
-/// Runs a program through the launcher. Dropping the future kills the program.
+/// Runs a program through the launcher; see [`super::run_program`].
 pub(super) async fn run_as_user(
     user: &str,
     command: &[String],
     variables: &[(String, String)],
+    interruption: impl Future<Output = ProgramError>,
 ) -> Result<(), ProgramError> {
     match LAUNCHER.get() {
-        Some(launcher) => request_launch(launcher, user, command, variables).await,
+        Some(launcher) => request_launch(launcher, user, command, variables, interruption).await,
         None => {
             Err(cant_run(user, command, "root must start kube-vip for that, without --disableVIP"))
         }
@@ -138,6 +139,7 @@ async fn request_launch(
     user: &str,
     command: &[String],
     variables: &[(String, String)],
+    interruption: impl Future<Output = ProgramError>,
 ) -> Result<(), ProgramError> {
     let launched = async {
         let (own_end, launcher_end) = ipc::socket_pair()?;
@@ -146,11 +148,25 @@ async fn request_launch(
         let request = encoding::encode(&request).map_err(io::Error::other)?;
         ipc::send(launcher, &request, Some(&launcher_end))?;
         drop(launcher_end);
-        let (own_end, mut buffer) = (AsyncFd::new(own_end)?, [0; 4096]);
-        let (n, _) = own_end.read_with(|end| ipc::receive(end, &mut buffer)).await?;
-        encoding::decode(&buffer[..n]).map_err(io::Error::other)
+
+        let own_end = AsyncFd::new(own_end)?;
+        match unless(interruption, receive_result(&own_end)).await {
+            Ok(result) => result,
+            Err(why) => {
+                // Any message makes the launcher kill the program. It answers after its end.
+                let _ = ipc::send(own_end.get_ref(), &[0], None);
+                let _ = unless(reactor::sleep(KILL_TIMEOUT), receive_result(&own_end)).await;
+                Ok(Err(why))
+            }
+        }
     };
     launched.await.unwrap_or_else(|e: io::Error| Err(cant_run(user, command, &e.to_string())))
+}
+
+async fn receive_result(socket: &AsyncFd<OwnedFd>) -> io::Result<Result<(), ProgramError>> {
+    let mut buffer = [0; 4096];
+    let (length, _) = socket.read_with(|socket| ipc::receive(socket, &mut buffer)).await?;
+    encoding::decode(&buffer[..length]).map_err(io::Error::other)
 }
 
 /// The launcher's main loop. Returns when the daemon closes its socket.
@@ -200,7 +216,7 @@ fn look_up_users(programs: Vec<UserCommand>) -> AllowedPrograms {
     programs.into_iter().filter_map(with_login).collect()
 }
 
-/// Runs a program and sends its result to `caller`. Kills it if `caller` is closed.
+/// Runs a program and sends its result to `caller`. Kills it if `caller` sends anything, or is closed.
 async fn handle_request(
     request: LaunchRequest,
     login: Option<Rc<UserLogin>>,
@@ -208,28 +224,29 @@ async fn handle_request(
     caller: OwnedFd,
 ) -> io::Result<()> {
     let caller = AsyncFd::new(caller)?;
+    let cancelled = async || {
+        let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
+        ProgramError::Cancelled
+    };
+
     let finished = async {
         // These errors don't repeat anything from the request: an attacker may have written it.
         let login = login.ok_or(ProgramError::NotAllowed)?;
         if !request.variables.iter().all(|(name, value)| is_allowed_variable(name, value)) {
             return Err(ProgramError::InvalidVariable);
         }
-        let _slot = slots.acquire().await;
+        let _slot = unless(cancelled(), slots.acquire()).await?;
         // If the caller has given up meanwhile, the program must not start any more: the address
         // may be on another node by now.
         match ipc::receive(caller.get_ref(), &mut [0]) {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {
                 let (_, command) = &request.program;
-                super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
+                super::run_as_login(Some(&login), command, &request.variables, cancelled()).await
             }
             _ => Err(ProgramError::Cancelled),
         }
     };
-    let cancelled = async {
-        let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
-        Err(ProgramError::Cancelled)
-    };
-    let result = or(finished, cancelled).await;
+    let result = finished.await;
     ipc::send(caller.get_ref(), &encoding::encode(&result).unwrap_or_default(), None)
 }
 
@@ -278,7 +295,8 @@ mod tests {
 
     fn launch(daemon: &OwnedFd, user: &str, command: &[&str]) -> Result<(), ProgramError> {
         let (_, command) = own_command(command);
-        reactor::block_on(request_launch(daemon, user, &command, &[])).expect("epoll works")
+        reactor::block_on(request_launch(daemon, user, &command, &[], pending()))
+            .expect("epoll works")
     }
 
     #[test]

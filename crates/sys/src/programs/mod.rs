@@ -9,6 +9,7 @@ pub use launcher::ProgramLauncher;
 
 use crate::capabilities::UserLogin;
 use crate::{error_text, process, reactor};
+use futures_channel::oneshot;
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -24,8 +25,9 @@ use std::time::Duration;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum length of a program's output in an error.
 const MAX_ERROR_BYTES: usize = 200;
-/// How much of a program's output is kept.
-const MAX_OUTPUT_BYTES: usize = 64 * 1024;
+
+/// How long to wait for the end of a killed program.
+pub const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of killed programs that still hang in the kernel, for example on a broken disk.
 /// No other program is started until one of them ends.
@@ -68,48 +70,45 @@ pub enum ProgramError {
     NoForwarder,
 }
 
-impl ProgramSpec {
-    /// Runs the program to its end. Returns its output, unless it has a `user`.
-    ///
-    /// # Errors
-    /// If it can't be started, exits with another code than 0 or takes longer than its timeout.
-    pub async fn run(&self) -> Result<String, ProgramError> {
-        self.run_as(None).await
-    }
+/// Asks for the end of a running program, from any thread. Dropping its sender does the same.
+pub type KillRequest = oneshot::Receiver<()>;
 
-    /// Like [`Self::run`]. With a `login`, this process must be root, and starts it as that user.
+impl ProgramSpec {
+    /// Runs the program, and returns when it has ended. That is also so if it had to be killed.
     ///
     /// # Errors
-    /// The same.
-    pub async fn run_as(&self, login: Option<&UserLogin>) -> Result<String, ProgramError> {
-        let Self { command, user, variables, timeout } = self;
-        let ended = async {
-            match login {
-                Some(_) => run_as_login(login, command, variables).await,
-                None => run_program(user.as_deref(), command, variables).await,
-            }
+    /// It can't be started, exits with another code than 0, takes too long, or was killed on request.
+    pub async fn run(&self, kill: KillRequest) -> Result<(), ProgramError> {
+        let cancelled = async {
+            let _ = reactor::relay(kill).await;
+            ProgramError::Cancelled
         };
         let timed_out = async {
-            reactor::sleep(*timeout).await;
-            Err(ProgramError::TimedOut(*timeout))
+            reactor::sleep(self.timeout).await;
+            ProgramError::TimedOut(self.timeout)
         };
-        or(ended, timed_out).await
+
+        let interruption = or(cancelled, timed_out);
+        run_program(self.user.as_deref(), &self.command, &self.variables, interruption).await
     }
 }
 
-/// Runs a program to its end, as `user` if there is one. Dropping the future kills the program.
-/// Without `user`, returns the output.
+/// Runs a program to its end, as `user` if there is one.
+///
+/// If `interruption` completes first, this kills the program and waits for its end. Dropping the future
+/// kills it without waiting.
 ///
 /// # Errors
-/// If the program can't be started or exits with another code than 0.
+/// The program can't be started or exits with another code than 0, or the result of `interruption`.
 pub async fn run_program(
     user: Option<&str>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<String, ProgramError> {
+    interruption: impl Future<Output = ProgramError>,
+) -> Result<(), ProgramError> {
     match user {
-        None => run_as_login(None, command, variables).await,
-        Some(user) => launcher::run_as_user(user, command, variables).await.map(|()| String::new()),
+        None => run_as_login(None, command, variables, interruption).await,
+        Some(user) => launcher::run_as_user(user, command, variables, interruption).await,
     }
 }
 
@@ -118,27 +117,43 @@ async fn run_as_login(
     login: Option<&UserLogin>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<String, ProgramError> {
-    match run_to_exit(login, command, variables).await {
-        Ok((status, output)) if status.success() => Ok(String::from_utf8_lossy(&output).into()),
-        Ok((status, output)) => {
-            let output = String::from_utf8_lossy(&output[..output.len().min(MAX_ERROR_BYTES)]);
-            let words = output
-                .split(|c: char| c.is_whitespace() || c.is_control())
-                .filter(|word| !word.is_empty());
-            let output = words.fold(String::new(), |line, word| line + " " + word);
-            Err(ProgramError::Failed { status: status.to_string(), output })
+    interruption: impl Future<Output = ProgramError>,
+) -> Result<(), ProgramError> {
+    let cant_run = |e| ProgramError::CantRun { what: command[0].clone(), why: error_text(&e) };
+    let mut program = start(login, command, variables).map_err(cant_run)?;
+
+    let status = match unless(interruption, program.wait()).await {
+        Ok(exit) => exit.map_err(cant_run)?,
+        Err(why) => {
+            program.kill();
+            let _ = unless(reactor::sleep(KILL_TIMEOUT), program.wait()).await;
+            return Err(why);
         }
-        Err(e) => Err(ProgramError::CantRun { what: command[0].clone(), why: error_text(&e) }),
+    };
+    if status.success() {
+        return Ok(());
     }
+
+    let output = String::from_utf8_lossy(&program.output);
+    let words =
+        output.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let output = words.fold(String::new(), |line, word| line + " " + word);
+    Err(ProgramError::Failed { status: status.to_string(), output })
 }
 
-/// Returns the exit status and the beginning of the output.
-async fn run_to_exit(
+/// Returns the result of `work`, unless `interruption` completes first.
+async fn unless<T, E>(
+    interruption: impl Future<Output = E>,
+    work: impl Future<Output = T>,
+) -> Result<T, E> {
+    or(async { Ok(work.await) }, async { Err(interruption.await) }).await
+}
+
+fn start(
     login: Option<&UserLogin>,
     command: &[String],
     variables: &[(String, String)],
-) -> io::Result<(ExitStatus, Vec<u8>)> {
+) -> io::Result<RunningProgram> {
     let (reader, writer) = io::pipe()?;
     socket2::SockRef::from(&reader).set_nonblocking(true)?;
     let variables = variables
@@ -160,35 +175,56 @@ async fn run_to_exit(
     if let Some(login) = login {
         login.configure_command(&mut process)?;
     }
-    let mut running = RunningProgram(Some(process.spawn()?));
-    let mut output = Vec::new();
-    loop {
-        reactor::sleep(EXIT_POLL_INTERVAL).await;
-        let status = running.0.as_mut().map(Child::try_wait).transpose()?.flatten();
-        read_output(&reader, &mut output);
-        if let Some(status) = status {
-            running.0 = None;
-            return Ok((status, output));
+    // Otherwise a hook of a daemon that was killed could undo a hook of the next one.
+    process::end_with_this_thread(&mut process);
+
+    Ok(RunningProgram { child: Some(process.spawn()?), pipe: reader, output: Vec::new() })
+}
+
+/// A program that is killed on drop, with all processes of its group.
+struct RunningProgram {
+    /// `None` after its end.
+    child: Option<Child>,
+    pipe: PipeReader,
+    /// The first bytes that it has printed.
+    output: Vec<u8>,
+}
+
+impl RunningProgram {
+    async fn wait(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            reactor::sleep(EXIT_POLL_INTERVAL).await;
+            let status = self.child.as_mut().map(Child::try_wait).transpose()?.flatten();
+            self.read_output();
+
+            if let Some(status) = status {
+                self.child = None;
+                return Ok(status);
+            }
+        }
+    }
+
+    /// Empties the pipe, so that the program never has to wait.
+    fn read_output(&mut self) {
+        let mut chunk = [0; 4096];
+        for _ in 0..16 {
+            let Ok(length @ 1..) = self.pipe.read(&mut chunk) else { return };
+            let room = MAX_ERROR_BYTES - self.output.len();
+            self.output.extend_from_slice(&chunk[..length.min(room)]);
+        }
+    }
+
+    fn kill(&self) {
+        if let Some(child) = &self.child {
+            let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
         }
     }
 }
 
-/// Empties the pipe, so that the program never has to wait, and keeps only the first bytes.
-fn read_output(mut reader: &PipeReader, output: &mut Vec<u8>) {
-    let mut chunk = [0; 4096];
-    for _ in 0..16 {
-        let Ok(n @ 1..) = reader.read(&mut chunk) else { return };
-        output.extend_from_slice(&chunk[..n.min(MAX_OUTPUT_BYTES - output.len())]);
-    }
-}
-
-/// A program that is killed on drop, with all processes of its group.
-struct RunningProgram(Option<Child>);
-
 impl Drop for RunningProgram {
     fn drop(&mut self) {
-        if let Some(mut child) = self.0.take() {
-            let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
+        self.kill();
+        if let Some(mut child) = self.child.take() {
             // A process that hangs in the kernel ends later, so another thread waits for it.
             let _ = std::thread::Builder::new().spawn(move || {
                 std::thread::sleep(HANGING_TIME);
@@ -204,28 +240,45 @@ impl Drop for RunningProgram {
 mod tests {
     use super::*;
 
-    fn run(command: &[&str]) -> Result<String, String> {
+    fn run(command: &[&str]) -> Result<(), String> {
         let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-        let ended = reactor::block_on(run_as_login(None, &command, &[])).expect("epoll works");
+        let ended = reactor::block_on(run_as_login(None, &command, &[], std::future::pending()))
+            .expect("epoll works");
         ended.map_err(|e| e.to_string())
     }
 
     #[test]
     fn the_exit_code_decides_and_an_error_has_the_output_on_one_line() {
         let shell = |script: &str| run(&["sh", "-c", script]);
-        assert_eq!(shell("echo fine"), Ok("fine\n".into()));
+        assert_eq!(shell("echo fine"), Ok(()));
         assert_eq!(
             shell("echo 'no  disk'; printf '\\033[1mred' >&2; exit 3"),
             Err("exit status: 3: no disk [1mred".into())
         );
-        assert_eq!(
-            shell("sleep 100 & exit 0"),
-            Ok(String::new()),
-            "background processes don't matter"
-        );
+        assert_eq!(shell("sleep 100 & exit 0"), Ok(()), "background processes don't matter");
         let long_output = shell("head -c 1000000 /dev/zero | tr '\\0' x; exit 1");
         assert!(long_output.is_err_and(|error| error.len() < 300), "the program never has to wait");
         assert_eq!(run(&["/no/such"]), Err("can't run /no/such: No such file or directory".into()));
+    }
+
+    #[test]
+    fn an_interrupted_program_has_ended_when_its_result_comes() {
+        let file = std::env::temp_dir().join(format!("kube-vip-killed-{}", std::process::id()));
+        let script = format!("echo $$ >{}; exec sleep 100", file.display());
+        let command = ["sh", "-c", &script].map(str::to_owned);
+        let read_pid = || std::fs::read_to_string(&file).ok()?.trim().parse::<i32>().ok();
+        let interruption = async {
+            while read_pid().is_none() {
+                reactor::sleep(EXIT_POLL_INTERVAL).await;
+            }
+            ProgramError::Cancelled
+        };
+
+        let result = reactor::block_on(run_program(None, &command, &[], interruption));
+        assert_eq!(result.expect("epoll works"), Err(ProgramError::Cancelled));
+        let pid = Pid::from_raw(read_pid().expect("it has run"));
+        assert!(nix::sys::signal::kill(pid, None).is_err(), "it is still there");
+        std::fs::remove_file(&file).expect("removed");
     }
 
     #[test]
@@ -235,7 +288,8 @@ mod tests {
         let mut child = command.spawn().expect("sh");
         let mut output = child.stdout.take().expect("a pipe");
         output.read_exact(&mut [0]).expect("the program runs");
-        drop(RunningProgram(Some(child)));
+        let (pipe, _) = io::pipe().expect("a pipe");
+        drop(RunningProgram { child: Some(child), pipe, output: Vec::new() });
         assert_eq!(output.read(&mut [0]).expect("readable"), 0, "all processes closed the pipe");
     }
 }

@@ -91,7 +91,7 @@ pub struct World {
     pub echoes: u64,
     /// Repeated heartbeats also go over the connection.
     pub repeats_over_streams: bool,
-    /// How long a keeper needs at most to add a VIP, to remove it, and to stop its unit.
+    /// How long a keeper needs at most to add a VIP, to remove it, and to run `losing`.
     pub probe: Time,
     pub removal: Time,
     pub slow_stop: Time,

@@ -8,8 +8,8 @@ const CLAIMED: AddressInput = Keeper(KeeperReport::Conflict { mac: HOST });
 const PLAIN: AddressSettings = AddressSettings {
     address: IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)),
     source: HoldSource::Sessions,
-    hooks: [false; 5],
-    has_unit: false,
+    has_hooks: false,
+    has_unable_hook: false,
     is_service: false,
     anchor: None,
     preference: 0,
@@ -210,7 +210,7 @@ fn only_a_holder_counts_claims() {
 
 #[test]
 fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
-    Address::started(AddressSettings { hooks: [true; 5], ..PLAIN }).expect([
+    Address::started(AddressSettings { has_hooks: true, ..PLAIN }).expect([
         (1, take_over(1, 0), "Gaining 1"),
         (60, ended(Hook::Gaining, 1), "serve, add 1"),
         (61, held(1), "is here, Gained 1"),
@@ -236,29 +236,23 @@ fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
 
 #[test]
 fn without_a_link_nothing_waits_and_connections_stay_open() {
-    Address::holding(AddressSettings { hooks: [false, false, true, false, false], ..PLAIN })
-        .expect([
-            (3, link(false), ""),
-            (4, release(Reason::Unable), "remove 1"),
-            (5, removed(1, RemovalReason::Released), "is gone"),
-        ]);
+    let mut address = Address::holding(PLAIN);
+    address.settings.has_hooks = true;
+    address.expect([
+        (3, link(false), ""),
+        (4, release(Reason::Unable), "remove 1"),
+        (5, removed(1, RemovalReason::Released), "Lost 1, is gone"),
+    ]);
 }
 
 #[test]
-fn a_unit_stops_before_the_address_leaves() {
-    let stopped = |hold| AddressInput::UnitStopped(HoldId(hold));
-    Address::holding(AddressSettings { has_unit: true, ..PLAIN }).expect([
-        (3, stopped(1), ""), // nobody has asked for it
-        (60, release(Reason::Handover), ""),
-        (60_000, Timeout, ""),
-        (60_001, stopped(1), "reset"),
-        (60_002, ClientsReset, "remove 1"),
-        (60_003, removed(1, RemovalReason::Released), "is gone"),
-        (60_004, take_over(2, 0), "serve, add 2"),
-        (60_005, held(2), "is here"),
-        (60_006, release(Reason::Handover), ""),
-        (60_007, stopped(1), ""),
-        (60_008, release(Reason::NoQuorum), "expire 2"),
+fn only_a_true_hook_is_repeated() {
+    Address::holding(PLAIN).expect([
+        (3, AddressInput::RepeatHook, "Gained 1"),
+        (4, release(Reason::NoQuorum), "expire 1"),
+        (5, AddressInput::RepeatHook, ""),
+        (6, removed(1, RemovalReason::Deadline), "is gone"),
+        (7, AddressInput::RepeatHook, "Lost 0"),
     ]);
 }
 

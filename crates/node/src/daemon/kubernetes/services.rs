@@ -142,7 +142,6 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             group: None,
             health_check: None,
             hooks: Hooks::default(),
-            unit: None,
             spread: spread_ports(&service.spread),
             redirect: Vec::new(),
         })

@@ -1,0 +1,213 @@
+//! Runs the programs of `hooks`. The core says which hook is true of a VIP, and the VIP's [`HookQueue`]
+//! decides when its program runs.
+
+mod queue;
+
+use crate::context::Context;
+use crate::core::address::{AddressInput, Hold, Hook};
+use crate::core::fitness::Obstacle;
+use futures_channel::oneshot;
+use kube_vip_cluster::history::Arrival;
+use kube_vip_config::{Hooks, VipConfig};
+use kube_vip_holds::NodeId;
+use kube_vip_status::explanation::format_outage;
+use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError, ProgramSpec};
+use kube_vip_sys::runtime::{self, now};
+use log::{debug, warn};
+use queue::{Call, HookQueue, QueueInput, QueueOutput};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The hooks of all VIPs in the file. An entry outlasts a reload that removes its VIP, because `lost`
+/// runs after that.
+#[derive(Default)]
+pub(crate) struct HookQueues(RefCell<BTreeMap<IpAddr, VipHooks>>);
+
+struct VipHooks {
+    vip: VipConfig,
+    queue: HookQueue,
+    /// Dropping this kills the running program.
+    kill: Option<oneshot::Sender<()>>,
+}
+
+impl HookQueues {
+    /// Takes the programs from a new configuration, whose VIPs the core knows already.
+    ///
+    /// A new `gained` or `lost` runs at once where it is true. So `lost` runs at the start, and switches
+    /// off what a crash has left on.
+    pub(crate) fn configure(&self, node: &Context, vips: &[VipConfig]) {
+        let mut all = self.0.borrow_mut();
+        for vip in vips.iter().filter(|vip| !vip.spread.is_service) {
+            let entry = all.entry(vip.address).or_insert_with(|| VipHooks {
+                vip: VipConfig { hooks: Hooks::default(), ..vip.clone() },
+                queue: HookQueue::default(),
+                kill: None,
+            });
+            let old = std::mem::replace(&mut entry.vip, vip.clone()).hooks;
+
+            let new = &vip.hooks;
+            let is_same = old.gained == new.gained && old.lost == new.lost && old.user == new.user;
+            let can_hold = node.parts.keeper.is_some();
+            if !is_same && can_hold {
+                node.handle_address(vip.address, AddressInput::RepeatHook);
+            }
+        }
+    }
+
+    /// Returns true if no program is left that a stopping node should wait for.
+    pub(crate) fn may_stop(&self) -> bool {
+        self.0.borrow().values().all(|entry| entry.queue.may_stop())
+    }
+
+    /// Returns how long a stopping node waits for that: for the program that runs, and for `lost`.
+    pub(crate) fn max_stop_time(&self) -> Duration {
+        let all = self.0.borrow();
+        let hooks = all.values().map(|entry| &entry.vip.hooks);
+        let used = hooks.filter(|hooks| hooks.commands().next().is_some());
+        used.map(|hooks| (hooks.long_timeout() + KILL_TIMEOUT) * 2).max().unwrap_or_default()
+    }
+
+    pub(crate) fn failure_count(&self, address: IpAddr) -> u64 {
+        self.0.borrow().get(&address).map_or(0, |entry| entry.queue.failure_count)
+    }
+
+    pub(crate) fn has_health_check(&self, address: IpAddr) -> bool {
+        self.0.borrow().get(&address).is_some_and(|entry| entry.vip.health_check.is_some())
+    }
+
+    /// Returns why the newest hook hasn't succeeded yet.
+    pub(crate) fn find_problem(&self, address: IpAddr) -> Option<String> {
+        let (hook, problem) = self.0.borrow().get(&address)?.queue.find_problem(now())?;
+        Some(format!("`{}` of {address} {problem}", hook.key()))
+    }
+
+    /// Queues the program for this hook. For `gaining` and `losing`, [`AddressInput::HookEnded`] follows.
+    pub(crate) fn queue(
+        self: &Rc<Self>,
+        node: &Rc<Context>,
+        address: IpAddr,
+        hook: Hook,
+        hold: &Hold,
+        arrival: &Arrival,
+    ) {
+        let Some(vip) = self.0.borrow().get(&address).map(|entry| entry.vip.clone()) else {
+            return;
+        };
+        let program = ProgramSpec {
+            command: hook.command(&vip.hooks).to_vec(),
+            user: vip.hooks.user.clone(),
+            variables: list_variables(node, &vip, hook, hold, arrival),
+            timeout: match hook {
+                Hook::Gained | Hook::Lost => vip.hooks.long_timeout(),
+                Hook::Gaining | Hook::Losing | Hook::Unable => vip.hooks.short_timeout(),
+            },
+        };
+        self.handle(node, address, QueueInput::Call(Call { hook, hold: hold.id, program }));
+    }
+
+    /// Passes an input to the queue of a VIP, and carries out what it decides.
+    fn handle(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, input: QueueInput) {
+        let mut all = self.0.borrow_mut();
+        let Some(entry) = all.get_mut(&address) else { return };
+
+        for output in entry.queue.handle(input, now()) {
+            let hooks = self.clone();
+            let node = node.clone();
+            match output {
+                QueueOutput::Start(call) => {
+                    let (sender, kill) = oneshot::channel();
+                    entry.kill = Some(sender);
+                    runtime::spawn(async move {
+                        let result = run(&node, address, call, kill).await;
+                        hooks.handle(&node, address, QueueInput::Ended(result));
+                    });
+                }
+                QueueOutput::Kill => entry.kill = None,
+                QueueOutput::WakeAt(time) => {
+                    runtime::spawn(async move {
+                        runtime::sleep_until(time).await;
+                        hooks.handle(&node, address, QueueInput::Timeout);
+                    });
+                }
+                QueueOutput::Proceed(hook, hold) => {
+                    node.handle_address(address, AddressInput::HookEnded(hook, hold));
+                }
+            }
+        }
+        node.notify_change();
+    }
+}
+
+/// Runs a program once, and logs its result.
+async fn run(
+    node: &Context,
+    address: IpAddr,
+    call: Call,
+    kill: KillRequest,
+) -> Result<(), ProgramError> {
+    let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
+    let started_at = now();
+
+    // The thread that runs the program may hang. The VIP must not wait for it.
+    let limit = call.program.timeout + KILL_TIMEOUT;
+    let result = runtime::timeout(limit, (node.parts.run_program)(call.program, kill)).await;
+    let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));
+
+    match &result {
+        Ok(()) => debug!("{address}: {name} took {} ms", (now() - started_at).as_millis()),
+        Err(ProgramError::Cancelled) => debug!("{address}: {name} was killed: it is outdated"),
+        Err(why) => warn!("{address}: {name} failed: {why}"),
+    }
+    result
+}
+
+/// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
+fn list_variables(
+    node: &Context,
+    vip: &VipConfig,
+    hook: Hook,
+    hold: &Hold,
+    arrival: &Arrival,
+) -> Vec<(String, String)> {
+    let (address, me, release) = (vip.address, &node.me, hold.release.as_ref());
+    let previous = arrival.from.as_ref().map(|(id, _)| id);
+    let (from, to, reason) = match hook {
+        Hook::Gaining | Hook::Gained => (previous, Some(me), Some(arrival.code())),
+        Hook::Losing | Hook::Lost => match release {
+            Some(release) => (Some(me), release.to.as_ref(), Some(release.reason.code())),
+            None => (None, None, Some("standby")),
+        },
+        Hook::Unable => {
+            let core = node.core();
+            (None, None, core.address(address).and_then(|it| core.fault(it)).map(Obstacle::code))
+        }
+    };
+    let name = |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default();
+    let mut variables = vec![
+        ("address", address.to_string()),
+        ("interface", vip.interface.clone()),
+        ("node", me.to_string()),
+        ("hook", hook.key().to_owned()),
+        ("from", name(from)),
+        ("to", name(to)),
+        ("reason", reason.unwrap_or_default().to_owned()),
+    ];
+    if hook == Hook::Gained {
+        // A sentence for notifications.
+        let reason = arrival.describe(me);
+        let mut text = match previous {
+            None => format!("{address} is on {me} now: {reason}"),
+            Some(node) if node == me => format!("{address} is back on {me}: {reason}"),
+            Some(node) => format!("{address} has moved from {node} to {me}: {reason}"),
+        };
+        if let Some(outage) = arrival.outage_ms {
+            variables.push(("outage_ms", outage.to_string()));
+            text += &format!("; {} without a holder", format_outage(outage.into()));
+        }
+        variables.push(("text", text));
+    }
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
