@@ -57,6 +57,9 @@ pub struct UsableVotes {
     pub voters: BTreeSet<String>,
     /// In a pair, the router would vote for it.
     pub has_router: bool,
+    /// It needs a quorum of each of these sets. There are two while the voters change.
+    #[serde(default)]
+    pub voter_sets: Vec<BTreeSet<String>>,
 }
 
 /// Why a node takes no VIP, whichever nodes it reaches. Each variant names another node.

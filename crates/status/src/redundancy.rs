@@ -56,12 +56,28 @@ pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Redundancy> {
     }
     let failing = s.vips.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);
     let weakness = match &failing.collect::<Vec<_>>()[..] {
-        [] => pair::explain_missing_vote(s).or_else(|| describe_first_loss(s, bids)),
+        [] => pair::explain_missing_vote(s)
+            .or_else(|| describe_first_loss(s, bids))
+            .or_else(|| explain_changing_voters(s)),
         failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
     };
     let is_safe = weakness.is_none();
     let text = weakness.unwrap_or_else(|| "survives the loss of any one machine".to_owned());
     Some(Redundancy { is_safe, text })
+}
+
+/// The prediction counts by one set of voters. While that changes, a quorum of the old set is needed too.
+fn explain_changing_voters(s: &NodeStatus) -> Option<String> {
+    let counts_otherwise = |machine: &&MachineStatus| {
+        let mut sets = machine.votes.iter().flat_map(|votes| &votes.voter_sets);
+        machine.is_running && has_vote(s, machine) && sets.any(|set| set.iter().ne(&s.voters))
+    };
+
+    let machine = s.machines().find(counts_otherwise)?;
+    Some(format!(
+        "a failover is uncertain until {} has completed the change of the voters",
+        machine.id
+    ))
 }
 
 /// Describes the first loss that it finds, with all machines and VIPs that have the same reason.

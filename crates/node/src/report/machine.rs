@@ -58,11 +58,16 @@ pub(crate) fn describe(node: &Rc<Node>) -> MachineStatus {
 
 /// Returns `None` without a cluster.
 fn usable_votes(node: &Node) -> Option<UsableVotes> {
-    node.cluster()?;
+    let members = node.cluster()?.consensus.members();
     let voters = node.core().candidate()?.usable_votes();
     Some(UsableVotes {
         voters: voters.iter().map(NodeId::to_string).collect(),
         has_router: node.pair.can_use_router(node),
+        voter_sets: members
+            .voter_sets
+            .iter()
+            .map(|set| set.iter().map(NodeId::to_string).collect())
+            .collect(),
     })
 }
 

@@ -100,11 +100,25 @@ fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
 }
 
 #[test]
+fn nothing_is_promised_while_a_voter_still_needs_a_quorum_of_the_old_voters() {
+    let set = |names: &str| names.chars().map(String::from).collect::<BTreeSet<_>>();
+    let mut s = healthy("abc");
+
+    for (voter_sets, is_safe) in
+        [(vec![set("ab")], false), (vec![set("ab"), set("abc")], false), (vec![set("abc")], true)]
+    {
+        row(&mut s, "b").votes =
+            Some(UsableVotes { voters: set("abc"), has_router: false, voter_sets });
+        assert_eq!(text(&s) == SAFE, is_safe, "{}", text(&s));
+    }
+}
+
+#[test]
 fn a_connection_alone_is_no_vote() {
     let mut s = healthy("abc");
     for id in ["b", "c"] {
         let voters = [id.to_owned(), "a".to_owned()].into();
-        row(&mut s, id).votes = Some(UsableVotes { voters, has_router: false });
+        row(&mut s, id).votes = Some(UsableVotes { voters, ..UsableVotes::default() });
     }
     let expected = "if a fails, nobody has 10.0.0.100: b doesn't get the vote of c";
     assert!(text(&s).starts_with(expected), "{}", text(&s));
@@ -121,7 +135,7 @@ fn a_pair_only_survives_if_both_can_use_the_router() {
     assert_eq!(text(&s), SAFE);
 
     let voters = ["a".to_owned(), "b".to_owned()].into();
-    row(&mut s, "b").votes = Some(UsableVotes { voters, has_router: false });
+    row(&mut s, "b").votes = Some(UsableVotes { voters, ..UsableVotes::default() });
     assert!(text(&s).contains("b can't use the vote of the router"), "{}", text(&s));
 }
 
