@@ -17,7 +17,7 @@ mod static_build; // the scripts for the static binaries
 use std::process::ExitCode;
 
 /// These begin first, so that the run doesn't end with one of them alone. Tests about time still come last.
-const LONGEST: [&str; 14] = [
+const LONGEST: [&str; 16] = [
     "timed_eight",
     "timed_a_stall",
     "two_new_disks",
@@ -31,6 +31,8 @@ const LONGEST: [&str; 14] = [
     "half_closed",
     "health_checks",
     "members",
+    "keeper::address",
+    "keeper::fence",
     "net::",
 ];
 

@@ -154,6 +154,9 @@ impl Test {
             this_program()
         };
         command.env(TEST_VARIABLE, self.name()).env("PATH", path_with_sbin());
+        // Cargo's directories have no library that a test needs. Searching them makes each of the many
+        // calls of ip(8) and sh(1) slower.
+        command.env_remove("LD_LIBRARY_PATH");
 
         if is_captured {
             run_captured(command)?;
