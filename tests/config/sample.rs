@@ -170,23 +170,21 @@ fn a_sample_with_impossible_values_says_so() {
     }
 }
 
+/// The README of the Go program says to edit `localPeer`, `remotePeers` and `interface`.
 #[test]
-fn every_key_has_a_comment_in_the_sample() {
+fn the_sample_fits_on_a_screen_and_works_with_its_other_keys_in_place_of_nodes() {
     let (_, text, _) = run(&["sample", "config"]);
-    let lines: Vec<&str> = text.lines().collect();
-    let keys = lines.iter().enumerate().filter(|(_, line)| {
-        let key = line.trim_start_matches('#').split(':').next().unwrap_or_default();
-        !key.is_empty() && key.chars().all(|c| c.is_ascii_alphabetic())
-    });
-    let bare: Vec<&str> =
-        keys.filter(|(n, _)| !lines[n - 1].starts_with("# ")).map(|(_, line)| *line).collect();
-    assert_eq!(bare, [""; 0]);
-    assert!(
-        text.contains("#lease: 2s")
-            && text.contains("#stateDir:")
-            && lines.iter().all(|l| l.len() <= 126),
-        "{text}"
-    );
+    assert!(text.lines().count() < 24 && text.lines().all(|line| line.len() <= 80), "{text}");
+
+    let is_kept = |line: &&str| !["nodes:", "- ", "# "].iter().any(|start| line.starts_with(start));
+    let lines: Vec<&str> =
+        text.lines().filter(is_kept).map(|line| line.trim_start_matches('#')).collect();
+    let config = load(&lines.join("\n"), &[]).expect("sound");
+
+    assert_eq!(config.local.id, "server1");
+    assert_eq!(config.remotes.len(), 2);
+    assert_eq!(config.vips[0].interface, "eth0");
+    assert_eq!(config.balancers[0].backends.len(), 2);
 }
 
 #[test]

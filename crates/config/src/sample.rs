@@ -9,8 +9,8 @@ use kube_vip_spread::SpreadPort;
 use serde_json::{Map, Value};
 
 const FILE_HEADER: &str =
-    "# `kube-vip sample config` explains every key. After a change, type `sudo kube-vip reload`.\n";
-/// A header, and a paragraph for each key. A test writes it from the structs of the keys.
+    "# docs/configuration.md explains every key. After a change, type `sudo kube-vip reload`.\n";
+/// A header, and a paragraph for each of the most common keys.
 const SAMPLE: &str = include_str!("../../../configs/config.yaml");
 
 /// Renders a file with nothing but the given values.

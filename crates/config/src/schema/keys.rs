@@ -1,7 +1,7 @@
 //! The keys of the configuration file.
 //!
-//! A field is a key, and its comment goes into `docs/configuration.md` and `kube-vip sample config`:
-//! `BLESS=1 scripts/test reference` writes these. [`read`] has the parsers for single values.
+//! A field is a key, and its comment goes into `docs/configuration.md`:
+//! `BLESS=1 scripts/test reference` writes that. [`read`] has the parsers for single values.
 
 use super::hosts::{Listen, ServerAddress};
 use super::read;

@@ -1,8 +1,8 @@
-//! Generates `docs/configuration.md` and the sample from the comments in `keys.rs`:
-//! `BLESS=1 scripts/test reference` writes them.
+//! Generates `docs/configuration.md` from the comments in `keys.rs`:
+//! `BLESS=1 scripts/test reference` writes it.
 
 use crate::{Config, ConfigOverrides, KeyOverride, check_text, diff};
-use kube_vip_common::text::{join_all, wrap_line};
+use kube_vip_common::text::join_all;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -16,11 +16,6 @@ const SECTIONS: [(&str, &str, &str); 7] = [
     ("BalancerKeys", "A load balancer", "loadBalancers."),
     ("BackendKeys", "A backend", "loadBalancers.backends."),
 ];
-
-const SAMPLE_HEADER: &str = "\
-# Edit `nodes` and `vip`, copy this file to each node, and run `sudo kube-vip start -c config.yaml` there.
-# `nodes` replaces the Go program's `localPeer` and `remotePeers`, which still work.
-";
 
 const NEED_RESTART: [&str; 7] =
     ["clusterPort", "election", "interface", "kubeconfig", "services", "stateDir", "user"];
@@ -99,33 +94,16 @@ fn render_reference() -> String {
     text + OLD_SPELLINGS
 }
 
-fn render_sample() -> String {
-    let mut text = SAMPLE_HEADER.to_owned();
-    for Key { name, meaning, default } in parse_struct("FileKeys").1 {
-        let node = |n| format!("\n- {{id: server{n}, address: 192.168.0.{n}}}");
-        let line = match &*name {
-            "nodes" => format!("nodes:{}", [1, 2, 3].map(node).concat()),
-            "vip" => "vip: 192.168.0.100\n\n# All other keys are optional.".to_owned(),
-            _ => format!("#{name}: {default}"),
-        };
-        let comment = wrap_line(&meaning, 116, 0).replace('\n', "\n# ");
-        text += &format!("\n# {comment}\n{}\n", line.trim_end());
-    }
-    text
-}
-
 #[test]
-fn the_reference_and_the_sample_are_up_to_date() {
-    for (name, wanted) in
-        [("docs/configuration.md", render_reference()), ("configs/config.yaml", render_sample())]
-    {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
-        if std::env::var_os("BLESS").is_some() {
-            std::fs::write(&file, &wanted).expect("it can be written");
-        }
-        let found = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(found == wanted, "{name} is out of date: run BLESS=1 scripts/test reference");
+fn the_reference_is_up_to_date() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let wanted = render_reference();
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(&file, &wanted).expect("it can be written");
     }
+
+    let found = std::fs::read_to_string(&file).unwrap_or_default();
+    assert!(found == wanted, "it is out of date: run BLESS=1 scripts/test reference");
 }
 
 /// Loads the file of the node at 10.0.0.1, with a value for one more key.
