@@ -15,7 +15,7 @@ debian() {
     mkdir -p "${1%/*}"
     # Firewalls, network managers and servers are disabled: a test starts those that it needs.
     mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --include="$packages" \
-        --customize-hook='for unit in firewalld ufw NetworkManager networking postgresql dnsmasq; do
+        --customize-hook='for unit in firewalld ufw NetworkManager networking dnsmasq; do
             chroot "$1" systemctl --quiet disable $unit 2>/dev/null || true; done' \
         "$2" "$1" >"$1.log" 2>&1 || return 1
     echo "$packages" >"$1/complete"

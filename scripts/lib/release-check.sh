@@ -59,7 +59,7 @@ by_installer() {
     on_all "curl -fsSL $from/install.sh | KUBE_VIP_URL=$from sh"
     init_and_join
     wait_for 'all three are there' 60 is_safe kube-vip
-    remove="cd /; curl -fsSL $from/install.sh | sh -s purge"
+    remove='cd /; kube-vip uninstall --purge'
 }
 
 by_package() {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `scripts/test systemd`: an administrator's day on Debian 12 and 13 machines, with the commands of README.md and docs/.
-# It tests what needs a booted system: packages, systemd, polkit and network managers. The rest is in tests/net.
+# It tests what needs a booted system: packages, systemd and network managers. The rest is in tests/net.
 #   scripts/test systemd [--binaries DIR]    DIR: the output of scripts/build-static. By default, builds it
 #   scripts/test systemd --only PART…        only these functions of this file, such as service_moved, on three machines
 #                                           that already share an address. Uses $KUBE_VIP_BIN, or target/debug/kube-vip
@@ -8,11 +8,13 @@
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/lib/common.sh"
 . "$here/scripts/lib/machines.sh"
+. "$here/scripts/lib/install-test.sh"
 
 vip=192.168.0.100 config=/etc/kube-vip/config.yaml
 nodes=(pi1 pi2 pi3)
 day=(installed confined reconfigured forwarded replaced upgraded stopped networks_restarted drained all_rebooted
-    secret_replaced programs_as_root service_moved service_watched advice_followed removed as_pair without_ipv6 all_typed)
+    secret_replaced programs_as_root service_moved advice_followed removed as_pair without_ipv6
+    by_one_binary install_refused install_interrupted from_keepalived all_typed)
 
 main() {
     local home=$here/target/booted release parts=("${day[@]}")
@@ -21,7 +23,7 @@ main() {
     export box_group=kube-vip-booted-$$ BOX_SHARED=$home/shared
     unshare --mount mount -t cgroup2 cgroup2 /mnt || die 'control groups (version 2) are necessary'
     for release in bookworm trixie; do
-        debian "$home/$release" "$release" polkitd network-manager ifupdown firewalld ufw postgresql dnsmasq ||
+        debian "$home/$release" "$release" network-manager ifupdown firewalld ufw dnsmasq keepalived strace nftables ||
             die "can't unpack Debian: $(tail -n1 "$home/$release.log")"
     done
     rm -rf "$BOX_SHARED"
@@ -29,6 +31,7 @@ main() {
         declare -F "${2:-none}" "${@:3}" >/dev/null || die "unknown part: ${*:2}" "the parts are: ${day[*]}"
         parts=(prepared "${@:2}")
         install -Ds "${KUBE_VIP_BIN:-$here/target/debug/kube-vip}" "$BOX_SHARED/kube-vip"
+        install -Ds "${KUBE_VIP_BIN:-$here/target/debug/kube-vip}-import" "$BOX_SHARED/kube-vip-import"
     else
         build_packages "$@"
     fi
@@ -44,7 +47,7 @@ build_packages() {
     dpkg-deb -R "$BOX_SHARED/now.deb" "$next"
     sed -i 's/^Version: .*/Version: 9/' "$next/DEBIAN/control"
     dpkg-deb -Znone -b "$next" "$next.deb" >/dev/null
-    cp "$next/usr/bin/kube-vip" "$here"/tests/imported/*.* "$BOX_SHARED"
+    cp "$next"/usr/bin/kube-vip{,-import} "$here"/tests/imported/*.* "$BOX_SHARED"
 }
 
 inside() {
@@ -120,6 +123,8 @@ boot() {
         pi3) box pi3 3 "$home/bookworm" ;;
         new) box new 13 "$home/bookworm" NetworkManager ;;
         [a-e]) box "$name" "$(tr abcde 12312 <<<"$name")" "$home/bookworm" ;;
+        *1) box "$name" 1 "$home/bookworm" ;;
+        *2) box "$name" 2 "$home/trixie" ;;
         esac
     done
     for name; do wait_for "$name has booted" 60 box_is_up "$name"; done
@@ -175,7 +180,8 @@ keeper() { show "$1" MainPID; }
 daemon() { on "$1" cat "/proc/$(keeper "$1")/task/$(keeper "$1")/children" | tr -d ' '; }
 status_says() { [[ $(on "$1" kube-vip status 2>&1) == *"$2"* ]]; }
 check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
-allow() { typed "$1" 'kube-vip allow'; }
+install_again() { typed "$1" 'kube-vip install'; }
+has_printed() { grep -qF -- "$2" "$box_home/typed.$1" || fail "$1 hasn't printed '$2', but: $(<"$box_home/typed.$1")"; }
 as_user() { on "$1" setpriv --reuid "$2" --regid "$2" --init-groups "${@:3}"; }
 not() { ! "$@"; }
 
@@ -405,40 +411,39 @@ programs_as_root() {
     each append "$(block operations.md 'user: root')"
     each write /usr/local/bin/add-routes $'#!/bin/sh\nid -u >/run/gained'
     each on chmod +x /usr/local/bin/add-routes
-    check_says pi1 'sudo kube-vip allow' || fail 'nothing about the missing permission'
-    each allow
-    grep -q 'run as root: .*add-routes' "$box_home/typed.pi1" || fail "allow doesn't show the program"
+    check_says pi1 'sudo kube-vip install' || fail 'nothing about the missing permission'
+    each install_again
+    grep -q 'run as root: .*add-routes' "$box_home/typed.pi1" || fail "install doesn't show the program"
     move_to pi1
     move_to pi2
     wait_for 'the hook has run as root' 10 on pi2 grep -qsx 0 /run/gained
     each on sed -i '/^user: /d; /^hooks: /d' "$config"
-    each allow
+    each install_again
     is pi1 User kube-vip || fail 'the service still starts as root'
-    settled 'allow lets programs run as root, and takes that back'
+    settled 'install lets programs run as root, and takes that back'
 }
 
-# Debian's PostgreSQL runs only on the holder. Its unit is an empty shell, and the server is a part of it. Here the
-# server needs 3 s to stop, as if it had much to write.
+# The recipe for a service that runs only on the holder. Here it needs 3 s to stop.
 service_moved() {
     local holder watcher
-    each append "$(block recipes.md 'systemdUnit: postgresql')"
-    each write /etc/systemd/system/postgresql@.service.d/override.conf "[Service]
-ExecStop=
-ExecStop=/bin/sleep 3
-ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
-    each on systemctl --quiet enable postgresql
-    check_says pi1 'sudo kube-vip allow' || fail 'nothing about the missing permission'
-    ! may_stop pi1 postgresql || fail 'kube-vip may stop PostgreSQL already'
-    each allow
-    wait_for 'check --here is content' 10 not check_says pi1 postgresql
-    ! may_stop pi1 dnsmasq || fail 'kube-vip may stop another unit'
+    each append "$(block recipes.md 'systemctl start dnsmasq')"
+    each write /etc/systemd/system/dnsmasq.service.d/slow.conf $'[Service]\nExecStop=/bin/sleep 3'
+    each on systemctl --quiet enable --now dnsmasq
+    each typed 'systemctl disable dnsmasq'
+    each install_again
+    service_leaves nobody 'the installation'
+
     while sleep 0.05; do [[ $(servers) != *$'\n'* ]] || touch "$box_home/two-servers"; done &
     watcher=$!
-    each reload
-    service_leaves nobody 'a reload'
     holder=$(holders)
     on "$holder" kube-vip handover >/dev/null
     service_leaves "$holder" 'a handover'
+    holder=$(holders)
+    on "$holder" systemctl restart kube-vip
+    service_leaves "$holder" 'a restart'
+    kill "$watcher"
+    [[ ! -e $box_home/two-servers ]] || fail 'two servers ran at once in a planned move'
+
     holder=$(holders)
     ip link set "to-$holder" nomaster
     service_leaves "$holder" 'its machine was cut off'
@@ -448,75 +453,26 @@ ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     on "$holder" systemctl kill -s KILL kube-vip
     service_leaves "$holder" 'kube-vip was killed'
     holder=$(holders)
-    on "$holder" systemctl kill -s KILL 'postgresql@*'
+    on "$holder" systemctl kill -s KILL dnsmasq
     service_leaves "$holder" 'the server was killed'
-    kill "$watcher"
-    edit '/^systemdUnit: /d; /^hooks: /d'
-    wait_for 'the server has stopped' 30 eval '[[ ! $(servers) ]]'
-    each allow
-    wait_for 'the permission is taken back' 10 not may_stop pi1 postgresql
+    on "$holder" systemctl reset-failed
+    settled 'the repair of the server'
+
+    each on sed -i '/^hooks:/,$d' "$config"
+    each install_again
+    [[ ! $(servers) ]] || fail 'a server is left'
 }
-may_stop() { as_user "$1" kube-vip systemctl --no-ask-password stop "$2" 2>/dev/null; }
 
 # Prints the machines that have a process of the server, whatever systemd says about them.
 servers() { each name_if_server; }
-name_if_server() { ! grep -qsx postgres "/proc/${box_pid[$1]}"/root/proc/[0-9]*/comm || echo "$1"; }
+name_if_server() { ! grep -qsx dnsmasq "/proc/${box_pid[$1]}"/root/proc/[0-9]*/comm || echo "$1"; }
 
 # service_leaves NAME EVENT
 service_leaves() {
     wait_for "the service runs on the new holder after $2" 60 service_has_left "$1"
-    [[ ! -e $box_home/two-servers ]] || fail "two servers ran at once after $2"
-    ok "PostgreSQL runs on the holder after $2, and never ran twice"
+    ok "the service runs only on the holder after $2"
 }
-service_has_left() {
-    one_holds_other_than "$1" && [[ $(servers) == "$(holders)" ]] && on "$(holders)" sh -c "pg_isready -q && systemctl -q is-active 'postgresql@*'"
-}
-
-# A service of the same shape, which systemd restarts. It crashes after a second while /run/broken exists.
-service_watched() {
-    local name holder invocation
-    each append $'systemdUnit: app\nhooks: {timeout: 8s}'
-    check_says pi1 "can't load app.service" || fail 'nothing about a unit that is missing'
-    each write /etc/systemd/system/app.service $'[Unit]\nWants=part.service\n[Service]\nType=oneshot\nExecStart=true\nRemainAfterExit=on'
-    each write /etc/systemd/system/part.service "[Unit]
-PartOf=app.service
-StartLimitIntervalSec=0
-[Service]
-ExecStart=sh -c 'while sleep 1; do test ! -e /run/broken || exit 1; done'
-Restart=always"
-    each on systemctl daemon-reload
-    each allow
-    each reload
-    wait_for 'the service runs on the holder' 30 part_is_at_holder
-    each on systemctl start part
-    wait_for 'it is stopped on the standbys' 20 part_is_at_holder
-    ok 'a service that is started on a standby is stopped there'
-
-    holder=$(holders)
-    on "$holder" systemctl stop part
-    wait_for 'status names it' 7 status_says "$holder" "part.service doesn't run"
-    on "$holder" systemctl start part
-    invocation=$(on "$holder" systemctl show -P InvocationID part)
-    sleep 10 # longer than the timeout
-    [[ $(on "$holder" systemctl show -P InvocationID part) == "$invocation" ]] && has_vip "$holder" || fail 'a restart has moved the service'
-    on "$holder" systemctl stop part
-    wait_for 'the service has moved' 40 eval "one_holds_other_than $holder && part_is_at_holder"
-    status_says "$holder" 'part.service has ended' || fail "status doesn't say why"
-    on "$holder" systemctl restart kube-vip
-    ok 'a service moves when it has ended, but not for a restart'
-
-    each on touch /run/broken
-    wait_for 'it has failed on all nodes' 180 eval "((\$(on pi1 kube-vip status | grep -c '^  .*part.service keeps restarting') >= 3))"
-    holder=$(holders)
-    wait_for 'status says that it stays' 30 status_says "$holder" 'No other node is better'
-    on "$holder" rm /run/broken
-    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder 'No other node is better'"
-    has_vip "$holder" || fail 'it has moved on'
-    edit '/^systemdUnit: /d; /^hooks: /d'
-    settled 'a service that fails everywhere is tried again on the last node'
-}
-part_is_at_holder() { one_holds && [[ $(each name_if_part) == "$(holders)" ]]; }
-name_if_part() { ! on "$1" systemctl -q is-active part || echo "$1"; }
+service_has_left() { one_holds_other_than "$1" && [[ $(servers) == "$(holders)" ]] && on "$(holders)" systemctl -q is-active dnsmasq; }
 
 # The program suggests commands against wrong file modes: they help, and the node still starts.
 advice_followed() {
@@ -540,6 +496,9 @@ suggested() { grep -oP '`\Ksudo [^`]+(?=`)' <<<"$(on pi1 sh -c "$1" 2>&1)"; }
 removed() {
     local name
     name=$(holders)
+    bring_binaries "$name"
+    is_refused "$name" '/tmp/new/kube-vip install' 'a package has installed another'
+    is_refused "$name" 'kube-vip uninstall' 'apt remove'
     on "$name" dpkg -r kube-vip &>/dev/null || fail 'dpkg -r'
     on "$name" test -e "$config" || fail 'removal deleted the configuration'
     wait_for 'another node has the VIP' 20 one_holds_other_than "$name"
@@ -560,7 +519,6 @@ as_pair() {
     on a rm -r /etc/kube-vip
     program='./kube-vip' directory=/tmp init_and_join
     [[ $(on a stat -c %U:%a /usr/local/bin/kube-vip) == root:755 ]] || fail "the binary isn't root's"
-    on a kube-vip sample unit | cmp - <(on a cat /etc/systemd/system/kube-vip.service) || fail 'sample unit prints another unit'
     on a sh -c "echo '# edited' >>/etc/systemd/system/kube-vip.service; chown :root $config; chmod 600 $config"
     on a kube-vip init >/dev/null
     on a grep -q edited /etc/systemd/system/kube-vip.service || fail 'init has replaced an edited unit'
@@ -590,9 +548,9 @@ as_pair() {
     unplug b
     nodes=(c)
     wait_for 'the address answers without b' 10 answers
-    "$here/scripts/install" --purge pi@192.168.0.3 >/dev/null </dev/null || fail 'scripts/install --purge'
+    typed c 'kube-vip uninstall --purge'
     nothing_left c
-    ok 'the new machine takes over, and scripts/install --purge leaves nothing'
+    ok 'the new machine takes over, and uninstall leaves nothing'
 }
 
 # The same behind a router that has no IPv6.
@@ -607,7 +565,9 @@ without_ipv6() {
     grep -q 'survives the loss of any one machine' "$box_home/typed.d" || fail "init ends with: $(tail -n3 "$box_home/typed.d")"
     move_to d
     unplug d
+    nodes=(e)
     wait_for 'the address answers without d' 10 answers
+    sysctl -qw net.ipv6.conf.all.disable_ipv6=0
     ok 'init asks for lockAddress, and the pair fails over'
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct CliArgs {
 pub(crate) enum CliCommand {
     Init(InitArgs),
     Join(JoinArgs),
+    Install(InstallArgs),
+    Uninstall(UninstallArgs),
     Start(StartArgs),
     Status(StatusArgs),
     Check(CheckArgs),
@@ -35,7 +37,6 @@ pub(crate) enum CliCommand {
     Cordon(CordonArgs),
     Uncordon(UncordonArgs),
     Node(NodeArgs),
-    Allow(AllowArgs),
     Sample(SampleArgs),
     Import(ImportArgs),
 }
@@ -113,7 +114,7 @@ fn parse_setting(text: &str) -> Result<KeyOverride, String> {
     Ok(KeyOverride { source: format!("--set {key}"), ..KeyOverride::flag(key, value) })
 }
 
-/// print a configuration, a systemd unit, a manifest for Kubernetes, or a new secret
+/// print a configuration, a manifest for Kubernetes, or a new secret
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "sample")]
 pub(crate) struct SampleArgs {
@@ -127,16 +128,10 @@ pub(crate) enum SampleCommand {
     Config(SampleConfigArgs),
     Manifest(SampleManifestArgs),
     Secret(SampleSecretArgs),
-    Unit(SampleUnitArgs),
 }
 
-/// print the systemd unit that `init` and `join` install
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "unit")]
-pub(crate) struct SampleUnitArgs {}
-
 command_with_keys! {
-    /// print a configuration that explains every key. Flags set values in it
+    /// print a configuration to edit. Flags set values in it
     #[argh(
         subcommand,
         name = "config",
@@ -190,10 +185,23 @@ pub(crate) struct CheckArgs {
     pub here: bool,
 }
 
-/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `systemdUnit`, and run programs as their `user`
+/// make this binary the running systemd service. It only changes what differs, so it is also the upgrade and the way back. A node that has to restart hands its VIPs over first
+#[derive(FromArgs, Debug, Default, PartialEq)]
+#[argh(subcommand, name = "install")]
+pub(crate) struct InstallArgs {
+    /// a configuration to copy to /etc/kube-vip/config.yaml. Default: keep the one that is there
+    #[argh(option, short = 'c', arg_name = "file")]
+    pub config: Option<PathBuf>,
+}
+
+/// hand this node's VIPs over, and remove the service, its rules and its binary
 #[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "allow")]
-pub(crate) struct AllowArgs {}
+#[argh(subcommand, name = "uninstall")]
+pub(crate) struct UninstallArgs {
+    /// also remove the configuration, the secret, the state and the user
+    #[argh(switch)]
+    pub purge: bool,
+}
 
 command_with_keys! {
     /// run this node until it gets SIGTERM or SIGINT. It then moves its VIPs to other nodes first. Flags take precedence over the configuration
@@ -356,7 +364,7 @@ pub(crate) struct ReloadArgs {
 }
 
 command_with_keys! {
-    /// set up the first machine. Prints the command for the other machines, waits for them, and starts. It installs a missing systemd unit. With --nodes, it doesn't wait. Without flags, it uses /etc/kube-vip/config.yaml
+    /// set up the first machine. Prints the command for the other machines, waits for them, and ends with `install`. With --nodes, the others can join later
     #[argh(subcommand, name = "init", example = "{command_name} --vip 192.168.0.100")]
     InitArgs {}
 }

@@ -41,7 +41,12 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
     let mut resolved = checked.resolve_here()?;
     let is_service = args.config == default_config_path() && install::has_service();
     if is_service {
-        install::assume_service_user(&mut resolved.config).unwrap_or_else(print_warning);
+        install::assume_service_user(&mut resolved.config);
+        if install::lacks_permission(&resolved.config) {
+            print_warning(
+                "the service can't run programs as their `user` yet. Run `sudo kube-vip install`",
+            );
+        }
     }
     if !resolved.config.witness {
         let problems = balancer::health::probe_services_once(&resolved.config);

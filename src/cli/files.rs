@@ -1,8 +1,8 @@
 //! Commands that print or create files: `sample` and `import`.
 
-use super::allow::SERVICE_USER;
 use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag};
 use super::compat::with_environment;
+use super::install::SERVICE_USER;
 use super::{Outcome, print, usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};

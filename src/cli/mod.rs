@@ -1,6 +1,5 @@
 //! The command line.
 
-mod allow; // `allow`
 mod args; // commands and flags, as argh parses them
 mod check; // `check`
 mod compat; // translates all command lines that the help doesn't show
@@ -8,7 +7,7 @@ mod control; // commands that ask or change the running node, such as `status` a
 mod drill; // `drill`
 mod files; // commands that print or create files: `sample` and `import`
 mod flags; // translates between the documented flags and those that argh supports
-mod install; // the systemd service of `init` and `join`
+mod install; // `install` and `uninstall`
 mod logger; // writes the log
 mod setup; // `init` and `join`
 mod start; // `start` and `node cleanup`
@@ -38,13 +37,16 @@ First steps, as root:
 Or write the configuration yourself, the same for all machines:
   1. kube-vip sample config > config.yaml   then edit nodes and vip
   2. kube-vip check -c config.yaml --here   finds problems
-  3. kube-vip start -c config.yaml          runs this node, as root
+  3. kube-vip start -c config.yaml          runs this node, as root,
+     kube-vip install -c config.yaml        or runs it as a service
   4. kube-vip status                        shows where the VIP is
 
 Commands:
   init       set up the first machine
   join       set up another machine; with --witness, one that only votes
-  start      run this node
+  install    make this binary the running service; also upgrades
+  uninstall  remove the service; with --purge, also its configuration
+  start      run this node in the foreground
   status     show where each VIP is, or why nobody has it
   check      find problems in a configuration
   reload     apply this machine's changed configuration
@@ -53,8 +55,7 @@ Commands:
   cordon     move all VIPs away from a node, e.g. for maintenance
   uncordon   let that node have VIPs again
   node       list the nodes; recover, drain or clean up this one
-  allow      let kube-vip manage the unit in `systemdUnit`, or run programs as root
-  sample     print a config, a unit, a secret, or a manifest for Kubernetes
+  sample     print a config, a secret, or a manifest for Kubernetes
   import     convert a configuration of keepalived, HAProxy or nginx
 
 `import` needs the binary kube-vip-import, and Kubernetes the binary
@@ -117,11 +118,11 @@ fn run_command(command: CliCommand) -> Outcome {
         CliCommand::Reload(args) => control::reload(&args),
         CliCommand::Node(node) => run_node_command(node.what),
         CliCommand::Check(args) => check::run(&args),
-        CliCommand::Allow(_) => Ok(allow::run()?),
+        CliCommand::Install(args) => install::run(&args),
+        CliCommand::Uninstall(args) => install::uninstall(&args),
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
             SampleCommand::Manifest(args) => files::print_manifest(&args),
-            SampleCommand::Unit(_) => Ok(print(install::UNIT)),
             SampleCommand::Secret(args) => files::create_secret(&args),
         },
         CliCommand::Init(args) => setup::run_init(&args),

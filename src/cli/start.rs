@@ -320,7 +320,7 @@ fn clean_up_without_config(keeps_spread: bool) -> Outcome {
 }
 
 /// Returns a line for each address and table.
-fn describe_cleanup(report: CleanupReport) -> Vec<String> {
+pub(super) fn describe_cleanup(report: CleanupReport) -> Vec<String> {
     let mut lines = Vec::new();
     for address in report.removed {
         lines.push(format!("removed {address}"));

@@ -36,7 +36,7 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("start -c f -c g", "duplicate"),
         ("check config.yaml", "-c config.yaml"),
         ("sample", "manifest"),
-        ("allow extra", "unexpected argument"),
+        ("uninstall extra", "unexpected argument"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, out.as_str()), (64, ""), "{line}: {err}");

@@ -90,7 +90,7 @@ fn completions_know_every_command_and_flag() {
 #[test]
 fn bash_completes_commands_and_their_flags() {
     for (words, found) in [
-        (&["kube-vip", "un"][..], "uncordon"),
+        (&["kube-vip", "un"][..], "uninstall uncordon"),
         (&["kube-vip", "cordon", "--fo"], "--force"),
         (&["kube-vip", "start", "--hea"], "--health-check"),
     ] {

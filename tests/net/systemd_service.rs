@@ -57,12 +57,12 @@ fn systemd_understands_every_line() {
 }
 
 /// The threshold is in tenths. What remains is the host's network with two capabilities, packet
-/// sockets, and capset, which drops the capabilities.
+/// sockets, capset, which drops the capabilities, and a 64-bit binary on a 32-bit system.
 #[test]
 #[needs(Program("systemd-analyze"))]
 fn the_security_exposure_does_not_grow() {
     let unit = unit_for_this_build("security");
-    let out = analyze(&["security", "--offline=true", "--no-pager", "--threshold=22"], &unit);
+    let out = analyze(&["security", "--offline=true", "--no-pager", "--threshold=24"], &unit);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stdout));
     let stricter = analyze(&["security", "--offline=true", "--no-pager", "--threshold=5"], &unit);
     assert!(!stricter.status.success(), "the threshold is looked at");

@@ -165,8 +165,12 @@ pub fn create_secret_file(path: &Path, text: &str) -> io::Result<fs::File> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o640).open(path)?;
     // again, because the umask may have removed some bits
     file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o640))?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
+
+    if let Err(e) = file.write_all(text.as_bytes()).and_then(|()| file.sync_all()) {
+        // On a full disk, an empty file would be in the way of the next attempt.
+        let _ = fs::remove_file(path);
+        return Err(e);
+    }
     Ok(file)
 }
 

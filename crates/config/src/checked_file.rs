@@ -10,7 +10,7 @@ use super::schema::keys::FileKeys;
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
 use super::{compat, file, overrides, yaml};
-use crate::types::{HealthCheck, HealthCheckKind};
+use crate::types::{HealthCheck, HealthCheckKind, KeyOverride};
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_sys::host;
 use std::net::IpAddr;
@@ -69,6 +69,30 @@ pub fn check_text(
     let places = std::mem::take(&mut diagnostics.places);
     let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
     Ok(CheckedFile { warnings, fingerprint, keys, places, common })
+}
+
+/// A VIP in the flags of a command.
+#[derive(Clone, Debug)]
+pub struct FlaggedVip {
+    pub address: IpAddr,
+    /// `None` if no flag names its interface.
+    pub interface: Option<String>,
+}
+
+/// Returns the VIPs in flags that aren't a whole configuration yet, because the nodes are unknown.
+///
+/// # Errors
+/// The first invalid value of any flag.
+pub fn read_flagged_vips(flags: &[KeyOverride]) -> Result<Vec<FlaggedVip>, ConfigError> {
+    let overrides = ConfigOverrides { values: flags.to_vec(), ..ConfigOverrides::default() };
+    let (keys, _) = read_text("", &overrides, &mut Diagnostics::default())
+        .map_err(|problem| ConfigError::new(Path::new(""), problem))?;
+
+    let vips = keys.vip.iter().map(|vip| FlaggedVip {
+        address: vip.address.addr(),
+        interface: vip.interface.clone().or(keys.interface.clone()),
+    });
+    Ok(vips.collect())
 }
 
 /// Returns the keys, and what the file says about this machine.

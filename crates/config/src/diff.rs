@@ -21,7 +21,9 @@ pub struct SettingsDigest {
 
 /// A running node can't apply a change of these keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a change of {0} needs a restart. Restart kube-vip, or undo the change")]
+#[error(
+    "a change of {0} needs a restart. Restart kube-vip (as a service: `sudo kube-vip install`), or undo the change"
+)]
 pub struct NeedsRestart(String);
 
 impl SettingsDigest {

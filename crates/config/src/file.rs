@@ -30,7 +30,7 @@ pub(crate) fn read(path: &Path) -> Result<String, ConfigProblem> {
 }
 
 /// Returns a hash of the text: the first eight bytes of its SHA-256.
-pub(crate) fn text_fingerprint(text: &str) -> u64 {
+pub fn text_fingerprint(text: &str) -> u64 {
     let digest = Sha256::digest(text.as_bytes());
     digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }

@@ -25,10 +25,11 @@ mod schema; // all keys, with their descriptions
 mod types; // the checked configuration, as the rest of the program uses it
 mod yaml; // parses YAML
 
-pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
+pub use checked_file::{CheckedFile, FlaggedVip, ResolvedConfig, check_text, read_flagged_vips};
 pub use checks::vips::MAX_VIPS;
 pub(crate) use diagnostics::Diagnostics;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
+pub use file::text_fingerprint;
 pub use sample::{quote_yaml, render_file, render_sample};
 pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;

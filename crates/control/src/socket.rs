@@ -281,7 +281,7 @@ pub enum ControlError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(
-        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`"
+        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo kube-vip install`, or `kube-vip start -c FILE`"
     )]
     NotRunning(PathBuf),
     #[error("no permission to use {0}. Try it with sudo")]
@@ -307,6 +307,12 @@ pub fn query_status(
     form: OutputFormat,
 ) -> Result<(String, u8), ControlError> {
     send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
+}
+
+/// Like [`query_status`], for a program that decides from the status.
+pub fn query_node_status(path: &Path) -> Result<NodeStatus, ControlError> {
+    let (text, _) = query_status(path, StatusQuery::Everything, OutputFormat::Json)?;
+    serde_json::from_str(&text).map_err(|_| ControlError::Incomplete(path.to_owned()))
 }
 
 /// Gets the plans for a drill of this VIP, or of all. Blocks; only for the command line.

@@ -4,7 +4,7 @@ use crate::cluster_status::MachineStatus;
 use crate::{NodeStatus, TiebreakerStatus, VipStatus};
 
 /// Part of the redundancy of a new pair, until the result is known.
-pub const TESTING: &str = "the nodes are testing whether their router can be the tiebreaker";
+const TESTING: &str = "the nodes are testing whether their router can be the tiebreaker";
 
 /// Returns the other node of a pair.
 pub fn partner(s: &NodeStatus) -> Option<&MachineStatus> {

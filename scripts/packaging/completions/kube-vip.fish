@@ -1,12 +1,16 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 function __kube_vip
     set -l before (commandline -opc)
-    set -l words init join start status check reload handover drill cordon uncordon node allow sample import
+    set -l words init join install uninstall start status check reload handover drill cordon uncordon node sample import
     switch "$before[2..-1] "
         case 'init *'
             set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'join *'
             set words --witness --help
+        case 'install *'
+            set words --config --help
+        case 'uninstall *'
+            set words --purge --help
         case 'start *'
             set words --config --log --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'status *'
@@ -33,18 +37,14 @@ function __kube_vip
             set words --config --help
         case 'node *'
             set words list recover drain cleanup
-        case 'allow *'
-            set words --help
         case 'sample config *'
             set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample manifest *'
             set words --image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample secret *'
             set words --help
-        case 'sample unit *'
-            set words --help
         case 'sample *'
-            set words config manifest secret unit
+            set words config manifest secret
         case 'import *'
             set words --help
     end

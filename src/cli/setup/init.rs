@@ -1,19 +1,18 @@
 //! `init`: sets up the first machine, and gives its configuration to those that join.
 
-use super::{
-    ask, check_config_writable, find_secret, install_and_start, install_secret, start_node,
-};
+use super::{ask, check_possible, find_secret, install_and_start, install_secret, start_node};
 use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs};
 use crate::cli::check::FIREWALLD_DIRECTORY;
 use crate::cli::install::own_command;
 use crate::cli::{Failure, Outcome, ProgramExit, print, usage_error};
 use kube_vip_cluster::peers::joining::{JoinListener, JoiningNode};
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
+use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, STATE_FILES,
-    STATE_ROOT, TiebreakerChoice, preflight,
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, FlaggedVip, KeyOverride,
+    STATE_FILES, STATE_ROOT, TiebreakerChoice, preflight,
 };
 use kube_vip_keeper::frames::link_local_lock;
 use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_router, try_router};
@@ -41,64 +40,95 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     let mut overrides = args.flags();
     let is_configured = Path::new(DEFAULT_CONFIG_PATH).exists();
     if is_configured && overrides.is_empty() {
-        return start_node()?.print_result();
+        return start_node();
     }
     if !is_configured && has_earlier_state() {
         return Err(format!(
             "this machine has the state of an earlier cluster in {STATE_ROOT}, which would wait for the old nodes. Stop kube-vip, and run `sudo rm -r {STATE_ROOT}`"
         ).into());
     }
-    let find_value = |name: &str| overrides.iter().rfind(|item| item.sets(name));
-    let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
+
+    let has_flag = |key: &str| overrides.iter().any(|item| item.sets(key));
+    if !has_flag("vip") {
         return Err(usage_error(
             "the virtual IP is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
         ));
-    };
-    let has_nodes = find_value("nodes").is_some();
+    }
+    let vips = config::read_flagged_vips(&overrides)?;
+    let has_nodes = has_flag("nodes");
+
     // With a load balancer or `spread`, the user has said how clients are served.
-    let is_decided =
-        ["redirect", "spread", "loadBalancers"].iter().any(|f| find_value(f).is_some());
+    let is_decided = ["redirect", "spread", "loadBalancers"].into_iter().any(has_flag);
     if !is_decided && !is_configured {
-        overrides.extend(redirect_for_dns_server(&vip));
+        overrides.extend(redirect_for_dns_server(&vips));
     }
-    if !has_nodes {
-        if is_configured {
-            return Err(format!(
-                "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state"
-            ).into());
-        }
-        let Ok(address) = vip.parse::<IpAddr>() else {
-            return Err(usage_error(format!(
-                "{vip} is not an IP address. Write it like 192.168.0.100"
-            )));
-        };
-        let Some((interface, node_address)) = host::find_interface_for(address) else {
-            return Err(usage_error(explain_no_network(address)));
-        };
-        if let Some(reason) = describe_conflict(&interface, address, &[]) {
-            return Err(format!(
-                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
-            ).into());
-        }
-        return set_up_with_joining_nodes(overrides, node_address);
+
+    if has_nodes {
+        return set_up_with_listed_nodes(overrides);
     }
+    if is_configured {
+        return Err(format!(
+            "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state, and `sudo {} install` upgrades it",
+            own_command()
+        ).into());
+    }
+    let node_address = choose_node_address(&vips)?;
+    check_possible()?;
+    set_up_with_joining_nodes(overrides, node_address)
+}
+
+fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
     let text = match io::stdin().is_terminal() {
         true => render_file(overrides),
         false => config::render_file(&overrides),
     };
-    check_new_file(&text)?;
+    let config = check_new_file(&text)?;
+    check_possible()?;
+
     let secret = install_own_secret()?;
-    let node = install_and_start(&text)?;
-    if node.control_socket.is_none() {
-        node.print_result()?;
+    let exit = install_and_start(&text)?;
+    if config.remotes.is_empty() {
+        return Ok(exit);
     }
     print("The VIP comes as soon as more than half of the machines run.");
-    Ok(print_invitation(node.address, &secret))
+    Ok(print_invitation(config.local.address.ip(), &secret))
+}
+
+/// Checks that this machine could have all VIPs. Returns its address in the network of the first one, or
+/// else on the interface of that VIP.
+fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
+    let mut node_addresses = Vec::new();
+    for vip in vips {
+        let network = host::find_interface_for(vip.address);
+        let interface = match (&vip.interface, &network) {
+            (Some(interface), _) | (None, Some((interface, _))) => interface,
+            (None, None) => return Err(usage_error(explain_no_network(vip.address))),
+        };
+        if let Some(reason) = describe_conflict(interface, vip.address, &[]) {
+            return Err(format!(
+                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
+            ).into());
+        }
+
+        node_addresses.extend(network.as_ref().map(|(_, address)| *address));
+        node_addresses.extend(list_addresses_of(interface));
+    }
+
+    node_addresses.retain(|address| !address.is_loopback() && !is_ipv6_link_local(*address));
+    node_addresses.first().copied().ok_or_else(|| {
+        usage_error("the interface of the VIP has no address for the other machines. List all machines with --nodes")
+    })
+}
+
+fn list_addresses_of(name: &str) -> Vec<IpAddr> {
+    let interfaces = host::list_interfaces().unwrap_or_default();
+    let named = interfaces.iter().filter(|interface| interface.name == name);
+    named.flat_map(|interface| &interface.networks).map(|network| network.addr()).collect()
 }
 
 /// Returns the setting that this machine's DNS server needs, if any, and tells the user.
-fn redirect_for_dns_server(vips: &str) -> Option<KeyOverride> {
-    let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
+fn redirect_for_dns_server(vips: &[FlaggedVip]) -> Option<KeyOverride> {
+    let vips = vips.iter().map(|vip| vip.address);
     let ports = vips.map(preflight::dns_server_redirects).find(|ports| !ports.is_empty())?;
     let ports = join_all(ports);
     let need =
@@ -190,7 +220,6 @@ fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
 
 /// Waits for other machines, and starts the cluster with them.
 fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAddr) -> Outcome {
-    check_config_writable()?;
     // Written at once: if this command is interrupted and typed again, the secret stays the same.
     let secret = install_own_secret()?;
     let listener = TcpListener::bind((node_address, DEFAULT_NODE_PORT)).map_err(|e| {
@@ -231,11 +260,11 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
             })
         })
         .collect();
-    let node = install_and_start(&text)?;
+    let exit = install_and_start(&text)?;
     if !failures.is_empty() {
         return Err(failures.join("\n").into());
     }
-    node.print_result()
+    Ok(exit)
 }
 
 /// Collects the machines that join, until the user presses Enter.

@@ -1,6 +1,6 @@
 //! `join`: sets up another machine, with the configuration of one that waits or runs.
 
-use super::{check_config_writable, find_secret, install_and_start, install_secret};
+use super::{check_possible, find_secret, install_and_start, install_secret};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::args::{JoinArgs, StartArgs};
 use crate::cli::install::{self};
@@ -22,11 +22,11 @@ pub(crate) fn run_join(args: &JoinArgs) -> Outcome {
     if witness && !install::has_service() && !install::can_install() {
         return run_witness(node, file);
     }
-    check_config_writable()?;
+    check_possible()?;
     let (text, secret) = fetch_config(node, file, witness)?;
     install_secret(&secret)?; // first, because it fails if this machine has another
     put_old_config_aside(&text)?;
-    install_and_start(&text)?.print_result()
+    install_and_start(&text)
 }
 
 /// Runs a node that only votes in the foreground, with its files in the user's own directory.
@@ -114,7 +114,7 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
             "no answer. Is that its address? If it has a firewall, open port {port} there, TCP and UDP"
         ),
         ErrorKind::ConnectionRefused => format!(
-            "nothing listens there. Start `kube-vip init` on {address} first, or name a machine on which kube-vip runs"
+            "nothing listens there. Name the node address of a machine on which kube-vip runs, not the VIP. Or start `kube-vip init` on {address} first"
         ),
         ErrorKind::UnexpectedEof => format!(
             "it closed the connection. If `kube-vip init` was ended on {address}, type it again there, and then this command here. If kube-vip runs there, its log says why"

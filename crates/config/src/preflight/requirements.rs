@@ -136,7 +136,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
         );
     }
     if config.can_hold() && !config.programs_with_user().is_empty() {
-        let hint = "with the systemd unit, write `user: kube-vip` at the top level of the file, and run `sudo kube-vip allow`";
+        let hint = "with the systemd unit, write `user: kube-vip` at the top level of the file, and run `sudo kube-vip install`";
         if !facts.is_root {
             diagnostics.add_missing_privilege(format!(
                 "programs can only have a `user` if root starts kube-vip; {hint}"

@@ -1,0 +1,225 @@
+# shellcheck shell=bash disable=SC2154,SC2034 # systemd-test.sh has the variables
+# The parts of `scripts/test systemd` about `install` and `uninstall`. Each boots machines of its own.
+
+unit=/etc/systemd/system/kube-vip.service
+
+# new_machines NAME…: replaces all machines. The last digit of a name is that of its address.
+new_machines() {
+    each unplug
+    ip neigh flush all
+    nodes=("$@")
+    boot "$@"
+    each bring_binaries
+}
+
+# Puts two builds into /tmp/old and /tmp/new. They differ in their version, and in their unit.
+bring_binaries() {
+    on "$1" sh -ec 'mkdir /tmp/old /tmp/new; cp /mnt/host/kube-vip /tmp/old
+        sed "s/^Nice=-20/Nice=-19/; s/$0/$(echo "$0" | tr 0-9 9)/g" /mnt/host/kube-vip >/tmp/new/kube-vip
+        chmod +x /tmp/new/kube-vip' "$(cd "$here" && cargo_value version | sed 's/\./\\./g')"
+}
+
+# runs_build NAME old|new: returns true if the service runs that binary, under that unit.
+runs_build() {
+    local nice=-20
+    [[ $2 == old ]] || nice=-19
+    on "$1" cmp -s "/tmp/$2/kube-vip" "/proc/$(keeper "$1")/exe" && [[ $(on "$1" cut -d' ' -f19 "/proc/$(keeper "$1")/stat") == "$nice" ]]
+}
+
+# Prints all that an installation could change. Files like /etc/passwd- are the backups of useradd(8).
+describe_machine() {
+    on "$1" sh -c 'find /etc /usr/local /var/lib -not -name "*-" -not -path "/var/lib/systemd/*" -not -path "/var/lib/kube-vip/*" \
+            -printf "%p %m %u:%g\n" -type f -path "/[eu]*" -exec cksum {} + | sort
+        find /run -maxdepth 1 -name "kube-vip*" -not -name "*.lock"
+        ip -brief address; nft list tables; systemctl list-units --all --no-legend "kube-vip*"'
+}
+
+# is_as_before NAME DESCRIPTION EVENT
+is_as_before() { diff <(echo "$2") <(describe_machine "$1") >&2 || fail "$1 has changed by $3"; }
+
+# is_refused NAME COMMAND REASON: the command fails with this text, and changes nothing.
+is_refused() {
+    local before pid
+    before=$(describe_machine "$1") pid=$(keeper "$1")
+    ! on "$1" sh -c "$2" &>"$box_home/typed.$1" || fail "$2 has succeeded"
+    has_printed "$1" "$3"
+    is_as_before "$1" "$before" "$2"
+    is "$1" MainPID "$pid" || fail "$2 has restarted the service"
+}
+
+# A pair from its installation to its removal, while a client asks 100 times per second.
+by_one_binary() {
+    local -A before
+    local name build pid client gap
+    new_machines lone1 lone2
+    for name in "${nodes[@]}"; do before[$name]=$(describe_machine "$name"); done
+    vip=$vip/24 program=./kube-vip directory=/tmp/old init_and_join
+    edit '$a spread: [22]'
+    settled 'init with a prefix length, and join'
+
+    ping -D -i 0.01 "$vip" >"$box_home/pings" &
+    client=$!
+    for build in new old; do
+        for name in "${nodes[@]}"; do
+            directory=/tmp/$build typed "$name" './kube-vip install'
+            runs_build "$name" "$build" || fail "$name doesn't run the $build build"
+            has_printed "$name" 'survives the loss'
+        done
+    done
+    has_printed lone2 "in place of $(on lone2 /tmp/new/kube-vip --version)"
+
+    pid=$(keeper lone1)
+    each append 'drainTimeout: 40s'
+    each install_again
+    has_printed lone1 'was applied: drainTimeout'
+    is lone1 MainPID "$pid" || fail 'install has restarted a service that only needed a reload'
+
+    move_to lone1
+    typed lone1 'kube-vip uninstall'
+    directory=/tmp/old typed lone1 './kube-vip install'
+    move_to lone1
+    typed lone1 'kube-vip uninstall --purge'
+    wait_for 'the other node answers' 5 answers
+    kill -INT "$client"
+    wait "$client"
+    gap=$(awk -F'[][]' '/bytes from/ { if (last && $2 - last > gap) gap = $2 - last; last = $2 } END { printf "%d", gap * 1000 }' "$box_home/pings")
+    # A failover would take a lease.
+    ((gap < 1000)) || fail "the client had no answer for $gap ms"
+    ok "upgrade, downgrade and removal, node by node: at most $gap ms between two answers"
+
+    on lone2 sh -c "echo 'a mistake' >>$config; echo '# mine' >>$unit"
+    typed lone2 'kube-vip uninstall'
+    on lone2 grep -q '# mine' /etc/kube-vip/kube-vip.service.old || fail 'an edited unit is lost'
+    typed lone2 '/tmp/old/kube-vip uninstall --purge'
+    for name in "${nodes[@]}"; do is_as_before "$name" "${before[$name]}" 'install and uninstall'; done
+    ok 'after uninstall --purge, both machines are as they were'
+}
+
+# write_single NAME FILE [LINES]: writes the configuration of a single node.
+write_single() { write "$1" "$2" "nodes: [one]"$'\n'"vip: $vip"$'\n'"${3:-}"; }
+
+install_refused() {
+    local try='/tmp/new/kube-vip install -c /tmp/bad.yaml' state mistake
+    new_machines refuse1
+    write_single refuse1 /tmp/old/config.yaml
+    for state in 'a new machine' 'a running service'; do
+        for mistake in 'laese: 3s=unknown key' 'user: daemon=a user of its own' 'stateDir: /srv/state=can only write to' \
+            'hooks: {gained: /bin/true, user: root}=Add `user: kube-vip`'; do
+            write_single refuse1 /tmp/bad.yaml "${mistake%=*}"
+            is_refused refuse1 "$try" "${mistake#*=}"
+        done
+        is_refused refuse1 "setpriv --reuid daemon $try" 'Try it with sudo'
+
+        on refuse1 sh -c 'cat /dev/zero >/var/full 2>/dev/null; truncate -s -1M /var/full'
+        is_refused refuse1 '/tmp/new/kube-vip install -c /tmp/old/config.yaml' 'No space left'
+        on refuse1 rm /var/full
+
+        directory=/tmp/old typed refuse1 './kube-vip install -c config.yaml'
+        has_vip refuse1 || fail 'install has ended without the VIP'
+        ok "bad files and a full disk change nothing on $state"
+    done
+
+    on refuse1 chmod 700 /etc/kube-vip
+    is_refused refuse1 '/tmp/new/kube-vip install' 'may not enter /etc/kube-vip'
+    on refuse1 chmod 755 /etc/kube-vip
+    on refuse1 sh -c "echo '# mine' >>$unit"
+    typed refuse1 '/tmp/new/kube-vip install'
+    has_printed refuse1 "Kept $unit"
+    on refuse1 grep -q '# mine' "$unit" || fail 'install has replaced an edited unit'
+    ok 'an upgrade keeps an edited unit'
+}
+
+# Kills `install` at each call that makes a file durable, and after each command that it starts. Each time, it changes the
+# binary, the unit, the configuration and the permission for root's programs at once.
+install_interrupted() {
+    local call count build kills=0 has_killed
+    new_machines killed1
+    write_single killed1 /tmp/old/config.yaml
+    write_single killed1 /tmp/new/config.yaml $'user: kube-vip\nhooks: {gained: /bin/true, user: root}'
+
+    for call in fsync wait4; do
+        for ((count = 1, has_killed = 1; has_killed; count++)); do
+            has_killed=0
+            # A first installation, an upgrade, and the way back.
+            for build in old new old; do
+                kill_install "$build" "$call" "$count" && has_killed=1 kills=$((kills + 1))
+                directory=/tmp/$build typed killed1 './kube-vip install -c config.yaml'
+                runs_build killed1 "$build" || fail "install doesn't complete one that was killed at $call $count"
+            done
+            typed killed1 'kube-vip uninstall --purge'
+            nothing_left killed1
+        done
+    done
+    ((kills > 30)) || fail "only $kills installations were killed"
+    ok "after each of $kills killed installations, the service starts, and the next one completes it"
+}
+
+# kill_install BUILD CALL COUNT: returns false if `install` has ended before it made that system call so often.
+kill_install() {
+    ! on killed1 sh -c "cd /tmp/$1; strace -o /dev/null -e inject=$2:signal=KILL:when=$3 ./kube-vip install -c config.yaml; exit" \
+        &>"$box_home/killed" || return 1
+    grep -q Killed "$box_home/killed" || fail "$(<"$box_home/killed")"
+
+    if grep -q '^+ ' "$box_home/killed" && on killed1 test -e "$unit" -a -e "$config"; then
+        on killed1 systemctl restart kube-vip 2>/dev/null && has_vip killed1 || fail "the service doesn't start after: $(<"$box_home/killed")"
+    fi
+}
+
+# The steps of docs/import.md. Both scripts only work as root.
+from_keepalived() {
+    local number
+    new_machines old1 old2
+    each on install /mnt/host/kube-vip /mnt/host/kube-vip-import /root
+    each write /etc/keepalived/check $'#!/bin/sh\ntest -r /etc/shadow -a ! -e /run/broken'
+    each write /etc/keepalived/notify $'#!/bin/sh\necho $3 >/etc/role'
+    each on chmod 700 /etc/keepalived/check /etc/keepalived/notify
+    for number in 1 2; do write "old$number" /etc/keepalived/keepalived.conf "$(keepalived_file "$number")"; done
+    each on systemctl restart keepalived
+    wait_for 'keepalived has the VIP' 20 roles_are_true
+
+    local directory=/root
+    typed old1 './kube-vip import /etc/keepalived/keepalived.conf > config.yaml'
+    typed old1 './kube-vip sample secret /etc/kube-vip/secret'
+    typed old1 './kube-vip check -c config.yaml'
+    each typed 'systemctl disable --now keepalived'
+    typed old1 './kube-vip install -c config.yaml'
+    on old1 cat /etc/kube-vip/secret | typed old2 './kube-vip join 192.168.0.1'
+    wait_for 'the hooks have run' 20 roles_are_true
+
+    number=$(holders)
+    on "$number" touch /run/broken
+    wait_for 'the check moves the VIP' 20 one_holds_other_than "$number"
+    on "$number" rm /run/broken
+    wait_for 'the hooks have run again' 20 roles_are_true
+    settled 'from keepalived with scripts of root'
+}
+
+keepalived_file() {
+    cat <<END
+vrrp_script check {
+  script /etc/keepalived/check
+}
+vrrp_instance home {
+  interface eth0
+  virtual_router_id 7
+  unicast_src_ip 192.168.0.$1
+  unicast_peer {
+    192.168.0.$((3 - $1))
+  }
+  virtual_ipaddress {
+    $vip/24
+  }
+  track_script {
+    check
+  }
+  notify /etc/keepalived/notify
+}
+END
+}
+
+roles_are_true() { one_holds && [[ ! $(each name_if_role_is_wrong) ]]; }
+name_if_role_is_wrong() {
+    local role=BACKUP
+    ! has_vip "$1" || role=MASTER
+    on "$1" grep -qsx "$role" /etc/role || echo "$1"
+}

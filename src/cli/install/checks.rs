@@ -1,0 +1,165 @@
+//! Whether the service would start with this binary and a configuration. Changes nothing.
+//!
+//! Root runs these checks, but the service has another user, and a sandbox.
+
+use super::{BINARY, SERVICE_USER, has_service_user, is_this_binary, systemd, units};
+use crate::cli::args::DEFAULT_CONFIG_PATH;
+use crate::cli::{ExitError, Failure, ProgramExit};
+use kube_vip_common::secret::DEFAULT_SECRET_PATH;
+use kube_vip_config::preflight::{self, UntrustedFile};
+use kube_vip_config::{CheckedFile, Config, ResolvedConfig, STATE_ROOT};
+use kube_vip_control::socket;
+use kube_vip_sys::capabilities;
+use kube_vip_sys::writers::{find_open_place, quote_path};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Stands for the user of the service until that exists: `nobody`.
+const UNPRIVILEGED_UID: &str = "65534";
+/// What `ProtectHome` and `PrivateTmp` hide from the service.
+const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+
+/// Checks that the unit will run this binary. `install` replaces no unit of a package or an administrator.
+pub(super) fn check_unit() -> Result<(), Failure> {
+    if systemd::property("LoadState") == "masked" {
+        return Err("kube-vip.service is masked. Run `sudo systemctl unmask kube-vip` first".into());
+    }
+
+    // It looks like `{ path=/usr/bin/kube-vip ; argv[]=/usr/bin/kube-vip start … }`.
+    let command = systemd::property("ExecStart");
+    let Some(program) = command.split(' ').find_map(|word| word.strip_prefix("path=")) else {
+        return Ok(());
+    };
+    if is_this_binary(program) {
+        return Ok(());
+    }
+
+    if systemd::has_package() {
+        return Err(format!(
+            "a package has installed another kube-vip. Use its {program}, upgrade the package, or remove it first with `sudo apt remove kube-vip`"
+        )
+        .into());
+    }
+    if !command.contains(BINARY) {
+        return Err(format!(
+            "the service was edited to run {program}. Write {BINARY} in its ExecStart; `systemctl cat kube-vip` shows where"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+/// Returns the configuration of this node, and prints its warnings.
+pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
+    let mut resolved = file.resolve_here()?;
+    if !systemd::is_running() && socket::check_not_running(&resolved.config.control_socket).is_err()
+    {
+        return Err("kube-vip runs on this machine, but not as the service. Stop it first".into());
+    }
+
+    // An administrator's changes to the unit may allow more.
+    let has_usual_unit = !units::is_customized();
+    if has_usual_unit {
+        check_keys(&resolved.config)?;
+    }
+
+    assume_service_user(&mut resolved.config);
+    // Unlike a start, a reload doesn't insist on a secret that this process can't see.
+    let running = has_secret_in_unit().then(|| resolved.config.clone());
+    let ResolvedConfig { config, warnings, .. } =
+        preflight::check_machine(resolved, running.as_ref())?;
+
+    for file in [Some(Path::new(DEFAULT_CONFIG_PATH)), secret_file(&config)].into_iter().flatten() {
+        // The service doesn't know who has typed `sudo`, so that user isn't trusted here either.
+        if let Some(place) = find_open_place(file, None) {
+            return Err(UntrustedFile::Open(place).into());
+        }
+        if has_usual_unit {
+            check_reachable(file, &config)?;
+        }
+    }
+
+    for warning in warnings {
+        eprintln!("{warning}");
+    }
+    Ok(config)
+}
+
+/// Lets checks of `config` apply to the user as whom the daemon of the service runs.
+pub(in crate::cli) fn assume_service_user(config: &mut Config) {
+    if !capabilities::can_change_user() {
+        return;
+    }
+
+    if config.user.is_none() && !units::needs_root(config) {
+        let user = if units::is_customized() {
+            systemd::property("User")
+        } else {
+            SERVICE_USER.to_owned()
+        };
+        config.user = Some(user).filter(|user| !user.is_empty());
+    }
+    if config.user.as_deref() == Some(SERVICE_USER) && !has_service_user() {
+        config.user = Some(UNPRIVILEGED_UID.to_owned());
+    }
+}
+
+/// Returns the file from which a checked configuration has its secrets.
+pub(super) fn secret_file(config: &Config) -> Option<&Path> {
+    match &config.secret_file {
+        Some(_) if config.secrets.is_empty() => None,
+        Some(file) => Some(file),
+        None => Some(Path::new(DEFAULT_SECRET_PATH)).filter(|file| file.exists()),
+    }
+}
+
+/// Returns true if the service may get its secret as a credential, or in its environment.
+fn has_secret_in_unit() -> bool {
+    let text = systemd::ask(&["cat", systemd::SERVICE]);
+    let keys = ["LoadCredential", "SetCredential", "ImportCredential", "Environment"];
+    text.lines().any(|line| keys.iter().any(|key| line.starts_with(key)))
+}
+
+/// Refuses the values that only work in the foreground.
+fn check_keys(config: &Config) -> Result<(), Failure> {
+    let file = config.file.display();
+    if config.user.as_ref().is_some_and(|user| user != SERVICE_USER) {
+        return refuse(format!(
+            "{file}: user: the service has a user of its own. Write `user: {SERVICE_USER}`"
+        ));
+    }
+    if !config.state_dir.starts_with(STATE_ROOT) && !units::lifts_sandbox(config) {
+        return refuse(format!(
+            "{file}: stateDir: the service can only write to {STATE_ROOT}. Remove the key, or add ReadWritePaths with `sudo systemctl edit --force kube-vip`"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that the service can enter the directories above a file.
+fn check_reachable(file: &Path, config: &Config) -> Result<(), Failure> {
+    let file = file.canonicalize().unwrap_or(file.to_owned());
+    let is_hidden = HIDDEN_DIRECTORIES.iter().any(|hidden| file.starts_with(hidden));
+    if is_hidden && !units::lifts_sandbox(config) {
+        let file = quote_path(&file);
+        return refuse(format!("the service can't see {file}. Move it to /etc/kube-vip"));
+    }
+
+    let group = nix::unistd::Group::from_name(SERVICE_USER).ok().flatten();
+    for directory in file.ancestors().skip(1) {
+        let Ok(meta) = directory.metadata() else { continue };
+        let is_of_group = group.as_ref().is_some_and(|group| group.gid.as_raw() == meta.gid());
+        let search_permission = if is_of_group { 0o010 } else { 0o001 };
+        if meta.mode() & search_permission == 0 {
+            let directory = quote_path(directory);
+            return refuse(format!(
+                "the service may not enter {directory}. To allow that, run `sudo chmod go+x {directory}`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn refuse(text: String) -> Result<(), Failure> {
+    Err(ExitError(ProgramExit::BadConfig, text).into())
+}

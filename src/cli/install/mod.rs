@@ -1,0 +1,353 @@
+//! `install` makes this binary the running systemd service, and `uninstall` removes it.
+//!
+//! ```text
+//! check ─▶ write the new files beside the old ones ─▶ rename them ─▶ restart ─▶ wait for the cluster
+//! ```
+//!
+//! Only what differs is changed, so the same steps install, upgrade, downgrade and repair. After each of
+//! them the service can start, and the next `install` does the rest.
+
+mod checks; // whether the service would start
+mod staged; // files that are written first, and put in place later
+mod systemd; // questions and commands for systemd
+mod uninstall;
+mod units; // the unit files, and whether somebody has edited them
+mod wait; // waits for the cluster after a start
+
+pub(super) use checks::assume_service_user;
+pub(super) use systemd::has_service;
+pub(super) use uninstall::run as uninstall;
+pub(super) use units::lacks_permission;
+
+use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
+use super::files::share_with_service;
+use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
+use kube_vip_common::os_error::OsError;
+use kube_vip_common::text::{join_with, to_printable};
+use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides, preflight};
+use kube_vip_control::protocol::ControlCommand;
+use kube_vip_control::socket;
+use kube_vip_sys::capabilities;
+use kube_vip_sys::writers::find_open_place;
+use nix::unistd::geteuid;
+use staged::StagedFile;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::process::Command;
+use systemd::{SERVICE, run_command};
+use units::UnitChanges;
+
+/// The user and group in the units.
+pub(super) const SERVICE_USER: &str = "kube-vip";
+const SYSUSERS: &str = include_str!("../../../configs/sysusers.conf");
+/// Where the units expect the binary.
+const BINARY: &str = "/usr/local/bin/kube-vip";
+const THIS_BINARY: &str = "/proc/self/exe";
+const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
+/// The configuration before the last one that `install` has brought.
+const OLD_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml.old";
+/// Locked while `install` or `uninstall` changes something. It stays if they don't come to their end.
+const LOCK_FILE: &str = "/run/kube-vip-install.lock";
+
+/// `install`
+pub(super) fn run(args: &InstallArgs) -> Outcome {
+    check_possible()?;
+
+    let default = Path::new(DEFAULT_CONFIG_PATH);
+    let file = match &args.config {
+        Some(file) => file,
+        None if default.exists() => default,
+        None => return install_without_config(),
+    };
+    preflight::check_file_owner(file)?;
+    install(&config::check_file(file, &ConfigOverrides::default())?)
+}
+
+/// Makes this binary the running service, with this configuration.
+fn install(file: &CheckedFile) -> Outcome {
+    let config = checks::check_service(file)?;
+    let lock = Lock::take()?;
+
+    let was_running = systemd::is_running();
+    let old_version = describe_old_version(was_running.then_some(&config));
+    let needs_restart = write_files(Some(&config))? || lock.was_abandoned;
+
+    if needs_restart || !systemd::runs_this_binary() || !try_reload(&config) {
+        restart(&config, was_running)?;
+        lock.finish();
+        print_versions(old_version);
+        wait::wait_for_cluster(&config.control_socket);
+    } else {
+        lock.finish();
+        print(&format!("{} is installed and runs already.", version()));
+    }
+    wait::print_summary(&config.control_socket)
+}
+
+/// The unit doesn't start before there is a configuration.
+fn install_without_config() -> Outcome {
+    if systemd::is_running() {
+        return Err(format!(
+            "kube-vip runs, but couldn't start again without {DEFAULT_CONFIG_PATH}. Name its configuration with `-c FILE`"
+        )
+        .into());
+    }
+
+    let lock = Lock::take()?;
+    let old_version = describe_old_version(None);
+    write_files(None)?;
+    lock.finish();
+
+    print_versions(old_version);
+    Ok(print(
+        "It doesn't run yet, because it has no configuration. Type one of these:
+  sudo kube-vip init --vip ADDRESS   on the first machine, with an unused address
+  sudo kube-vip join ADDRESS         on the others, with the first machine's address
+  sudo kube-vip install -c FILE      with a file that you have written",
+    ))
+}
+
+/// Returns true if `init` and `join` end with a running service.
+pub(super) fn can_install() -> bool {
+    systemd::is_booted() && geteuid().is_root()
+}
+
+/// Checks all that doesn't depend on the configuration.
+pub(super) fn check_possible() -> Result<(), Failure> {
+    check_root("install")?;
+    if !systemd::is_booted() {
+        return Err(
+            "this machine doesn't run systemd. Copy the binary to /usr/local/bin, and have your init system run `kube-vip start` as root".into(),
+        );
+    }
+    checks::check_unit()
+}
+
+fn check_root(command: &str) -> Result<(), Failure> {
+    if geteuid().is_root() {
+        return Ok(());
+    }
+    let text = format!("only root can {command} kube-vip. Try it with sudo");
+    Err(ExitError(ProgramExit::MissingPrivilege, text).into())
+}
+
+/// Returns the command that starts kube-vip on this machine.
+pub(super) fn start_command() -> String {
+    // Unlike `systemctl start`, `install` brings what is missing, or says why the service can't start.
+    let command = if systemd::is_booted() { "install" } else { "start" };
+    format!("sudo {} {command}", own_command())
+}
+
+/// Returns how the user calls a binary that may not be installed.
+pub(super) fn own_command() -> String {
+    std::env::args().next().filter(|name| name.starts_with("./")).unwrap_or("kube-vip".to_owned())
+}
+
+/// Brings the files and the user up to date, and enables the service. Returns true if its units have
+/// changed.
+fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
+    let units = UnitChanges::find(config);
+    let staged = StagedFiles::write(&units, config)
+        .map_err(|why| format!("{why}. The service wasn't changed"))?;
+
+    create_user()?;
+    if let Some(config) = config {
+        share_files(config, staged.config.as_ref())?;
+    }
+
+    // The service has to start after each step. So it gets a permission before the configuration needs
+    // that, and loses one only afterwards.
+    let has_new_units = !units.to_write.is_empty() || systemd::needs_daemon_reload();
+    for file in staged.binary.into_iter().chain(staged.units) {
+        file.put_in_place()?;
+    }
+    if has_new_units {
+        run_command(&["systemctl", "daemon-reload"])?;
+    }
+
+    for file in staged.old_config.into_iter().chain(staged.config) {
+        file.put_in_place()?;
+    }
+    if units.removes_drop_in {
+        remove(units::DROP_IN)?;
+        let _ = fs::remove_dir(units::DROP_IN_DIRECTORY); // only if it is empty
+        run_command(&["systemctl", "daemon-reload"])?;
+    }
+
+    if !systemd::is_enabled() {
+        run_command(&["systemctl", "enable", "--quiet", SERVICE])?;
+    }
+    for note in &units.notes {
+        print(note);
+    }
+    Ok(has_new_units || units.removes_drop_in)
+}
+
+/// The files that differ from those in place.
+#[derive(Default)]
+struct StagedFiles {
+    binary: Option<StagedFile>,
+    units: Vec<StagedFile>,
+    old_config: Option<StagedFile>,
+    config: Option<StagedFile>,
+}
+
+impl StagedFiles {
+    fn write(units: &UnitChanges, config: Option<&Config>) -> Result<Self, OsError> {
+        let mut staged = Self::default();
+        if !systemd::has_package() && !is_binary_in_place() {
+            let bytes = fs::read(THIS_BINARY).map_err(|e| OsError::new("read this binary", e))?;
+            staged.binary = Some(StagedFile::write(BINARY, &bytes, 0o755)?);
+        }
+        for unit in &units.to_write {
+            staged.units.push(StagedFile::write(unit.path, unit.text.as_bytes(), 0o644)?);
+        }
+
+        let Some(config) = config else { return Ok(staged) };
+        let new = config.text.as_bytes();
+        match fs::read(DEFAULT_CONFIG_PATH) {
+            Ok(old) if old == new => return Ok(staged),
+            Ok(old) => staged.old_config = Some(StagedFile::write(OLD_CONFIG_PATH, &old, 0o600)?),
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            Err(e) => return Err(OsError::for_file("read", DEFAULT_CONFIG_PATH.as_ref(), e)),
+        }
+        staged.config = Some(StagedFile::write(DEFAULT_CONFIG_PATH, new, 0o600)?);
+        Ok(staged)
+    }
+}
+
+/// A copy that belongs to a user doesn't count, because root may run it.
+fn is_binary_in_place() -> bool {
+    let Ok(meta) = fs::symlink_metadata(BINARY) else { return false };
+    meta.uid() == 0 && meta.mode() & 0o7777 == 0o755 && is_this_binary(BINARY)
+}
+
+fn is_this_binary(path: &str) -> bool {
+    let size = |path| fs::metadata(path).map(|meta| meta.len()).ok();
+    size(path) == size(THIS_BINARY) && fs::read(path).ok() == fs::read(THIS_BINARY).ok()
+}
+
+fn has_service_user() -> bool {
+    capabilities::find_user(SERVICE_USER).is_ok()
+}
+
+fn create_user() -> Result<(), Failure> {
+    if has_service_user() {
+        return Ok(());
+    }
+    let mut command = vec!["systemd-sysusers", "--inline"];
+    command.extend(SYSUSERS.lines().filter(|line| !line.starts_with('#')));
+    run_command(&command)
+}
+
+/// Lets the service read its configuration and its secret.
+fn share_files(config: &Config, new_config: Option<&StagedFile>) -> Result<(), OsError> {
+    let config_file = new_config.map_or(Path::new(DEFAULT_CONFIG_PATH), StagedFile::temporary_path);
+    let (_, group) = capabilities::find_user(SERVICE_USER)
+        .map_err(|e| OsError::new("find the user of the service", e))?;
+
+    for file in [Some(config_file), checks::secret_file(config)].into_iter().flatten() {
+        let failed = |e| OsError::for_file("let the group kube-vip read", file, e);
+        let meta = file.metadata().map_err(failed)?;
+        if meta.gid() == group.as_raw() && meta.mode() & 0o040 != 0 {
+            continue;
+        }
+
+        // /etc/kube-vip may be read-only.
+        let is_public = meta.mode() & 0o004 != 0;
+        match share_with_service(file) {
+            Err(e) if !is_public => return Err(failed(e)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns false if the running service needs a restart to use the configuration.
+fn try_reload(config: &Config) -> bool {
+    let command = ControlCommand::Reload { fingerprint: None };
+    let result = socket::send_command(&config.control_socket, command);
+    match &result {
+        Ok(text) => print(text),
+        Err(why) => print(&format!("A reload isn't enough: {why}")),
+    };
+    result.is_ok()
+}
+
+/// One job of systemd, which goes on if this process is killed.
+fn restart(config: &Config, was_running: bool) -> Result<(), Failure> {
+    let others: Vec<&str> = config.remotes.iter().map(|node| node.id.as_str()).collect();
+    if !others.is_empty() {
+        if was_running {
+            print("This node hands its VIPs over before it stops.");
+        }
+        print(&format!("Starting. That waits up to 15 s for {}.", join_with(others, "and")));
+    }
+
+    run_command(&["systemctl", "restart", "--quiet", SERVICE])
+        .map_err(|why| format!("{why}. `journalctl -eu kube-vip` shows why"))?;
+    if !systemd::runs_this_binary() {
+        return Err(
+            "the service doesn't run this binary. See `systemctl status kube-vip`, and ExecStart in `systemctl cat kube-vip`".into(),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the version that this binary replaces: the installed one, or else that of the `running` node.
+fn describe_old_version(running: Option<&Config>) -> Option<String> {
+    // Root must not run a file that another user has put there.
+    let is_trusted = find_open_place(Path::new(BINARY), None).is_none();
+    if is_trusted && !systemd::has_package() && !is_this_binary(BINARY) {
+        let output = Command::new(BINARY).arg("--version").output().ok()?;
+        return String::from_utf8_lossy(&output.stdout).lines().next().map(str::to_owned);
+    }
+    if systemd::runs_this_binary() {
+        return None;
+    }
+
+    let status = socket::query_node_status(&running?.control_socket).ok()?;
+    Some(format!("kube-vip {}", to_printable(&status.version)))
+}
+
+fn print_versions(old: Option<String>) {
+    let replaced = old.map(|old| format!(" in place of {old}")).unwrap_or_default();
+    print(&format!("Installed {}{replaced}.", version()));
+}
+
+/// Removes a file, or a directory with all that is in it, and says so. Follows no symbolic link.
+fn remove(path: impl AsRef<Path>) -> Result<(), OsError> {
+    let path = path.as_ref();
+    let Ok(meta) = path.symlink_metadata() else { return Ok(()) };
+
+    print(&format!("+ remove {}", path.display()));
+    let result = if meta.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    result.map_err(|e| OsError::for_file("remove", path, e))
+}
+
+/// The right to change the installation.
+struct Lock {
+    _file: File,
+    /// The last command didn't come to its end, so the service may still run under its old units.
+    was_abandoned: bool,
+}
+
+impl Lock {
+    fn take() -> Result<Self, Failure> {
+        let path = Path::new(LOCK_FILE);
+        let was_abandoned = path.exists();
+
+        let file = File::options().append(true).create(true).mode(0o600).open(path);
+        let file = file.map_err(|e| OsError::for_file("create", path, e))?;
+        if file.try_lock().is_err() {
+            return Err("another `kube-vip install` or `uninstall` runs. Wait for its end".into());
+        }
+        Ok(Self { _file: file, was_abandoned })
+    }
+
+    fn finish(self) {
+        let _ = fs::remove_file(LOCK_FILE); // otherwise the next `install` restarts the service
+    }
+}

@@ -1,0 +1,61 @@
+//! Files that are written beside their place first. A full disk then shows before anything has changed,
+//! and a crash leaves the old file or the new one.
+
+use crate::cli::print;
+use kube_vip_common::os_error::OsError;
+use kube_vip_sys::file::create_parent;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// A complete file under a temporary name. Dropping it removes that file.
+pub(super) struct StagedFile {
+    path: &'static Path,
+    temporary: PathBuf,
+}
+
+/// It is always the same, so that the next command finds what a killed one has left.
+pub(super) fn temporary_path(path: &str) -> PathBuf {
+    format!("{path}.installing").into()
+}
+
+impl StagedFile {
+    /// Writes the next content of `path`. It gets exactly this `mode`, whatever the umask is.
+    pub(super) fn write(path: &'static str, bytes: &[u8], mode: u32) -> Result<Self, OsError> {
+        let staged = Self { path: Path::new(path), temporary: temporary_path(path) };
+        staged.fill(bytes, mode).map_err(|e| OsError::for_file("write", staged.path, e))?;
+        Ok(staged)
+    }
+
+    fn fill(&self, bytes: &[u8], mode: u32) -> io::Result<()> {
+        create_parent(self.path)?;
+        let _ = fs::remove_file(&self.temporary); // usually there is none
+
+        let mut file =
+            File::options().write(true).create_new(true).mode(0o600).open(&self.temporary)?;
+        file.write_all(bytes)?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.sync_all()
+    }
+
+    pub(super) fn temporary_path(&self) -> &Path {
+        &self.temporary
+    }
+
+    /// Replaces the old file, and says so. That survives a power cut as soon as this returns.
+    pub(super) fn put_in_place(self) -> Result<(), OsError> {
+        print(&format!("+ write {}", self.path.display()));
+        let failed = |e| OsError::for_file("write", self.path, e);
+        fs::rename(&self.temporary, self.path).map_err(failed)?;
+
+        let directory = self.path.parent().unwrap_or(self.path);
+        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)
+    }
+}
+
+impl Drop for StagedFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.temporary); // fails after it was put in place
+    }
+}

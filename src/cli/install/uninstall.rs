@@ -1,0 +1,155 @@
+//! `uninstall`: removes all that `install` and the service have brought to this machine.
+
+use super::staged::temporary_path;
+use super::systemd::{self, DRAIN_SERVICE, SERVICE, run_command};
+use super::units::{self, DRAIN_UNIT, DROP_IN, DROP_IN_DIRECTORY, UNIT};
+use super::{BINARY, CONFIG_DIRECTORY, Lock, SERVICE_USER, check_root, has_service_user, remove};
+use crate::cli::args::{DEFAULT_CONFIG_PATH, UninstallArgs};
+use crate::cli::control::list_sockets_of_this_network;
+use crate::cli::start::describe_cleanup;
+use crate::cli::{Failure, Outcome, load_config, print};
+use kube_vip_common::os_error::OsError;
+use kube_vip_config::{Config, RUNTIME_DIR, STATE_ROOT};
+use kube_vip_keeper as keeper;
+use kube_vip_sys::file::create_parent;
+use nix::unistd::Group;
+use std::fs;
+use std::path::Path;
+
+/// What the archive of a release has besides the binary; see scripts/lib/archive.sh.
+const RELEASE_FILES: [&str; 6] = [
+    "/usr/local/bin/kube-vip-import",
+    "/usr/local/share/bash-completion/completions/kube-vip",
+    "/usr/local/share/doc/kube-vip",
+    "/usr/local/share/fish/vendor_completions.d/kube-vip.fish",
+    "/usr/local/share/man/man8/kube-vip.8",
+    "/usr/local/share/zsh/site-functions/_kube-vip",
+];
+/// `systemctl enable` creates this link.
+const BOOT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/kube-vip.service";
+
+pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
+    check_root("uninstall")?;
+    if systemd::has_package() {
+        let verb = if args.purge { "purge" } else { "remove" };
+        return Err(
+            format!("a package has installed kube-vip. Run `sudo apt {verb} kube-vip`").into()
+        );
+    }
+    if list_sockets_of_this_network().len() > usize::from(systemd::is_running()) {
+        return Err("kube-vip runs on this machine, but not as the service. Stop it first".into());
+    }
+
+    let lock = Lock::take()?;
+    let config = load_config(Path::new(DEFAULT_CONFIG_PATH)).ok().map(|resolved| resolved.config);
+
+    stop_service()?;
+    remove_units(args.purge)?;
+    remove(RUNTIME_DIR)?;
+    if args.purge {
+        purge()?;
+    }
+
+    // The binary goes last, so that this command can be typed again after a failure.
+    for file in RELEASE_FILES {
+        remove(file)?;
+    }
+    remove(temporary_path(BINARY))?;
+    remove(BINARY)?;
+    lock.finish();
+
+    print_what_is_left(config.as_ref());
+    Ok(print("kube-vip is removed from this machine."))
+}
+
+/// A node that stops hands its VIPs over first.
+fn stop_service() -> Result<(), Failure> {
+    for unit in [DRAIN_SERVICE, SERVICE] {
+        let state = systemd::ask(&["is-active", unit]);
+        if !["", "inactive", "failed"].contains(&state.as_str()) {
+            run_command(&["systemctl", "stop", unit])?;
+        }
+        // Otherwise systemd would go on listing a unit that has failed.
+        systemd::ask(&["reset-failed", unit]);
+    }
+
+    // The rules of `spread` outlive the service.
+    let keeps_spread = false;
+    for line in describe_cleanup(keeper::remove_all_leftovers(keeps_spread)?) {
+        print(&format!("+ {line}"));
+    }
+    Ok(())
+}
+
+fn remove_units(is_purge: bool) -> Result<(), Failure> {
+    remove(BOOT_LINK)?;
+    for path in [UNIT, DRAIN_UNIT, DROP_IN] {
+        if !is_purge && units::is_edited(path) {
+            keep_copy(Path::new(path))?;
+        }
+        remove(path)?;
+        remove(temporary_path(path))?;
+    }
+
+    // The administrator's own drop-ins are configuration.
+    let _ = fs::remove_dir(DROP_IN_DIRECTORY); // only if it is empty
+    if is_purge {
+        remove(DROP_IN_DIRECTORY)?;
+    }
+
+    if systemd::is_booted() {
+        run_command(&["systemctl", "daemon-reload"])?;
+    }
+    Ok(())
+}
+
+/// Puts a copy of an edited unit beside the configuration. The target of a link stays anyway.
+fn keep_copy(unit: &Path) -> Result<(), OsError> {
+    if unit.is_symlink() {
+        return Ok(());
+    }
+    let name = unit.file_name().unwrap_or_default().display();
+    let copy = Path::new(CONFIG_DIRECTORY).join(format!("{name}.old"));
+    let failed = |e| OsError::for_file("write", &copy, e);
+
+    print(&format!("+ write {}", copy.display()));
+    create_parent(&copy).map_err(failed)?;
+    let text = fs::read(unit).map_err(failed)?;
+    kube_vip_sys::file::replace_private_file(&copy, &text).map_err(failed)
+}
+
+fn purge() -> Result<(), Failure> {
+    remove(CONFIG_DIRECTORY)?;
+    remove(STATE_ROOT)?;
+
+    if has_service_user() {
+        run_command(&["userdel", SERVICE_USER])?;
+    }
+    // userdel(8) leaves a group that has other members.
+    if Group::from_name(SERVICE_USER).is_ok_and(|group| group.is_some()) {
+        run_command(&["groupdel", SERVICE_USER])?;
+    }
+    Ok(())
+}
+
+fn print_what_is_left(config: Option<&Config>) {
+    for path in [CONFIG_DIRECTORY, STATE_ROOT, DROP_IN_DIRECTORY] {
+        if Path::new(path).exists() {
+            print(&format!("Kept {path}, for the next `install`. `--purge` removes it."));
+        }
+    }
+    let Some(config) = config else { return };
+
+    // Such a place may have other uses.
+    for path in config.secret_file.iter().chain([&config.state_dir]) {
+        if path.exists() && !path.starts_with(CONFIG_DIRECTORY) && !path.starts_with(STATE_ROOT) {
+            print(&format!("Kept {}, which isn't in a usual place.", path.display()));
+        }
+    }
+    if !config.remotes.is_empty() {
+        print(&format!(
+            "The other nodes count {} as failed until you remove it from their `nodes`.",
+            config.local.id
+        ));
+    }
+}

@@ -1,0 +1,144 @@
+//! The unit files that `install` writes.
+//!
+//! Each begins with a checksum of the rest. So any version can tell the file of another version, which it
+//! replaces, from one that the administrator has edited.
+
+use super::systemd;
+use kube_vip_config::{Config, text_fingerprint};
+use kube_vip_sys::capabilities;
+use std::fs;
+
+pub(super) const UNIT: &str = "/etc/systemd/system/kube-vip.service";
+pub(super) const DRAIN_UNIT: &str = "/etc/systemd/system/kube-vip-drain.service";
+pub(super) const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/kube-vip.service.d";
+/// For programs with a `user`. The `override.conf` of `systemctl edit` comes after it.
+pub(super) const DROP_IN: &str = "/etc/systemd/system/kube-vip.service.d/10-programs.conf";
+
+const UNIT_TEXT: &str = include_str!("../../../configs/kube-vip.service");
+const DRAIN_UNIT_TEXT: &str = include_str!("../../../configs/kube-vip-drain.service");
+const START_AS_ROOT: &str = include_str!("start-as-root.conf");
+const NO_SANDBOX: &str = include_str!("no-sandbox.conf");
+
+/// Other versions compare with this text, so it must never change.
+const STAMP: &str = "# `kube-vip install` replaces this file unless it was edited. Checksum:";
+
+pub(super) struct UnitFile {
+    pub path: &'static str,
+    pub text: String,
+}
+
+/// What has to change so that the units fit this binary and a configuration.
+#[derive(Default)]
+pub(super) struct UnitChanges {
+    pub to_write: Vec<UnitFile>,
+    pub removes_drop_in: bool,
+    /// What the administrator should know, in sentences.
+    pub notes: Vec<String>,
+}
+
+impl UnitChanges {
+    pub(super) fn find(config: Option<&Config>) -> Self {
+        let mut changes = Self::default();
+
+        match config {
+            Some(config) if needs_root(config) => changes.allow_programs(config),
+            _ if is_edited(DROP_IN) => changes.keep_edited(DROP_IN),
+            _ => changes.removes_drop_in = fs::symlink_metadata(DROP_IN).is_ok(),
+        }
+        if !systemd::has_package() {
+            changes.want(DRAIN_UNIT, DRAIN_UNIT_TEXT);
+            changes.want(UNIT, UNIT_TEXT);
+        }
+        changes
+    }
+
+    fn allow_programs(&mut self, config: &Config) {
+        let mut programs = config.programs_with_user();
+        programs.sort();
+        programs.dedup();
+        for (user, command) in &programs {
+            self.notes.push(format!("kube-vip may run as {user}: {command:?}"));
+        }
+
+        let mut text = START_AS_ROOT.to_owned();
+        if lifts_sandbox(config) {
+            text += NO_SANDBOX;
+            self.notes.push(
+                "For programs as root, the service has no sandbox. The daemon still runs without privileges.".to_owned(),
+            );
+        }
+        self.want(DROP_IN, &text);
+    }
+
+    fn want(&mut self, path: &'static str, text: &str) {
+        let text = add_stamp(text);
+        if is_edited(path) {
+            self.keep_edited(path);
+        } else if fs::read_to_string(path).ok().as_ref() != Some(&text) {
+            self.to_write.push(UnitFile { path, text });
+        }
+    }
+
+    fn keep_edited(&mut self, path: &str) {
+        self.notes.push(format!(
+            "Kept {path}, because it was edited. To get this version's, remove it and install again."
+        ));
+    }
+}
+
+/// Returns true if the programs of `config` need a permission that the service doesn't have yet.
+pub(in crate::cli) fn lacks_permission(config: &Config) -> bool {
+    UnitChanges::find(Some(config)).to_write.iter().any(|unit| unit.path == DROP_IN)
+}
+
+/// Returns true if the service has to start as root, to run programs as their `user`.
+pub(super) fn needs_root(config: &Config) -> bool {
+    config.can_hold() && !config.programs_with_user().is_empty()
+}
+
+/// Returns true if a program runs as root. It would share the sandbox of the service.
+pub(super) fn lifts_sandbox(config: &Config) -> bool {
+    let is_root = |user| capabilities::find_user(user).is_ok_and(|(uid, _)| uid.is_root());
+    needs_root(config) && config.programs().filter_map(|program| program.user).any(is_root)
+}
+
+/// Returns true if the administrator has changed the service, in its unit or by a drop-in.
+pub(super) fn is_customized() -> bool {
+    let mut drop_ins = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
+    is_edited(UNIT) || drop_ins.any(|entry| is_edited(&entry.path().to_string_lossy()))
+}
+
+/// Returns true if there is a file, and somebody else has written or changed it.
+pub(super) fn is_edited(path: &str) -> bool {
+    let Ok(meta) = fs::symlink_metadata(path) else { return false };
+    meta.is_symlink() || !fs::read_to_string(path).is_ok_and(|text| is_ours(&text))
+}
+
+fn is_ours(text: &str) -> bool {
+    let is_copied_by_hand = text == UNIT_TEXT || text == DRAIN_UNIT_TEXT;
+    let has_valid_stamp = text.split_once('\n').is_some_and(|(_, rest)| add_stamp(rest) == text);
+    is_copied_by_hand || has_valid_stamp
+}
+
+fn add_stamp(text: &str) -> String {
+    format!("{STAMP} {:016x}\n{text}", text_fingerprint(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OF_ANOTHER_VERSION: &str = "\
+# `kube-vip install` replaces this file unless it was edited. Checksum: ae6c63cff33bcfa3
+[Unit]
+";
+
+    #[test]
+    fn only_unedited_units_are_ours_whichever_version_wrote_them() {
+        for text in [OF_ANOTHER_VERSION, UNIT_TEXT, &add_stamp(UNIT_TEXT)] {
+            assert!(is_ours(text), "{text}");
+            assert!(!is_ours(&format!("{text}Nice=0\n")));
+            assert!(!is_ours(&format!("# mine\n{text}")));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Waits until a node that has just started does its part, and says what it waits for.
+
+use crate::cli::{Outcome, print};
+use kube_vip_common::text::{join_with, to_printable};
+use kube_vip_control::protocol::{OutputFormat, StatusQuery};
+use kube_vip_control::socket;
+use kube_vip_status::NodeStatus;
+use kube_vip_sys::clock::now;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a cluster still lacks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Awaited {
+    Nodes,
+    Holder,
+    RouterTest,
+    Standby,
+}
+
+impl Awaited {
+    fn find(status: &NodeStatus) -> Option<Self> {
+        let is_testing_router = status.tiebreaker.as_ref().is_some_and(|tiebreaker| {
+            !tiebreaker.is_agreed || tiebreaker.router.is_none() && tiebreaker.problem.is_none()
+        });
+        let is_safe = status.redundancy.as_ref().is_some_and(|redundancy| redundancy.is_safe);
+
+        if status.peers.iter().any(|peer| !peer.is_running) {
+            Some(Self::Nodes)
+        } else if status.vips.iter().any(|vip| vip.holder.is_none()) {
+            Some(Self::Holder)
+        } else if is_testing_router {
+            Some(Self::RouterTest)
+        } else if !is_safe && !status.peers.is_empty() {
+            Some(Self::Standby)
+        } else {
+            None
+        }
+    }
+
+    /// After this time, it is unlikely to come by itself.
+    fn patience(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Nodes => 3, // systemd has waited for them already
+            Self::Holder | Self::Standby => 10,
+            Self::RouterTest => 50,
+        })
+    }
+
+    fn describe(self, status: &NodeStatus) -> String {
+        match self {
+            Self::Nodes => {
+                let missing = status.peers.iter().filter(|peer| !peer.is_running);
+                let names: Vec<&str> = missing.map(|peer| peer.id.as_str()).collect();
+                format!("Waiting for {}.", to_printable(&join_with(names, "and")))
+            }
+            Self::Holder => "Waiting until a node holds the VIP.".to_owned(),
+            Self::RouterTest => {
+                "Waiting for the test of whether the router can be the tiebreaker.".to_owned()
+            }
+            Self::Standby => "Waiting until another node could take over.".to_owned(),
+        }
+    }
+}
+
+/// Returns when the next node may be restarted, or when waiting doesn't help.
+pub(super) fn wait_for_cluster(socket: &Path) {
+    let mut deadlines = BTreeMap::new();
+    while let Ok(status) = socket::query_node_status(socket) {
+        let Some(awaited) = Awaited::find(&status) else { return };
+
+        match deadlines.get(&awaited) {
+            Some(deadline) if now() >= *deadline => return,
+            Some(_) => {}
+            None => {
+                print(&awaited.describe(&status));
+                deadlines.insert(awaited, now() + awaited.patience());
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Prints where the VIPs are, and whether they survive the loss of a machine.
+pub(super) fn print_summary(socket: &Path) -> Outcome {
+    let (text, _) = socket::query_status(socket, StatusQuery::Summary, OutputFormat::Table)?;
+    Ok(print(&text))
+}
