@@ -168,3 +168,25 @@ fn a_name_that_leads_to_the_balancer_is_down() {
     });
     assert_eq!((response(&rig).as_str(), rig.counters().accepted), ("", 1));
 }
+
+/// After a failover all clients return at once, and the listen queue of a small server overflows.
+#[test]
+fn a_connect_that_has_timed_out_is_tried_again() {
+    let server = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    socket2::SockRef::from(&server).listen(0).expect("a shorter queue");
+    let address = server.local_addr().expect("it is bound");
+    let _fills_the_queue = TcpStream::connect(address).expect("there is one place");
+
+    let mut spec = spec(vec![balancer(0, false, &[address])]);
+    spec.config.balancers[0].timeouts.connect = lab::ms(300);
+    let rig = Rig::with(spec);
+    let mut client = rig.connect();
+    lab::wait_until("a connect has timed out", LONG, || rig.counters().backends[0].failed > 0);
+
+    std::thread::spawn(move || {
+        for mut stream in server.incoming().flatten().take(2) {
+            let _ = stream.write_all(b"a");
+        }
+    });
+    assert_eq!(read_out(&mut client), (b"a".to_vec(), Ok(())));
+}

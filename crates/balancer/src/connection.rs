@@ -25,8 +25,8 @@ pub(crate) enum ConnectionSide {
 pub(crate) enum ConnectionStage {
     /// Waiting for a backend to accept the connection.
     Connecting,
-    /// All backends have refused it. They are tried again at the next sweep.
-    Refused,
+    /// No backend has accepted it in time. They are tried again at the next sweep.
+    AwaitingRetry,
     Open,
 }
 
@@ -42,7 +42,7 @@ const CONN_MUST_TUNE: u8 = 1 << 3;
 /// The socket options for long connections are set.
 const CONN_TUNED: u8 = 1 << 4;
 
-/// How often backends that refuse a connection are tried again, as with HAProxy's `retries`. So
+/// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
 pub(crate) const CONNECT_RETRIES: u8 = 3;
 
@@ -146,7 +146,7 @@ impl ForwardedConnection {
     fn mark_due_work(&mut self, now: Instant, timeouts: &BalancerTimeouts) -> bool {
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
-            ConnectionStage::Refused => Duration::ZERO,
+            ConnectionStage::AwaitingRetry => Duration::ZERO,
             ConnectionStage::Open => timeouts.idle,
         };
         if now >= self.last_active + timeout {
@@ -173,7 +173,8 @@ impl ForwardingEngine {
             };
             let Some(slot) = listener.pool.pick_backend(&mut request) else {
                 if conn.retries_left > 0 && listener.pool.has_usable_backend() {
-                    (conn.stage, conn.tried) = (ConnectionStage::Refused, TriedBackends::default());
+                    (conn.stage, conn.tried) =
+                        (ConnectionStage::AwaitingRetry, TriedBackends::default());
                     conn.retries_left -= 1;
                     return;
                 }
@@ -242,9 +243,6 @@ impl ForwardingEngine {
 
     fn on_connect_failed(&mut self, key: SlabKey, e: &io::Error) {
         let Some(conn) = self.connections.get_mut(key) else { return };
-        if e.kind() != io::ErrorKind::ConnectionRefused {
-            conn.retries_left = 0;
-        }
         let slot = std::mem::replace(&mut conn.backend_slot, NO_BACKEND_SLOT);
         self.listeners[conn.listener].on_backend_failed(slot, self.now, e);
     }
@@ -270,12 +268,12 @@ impl ForwardingEngine {
         }
         match conn.stage {
             ConnectionStage::Connecting => return self.run_connecting(key),
-            ConnectionStage::Refused if conn.has_flag(CONN_EXPIRED) => {
+            ConnectionStage::AwaitingRetry if conn.has_flag(CONN_EXPIRED) => {
                 conn.stage = ConnectionStage::Connecting;
                 conn.flags &= !CONN_EXPIRED;
                 self.connect_next_backend(key)
             }
-            ConnectionStage::Refused => {}
+            ConnectionStage::AwaitingRetry => {}
             ConnectionStage::Open if conn.has_flag(CONN_EXPIRED) => self.end_connection(key, true),
             ConnectionStage::Open => return self.run_open(key),
         }

@@ -4,9 +4,11 @@ use crate::context::Context;
 use crate::error::CommandError;
 use kube_vip_balancer::health::{ClientPort, visit_balancer};
 use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_common::text::to_printable;
 use kube_vip_config::BalancerConfig;
 use kube_vip_control::socket::DRILL_TIMEOUT;
 use kube_vip_holds::NodeId;
+use kube_vip_status::BackendStatus;
 use kube_vip_sys::runtime;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -63,15 +65,35 @@ pub(crate) async fn ask_as_client(
         !it.udp && it.bind.includes(address) && chosen.is_none_or(|port| port == it.port)
     };
     let start_visit = |it: BalancerConfig| {
-        (it.port, runtime::spawn(async move { visit_balancer(&it, address).await }))
+        (
+            it.port,
+            it.name.clone(),
+            runtime::spawn(async move { visit_balancer(&it, address).await }),
+        )
     };
     let balancers = config.balancers.iter().filter(is_asked).cloned();
-    for (port, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
+    for (port, name, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
         if let Ok(Err(e)) = visit.await {
             return Some(format!("TCP port {port} (the load balancer finds no backend: {e})"));
         }
+        // The balancer may still be trying again, which a client can't tell from a silent backend.
+        if let Some(why) = find_backend_failure(node, address, &name).await {
+            return Some(format!("TCP port {port} (the load balancer finds no backend: {why})"));
+        }
     }
     None
+}
+
+/// Asks the holder about a load balancer. Returns the error of a backend if none of them is up.
+async fn find_backend_failure(node: &Context, address: IpAddr, name: &str) -> Option<String> {
+    let (holder, _) = node.core().address(address)?.known_holder(&node.me)?;
+    let report = node.cluster()?.ask_for_report(&holder).await?;
+    let balancer = report.machine.balancers.iter().find(|balancer| balancer.name == name)?;
+
+    if balancer.backends.iter().any(BackendStatus::takes_clients) {
+        return None;
+    }
+    balancer.backends.iter().find_map(|backend| backend.why.as_deref().map(to_printable))
 }
 
 async fn ask_patiently(port: &ClientPort, address: IpAddr) -> Result<(), String> {

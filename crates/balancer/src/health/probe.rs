@@ -2,6 +2,7 @@
 
 use super::protocol::{self, CheckVerdict};
 use crate::proxy_protocol;
+use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_spread::SpreadPort;
 use kube_vip_sys::reactor::{self, AsyncFd};
@@ -151,6 +152,7 @@ impl HealthProbe {
     /// for other nodes. The kernel redirects clients to one of them.
     fn node_addresses(&self) -> Vec<IpAddr> {
         let mut own = host::node_addresses_near(self.to.ip());
+        own.retain(|address| !is_ipv6_link_local(*address));
         if own.is_empty() {
             own.extend(self.node_address);
         }
@@ -173,11 +175,13 @@ impl HealthProbe {
         }
     }
 
+    /// A link-local VIP can't be asked without its interface, so the holder checks it like a standby.
     fn asks_as_holder(&self) -> bool {
         let HealthCheck { is_private, is_redirected, .. } = self.check;
         self.node_address.is_some()
             && !is_private
             && !is_redirected
+            && !is_ipv6_link_local(self.to.ip())
             && host::list_addresses().contains(&self.to.ip())
     }
 

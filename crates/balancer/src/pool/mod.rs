@@ -117,7 +117,13 @@ impl BackendPool {
             true => [(0, false), (0, true), (1, false), (1, true)],
             false => [(0, false), (1, false), (0, true), (1, true)],
         };
-        let serving_tier = self.serving_tier;
+        // A client that is tried again must not go to a backup because the others are only busy.
+        let is_merely_full =
+            |backend: &PoolBackend| backend.is_full() && !backend.is_backing_off(request.now);
+        let mut normal = self.tiers[0].ring.iter().filter_map(|&slot| self.get(slot));
+        let spares_backups = !self.tiers[1].ring.is_empty() && normal.any(is_merely_full);
+
+        let serving_tier = self.serving_tier.or(spares_backups.then_some(0));
         let slot = attempts
             .into_iter()
             .filter(|(tier, _)| serving_tier.is_none_or(|serving| serving == *tier))
@@ -175,7 +181,7 @@ impl BackendPool {
     }
 
     /// Returns true if a new connection should wait, because all backends that could take it have
-    /// reached their `maxConnections`.
+    /// reached their `maxConnections`. A backup can't take it while a normal backend works.
     pub(crate) fn is_full(&self, now: Instant) -> bool {
         let mut usable = self
             .tiers
@@ -183,7 +189,10 @@ impl BackendPool {
             .flat_map(|tier| &tier.ring)
             .filter_map(|&slot| self.get(slot))
             .filter(|backend| !backend.is_backing_off(now) && !self.is_standing_by(backend));
-        usable.next().is_some_and(PoolBackend::is_full) && usable.all(PoolBackend::is_full)
+        let Some(first) = usable.next() else { return false };
+
+        let mut rest_of_tier = usable.take_while(|backend| backend.backup == first.backup);
+        first.is_full() && rest_of_tier.all(PoolBackend::is_full)
     }
 
     /// Chooses among those backends of a tier that are backing off, or among those that aren't.

@@ -168,6 +168,15 @@ impl<'a> StreamServer<'a> {
         upstream.used();
         model.name = name.to_owned();
         model.backends = take_all(&upstream.block, "server").into_iter().map(read_server).collect();
+
+        let has_limit = model
+            .backends
+            .iter()
+            .any(|backend| !backend.backup && backend.max_connections.is_some());
+        if has_limit && model.backends.iter().any(|backend| backend.backup) {
+            upstream.changed("Clients wait now while the other servers are full. A backup only gets them if those fail.");
+        }
+
         let Some(method) = upstream.take("least_conn, least_time, random, hash, ip_hash") else {
             return;
         };

@@ -293,6 +293,20 @@ fn max_connections_includes_unfinished_connects() {
 }
 
 #[test]
+fn a_backup_gets_no_client_while_a_normal_backend_is_only_full() {
+    let primary = BackendConfig { max_connections: Some(1), ..backend(0, 1) };
+    let backup = BackendConfig { backup: true, ..backend(1, 1) };
+    let mut rig = Rig::new(BalancePolicy::RoundRobin, vec![primary, backup]);
+
+    let mut pick = || rig.pick(client(0), &mut TriedBackends::default());
+    assert_eq!([pick(), pick()], [Some(0), None]);
+    assert!(rig.pool.is_full(T0));
+
+    rig.pool.on_connect_failed(0, T0, String::new);
+    assert_eq!(rig.pick(client(0), &mut TriedBackends::default()), Some(1));
+}
+
+#[test]
 fn least_connections_respects_weights() {
     let mut rig = Rig::new(BalancePolicy::LeastConnections, vec![backend(0, 1), backend(1, 3)]);
     rig.open_all(0..400);

@@ -65,18 +65,17 @@ fn random_step(rig: &mut Rig, random: &mut Rng, open: &mut Vec<OpenConnection>) 
 fn open_connection(rig: &mut Rig, random: &mut Rng, open: &mut Vec<OpenConnection>) {
     let mut tried = TriedBackends::default();
     let Some(slot) = rig.pick(client(random.u64(..50) as u32), &mut tried) else {
-        let is_usable =
-            |backend: &PoolBackend| backend.can_take_connections() && !backend.is_full();
+        let is_spared = |backend: &PoolBackend| backend.backup && rig.pool.is_full(rig.now);
+        let is_usable = |backend: &PoolBackend| {
+            backend.can_take_connections() && !backend.is_full() && !is_spared(backend)
+        };
         assert!(!rig.pool.backends().any(is_usable));
         return;
     };
     let picked = rig.pool.get(slot).expect("a backend");
     assert!(picked.can_take_connections(), "{picked:?}");
     let is_better = |backend: &PoolBackend| {
-        !backend.backup
-            && backend.can_take_connections()
-            && !backend.is_backing_off(rig.now)
-            && !backend.is_full()
+        !backend.backup && backend.can_take_connections() && !backend.is_backing_off(rig.now)
     };
     assert!(
         !picked.backup || !rig.pool.backends().any(is_better),
