@@ -53,12 +53,12 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
         problems.iter().for_each(|problem| print_warning(problem));
     }
     let nodes: Vec<IpAddr> = resolved.config.remotes.iter().map(|node| node.address.ip()).collect();
-    let conflicts = resolved
-        .config
-        .vips
-        .iter()
-        .filter_map(|vip| describe_conflict(&vip.interface, vip.address, &nodes));
-    conflicts.for_each(|conflict| print_warning(&conflict));
+    for vip in &resolved.config.vips {
+        let interface = preflight::expected_interface(&resolved.config, vip);
+        if let Some(conflict) = describe_conflict(&interface, vip.address, &nodes) {
+            print_warning(&conflict);
+        }
+    }
     let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
     warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
     let is_spread = config.vips.iter().any(|vip| !vip.spread.ports.is_empty());

@@ -5,6 +5,7 @@ use super::args::DrillArgs;
 use super::{Failure, Outcome, load_config, print};
 use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
+use kube_vip_config::preflight::expected_interface;
 use kube_vip_control::protocol::{ControlCommand, DrillPlan};
 use kube_vip_control::socket::{query_drill_plans, send_command};
 use kube_vip_keeper::frames::MacAddress;
@@ -88,7 +89,7 @@ impl AddressDrill {
                 "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
             ));
         }
-        let owners = OwnerProbe::open(&vip.interface, address)
+        let owners = OwnerProbe::open(&expected_interface(config, vip), address)
             .inspect_err(|e| {
                 _ = print(&format!(
                     "This doesn't test whether two machines answer at once: can't send probes ({e})"

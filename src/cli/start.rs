@@ -12,7 +12,8 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, HolderChoice, ResolvedConfig, VipConfig, preflight,
+    self as config, CheckedFile, Config, ConfigOverrides, HolderChoice, ResolvedConfig, VipConfig,
+    preflight,
 };
 use kube_vip_control::socket;
 use kube_vip_keeper::{
@@ -29,6 +30,9 @@ use log::{error, info};
 use nix::unistd::Pid;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(args: &StartArgs) -> Outcome {
     let threads = process::count_threads().unwrap_or(1);
@@ -58,7 +62,7 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
 /// Loads the configuration, and checks that this machine can run it.
 fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
     preflight::check_file_owner(file)?;
-    let resolved = config::load(file, &args.overrides())?;
+    let resolved = wait_for_node_address(file, &args.overrides())?.resolve_here()?;
     socket::check_not_running(&resolved.config.control_socket)?;
     let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
 
@@ -68,6 +72,29 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
         log::warn!("{warning}");
     }
     Ok(config)
+}
+
+/// Returns the file once this machine has its node address. It is read again and again, because the
+/// remedy may be an edit.
+///
+/// Under systemd, waiting would hold up the boot. There the start fails, and the unit repeats it.
+fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, Failure> {
+    let mut checked = config::check_file(file, overrides)?;
+    let is_unit = std::env::var_os("NOTIFY_SOCKET").is_some();
+    if is_unit || !checked.awaits_node_address() {
+        return Ok(checked);
+    }
+
+    eprintln!(
+        "{}: waiting for this machine's node address. Unless DHCP is only late, correct its entry in `nodes`",
+        file.display()
+    );
+    while checked.awaits_node_address() {
+        std::thread::sleep(ADDRESS_POLL_INTERVAL);
+        preflight::check_file_owner(file)?;
+        checked = config::check_file(file, overrides)?;
+    }
+    Ok(checked)
 }
 
 fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {

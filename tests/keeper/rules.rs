@@ -44,9 +44,18 @@ fn fence(open_ports: Vec<(IpAddr, Vec<SpreadPort>)>, held: &[IpAddr]) -> Vec<Tab
     let entries: Vec<_> = held.iter().map(|address| (*address, entry)).collect();
     let services_except = (!open_ports.is_empty()).then(|| vec![ip(false, 8)]);
     let max_holds = [std::time::Duration::from_millis(3200); 3]; // exact with any tick of the kernel
-    FenceRules { name, token: *b"token", sources, max_holds, open_ports, services_except }
-        .tables(&entries, true)
-        .into()
+    let interfaces = vec![(ip(false, 9), 1)]; // every machine has an interface with this index
+    FenceRules {
+        name,
+        token: *b"token",
+        sources,
+        max_holds,
+        interfaces,
+        open_ports,
+        services_except,
+    }
+    .tables(&entries, true)
+    .into()
 }
 
 fn spread_table(is_ipv6: bool) -> Table {

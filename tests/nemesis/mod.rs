@@ -104,7 +104,7 @@ fn a_second_holder_and_a_crash_are_found() {
 #[test]
 #[needs(Namespaces, NfTables)]
 fn a_move_during_a_hiccup_is_found() {
-    let plan = "round\n0 hiccup 10.99.0.100 cable";
+    let plan = "round\n0 hiccup 10.99.0.100 kill daemon";
     assert_finds("hiccup", plan, &[(Check::Stays, "but it lost 10.99.0.100")]);
 }
 

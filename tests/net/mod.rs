@@ -30,6 +30,7 @@ mod own_file; // each machine owns its configuration file
 mod packet_size; // paths that drop long packets
 mod pair; // two machines, and their tiebreaker
 mod peers; // strangers and damaged frames on the peers' port
+mod pi;
 mod privileges; // what the daemon's user can make root do
 mod redirect; // local services of the holder
 mod reload; // configuration changes while a node runs

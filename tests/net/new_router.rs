@@ -40,7 +40,6 @@ fn follow_advice(cluster: &Cluster) -> usize {
     };
     nodes.iter().for_each(wait_for_advice);
     restart(&nodes[0]); // most machines get their new address with a reboot
-    nodes[0].wait_exit(PATIENCE);
     nodes[0].wait_for_log("correct its entry", PATIENCE);
 
     let watch = ArpWatch::start(&cluster.client, NEW_VIP);

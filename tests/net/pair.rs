@@ -290,14 +290,20 @@ fn a_host_behind_the_router_can_not_silence_the_survivor() {
 #[needs(Namespaces, NfTables)]
 fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
-    for node in &pair.cluster.nodes {
-        let edit = |text: String| text.replace("lease:", "#lease:") + "\nlease: 10s\n";
-        node.reload_with(edit).expect("a valid lease");
+    for (lease, of_lock) in [("1900ms", r#""secs":1"#), ("10s", r#""secs":2"#)] {
+        for node in &pair.cluster.nodes {
+            let edit =
+                |text: String| text.replace("lease:", "#lease:") + &format!("\nlease: {lease}\n");
+            node.reload_with(edit).expect("a valid lease");
+        }
+        wait_until("the lock's lease has followed", PATIENCE, || {
+            let file = |node: &Node| std::fs::read_to_string(node.state_dir().join("pair"));
+            pair.cluster
+                .nodes
+                .iter()
+                .all(|node| file(node).is_ok_and(|text| text.contains(of_lock)))
+        });
     }
-    wait_until("the lock's lease has followed", PATIENCE, || {
-        let file = |node: &Node| std::fs::read_to_string(node.state_dir().join("pair"));
-        pair.cluster.nodes.iter().all(|it| file(it).is_ok_and(|it| it.contains(r#""secs":3"#)))
-    });
     pair.wait_vote(|vote| vote.router.is_some());
     pair.power_off(holder);
     pair.wait_holder(standby);
@@ -420,7 +426,7 @@ fn a_router_without_ipv6_needs_a_lock_address_that_no_host_has() {
     for node in &pair.cluster.nodes {
         node.reload_with(|text| format!("{text}\n{IPV4_LOCK}\n")).expect("a valid address");
     }
-    pair.wait_refusal("a host answers for `lockAddress`");
+    pair.wait_refusal("a host answers for the lock's address");
     assert_eq!(pair.router.sh(&format!("ip neigh show to {LOCK}")), "", "it was used");
     phone.power_off();
     pair.wait_vote(|vote| vote.router.is_some());
@@ -476,10 +482,10 @@ fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
 #[test]
 #[needs(Namespaces, NfTables)]
 fn a_router_that_limits_pings_does_not_vote() {
-    let rule = "type filter hook input priority 0; icmp type echo-request limit rate over 1/second burst 2 packets drop;";
+    let rule = "type filter hook input priority 0; icmp type echo-request limit rate over 2/second burst 5 packets drop;";
     let prepare =
         |router: &Host| drop(router.sh(&format!("nft 'table inet t {{ chain c {{ {rule} }}; }}'")));
-    assert_refused(prepare, IPV4_LOCK, "A longer `lease`");
+    assert_refused(prepare, IPV4_LOCK, "Raise its limit");
 }
 
 #[test]

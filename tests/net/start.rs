@@ -206,7 +206,7 @@ fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
     assert_start_is_refused(node, "10.99.0.300");
 }
 
-/// The service manager tries again until the address is there.
+/// A known node waits. Under systemd it fails, and the unit tries again.
 #[test]
 #[needs(Namespaces)]
 fn a_node_does_not_start_before_it_has_its_address() {
@@ -219,12 +219,22 @@ fn a_node_does_not_start_before_it_has_its_address() {
         let address = format!("{}/24 dev eth0", node.host.ip4());
         node.stop(Signal::SIGTERM);
         node.host.sh(&format!("ip address del {address}"));
-        assert_start_is_refused(node, "Unless it still waits for DHCP");
+        node.restart();
+        node.wait_for_log("waiting for this machine's node address", secs(10));
+        assert!(node.status().is_none());
 
         node.host.sh(&format!("ip address add {address}"));
-        node.restart();
         cluster.wait_settled();
     }
+
+    // On a new machine, a wrong address is more likely a mistake.
+    for node in &cluster.nodes {
+        node.stop(Signal::SIGTERM);
+        std::fs::remove_dir_all(node.state_dir()).expect("its state");
+    }
+    let new = &cluster.nodes[2];
+    new.host.sh("ip -4 address flush dev eth0");
+    assert_start_is_refused(new, "Unless it still waits for DHCP");
 
     let unit = include_str!("../../configs/kube-vip.service");
     assert!(unit.contains("\nRestart=always\n") && unit.contains("\nStartLimitIntervalSec=0\n"));

@@ -452,6 +452,10 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Refused { hold, .. } => ("keeper refuses", hold.0),
         KeeperReport::Restored { .. } => ("keeper restored it", 0),
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
+        KeeperReport::InterfaceChosen(_) => ("keeper chose an interface", 0),
+        KeeperReport::OwnAddress { missing } => {
+            ("keeper saw the own address", u64::from(!*missing))
+        }
         KeeperReport::Probing => ("keeper probes", 0),
         KeeperReport::Conflict { .. } => ("keeper heard a claim", 0),
         KeeperReport::Rival(_) => ("keeper heard another holder", 0),

@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-const DEFAULT_LEASE: Duration = Duration::from_secs(2);
+const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 const MIN_KUBERNETES_LEASE_SECS: u64 = 5;
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -170,7 +170,6 @@ impl CheckedFile {
     pub fn resolve_here(&self) -> Result<ResolvedConfig, ConfigError> {
         let own_addresses = host::list_addresses();
         let mut resolved = self.resolve(&own_addresses, host::state_directory().as_deref())?;
-        resolved.find_interfaces();
         #[cfg(feature = "kubernetes")]
         if resolved.config.voter_names().is_some() {
             resolved.config.find_nodes();
@@ -232,6 +231,26 @@ impl CheckedFile {
         })
     }
 
+    /// Returns true if this machine has run as one of the listed nodes before, but has none of their
+    /// addresses now. Usually DHCP hasn't answered yet.
+    pub fn awaits_node_address(&self) -> bool {
+        if self.common.holder_choice != HolderChoice::ListedNodes {
+            return false;
+        }
+
+        let own_addresses = host::list_addresses();
+        let mut listed = self.keys.nodes.iter().filter_map(|node| node.ip());
+        if listed.clone().any(|address| address.is_loopback() || own_addresses.contains(&address)) {
+            return false;
+        }
+
+        let state_directory = host::state_directory();
+        listed.any(|address| {
+            let resolved = self.resolve(&[address], state_directory.as_deref());
+            resolved.is_ok_and(|resolved| resolved.config.state_dir.is_dir())
+        })
+    }
+
     fn find_local_node(&self, node_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
         if !self.common.is_shared {
             return Ok(self.keys.nodes.first().map(|_| 0));
@@ -286,16 +305,6 @@ impl CheckedFile {
 }
 
 impl ResolvedConfig {
-    /// For each address without an interface, finds the one that is in the same network. If there
-    /// is none at the moment, the name stays empty.
-    fn find_interfaces(&mut self) {
-        for vip in self.config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
-            if let Some((interface, _)) = host::find_interface_for(vip.address) {
-                vip.interface = interface;
-            }
-        }
-    }
-
     /// Any user may run a witness. If this one can't write to the usual directories, the files go
     /// into their home directory.
     fn use_home_directory(&mut self, has_state_dir: bool) {

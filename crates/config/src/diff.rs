@@ -24,7 +24,7 @@ pub struct SettingsDigest {
 #[error(
     "a change of {0} needs a restart. Restart kube-vip (as a service: `sudo kube-vip install`), or undo the change"
 )]
-pub struct NeedsRestart(String);
+pub struct NeedsRestart(pub String);
 
 impl SettingsDigest {
     pub(crate) fn new(config: &Config, nodes: &[NodeKeys]) -> Self {
@@ -171,7 +171,7 @@ loadBalancers:
         let reordered = "# a comment
             loadBalancers: [{backends: ['10.0.0.8:80', 10.0.0.7], listen: vip:80, name: web}]
             nodes: [b:10.0.0.2, a:10.0.0.1]
-            lease: 2000ms
+            lease: 3000ms
             stateDir: /elsewhere
             vip: [{address: 10.0.0.9, interface: eth1}]";
         assert_eq!(differences(FILE, &reordered.replace("            ", "")), "");
@@ -199,7 +199,7 @@ loadBalancers:
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("prefer")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nhealthCheck: {tcp: 53}\n", Ok("healthCheck")),
             ("10.0.0.2", "10.0.0.3", Ok("nodes")),
-            ("interface: eth0", "interface: eth0\nlease: 3s", Ok("lease")),
+            ("interface: eth0", "interface: eth0\nlease: 4s", Ok("lease")),
             ("{id: b,", "{id: b, witness: true,", Ok("witness")),
             ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),

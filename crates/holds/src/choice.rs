@@ -52,7 +52,7 @@ pub enum Stance {
     /// Holds the VIP, but hasn't added it to its interface yet.
     Acquiring,
     Holding,
-    /// Holds the VIP until it has removed it.
+    /// Holds the VIP until it has removed it. For lack of a quorum, this lasts while it may resume.
     Leaving(Reason),
 }
 

@@ -95,7 +95,11 @@ pub enum RouterProblem {
     Off,
     #[error("the files of the nodes differ in `tiebreaker` or `lockAddress`")]
     OtherSettings,
-    #[error("one of the nodes is a witness, or has no kernel fence")]
+    #[error("one of the nodes is a witness")]
+    Witness,
+    #[error(
+        "one of the nodes has no kernel fence, which needs nf_tables. Try `sudo modprobe nf_tables` there, or another kernel"
+    )]
     NoFence,
     #[error(
         "there is no default router. `tiebreaker: ADDRESS` names any other host that is always on"
@@ -104,10 +108,8 @@ pub enum RouterProblem {
     #[error("the router {0} doesn't answer pings")]
     Silent(IpAddr),
     #[error(
-        "the router {0} doesn't answer over IPv6. Set `lockAddress` on both nodes to an unused IPv4 address of its network, outside the DHCP range"
+        "the router {0} answers only {1} of {2} pings. Raise its limit, or name another host with `tiebreaker: ADDRESS`"
     )]
-    NoIpv6(IpAddr),
-    #[error("the router {0} answers only {1} of {2} pings. A longer `lease` needs fewer")]
     Slow(IpAddr, u32, u32),
     #[error("the router {0} has a virtual MAC address, so it may be two machines")]
     Virtual(IpAddr),
@@ -115,8 +117,15 @@ pub enum RouterProblem {
     Misdirects(IpAddr),
     #[error("`lockAddress` {0} is not in the network of the router {1}")]
     LockElsewhere(IpAddr, IpAddr),
-    #[error("a host answers for `lockAddress` {0}. Choose an unused address")]
+    #[error("a host answers for the lock's address {0}, which has to be unused")]
     LockInUse(IpAddr),
+}
+
+impl RouterProblem {
+    /// Returns true if the same router may pass with another address as the lock.
+    pub fn depends_on_lock(self) -> bool {
+        matches!(self, Self::Silent(_) | Self::Slow(..) | Self::Misdirects(_) | Self::LockInUse(_))
+    }
 }
 
 /// Half of a router's test: one node writes the entry, and the other one sends
@@ -129,7 +138,8 @@ pub struct Trial {
 
 impl Router {
     /// Linux drops an entry after 8 s of use if nobody answers for it, and a whole lease has to fit in.
-    pub const MAX_LEASE: Duration = Duration::from_secs(3);
+    /// With the default lease of the nodes, the wait for the lock ends before the holder's session does.
+    pub const MAX_LEASE: Duration = Duration::from_secs(2);
     /// No router gets more than 500 reads a second.
     const MIN_LEASE: Duration = Duration::from_millis(10);
     /// Routers that limit pings allow a burst first. Two trials outlast that.
@@ -140,14 +150,20 @@ impl Router {
         (Self::MIN_LEASE..=Self::MAX_LEASE).contains(&self.lease)
     }
 
-    /// Returns the time between two reads.
+    /// Returns the time between two reads of one node. At [`Self::MAX_LEASE`], two nodes send 4.5 pings a
+    /// second. Many cable gateways allow 5.
     pub fn read_interval(&self) -> Duration {
-        self.lease / 5
+        self.lease * 2 / 9
+    }
+
+    /// Returns the time between two reads in a [`Trial`]: that of a split, in which both nodes read.
+    pub fn test_interval(&self) -> Duration {
+        self.read_interval() / 2
     }
 
     /// Returns the number of reads in a [`Trial`].
     pub fn test_reads(&self) -> u32 {
-        Self::TRIAL_TIME.div_duration_f32(self.read_interval()).ceil() as u32
+        Self::TRIAL_TIME.div_duration_f32(self.test_interval()).ceil() as u32
     }
 
     /// Judges a test, in which each node was the writer once.
@@ -180,10 +196,10 @@ impl Tiebreaker {
         current: Option<&Router>,
         test: Option<&Result<Router, RouterProblem>>,
     ) -> Self {
-        use RouterProblem::{Missing, NoIpv6, Silent, Slow};
+        use RouterProblem::{Missing, Silent, Slow};
         let router = match test {
             Some(Ok(router)) => Some(router),
-            None | Some(Err(Missing | Silent(_) | NoIpv6(_) | Slow(..))) => current,
+            None | Some(Err(Missing | Silent(_) | Slow(..))) => current,
             Some(Err(_)) => None,
         };
         router.cloned().map_or(Self::NoRouter, Self::Router)

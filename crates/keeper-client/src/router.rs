@@ -1,5 +1,6 @@
 //! Finds the router that could be the tiebreaker of a pair.
 
+use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_holds::{Echo, RouterEntry, RouterFrame, RouterProblem};
 use kube_vip_keeper::frames::{self, MacAddress};
 use kube_vip_keeper::kernel::octets;
@@ -8,7 +9,9 @@ use kube_vip_sys::clock::now;
 use kube_vip_sys::host;
 use kube_vip_sys::netlink::{Message, Netlink, Protocol, Request, find, read_u32};
 use kube_vip_sys::packet::FrameSender;
+use socket2::SockRef;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6, UdpSocket};
+use std::num::NonZeroU32;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -49,7 +52,8 @@ pub fn list_default_routers() -> Vec<(IpAddr, String)> {
 }
 
 /// Returns this machine's interface to a router, and that router's entry for `lock`. A link-local
-/// router without a default route is expected on `usual_interface`.
+/// router without a default route is expected on `usual_interface`, which is also the first choice
+/// if several interfaces lead to the router.
 ///
 /// Blocks for about a second, and needs no privileges.
 ///
@@ -61,14 +65,16 @@ pub fn locate_router(
     usual_interface: &str,
 ) -> Result<(String, RouterEntry), RouterProblem> {
     let network = |address| host::find_interface_for(address).map(|(name, _)| name);
-    let interface = match list_default_routers().into_iter().find(|(it, _)| *it == router) {
-        Some((_, interface)) => interface,
-        None if matches!(router, IpAddr::V6(it) if it.is_unicast_link_local()) => {
+    let routes = list_default_routers().into_iter().filter(|(default, _)| *default == router);
+    let interface = match routes.min_by_key(|(_, interface)| interface != usual_interface) {
+        _ if !is_ipv6_link_local(router) && is_in_network(usual_interface, router) => {
             usual_interface.to_owned()
         }
+        Some((_, interface)) => interface,
+        None if is_ipv6_link_local(router) => usual_interface.to_owned(),
         None => network(router).ok_or(RouterProblem::Silent(router))?,
     };
-    let is_near = lock.is_ipv6() == router.is_ipv6() && network(lock).as_ref() == Some(&interface);
+    let is_near = lock.is_ipv6() == router.is_ipv6() && is_in_network(&interface, lock);
     if !is_near && !frames::is_link_local_lock(lock) {
         return Err(RouterProblem::LockElsewhere(lock, router));
     }
@@ -103,13 +109,22 @@ pub fn try_router(interface: &str, entry: RouterEntry) -> Option<bool> {
     Some(listener.receive(&mut [0; frames::MAX_FRAME_LEN]).is_ok())
 }
 
+fn is_in_network(name: &str, address: IpAddr) -> bool {
+    let mut interfaces = host::list_interfaces().into_iter().flatten();
+    interfaces.any(|interface| interface.name == name && interface.is_in_network_of(address))
+}
+
 /// Any packet makes the kernel look for the MAC address of its destination.
 fn start_resolving(index: u32, address: IpAddr) {
     let (any, target) = match address {
-        IpAddr::V6(it) => ("[::]:0", SocketAddrV6::new(it, DISCARD_PORT, 0, index).into()),
+        IpAddr::V6(ipv6) => ("[::]:0", SocketAddrV6::new(ipv6, DISCARD_PORT, 0, index).into()),
         IpAddr::V4(_) => ("0.0.0.0:0", SocketAddr::new(address, DISCARD_PORT)),
     };
-    let _ = UdpSocket::bind(any).and_then(|socket| socket.send_to(&[], target));
+    let Ok(socket) = UdpSocket::bind(any) else { return };
+
+    // The route may prefer another interface in the same network. Before Linux 5.7, only root may choose.
+    let _ = SockRef::from(&socket).bind_device_by_index_v4(NonZeroU32::new(index));
+    let _ = socket.send_to(&[], target);
 }
 
 fn find_neighbour(index: u32, address: IpAddr) -> Option<MacAddress> {

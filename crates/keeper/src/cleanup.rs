@@ -1,7 +1,7 @@
 //! Removes addresses and nf_tables tables that earlier runs left on this host.
 
 use crate::config::InterfaceAddress;
-use crate::decisions::MAX_ADDRESS_LIFETIME;
+use crate::decisions::ADDRESS_CERTAINLY_GONE;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::kernel::nft::{Nft, TableId};
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO, Route};
@@ -101,12 +101,13 @@ fn ownership_rules(
     file: &Path,
 ) -> io::Result<Rules> {
     let needs_record = !ownership::is_kernel_at_least(KERNEL_WITH_OWNERS);
-    let record = needs_record.then(|| std::fs::read_to_string(file).ok()).flatten();
+    let record =
+        needs_record.then(|| std::fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let (links, boot_id) = (route.links()?, host::boot_id().unwrap_or_default());
     let rule = |place: &InterfaceAddress| {
-        let link = links.iter().find(|link| link.is_named(&place.interface));
-        let has_record =
-            record.as_ref().is_some_and(|it| it.contains(&OwnershipRecord::line(place, &boot_id)));
+        let recorded = OwnershipRecord::find_interface(&record, place.address, &boot_id);
+        let link = links.iter().find(|link| link.is_named(recorded.unwrap_or(&place.interface)));
+        let has_record = recorded.is_some();
         let (vip, interface_index) = (place.address, link.map_or(0, |link| link.index));
         (vip, OwnershipRule { vip, interface_index, has_record })
     };
@@ -147,7 +148,7 @@ fn remove_dead_tables(
         listed => listed.unwrap_or_default(), // the kernel may have no nf_tables
     };
     tables.retain(|id| table_address(&id.name).is_some_and(is_dead));
-    let end = clock::now() + MAX_ADDRESS_LIFETIME;
+    let end = clock::now() + ADDRESS_CERTAINLY_GONE;
     while !tables.is_empty() && remove_abandoned_addresses(route)? && clock::now() < end {
         std::thread::sleep(locks::LOCK_RETRY_INTERVAL);
     }

@@ -43,8 +43,8 @@ pub struct InterfaceAddress {
     pub address: IpAddr,
     /// The prefix length of its network, in case the interface has no other address there.
     pub prefix_len: Option<u8>,
-    /// Name of the interface, e.g. `eth0`. If it is empty, the keeper waits for an interface in the
-    /// address's network.
+    /// Name of the interface, e.g. `eth0`. If it is empty, the keeper chooses one in the address's
+    /// network, and chooses again when interfaces or their addresses change.
     pub interface: String,
     /// The ports that all nodes serve, whichever has the VIP.
     pub spread: SpreadPorts,

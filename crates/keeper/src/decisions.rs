@@ -21,16 +21,16 @@ pub use deadlines::{
 pub(crate) use deadlines::{MIN_TIMEOUT, renewal_timeouts};
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
-pub(crate) use types::{
-    ADDRESS_LIFETIME, MAX_CLOSING_TIME, RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
-};
 pub use types::{
-    AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME,
-    MAX_UNFENCED_ADDRESS_LIFETIME,
+    ADDRESS_CERTAINLY_GONE, AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput,
+    MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME,
+};
+pub(crate) use types::{
+    ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME, MAX_CLOSING_TIME, UNFENCED_ADDRESS_LIFETIME,
 };
 
 use super::messages::{
-    FromKeeper, KeeperOrder, KeeperReport, KernelTask, RefusalReason, RemovalReason,
+    FromKeeper, InterfaceName, KeeperOrder, KeeperReport, KernelTask, RefusalReason, RemovalReason,
 };
 use crate::HoldId;
 use crate::kernel::octets;
@@ -47,7 +47,7 @@ const KERNEL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time between restorations of an address that another program keeps removing.
 const MIN_RESTORE_INTERVAL: Duration = Duration::from_millis(50);
 /// The addresses of Services are renewed at this many different times, because the kernel needs
-/// longer than [`RENEWAL_MARGIN`] for thousands.
+/// longer than a second for thousands.
 const RENEWAL_SLOTS: u64 = 29;
 /// A renewal that is this late no longer waits for the changes of other addresses.
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(250);
@@ -98,6 +98,8 @@ pub struct AddressKeeper {
     /// removing the address makes the keeper restore it again and again.
     last_restored: Option<(Instant, Instant)>,
     renew_at: Instant,
+    /// For how long this process may stall without losing a hold by the votes of its peers.
+    longest_stall: Duration,
     /// Lifetime in the last request to add or renew the address.
     requested_lifetime: Duration,
     /// The kernel may keep the address for longer than the voters wait without a fence.
@@ -123,6 +125,8 @@ pub struct AddressKeeper {
     fence: FenceState,
     /// The interface exists, and it is up.
     link: Option<(bool, bool)>,
+    chosen_interface: Option<InterfaceName>,
+    lacks_own_address: bool,
     reports: ReportQueue,
     next_error_report_at: Instant,
     is_stopping: bool,
@@ -155,6 +159,10 @@ impl AddressKeeper {
 
     pub(crate) const fn set_max_hold(&mut self, max_hold: Duration) {
         self.config.max_hold = max_hold;
+    }
+
+    pub(crate) const fn set_longest_stall(&mut self, time: Duration) {
+        self.longest_stall = time;
     }
 
     /// Doesn't add, renew or remove the VIP before this time, because many others were changed.
@@ -207,7 +215,9 @@ impl AddressKeeper {
                 self.start_probing(now);
                 // This may be the first order for a new address. The daemon didn't know it yet when
                 // the first reports arrived.
-                if self.last_seen.foreign || !self.has_link() {
+                let has_fault =
+                    self.last_seen.foreign || !self.has_link() || self.lacks_own_address;
+                if has_fault || self.chosen_interface.is_some() {
                     self.report_state();
                 }
             }
@@ -227,6 +237,15 @@ impl AddressKeeper {
             }
             KeeperInput::AddressEvent => self.on_address_event(now),
             KeeperInput::Link { present, up } => self.on_link_changed(present, up, now),
+            KeeperInput::InterfaceChosen(name) if self.chosen_interface != Some(name) => {
+                self.chosen_interface = Some(name);
+                self.queue_report(KeeperReport::InterfaceChosen(name));
+            }
+            KeeperInput::OwnAddress { missing } if self.lacks_own_address != missing => {
+                self.lacks_own_address = missing;
+                self.queue_report(KeeperReport::OwnAddress { missing });
+            }
+            KeeperInput::InterfaceChosen(_) | KeeperInput::OwnAddress { .. } => {}
             KeeperInput::Claim(mac) => self.on_claim(mac, now),
             KeeperInput::Rival(rival) => self.on_rival(rival, now),
             KeeperInput::Stop => self.is_stopping = true,
@@ -361,7 +380,13 @@ impl AddressKeeper {
     /// Returns the lifetime for the VIP. It is long only if the fence ends the hold in time.
     pub fn address_lifetime(&self) -> Duration {
         let is_long = self.hold.is_some_and(|c| self.limits[c.source as usize].has_long_lifetime);
-        if is_long { ADDRESS_LIFETIME } else { UNFENCED_ADDRESS_LIFETIME }
+        if is_long { self.long_lifetime() } else { UNFENCED_ADDRESS_LIFETIME }
+    }
+
+    /// Half of the lifetime is left at each renewal. That must outlast any stall which the hold survives.
+    fn long_lifetime(&self) -> Duration {
+        let whole_seconds = Duration::from_secs((self.longest_stall * 2).as_secs() + 1);
+        whole_seconds.clamp(ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME)
     }
 
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
@@ -431,7 +456,7 @@ impl AddressKeeper {
 
     /// Returns when to renew the address. Many have the same time, so that one wake-up renews them.
     fn next_renewal(&self, now: Instant) -> Instant {
-        let period = (self.requested_lifetime - RENEWAL_MARGIN).as_nanos() as u64;
+        let period = (self.requested_lifetime / 2).as_nanos() as u64;
 
         let slot = if self.config.is_service {
             fingerprint(octets(self.config.address).into_iter())
@@ -524,6 +549,10 @@ impl AddressKeeper {
     }
 
     fn report_state(&mut self) {
+        if let Some(name) = self.chosen_interface {
+            self.queue_report(KeeperReport::InterfaceChosen(name));
+        }
+        self.queue_report(KeeperReport::OwnAddress { missing: self.lacks_own_address });
         if let Some((_, up)) = self.link {
             self.queue_report(KeeperReport::Link { up });
         }

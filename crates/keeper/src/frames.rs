@@ -7,7 +7,7 @@ mod router; // for the lock of a pair
 pub use router::{
     RouterReply, build_for_router, is_link_local_lock, link_local_lock, listen_for_router,
 };
-pub(crate) use router::{parse_router_reply, reply_pattern};
+pub(crate) use router::{build_confirmation, parse_router_reply, reply_pattern};
 
 use crate::kernel::{octets, parse_octets};
 use kube_vip_holds::{fingerprint, mix_bits};
@@ -41,6 +41,7 @@ const SOLICITATION_HEAD: [u8; 8] = [135, 0, 0, 0, 0, 0, 0, 0];
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 /// Flags of an advertisement, and the options with a MAC address (RFC 4861 §4.4, §4.6.1).
 const ROUTER_FLAG: u8 = 0x80;
+const SOLICITED_FLAG: u8 = 0x40;
 const OVERRIDE_FLAG: u8 = 0x20;
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];

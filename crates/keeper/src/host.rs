@@ -4,6 +4,8 @@ use crate::frames::MacAddress;
 use crate::kernel::route::{HostAddress, Link};
 use crate::ownership::OwnershipRule;
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local, is_single_address};
+use kube_vip_sys::host::InterfaceRank;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -18,6 +20,7 @@ pub(crate) struct Host {
 /// The addresses of one family, each with its position in the kernel's list.
 #[derive(Debug, Default)]
 struct Addresses {
+    is_read: bool,
     /// Sorted by address.
     all: Vec<(usize, HostAddress)>,
     /// Those that programs use as their source, by interface.
@@ -48,7 +51,7 @@ impl Host {
     /// Replaces the addresses of a family.
     pub(crate) fn set_addresses(&mut self, is_ipv6: bool, listed: Vec<HostAddress>) {
         let all = listed.into_iter().enumerate().collect();
-        let mut addresses = Addresses { all, ..Addresses::default() };
+        let mut addresses = Addresses { is_read: true, all, ..Addresses::default() };
         for &(position, it) in addresses.all.iter().filter(|(_, it)| it.is_usable_source()) {
             addresses.sources.entry(it.interface_index).or_default().push((position, it));
             addresses.networks.extend(Some(it).filter(|it| !is_single_address(it.network)));
@@ -67,10 +70,19 @@ impl Host {
         self.links.get(&self.family(address).find(address).first()?.1.interface_index)
     }
 
-    /// Returns an interface whose network contains an address, if possible one that is up.
-    pub(crate) fn link_near(&self, address: IpAddr) -> Option<&Link> {
-        let near = self.family(address).networks.iter().filter(|it| it.network.contains(&address));
-        near.filter_map(|it| self.links.get(&it.interface_index)).min_by_key(|link| !link.up)
+    /// Returns the best interface whose network contains a VIP.
+    pub(crate) fn choose_link(&self, vip: IpAddr, node_address: Option<IpAddr>) -> Option<&Link> {
+        let node_link = node_address.and_then(|address| self.link_with(address));
+        let near = self.family(vip).networks.iter().filter(|own| own.network.contains(&vip));
+
+        near.filter_map(|own| self.links.get(&own.interface_index)).max_by_key(|link| {
+            InterfaceRank {
+                has_node_address: node_link.is_some_and(|own| own.index == link.index),
+                has_neighbors: link.mac.is_some(),
+                has_carrier: link.up,
+                position: Reverse(link.index as usize),
+            }
+        })
     }
 
     /// Returns the name of an interface, and of all others in the network of its `own` address.
@@ -79,6 +91,16 @@ impl Host {
         let same = networks.filter(|it| it.network.trunc() == own.trunc());
         let indexes = [index].into_iter().chain(same.map(|it| it.interface_index));
         indexes.filter_map(|index| Some(self.links.get(&index)?.name.clone())).collect()
+    }
+
+    /// Returns false before the first dump in the family of this address.
+    pub(crate) fn knows_family_of(&self, address: IpAddr) -> bool {
+        self.family(address).is_read
+    }
+
+    pub(crate) fn has_network_on(&self, index: u32) -> bool {
+        let mut networks = self.addresses.iter().flat_map(|family| &family.networks);
+        networks.any(|own| own.interface_index == index)
     }
 
     pub(crate) fn has_mac(&self, mac: MacAddress) -> bool {

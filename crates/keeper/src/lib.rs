@@ -45,8 +45,8 @@ pub use error::{KeeperOpenError, KeeperOpenErrorKind};
 pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
 pub use messages::{
-    FromKeeper, HoldId, HoldSource, KeeperOrder, KeeperReloadError, KeeperReport, KernelTask,
-    RefusalReason, RemovalReason, Rival, SpreadOrders, SpreadReport, ToKeeper,
+    FromKeeper, HoldId, HoldSource, InterfaceName, KeeperOrder, KeeperReloadError, KeeperReport,
+    KernelTask, RefusalReason, RemovalReason, Rival, SpreadOrders, SpreadReport, ToKeeper,
 };
 pub use process::{DaemonProcess, Keeper, KeeperExit};
 pub use sandbox::enter_sandbox;

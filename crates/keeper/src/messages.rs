@@ -170,6 +170,27 @@ pub enum KeeperReport {
     /// The kernel refused a request, which the keeper will repeat. Sent at most once a second for
     /// each address.
     KernelError { task: KernelTask, errno: i32 },
+    /// The configuration names no interface, and the keeper uses this one from now on.
+    InterfaceChosen(InterfaceName),
+    /// The interface has lost its own address, so there is no route back to the clients. Or that has
+    /// ended.
+    OwnAddress { missing: bool },
+}
+
+/// The kernel's name of an interface, filled up with zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InterfaceName([u8; libc::IFNAMSIZ]);
+
+impl InterfaceName {
+    pub fn new(name: &str) -> Self {
+        Self(std::array::from_fn(|index| name.as_bytes().get(index).copied().unwrap_or(0)))
+    }
+}
+
+impl std::fmt::Display for InterfaceName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(String::from_utf8_lossy(&self.0).trim_end_matches('\0'))
+    }
 }
 
 /// Why an address was removed.

@@ -2,7 +2,7 @@
 //! proof that kube-vip added it.
 
 use crate::config::InterfaceAddress;
-use crate::decisions::ADDRESS_LIFETIME;
+use crate::decisions::LONGEST_ADDRESS_LIFETIME;
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO};
 use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::host;
@@ -41,10 +41,10 @@ impl OwnershipRule {
 }
 
 /// Returns true if the address has the properties that we give to addresses. No other program uses
-/// a lifetime of a few seconds, without a preferred one.
+/// a lifetime of at most a minute, without a preferred one.
 pub(crate) fn looks_like_ours(a: &HostAddress) -> bool {
     a.preferred_seconds == 0
-        && u64::from(a.valid_seconds) <= ADDRESS_LIFETIME.as_secs()
+        && u64::from(a.valid_seconds) <= LONGEST_ADDRESS_LIFETIME.as_secs()
         && a.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
 }
 
@@ -73,6 +73,13 @@ impl OwnershipRecord {
         let text: String = places.map(|place| Self::line(place, &boot_id)).collect();
         self.0.set_len(0)?;
         self.0.write_all_at(text.as_bytes(), 0)
+    }
+
+    /// Returns the interface that the text of the file has for a VIP in this boot.
+    pub(crate) fn find_interface<'a>(text: &'a str, vip: IpAddr, boot: &str) -> Option<&'a str> {
+        let start = format!("kube-vip manages {vip} on ");
+        let end = format!(" since boot {boot}");
+        text.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end))
     }
 
     /// Returns the line of the file for one address.
@@ -106,7 +113,7 @@ mod tests {
     const ME: OwnershipRule = OwnershipRule { vip: VIP, interface_index: 3, has_record: false };
 
     fn ours(address: IpAddr, prefix_len: u8) -> HostAddress {
-        HostAddress::ours(3, IpNet::new_assert(address, prefix_len), ADDRESS_LIFETIME)
+        HostAddress::ours(3, IpNet::new_assert(address, prefix_len), LONGEST_ADDRESS_LIFETIME)
     }
 
     #[test]
@@ -132,7 +139,7 @@ mod tests {
         assert!(old.is_ours(&bare));
         for foreign in [
             HostAddress { valid_seconds: INFINITE_LIFETIME, ..bare },
-            HostAddress { valid_seconds: 8, ..bare },
+            HostAddress { valid_seconds: 61, ..bare },
             HostAddress { preferred_seconds: 2, ..bare },
             HostAddress { proto: Some(2), ..bare },
             HostAddress { interface_index: 9, ..bare },
@@ -153,6 +160,10 @@ mod tests {
         let any = compatibility::variants::<InterfaceAddress>().remove(0);
         let place =
             &InterfaceAddress { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
-        compatibility::check_constant("ownership", OwnershipRecord::line(place, "boot").as_bytes());
+        let line = OwnershipRecord::line(place, "boot");
+        compatibility::check_constant("ownership", line.as_bytes());
+
+        assert_eq!(OwnershipRecord::find_interface(&line, VIP, "boot"), Some("eth0"));
+        assert_eq!(OwnershipRecord::find_interface(&line, VIP, "a later boot"), None);
     }
 }

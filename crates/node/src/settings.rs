@@ -71,6 +71,7 @@ pub(crate) fn address_settings(config: &Config) -> Vec<AddressSettings> {
             anchor: vip.group,
             preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
             needs_partner: config.tiebreaker == TiebreakerChoice::Off,
+            patience: config.lease,
         }
     };
     config.vips.iter().map(settings).collect()

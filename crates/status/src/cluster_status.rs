@@ -99,7 +99,7 @@ pub struct ObstacleStatus {
     /// A fixed name, such as `no-link`.
     pub code: String,
     pub reason: String,
-    /// Time since the first check that has failed, in ms. `None` for other obstacles.
+    /// Time since the first check that has failed, or since the loss of the link, in ms. `None` for other obstacles.
     pub failing_ms: Option<u64>,
 }
 

@@ -198,7 +198,7 @@ fn explain_no_holder(s: &NodeStatus, a: &VipStatus) -> String {
 fn explain_no_link(a: &VipStatus) -> String {
     match &a.interface[..] {
         name if a.interface_missing => format!(
-            "There is no {name} here. If it was renamed, restart kube-vip: `sudo systemctl restart kube-vip`"
+            "There is no {name} here. If it was renamed, correct `interface`, and restart kube-vip"
         ),
         "" => "No interface here is in its network".to_owned(),
         name => format!("{name} has no link here. Check its cable, and `ip link`"),

@@ -228,8 +228,18 @@ fn explain_too_few(s: &NodeStatus) -> String {
         ([], waiting) => {
             format!("{} has no vote yet", join_with(waiting.iter().map(|it| &it.id), "and"))
         }
+        ([missing], []) if s.voters.len() == 3 && could_be_a_pair(s) => format!(
+            "{missing} is already missing. If it stays away, remove it from `nodes` and reload: the other two are then a pair, which survives another loss if its router votes"
+        ),
         (missing, _) => format!("{} is already missing", join_with(missing, "and")),
     }
+}
+
+/// Only listed nodes use their router, and a witness can't.
+fn could_be_a_pair(s: &NodeStatus) -> bool {
+    let can_hold_any =
+        |machine: &MachineStatus| s.vips.iter().any(|vip| machine.can_hold(&vip.address));
+    s.are_nodes_listed && s.machines().filter(|machine| machine.is_running).all(can_hold_any)
 }
 
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a

@@ -6,7 +6,8 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use nix::unistd::{AccessFlags, access};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::cmp::Reverse;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 /// A network interface with its addresses and ARP settings.
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 pub struct HostInterface {
     pub name: String,
     pub up: bool,
+    pub has_carrier: bool,
     /// False for loopback, and for interfaces without ARP.
     pub has_neighbors: bool,
     /// The interface's addresses, each with the prefix length of its network.
@@ -21,9 +23,6 @@ pub struct HostInterface {
     /// The kernel answers ARP requests for addresses behind other interfaces (`proxy_arp`). Set by
     /// [`HostInterface::read_settings`].
     pub proxy_arp: bool,
-    /// With 0, the kernel answers ARP requests for the addresses of all interfaces (`arp_ignore`).
-    /// Set by [`HostInterface::read_settings`].
-    pub arp_ignore: u32,
     /// The interface can't have IPv6 addresses (`disable_ipv6`). Set by
     /// [`HostInterface::read_settings`].
     pub ipv6_disabled: bool,
@@ -49,7 +48,7 @@ impl HostInterface {
             let value = |conf: &str| read_number(&format!("sys/net/ipv4/conf/{conf}/{key}"));
             value("all").max(value(&self.name)).unwrap_or(0u32)
         };
-        (self.proxy_arp, self.arp_ignore) = (setting("proxy_arp") > 0, setting("arp_ignore"));
+        self.proxy_arp = setting("proxy_arp") > 0;
         self.ipv6_disabled =
             read_number(&format!("sys/net/ipv6/conf/{}/disable_ipv6", self.name)) != Some(0);
     }
@@ -92,6 +91,7 @@ pub fn list_interfaces() -> Option<Vec<HostInterface>> {
             None => interfaces.push(HostInterface {
                 name,
                 up,
+                has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
                 has_neighbors: !entry
                     .flags
                     .intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP),
@@ -142,28 +142,57 @@ pub fn node_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
     networks.filter(|n| n.addr() != vip && n.contains(&vip)).map(|n| n.addr()).collect()
 }
 
-/// Returns the interface whose network contains `address`, if possible one that is turned on.
-pub fn choose_interface(interfaces: &[HostInterface], address: IpAddr) -> Option<&HostInterface> {
-    let near = || interfaces.iter().filter(|i| i.is_in_network_of(address));
-    near().find(|i| i.up).or_else(|| near().next())
+/// Orders the interfaces in the network of a VIP, if the configuration names none. The first field that
+/// differs decides, and the greater one wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InterfaceRank {
+    /// The votes arrive there, so the VIP and the hold fail together.
+    pub has_node_address: bool,
+    /// A VPN may cover the same network, but no client asks for the VIP there.
+    pub has_neighbors: bool,
+    pub has_carrier: bool,
+    /// The kernel lists a board's Ethernet before its Wi-Fi.
+    pub position: Reverse<usize>,
+}
+
+/// Returns the best interface whose network contains `address`.
+pub fn choose_interface(
+    interfaces: &[HostInterface],
+    address: IpAddr,
+    node_address: Option<IpAddr>,
+) -> Option<&HostInterface> {
+    let near = interfaces.iter().filter(|interface| interface.is_in_network_of(address));
+    let (_, best) = near.enumerate().max_by_key(|(position, interface)| InterfaceRank {
+        has_node_address: interface.networks.iter().any(|own| Some(own.addr()) == node_address),
+        has_neighbors: interface.has_neighbors,
+        has_carrier: interface.has_carrier,
+        position: Reverse(*position),
+    })?;
+    Some(best)
 }
 
 /// Finds the interface for `address` with [`choose_interface`]. Returns its name and its node address
 /// in that network.
 pub fn find_interface_for(address: IpAddr) -> Option<(String, IpAddr)> {
     let interfaces = list_interfaces()?;
-    let interface = choose_interface(&interfaces, address)?;
+    let interface = choose_interface(&interfaces, address, None)?;
     Some((interface.name.clone(), interface.node_address_near(address)?))
 }
 
 /// Returns the address from which this machine sends packets by its default route. Sends none.
 pub fn default_route_address() -> Option<IpAddr> {
     // Addresses for documentation, which are in nobody's own network.
-    [("0.0.0.0", "192.0.2.1"), ("::", "2001:db8::1")].into_iter().find_map(|(any, remote)| {
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((remote, 9)).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    })
+    let far_ipv4 = IpAddr::from([192, 0, 2, 1]);
+    let far_ipv6 = IpAddr::from(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+    source_address_for(far_ipv4).or_else(|| source_address_for(far_ipv6))
+}
+
+/// Returns the address from which this machine would send packets to `remote`, or `None` if it has no
+/// route. Sends none.
+pub fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect((remote, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns the index of the interface with this name or alternative name (`altname` in `ip link`).

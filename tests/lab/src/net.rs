@@ -30,6 +30,7 @@ pub struct Host {
 struct HostData {
     name: String,
     number: u8,
+    has_wifi: bool,
 }
 
 impl Lab {
@@ -50,16 +51,26 @@ impl Lab {
     /// addresses.
     pub fn separate_host(name: &str) -> Host {
         sh(&format!("mkdir -p /run/netns; ip netns add {name}; ip -n {name} link set lo up"));
-        Host { inner: Arc::new(HostData { name: name.to_owned(), number: 0 }) }
+        Host { inner: Arc::new(HostData { name: name.to_owned(), number: 0, has_wifi: false }) }
     }
 
     /// Connects a new host with the addresses 10.99.0.N/24 and fd00:99::N/64 and the MAC
     /// 02:99:00:00:00:N. N starts at 1.
     pub fn host(&self, name: &str) -> Host {
+        self.connect(name, false)
+    }
+
+    /// Connects a host that also has wlan0 in the same network, as a Raspberry Pi often does. There its
+    /// addresses end with N + 170, and its routes have a higher metric.
+    pub fn pi(&self, name: &str) -> Host {
+        self.connect(name, true)
+    }
+
+    fn connect(&self, name: &str, has_wifi: bool) -> Host {
         let number = self.hosts.get() + 1;
         assert!(number < 100, "the VIP is host number 100");
         self.hosts.set(number);
-        let host = Host { inner: Arc::new(HostData { name: name.to_owned(), number }) };
+        let host = Host { inner: Arc::new(HostData { name: name.to_owned(), number, has_wifi }) };
         host.power_on();
         host
     }
@@ -91,6 +102,24 @@ impl Host {
         format!("p{}", self.inner.number)
     }
 
+    /// Returns the MAC address of its wlan0.
+    pub fn wifi_mac(&self) -> [u8; 6] {
+        [2, 0x99, 0, 0, 1, self.inner.number]
+    }
+
+    /// Returns the names of its ports on the bridge: that of the cable, and that of its Wi-Fi.
+    pub fn ports(&self) -> Vec<String> {
+        let mut ports = vec![self.port()];
+        if self.inner.has_wifi {
+            ports.push(self.wifi_port());
+        }
+        ports
+    }
+
+    pub fn wifi_port(&self) -> String {
+        format!("{}w", self.port())
+    }
+
     /// Creates its namespace and connects it to the bridge: at first, and after [`Self::power_off`].
     pub fn power_on(&self) {
         let (name, number) = (self.name(), self.inner.number);
@@ -118,14 +147,38 @@ impl Host {
                 run_ip("link show eth0").contains("state UP")
             });
         });
+
+        if self.inner.has_wifi {
+            self.connect_wifi();
+        }
+    }
+
+    fn connect_wifi(&self) {
+        let port = self.wifi_port();
+        run_ip(&format!(
+            "link add {port} type veth peer name wlan0 netns {} address {}
+             link set {port} master br0 up",
+            self.name(),
+            mac_text(self.wifi_mac())
+        ));
+
+        let number = self.inner.number + 170;
+        self.enter(|| {
+            run_ip(&format!(
+                "addr add 10.99.0.{number}/24 dev wlan0 metric 600
+                 addr add fd00:99::{number:x}/64 dev wlan0 metric 600 nodad
+                 link set wlan0 up"
+            ))
+        });
     }
 
     /// Ends its processes, which can't tell anybody, and forgets all that its kernel knew.
     pub fn power_off(&self) {
-        let (name, port) = (self.name(), self.port());
+        let name = self.name();
+        let ports = self.ports().join(" ");
         sh(&format!(
             "kill -STOP $(ip netns pids {name}) 2>/dev/null || true
-             ip link del {port}
+             for port in {ports}; do ip link del $port; done
              kill -KILL $(ip netns pids {name}) 2>/dev/null || true
              ip netns del {name}"
         ));
@@ -241,12 +294,16 @@ impl Host {
 
     /// Cuts the host off while its carrier stays up: the port is removed from the bridge.
     pub fn detach(&self) {
-        sh(&format!("ip link set p{} nomaster", self.inner.number));
+        for port in self.ports() {
+            sh(&format!("ip link set {port} nomaster"));
+        }
     }
 
     /// Undoes [`Self::detach`].
     pub fn attach(&self) {
-        sh(&format!("ip link set p{} master br0", self.inner.number));
+        for port in self.ports() {
+            sh(&format!("ip link set {port} master br0"));
+        }
     }
 
     /// Drops every frame that comes from `other`. Frames in the other direction and those of other

@@ -24,7 +24,7 @@ pub const RAFT_PORT: u16 = 10000;
 /// The secret that nodes have by default. Each test in namespaces gets this file.
 pub const SECRET_FILE: &str = "/run/lab-secret";
 
-/// The lease in tests, which is the default one.
+/// The lease in most tests. It is shorter than the default one, so that they wait less.
 pub const STEADY: &str = "2s";
 /// For long tests that allow no move but their own. An overloaded machine stalls for a second now
 /// and then, and with [`STEADY`] a holder then has to give up its address.
@@ -47,7 +47,7 @@ pub struct NodeConfig {
     /// nodes share the same file.
     pub own_file: bool,
     pub witness: bool,
-    /// Value of `lease`.
+    /// Value of `lease`. If it is empty, the file doesn't have that key.
     pub lease: String,
     /// Value of `secretFile`. With `None`, the node has no secret.
     pub secret_file: Option<PathBuf>,
@@ -124,7 +124,9 @@ impl NodeConfig {
         if !self.interface.is_empty() {
             let _ = writeln!(text, "interface: {}", self.interface);
         }
-        let _ = writeln!(text, "lease: {}", self.lease);
+        if !self.lease.is_empty() {
+            let _ = writeln!(text, "lease: {}", self.lease);
+        }
         if let Some(file) = &self.secret_file {
             let _ = writeln!(text, "secretFile: {}", file.display());
         }

@@ -203,7 +203,9 @@ pub enum TestStep {
         lock: IpAddr,
     },
     Write(Router),
+    /// Reads at the rate of a split, for some seconds.
     Read(Router),
+    ReadOnce(Router),
     Count,
 }
 

@@ -190,6 +190,14 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) -> Opti
         |it: &MemberAddress| it.is_at(from) && it.id.fingerprint().to_be_bytes() == *sender;
     let peer = network.find_peer_by(is_sender)?;
     let message = peer.connection()?.open_datagram(sealed)?;
+
+    // The sessions have expired. New ones need TCP, whose backoff would last as long again as the outage.
+    let was_cut_off = peer.last_contact().is_some_and(|at| now() - at > network.outage_time());
+    if was_cut_off {
+        peer.disconnect(network, "it was silent for a lease");
+        return None;
+    }
+
     peer.record_contact();
     network.handler.on_event(&peer.member.id, PeerEvent::Message(message, Route::Datagram));
     Some(())

@@ -229,6 +229,11 @@ impl PeerNetwork {
         (self.settings.borrow().lease * 2).max(MIN_REQUEST_TIMEOUT)
     }
 
+    /// A peer from which nothing has arrived for this time was cut off or paused.
+    pub(super) fn outage_time(&self) -> Duration {
+        self.ping_interval() * 2
+    }
+
     /// A peer from which nothing has arrived for this time gets a ping.
     pub(super) fn ping_interval(&self) -> Duration {
         (self.settings.borrow().lease / 2).max(MIN_PING_INTERVAL)

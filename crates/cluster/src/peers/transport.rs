@@ -82,7 +82,7 @@ fn listen_tcp(address: SocketAddr) -> io::Result<AsyncFd<TcpListener>> {
 
 fn listen_udp(address: SocketAddr) -> io::Result<AsyncFd<UdpSocket>> {
     let socket = tcp::bind_socket(Type::DGRAM, address, true)?;
-    AsyncFd::new(UdpSocket::from(socket))
+    AsyncFd::for_reading(UdpSocket::from(socket))
 }
 
 impl PeerTransport for PeerSockets {

@@ -1,6 +1,5 @@
 //! Checks whether other machines can reach the VIPs, and whether this machine might
-//! answer for them without holding them: on another interface, or by proxy ARP. The keeper can't
-//! prevent the latter.
+//! answer for them by proxy ARP without holding them.
 
 use crate::{Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::ip_network::is_ipv6_link_local;
@@ -78,18 +77,15 @@ pub(super) fn check_networks(
 
 /// Returns a warning if `interface` would answer ARP for `vip` although it shouldn't.
 fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<String> {
-    let (name, vip_interface) = (&interface.name, &vip.interface);
-    match (name == vip_interface, interface.is_in_network_of(vip.address)) {
-        (false, true) if interface.arp_ignore == 0 => Some(format!(
-            "{name} is in the same network as {vip_interface}, and answers ARP requests for its addresses. kube-vip can't stop that in an emergency. \
-             To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.arp_ignore=1`"
-        )),
-        (true, false) if interface.proxy_arp => Some(format!(
-            "{name} has proxy_arp turned on and isn't in the network of the VIP, so it may answer while another node has the address. \
-             To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.proxy_arp=0`"
-        )),
-        _ => None,
+    let name = &interface.name;
+    if *name != vip.interface || !interface.proxy_arp || interface.is_in_network_of(vip.address) {
+        return None;
     }
+
+    Some(format!(
+        "{name} has proxy_arp turned on and isn't in the network of the VIP, so it may answer while another node has the address. \
+         To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.proxy_arp=0`"
+    ))
 }
 
 #[cfg(test)]
@@ -124,26 +120,6 @@ mod tests {
             &mut diagnostics,
         );
         diagnostics.warnings.into_iter().map(|w| w.text).collect()
-    }
-
-    #[test]
-    fn warns_if_a_second_interface_answers_arp() {
-        let (eth0, eth1) = (interface("eth0", [10, 0, 0, 1]), interface("eth1", [10, 0, 0, 9]));
-        let warned = warnings_for("10.0.0.100", &[eth0.clone(), eth1.clone()]);
-        assert!(
-            warned.len() == 1 && warned[0].contains("net.ipv4.conf.eth1.arp_ignore=1"),
-            "{warned:?}"
-        );
-        for fine in
-            [HostInterface { arp_ignore: 1, ..eth1.clone() }, interface("eth1", [10, 0, 1, 9])]
-        {
-            assert_eq!(warnings_for("10.0.0.100", &[eth0.clone(), fine]), [""; 0]);
-        }
-        assert_eq!(
-            warnings_for("fd00::100", &[eth0, eth1]),
-            [""; 0],
-            "these settings only affect IPv4"
-        );
     }
 
     #[test]

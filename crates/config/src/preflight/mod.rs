@@ -13,6 +13,7 @@ pub use dns_server::dns_server_redirects;
 
 use crate::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, ResolvedConfig, SECRET_MARKER,
+    VipConfig,
 };
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_sys::capabilities::{self, CapabilitySet};
@@ -35,7 +36,7 @@ pub fn check_machine(
 ) -> Result<ResolvedConfig, ConfigError> {
     let mut diagnostics = Diagnostics::new(resolved.places.clone());
     let facts = gather_facts(&resolved, running, &mut diagnostics);
-    let named = with_kernel_names(&resolved);
+    let named = with_expected_interfaces(&resolved);
     requirements::check_requirements(&named, &facts, running, &mut diagnostics);
     resolved.warnings.extend(diagnostics.finish(&resolved.config.file)?);
     resolved.config.secrets = facts.secrets.all;
@@ -46,22 +47,33 @@ pub fn check_machine(
 pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
     let mut diagnostics = Diagnostics::new(resolved.places.clone());
     lan::warn_unreachable_vips(
-        &with_kernel_names(resolved),
+        &with_expected_interfaces(resolved),
         &host::list_interfaces().unwrap_or_default(),
         &mut diagnostics,
     );
     diagnostics.finish(&resolved.config.file).unwrap_or_default()
 }
 
-/// Replaces alternative names of interfaces with those that the kernel lists.
-fn with_kernel_names(resolved: &ResolvedConfig) -> ResolvedConfig {
-    let mut resolved = resolved.clone();
-    for vip in &mut resolved.config.vips {
-        if let Some(name) = host::find_interface_name(&vip.interface) {
-            vip.interface = name;
-        }
+/// Returns the kernel's name of the interface that a VIP would get now. Empty if the configuration names
+/// none, and none is in its network.
+///
+/// This is for checks and commands. In a running node, the keeper chooses.
+pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
+    if !vip.interface.is_empty() {
+        return host::find_interface_name(&vip.interface).unwrap_or_else(|| vip.interface.clone());
     }
-    resolved
+
+    let interfaces = host::list_interfaces().unwrap_or_default();
+    let chosen = host::choose_interface(&interfaces, vip.address, Some(config.local.address.ip()));
+    chosen.map(|interface| interface.name.clone()).unwrap_or_default()
+}
+
+fn with_expected_interfaces(resolved: &ResolvedConfig) -> ResolvedConfig {
+    let mut named = resolved.clone();
+    for vip in &mut named.config.vips {
+        vip.interface = expected_interface(&resolved.config, vip);
+    }
+    named
 }
 
 /// The permissions with which this program was started. The daemon gives most of them up, but the next

@@ -213,13 +213,7 @@ loadBalancers:
     fn suitable_machine() -> MachineFacts {
         let interface = |name: &str, own: [u8; 4]| {
             let networks = vec![IpNet::new_assert(own.into(), 24)];
-            HostInterface {
-                name: name.into(),
-                up: true,
-                networks,
-                arp_ignore: 1,
-                ..HostInterface::default()
-            }
+            HostInterface { name: name.into(), up: true, networks, ..HostInterface::default() }
         };
         let interfaces =
             Some(vec![interface("eth0", [10, 0, 0, 1]), interface("lo", [127, 0, 0, 1])]);

@@ -24,7 +24,8 @@ pub(crate) struct FileKeys {
     /// The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them.
     #[serde(deserialize_with = "read::non_empty")]
     pub vip: Vec<AddressKeys>,
-    /// The network interface that gets the VIP. Without it, the one in the same network.
+    /// The network interface that gets the VIP. Without it, the one in the same network. If there are
+    /// several, the one with the node address.
     #[serde(deserialize_with = "read::interface")]
     pub interface: Option<String>,
     /// Nodes that should have the VIP, the best one first, e.g. [pi1, pi2]. It moves to the
@@ -52,8 +53,8 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::drain_timeout")]
     pub drain_timeout: Option<Duration>,
     /// If the node with the VIP fails, another one takes over after this time. Pauses and lost
-    /// packets of up to half of it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least
-    /// 5s. Default: `2s`.
+    /// packets of up to two thirds of it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least
+    /// 5s. Default: `3s`.
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
     /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
@@ -316,7 +317,7 @@ pub(crate) struct BackendKeys {
     /// The backend's share of the connections, up to 256. 0: no new ones. Default: `1`.
     #[serde(default = "one", deserialize_with = "read::backend_weight")]
     pub weight: u16,
-    /// true: gets connections only while no other backend can take any. Default: `false`.
+    /// true: gets connections only while no other backend works. Default: `false`.
     #[serde(default, deserialize_with = "read::switch")]
     pub backup: bool,
     /// For each address of the backend. When all backends are full, new clients wait.

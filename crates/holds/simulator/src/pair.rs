@@ -78,7 +78,9 @@ pub fn run_pair(seed: u64) -> World {
         if random.percent(10) {
             world.heal_network();
         } else if random.percent(20) {
-            world.router.cables[random.index(2)].repair();
+            let node = random.index(2);
+            world.router.cables[node].repair();
+            world.report_link(node);
         }
         world.advance(random.below(pace));
     }
@@ -125,7 +127,7 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
 /// A stray write is only survived if the two nodes reach the router for the next two reads. A holder
 /// that falls silent just after its own write can't be heard: see `docs/two-nodes.md`.
 fn write_stray(world: &mut World, node: usize) {
-    const TWO_READS: Time = 250 * MS;
+    const TWO_READS: Time = 300 * MS;
     let is_frozen = world.machines[1 - node].frozen_until > world.now;
     if is_frozen || !world.router.cables.iter().all(|cable| cable.is_sound(world.now)) {
         return;

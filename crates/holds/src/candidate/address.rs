@@ -45,9 +45,23 @@ pub(super) struct Address {
     ready_since: Option<Instant>,
     /// The last hold ended for lack of a quorum, and the probation isn't over yet.
     was_cut_off: bool,
+    /// Set for a moment after the deadline has ended a hold.
+    pub lapse: Option<Lapse>,
     spent_handover: u64,
     /// When the handover that has brought the VIP here is spent.
     handover_end: Option<Instant>,
+}
+
+/// The time between a holder's deadline and the end of its sessions.
+///
+/// The holder stops a fifth of a lease before its voters give up on it. It has removed the VIP, but it
+/// keeps its bid and its grants. So one acknowledged heartbeat lets it *resume*, by the usual rule for
+/// acquiring.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(super) struct Lapse {
+    /// The deadline that has passed.
+    pub since: Instant,
+    pub until: Instant,
 }
 
 /// The grant of one voter.
@@ -137,9 +151,31 @@ impl Address {
     }
 
     pub(crate) fn finish_release(&mut self) {
-        if self.state != AddressState::Idle {
-            self.state = AddressState::Idle;
-            self.grants.values_mut().for_each(|grant| grant.recall = Some(Recall::Unused));
+        if self.state == AddressState::Idle {
+            return;
+        }
+
+        self.state = AddressState::Idle;
+        if self.lapse.is_none() {
+            self.give_up_grants();
+        }
+    }
+
+    /// Ends the lapse if its time is over, or if this node couldn't resume anyway.
+    pub(crate) fn update_lapse(&mut self, now: Instant) {
+        let Some(lapse) = self.lapse else { return };
+        if now < lapse.until && self.fitness() >= Fitness::Poor {
+            return;
+        }
+
+        self.lapse = None;
+        self.give_up_grants();
+    }
+
+    /// No new hold will rest on today's grants. They are returned once the VIP is gone.
+    pub(crate) fn give_up_grants(&mut self) {
+        for grant in self.grants.values_mut() {
+            grant.recall = Some(Recall::Unused);
         }
     }
 
@@ -148,16 +184,26 @@ impl Address {
         self.ready_since = None;
     }
 
-    /// Returns the newest departure that a voter knows.
+    /// Returns the newest departure that a voter knows, or that of this node (`me`) if it resumes.
     ///
     /// Only fresh grants count. Others may have waited for long while this process was frozen.
-    pub(crate) fn previous(&self, view: &QuorumView, now: Instant) -> Option<Departure> {
+    pub(crate) fn previous(
+        &self,
+        me: &NodeId,
+        view: &QuorumView,
+        now: Instant,
+    ) -> Option<Departure> {
         let known = view.fresh.iter().filter_map(|voter| {
             let Granted { previous, arrived_at, .. } = self.grants.get(voter)?;
             let departure = previous.clone()?;
             Some(Departure { ago: departure.ago.saturating_add(now - *arrived_at), ..departure })
         });
-        known.min_by_key(|departure| departure.ago)
+        let own = self.lapse.map(|lapse| Departure {
+            node: me.clone(),
+            reason: Reason::NoQuorum,
+            ago: now - lapse.since,
+        });
+        known.chain(own).min_by_key(|departure| departure.ago)
     }
 
     pub(crate) fn update_readiness(&mut self, view: &QuorumView, now: Instant) {
@@ -174,7 +220,8 @@ impl Address {
 
     /// Returns when the bid changes by itself.
     pub(crate) fn next_change(&self, now: Instant) -> Option<Instant> {
-        [self.probation_end(), self.handover_end].into_iter().flatten().filter(|at| *at > now).min()
+        let times = [self.probation_end(), self.handover_end, self.lapse.map(|lapse| lapse.until)];
+        times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
     /// Starts the probation again if the fitness has changed.
@@ -205,6 +252,7 @@ impl Address {
             AddressState::Added => Stance::Holding,
             AddressState::Releasing(reason) => Stance::Leaving(reason),
             AddressState::Idle if fitness < Fitness::Poor => return None,
+            AddressState::Idle if self.lapse.is_some() => Stance::Leaving(Reason::NoQuorum),
             AddressState::Idle if self.has_passed_probation(now) => Stance::Standby,
             AddressState::Idle if self.was_cut_off => Stance::Returning,
             AddressState::Idle => Stance::Probation,

@@ -20,6 +20,9 @@
 //!
 //! If both nodes run but can't reach each other, the one with the lower [`Rank`] stops writing. Safety
 //! doesn't depend on that.
+//!
+//! Routers limit pings. So a node only repeats a read while it doesn't hear its partner, and both together
+//! send no more than two reads in a [`Router::read_interval`].
 
 use crate::{Instant, Router, time_to_outlast, usable_part};
 use serde::{Deserialize, Serialize};
@@ -57,8 +60,12 @@ impl Echo {
 pub struct Rank {
     /// Greater the more addresses it can serve, and the better.
     pub(super) fitness: u32,
-    /// `u64::MAX` if it holds any, so two such nodes both keep theirs. Otherwise it stands for its name.
+    /// [`Self::HOLDER`] if it holds any, so two such nodes both keep theirs. Otherwise it stands for its name.
     pub(super) tenure: u64,
+}
+
+impl Rank {
+    pub(super) const HOLDER: u64 = u64::MAX;
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -68,6 +75,8 @@ pub(super) struct Lock {
     pub keep_until: Instant,
     /// When the newest read was sent that has ended a whole lease with the lock.
     pub won_at: Option<Instant>,
+    /// When this node's own voter has granted it a VIP. Only a later read can take that.
+    pub own_vote_since: Instant,
     /// Until then the partner may keep its VIPs, by its own word.
     partner_keeps_until: Instant,
     asker: u64,
@@ -96,10 +105,10 @@ struct Attempt {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum ReadState {
-    Sent,
-    /// One lost frame must not restart the wait.
+    /// It will be repeated, because one lost frame must not restart the wait.
+    FirstTry,
     #[default]
-    Repeated,
+    LastTry,
     Answered,
 }
 
@@ -109,6 +118,7 @@ impl Lock {
             router,
             keep_until: Instant::default(),
             won_at: None,
+            own_vote_since: now,
             partner_keeps_until: Instant::default(),
             asker,
             created_at: now,
@@ -127,37 +137,75 @@ impl Lock {
         self.attempt = Attempt::default();
     }
 
+    /// Lets a node write again that has taken itself for deaf, but only had no link.
+    pub(crate) fn end_pause(&mut self) {
+        self.attempt.no_writes_until = Instant::default();
+        self.attempt.unanswered_since = None;
+    }
+
+    /// The lock only counts while it outlasts the next heartbeat. With this interval, that is still so
+    /// after one missed read.
+    pub(crate) fn longest_heartbeat_interval(&self) -> Duration {
+        self.router.lease * 3 / 10
+    }
+
     /// Returns when [`Self::act`] is due, while the partner's vote is missing.
     pub(crate) fn next_deadline(&self) -> Instant {
-        let Attempt { read, named_since, .. } = self.attempt;
-        let pause = self.router.read_interval() / if read == ReadState::Sent { 2 } else { 1 };
-        let wait_end = named_since.map(|at| at + self.router.lease).filter(|at| *at > self.read_at);
-        (self.read_at + pause).min(wait_end.unwrap_or(Instant::NEVER))
+        let next_read = match self.attempt.read {
+            ReadState::FirstTry => return self.read_at + self.router.read_interval() / 2,
+            ReadState::LastTry => return self.read_at + self.router.read_interval(),
+            ReadState::Answered => self.read_at + self.router.read_interval(),
+        };
+
+        // The read that can win is sent as early as possible.
+        let Some(named_since) = self.attempt.named_since else { return next_read };
+        let wait_end = self.own_vote_since.max(named_since + self.router.lease);
+        if wait_end > self.read_at { next_read.min(wait_end) } else { next_read }
     }
 
     /// Returns the frames to send now, in order.
     pub(crate) fn act(&mut self, rank: Rank, now: Instant) -> Vec<RouterFrame> {
-        let is_late = now >= self.read_at + self.router.read_interval();
         let read = RouterFrame::Read(Echo {
             asker: self.asker,
             sent_at: now,
             keep_until: self.keep_until,
             rank: Some(rank),
         });
-        if self.attempt.read == ReadState::Sent && !is_late {
-            self.attempt.read = ReadState::Repeated;
+
+        let is_late = now >= self.read_at + self.router.read_interval();
+        if self.attempt.read == ReadState::FirstTry && !is_late {
+            self.attempt.read = ReadState::LastTry;
             return vec![read];
         }
-        let writes = is_late && self.attempt.read != ReadState::Answered && self.write(rank, now);
-        (self.attempt.read, self.read_at) = (ReadState::Sent, now);
-        if writes { vec![RouterFrame::Write, read] } else { vec![read] }
+
+        let has_lost_entry = self.attempt.read != ReadState::Answered;
+        let partner_rank = self.partner_rank(now);
+        let may_repeat = now < self.keep_until && partner_rank.is_none();
+        self.attempt.read = if may_repeat { ReadState::FirstTry } else { ReadState::LastTry };
+        self.read_at = now;
+        if !has_lost_entry {
+            return vec![read];
+        }
+
+        let is_outranked = partner_rank.is_some_and(|theirs| theirs > rank);
+        if is_outranked {
+            // Rule "Listen" needs the reads of a holder. Those of a standby would tell nothing.
+            return if rank.tenure == Rank::HOLDER { vec![read] } else { Vec::new() };
+        }
+        if self.try_write(now) { vec![RouterFrame::Write, read] } else { vec![read] }
     }
 
-    /// Returns false if this node gives way.
-    fn write(&mut self, rank: Rank, now: Instant) -> bool {
-        let (attempt, lease) = (&mut self.attempt, self.router.lease);
-        let is_outranked = attempt.rival.is_some_and(|(rival, until)| rival > rank && now < until);
-        if is_outranked || now < attempt.no_writes_until {
+    /// Returns `None` unless this node has recently heard its partner read.
+    fn partner_rank(&self, now: Instant) -> Option<Rank> {
+        let (rank, counts_until) = self.attempt.rival?;
+        (now < counts_until).then_some(rank)
+    }
+
+    /// Returns false if this node pauses, because its writes have had no effect.
+    fn try_write(&mut self, now: Instant) -> bool {
+        let lease = self.router.lease;
+        let attempt = &mut self.attempt;
+        if now < attempt.no_writes_until {
             return false;
         }
         if now >= *attempt.unanswered_since.get_or_insert(now) + lease {

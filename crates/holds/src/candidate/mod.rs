@@ -9,9 +9,10 @@ mod ties;
 
 use crate::{
     Ack, CandidateMessage, Deadline, Epoch, Grant, Heartbeat, HoldEvent, HoldInput, Instant,
-    Members, NodeId, Offer, Reason, Recall, Router, RunId, Timing, VoterMessage,
+    Members, NodeId, Offer, Reason, Recall, Router, RunId, Timing, VoterMessage, time_to_outlast,
+    usable_part,
 };
-use address::{Address, AddressState, Granted, Quorum};
+use address::{Address, AddressState, Granted, Lapse, Quorum};
 use fence::Fence;
 use link::{Link, LinkState};
 use lock::Lock;
@@ -50,6 +51,8 @@ pub enum CandidateInput {
     Echo(Echo),
     /// This node is about to write the lock, for a test of the router.
     TestWrite,
+    /// An interface of this machine has got its link back.
+    LinkUp,
     Timeout,
 }
 
@@ -107,6 +110,8 @@ pub struct Candidate {
     /// The VIPs that this node doesn't hold, and that only its own voter grants.
     wanted: BTreeSet<IpAddr>,
     fence: Fence,
+    /// When the newest [`Lapse`] ends.
+    may_resume_until: Instant,
     view: QuorumView,
     last_heartbeat: Instant,
     pace: Pace,
@@ -169,6 +174,7 @@ impl Candidate {
             lease_until: Instant::default(),
             wanted: BTreeSet::new(),
             fence: Fence::default(),
+            may_resume_until: Instant::default(),
             view: QuorumView::default(),
             last_heartbeat: Instant::default(),
             pace: Pace::Regular,
@@ -209,7 +215,10 @@ impl Candidate {
 
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Instant {
-        if self.sweep.is_running() {
+        // The view still has the deadline of a VIP that has just gone, and this node may resume at once.
+        let is_view_outdated =
+            self.fence.deadline().is_none() && self.view.urgency != Urgency::Calm;
+        if self.sweep.is_running() || is_view_outdated {
             return Instant::default();
         }
         let interval = self.heartbeat_interval();
@@ -285,6 +294,12 @@ impl Candidate {
                 self.changed.extend(&self.wanted);
             }
             CandidateInput::TestWrite => self.lock.iter_mut().for_each(Lock::reset),
+            CandidateInput::LinkUp => {
+                self.pace = Pace::AtOnce;
+                if let Some(lock) = &mut self.lock {
+                    lock.end_pause();
+                }
+            }
             CandidateInput::Timeout => {
                 while self.timers.first().is_some_and(|(at, _)| *at <= now) {
                     self.changed.extend(self.timers.pop_first().map(|(_, address)| address));
@@ -353,13 +368,31 @@ impl Candidate {
     fn record_removal(&mut self, id: IpAddr, now: Instant) {
         if let Some(mut address) = self.addresses.remove(&id) {
             if address.is_held() {
-                address.start_release(Reason::NoQuorum);
+                self.start_release(&mut address, Reason::NoQuorum, now);
                 self.send_bid(id, &mut address, now);
                 self.changed.extend(self.groups.get(&id).into_iter().flatten());
             }
             address.finish_release();
             *self.address_mut(id) = address;
         }
+    }
+
+    fn start_release(&mut self, address: &mut Address, reason: Reason, now: Instant) {
+        if address.state == AddressState::Added
+            && let Some(lapse) = self.current_lapse(now)
+        {
+            address.lapse = Some(lapse);
+            self.may_resume_until = lapse.until;
+        }
+        address.start_release(reason);
+    }
+
+    /// Returns `None` unless the deadline has passed, and this node's sessions may still be valid.
+    fn current_lapse(&self, now: Instant) -> Option<Lapse> {
+        let since = self.fence.deadline()?.until;
+        let unused_part = self.timing.lease - usable_part(self.timing.lease);
+        let until = since + time_to_outlast(unused_part);
+        (since..until).contains(&now).then_some(Lapse { since, until })
     }
 
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
@@ -395,6 +428,13 @@ impl Candidate {
     /// deadline can be trusted, and another node may have the VIPs.
     fn on_clock_stopped(&mut self, now: Instant) {
         self.links.values_mut().for_each(|link| link.valid_until = now);
+
+        // An acknowledgement from before the pause may still arrive. This node must not resume with it.
+        for address in self.addresses.values_mut() {
+            address.give_up_grants();
+        }
+        self.changed.extend(self.addresses.keys());
+
         if let Some(deadline) = self.fence.deadline() {
             let deadline = self.fence.tighten_to(Deadline { until: now, ..deadline });
             self.emit_deadline(deadline);
@@ -436,7 +476,9 @@ impl Candidate {
         let Timing { heartbeat, removal_time, .. } = self.timing;
         let links = self.members.voter_sets.iter().flatten().filter_map(|it| self.links.get(it));
         let needed = links.filter_map(|link| link.needed_interval(removal_time));
-        needed.chain(self.lock().map(|it| it.router.read_interval())).fold(heartbeat, Duration::min)
+        needed
+            .chain(self.lock().map(Lock::longest_heartbeat_interval))
+            .fold(heartbeat, Duration::min)
     }
 
     fn next_heartbeat(&self) -> Instant {
@@ -483,6 +525,8 @@ impl Candidate {
     /// Acquires or releases a VIP, and sends what the voters need to know about it.
     fn review_address(&mut self, id: IpAddr, now: Instant) {
         let Some(mut address) = self.addresses.remove(&id) else { return };
+        address.update_lapse(now);
+
         let was_held = address.is_held();
         let cohort: Vec<NodeId> = address.grants.keys().cloned().collect();
         let tie_broken_by = self.view.has_tie.then_some(&self.node);
@@ -491,13 +535,14 @@ impl Candidate {
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
         let is_left_behind = self.superseded_by.is_some();
         if let Some(release) = address.find_release(keeping, &self.view) {
-            address.start_release(release.reason);
+            self.start_release(&mut address, release.reason, now);
             self.emit(HoldEvent::Release(id, release));
         } else if address.should_acquire(acquiring, &self.view) && !is_left_behind {
             address.state = AddressState::Acquired;
             let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
-            self.emit(HoldEvent::Acquire(id, address.previous(&self.view, now)));
+            self.emit(HoldEvent::Acquire(id, address.previous(&self.node, &self.view, now)));
+            address.lapse = None;
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
@@ -507,7 +552,7 @@ impl Candidate {
         self.wanted.remove(&id);
         if address.state == AddressState::Idle {
             self.return_grants(id, &mut address);
-            self.wanted.extend(address.grants.keys().eq([&self.node]).then_some(id));
+            self.want_if_only_own_grant(id, &address);
         }
         self.fence.track_address(id, (address.state != AddressState::Idle).then_some(cohort));
         if let Some(at) = address.timer {
@@ -572,6 +617,7 @@ impl Candidate {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
         // With a tiebreaker, this node's own grant is enough.
         let own_is_enough = self.view.urgency != Urgency::Expired && self.could_take_alone();
+        let is_standby = self.fence.deadline().is_none() && self.may_resume_until <= now;
         let is_asked = |node: &NodeId| self.members.has_vote(node);
         for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
             let Some(session) = link.session() else { continue };
@@ -581,7 +627,7 @@ impl Candidate {
                 lease: self.timing.lease,
                 members_version: self.members.version.clone(),
                 can_acquire: can_acquire || own_is_enough && *voter == self.node,
-                is_standby: self.fence.deadline().is_none(),
+                is_standby,
             };
             let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
             link.sent_at = now;

@@ -4,6 +4,7 @@ use super::address::Address;
 use super::lock::{Lock, Rank};
 use super::{Candidate, CandidateOutput, OwnVote};
 use crate::{Epoch, Fitness, Instant, NodeId, Tiebreaker};
+use std::net::IpAddr;
 
 impl Candidate {
     pub(super) fn record_epoch(&mut self, epoch: Option<Epoch>, now: Instant) {
@@ -67,6 +68,22 @@ impl Candidate {
             && self.lock().is_none_or(|lock| has_won(lock) == Some(true))
     }
 
+    /// Notes an idle VIP for which this node needs the tiebreaker.
+    pub(super) fn want_if_only_own_grant(&mut self, id: IpAddr, address: &Address) {
+        let Some(own_grant) = address.grants.get(&self.node) else { return };
+        if address.grants.len() > 1 {
+            return;
+        }
+
+        // Only the first VIP hastens a read, so that a thousand don't flood the router.
+        if self.wanted.is_empty()
+            && let Some(lock) = &mut self.lock
+        {
+            lock.own_vote_since = lock.own_vote_since.max(own_grant.arrived_at);
+        }
+        self.wanted.insert(id);
+    }
+
     /// Returns when the partner's vote is half a heartbeat late. A partner that has restarted
     /// acknowledges heartbeats before it grants anything.
     fn alone_at(&self) -> Instant {
@@ -107,7 +124,7 @@ impl Candidate {
             _ => 0,
         };
         let holds_any = self.addresses.values().any(Address::is_held);
-        let tenure = if holds_any { u64::MAX } else { self.node.fingerprint() };
+        let tenure = if holds_any { Rank::HOLDER } else { self.node.fingerprint() };
         Rank { fitness: self.addresses.values().map(weight).sum(), tenure }
     }
 }

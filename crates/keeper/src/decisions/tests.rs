@@ -25,7 +25,7 @@ fn an_address_is_removed_exactly_at_the_deadline() {
 
 #[test]
 fn the_lifetime_is_rarely_renewed() {
-    for (errno, count) in [(0, 9..=10), (libc::EOPNOTSUPP, 59..=60)] {
+    for (errno, count) in [(0, 17..=18), (libc::EOPNOTSUPP, 59..=60)] {
         let mut w = World::with_fence_errno(CONFIG, errno);
         for n in 0..600 {
             w.order(A, n * 100 + 150);
@@ -361,7 +361,7 @@ fn a_failed_removal_is_repeated_until_the_address_is_gone() {
 fn the_lifetime_is_renewed_while_dumps_fail() {
     let mut w = World::new(false);
     w.order(A, 150);
-    let (keeper, now) = (&mut w.keeper, w.now + ADDRESS_LIFETIME - RENEWAL_MARGIN);
+    let (keeper, now) = (&mut w.keeper, w.now + ADDRESS_LIFETIME / 2);
     keeper.handle_input(KeeperInput::AddressEvent, now);
     assert_eq!(keeper.next_action(now), KeeperAction::DumpAddresses);
     keeper.handle_input(KeeperInput::KernelAnswer(libc::EAGAIN), now);

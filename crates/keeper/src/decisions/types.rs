@@ -3,7 +3,7 @@
 use super::deadlines::{PerSource, SourceLimits};
 use crate::frames::{FrameKind, MacAddress};
 use crate::kernel::route::AddressChange;
-use crate::messages::{FromKeeper, KeeperOrder};
+use crate::messages::{FromKeeper, InterfaceName, KeeperOrder};
 use kube_vip_sys::clock::Instant;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -11,21 +11,24 @@ use std::time::Duration;
 /// How long an address that was given up stays at most, so that its connections can be closed.
 pub(crate) const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
 
-/// Lifetime that the kernel gives an address while its fence works.
+/// Lifetime that the kernel gives an address while its fence works, unless the lease is long.
 ///
 /// Every renewal is an event that wakes other programs, so it should be rare. The lifetime only
 /// matters if the keeper is dead or frozen and another program deletes its fence at the same time.
 pub(crate) const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
 /// Lifetime that the kernel gives an address without a fence.
 pub(crate) const UNFENCED_ADDRESS_LIFETIME: Duration = Duration::from_secs(2);
-/// The keeper renews an address this long before its lifetime ends, in case the machine is
-/// overloaded.
-pub(crate) const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
+/// No lease leads to a longer lifetime.
+pub(crate) const LONGEST_ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How much later than possible the kernel may remove a VIP (measured on Linux 6.18).
 const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);
-/// How long the kernel may keep an address after its last renewal if no process removes it.
+/// How long the kernel may keep an address after its last renewal if no process removes it. With a
+/// lease of more than 4 s, that may take up to [`ADDRESS_CERTAINLY_GONE`].
 pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
+/// The same for any lease.
+pub const ADDRESS_CERTAINLY_GONE: Duration =
+    LONGEST_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 /// The same for a hold without a fence. The voters wait at least as long.
 pub const MAX_UNFENCED_ADDRESS_LIFETIME: Duration =
     UNFENCED_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
@@ -89,6 +92,12 @@ pub enum KeeperInput {
         present: bool,
         /// The interface is up and has a carrier.
         up: bool,
+    },
+    /// The configuration names no interface, and the keeper uses this one.
+    InterfaceChosen(InterfaceName),
+    /// See [`KeeperReport::OwnAddress`](crate::KeeperReport::OwnAddress).
+    OwnAddress {
+        missing: bool,
     },
     /// The interface has another MAC address now.
     NewMac,

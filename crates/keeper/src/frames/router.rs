@@ -105,6 +105,24 @@ pub fn build_for_router(
     Some(frame)
 }
 
+/// Builds the frame that follows a write. It tells the router that the entry is in use, which Linux would
+/// otherwise drop every 8 s, also in the middle of a node's wait.
+///
+/// It has no MAC address, so it can't change whom the entry names (RFC 4861 §7.2.5). ARP has no such
+/// message, and this returns `None` for IPv4.
+pub(crate) fn build_confirmation(mac: MacAddress, entry: RouterEntry) -> Option<EthernetFrame> {
+    let (IpAddr::V6(lock), IpAddr::V6(_)) = (entry.lock, entry.router) else { return None };
+
+    let head = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, SOLICITED_FLAG, 0, 0, 0];
+    let body = [&head[..], &lock.octets()].concat();
+    let packet =
+        build_packet([entry.lock, entry.router], NEIGHBOR_HOP_LIMIT, ICMPV6_PROTOCOL, body);
+
+    let mut frame = EthernetFrame::new();
+    frame.put(&entry.mac).put(&mac).put(&IPV6_ETHERTYPE).put(&packet);
+    Some(frame)
+}
+
 /// Returns the reply in a frame, if it matches one of these [patterns](reply_pattern).
 pub(crate) fn parse_router_reply(frame: &[u8], patterns: &[FramePattern]) -> Option<RouterReply> {
     if !patterns.iter().any(|pattern| pattern.matches(frame)) {

@@ -5,6 +5,7 @@ use crate::decisions::{AddressKeeper, AddressPresence, KeeperInput};
 use crate::frames::MacAddress;
 use crate::host::{Host, Situation};
 use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
+use crate::messages::InterfaceName;
 use crate::ownership::OwnershipRule;
 use crate::rules::ServedAddress;
 use crate::rules::resets::EndingConnections;
@@ -16,6 +17,10 @@ use std::net::IpAddr;
 #[derive(Debug)]
 pub(super) struct AddressRow {
     pub place: InterfaceAddress,
+    /// The configuration names the interface. Otherwise `place` has the keeper's choice.
+    pub is_interface_named: bool,
+    /// An interface that has never had one may be meant so: the replies leave by another.
+    pub has_had_own_address: bool,
     pub decisions: AddressKeeper,
     pub ownership: OwnershipRule,
     /// That of its interface, if it has one.
@@ -44,6 +49,53 @@ impl AddressRow {
         if std::mem::replace(&mut self.mac, mac) != mac {
             self.tell(KeeperInput::NewMac);
         }
+        if let Some(link) = link
+            && !self.is_interface_named
+        {
+            self.tell(KeeperInput::InterfaceChosen(InterfaceName::new(&link.name)));
+        }
+    }
+
+    /// False for IPv6, and on an interface like `lo`.
+    pub(crate) fn uses_arp(&self) -> bool {
+        self.place.address.is_ipv4() && self.mac.is_some()
+    }
+
+    /// Returns true if the VIP should leave its interface for the best one.
+    pub(crate) fn should_move_to(&self, best: &Link) -> bool {
+        let is_step_down = self.mac.is_some() && best.mac.is_none();
+        let is_being_removed = self.situation.ours.is_some() && !self.decisions.is_holding();
+        best.name != self.place.interface && !is_step_down && !is_being_removed
+    }
+
+    /// Changes the interface. A hold continues, and so do its connections.
+    pub(crate) fn move_to(&mut self, link: &Link, route: &mut Route) {
+        let must_carry =
+            self.decisions.is_holding() && link.index != self.ownership.interface_index;
+        if must_carry {
+            let _ = self.change(route, AddressChange::Remove); // the old interface may be gone
+        }
+
+        self.place.interface.clone_from(&link.name);
+        self.ownership.interface_index = link.index;
+
+        if must_carry {
+            let _ = self.change(route, AddressChange::Renew); // the next dump shows the result
+        }
+        self.tell(KeeperInput::AddressEvent);
+    }
+
+    /// Applies a new configuration.
+    pub(crate) fn set_place(&mut self, mut place: InterfaceAddress) {
+        self.is_interface_named = !place.interface.is_empty();
+        if !self.is_interface_named {
+            place.interface.clone_from(&self.place.interface);
+        }
+
+        if self.place != place {
+            self.place = place;
+            self.tell(KeeperInput::AddressEvent); // it may need another prefix
+        }
     }
 
     /// Handles a new dump of the addresses in its family.
@@ -54,6 +106,14 @@ impl AddressRow {
         let has_copy = has_copy && self.place.address.is_ipv4();
         let presence = AddressPresence { ours: ours.is_some(), foreign, has_copy };
         self.tell(KeeperInput::AddressesDumped(presence));
+
+        // With a prefix length, the VIP brings its own route. IPv6 can do with a link-local address.
+        self.has_had_own_address |= self.situation.own.is_some();
+        let needs_address =
+            self.has_had_own_address && self.uses_arp() && self.place.prefix_len.is_none();
+        self.tell(KeeperInput::OwnAddress {
+            missing: needs_address && self.situation.own.is_none(),
+        });
     }
 
     /// Our address is removed from the interface that has it, even if that was renamed or replaced.

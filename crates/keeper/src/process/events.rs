@@ -149,8 +149,18 @@ impl Keeper {
     /// Returns true if the change concerns a VIP.
     fn set_link(&mut self, index: u32, link: Option<Link>) -> bool {
         let old = self.host.known.links.remove(&index);
-        let is_news = old != link && old.iter().chain(&link).any(|link| self.has_rows(link));
-        self.host.known.links.extend(link.map(|link| (index, link)));
+        let could_be_chosen = self.host.known.has_network_on(index);
+        let is_used = old.iter().chain(&link).any(|link| self.has_rows(link));
+        let is_news = old != link && (is_used || could_be_chosen);
+        let has_returned =
+            old.is_some_and(|old| !old.up) && link.as_ref().is_some_and(|new| new.up);
+
+        if let Some(link) = link {
+            self.host.known.links.insert(index, link);
+        }
+        if has_returned {
+            self.on_link_returned(index);
+        }
         is_news
     }
 
@@ -158,7 +168,7 @@ impl Keeper {
         self.host.row_interfaces.iter().any(|name| link.is_named(name))
     }
 
-    /// Tells all addresses about their interfaces. Finds those that the configuration doesn't name.
+    /// Tells all addresses about their interfaces. Chooses those that the configuration doesn't name.
     pub(super) fn update_links(&mut self) {
         // If that fails, interfaces are changing, so there will be another event.
         if self.host.needs_links
@@ -167,21 +177,43 @@ impl Keeper {
             self.host.known.links = links.into_iter().map(|link| (link.index, link)).collect();
             self.host.needs_links = false;
         }
-        let mut has_found = false;
-        for row in self.rows.iter_mut().filter(|row| row.place.interface.is_empty()) {
-            if let Some(link) = self.host.known.link_near(row.place.address) {
-                (row.place.interface, has_found) = (link.name.clone(), true);
-            }
-        }
-        if has_found {
-            self.on_rows_changed();
-        }
+        self.choose_interfaces();
+
         let host = &self.host.known;
         let links: Vec<&Link> =
             self.host.row_interfaces.iter().filter_map(|it| host.link_named(it)).collect();
         for row in &mut self.rows {
+            let awaits_choice = !row.is_interface_named && !host.knows_family_of(row.place.address);
+            if awaits_choice {
+                continue;
+            }
             let link = links.iter().find(|link| link.is_named(&row.place.interface));
             row.set_link(link.copied());
+        }
+
+        if let Some(fence) = &mut self.fence {
+            let with_arp = self.rows.iter().filter(|row| row.uses_arp());
+            fence.rules.interfaces =
+                with_arp.map(|row| (row.place.address, row.ownership.interface_index)).collect();
+        }
+    }
+
+    /// A VIP keeps its last interface while none is in its network.
+    fn choose_interfaces(&mut self) {
+        let node_address = self.node_address();
+        let mut has_changed = false;
+        self.check_deadlines();
+
+        for row in self.rows.iter_mut().filter(|row| !row.is_interface_named) {
+            if let Some(link) = self.host.known.choose_link(row.place.address, node_address)
+                && row.should_move_to(link)
+            {
+                row.move_to(link, &mut self.host.route);
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.on_rows_changed();
         }
     }
 

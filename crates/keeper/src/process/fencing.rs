@@ -41,6 +41,7 @@ impl Keeper {
             token,
             sources,
             max_holds,
+            interfaces: Vec::new(),
             open_ports: Vec::new(),
             services_except: None,
         };

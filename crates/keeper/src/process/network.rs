@@ -20,6 +20,8 @@ const FRAME_READ_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_FRAMES_PER_READ: usize = 1024;
 /// If the keeper wakes up this late, it was frozen, and claims may be from an earlier holder.
 const MAX_CLAIM_AGE: Duration = Duration::from_millis(500);
+/// A Kubernetes cluster may have hundreds of nodes, whose links all return at once.
+const MAX_PEERS_ASKED: usize = 16;
 
 pub(super) struct FrameSockets {
     pub sender: FrameSender,
@@ -89,6 +91,19 @@ impl Keeper {
         let Some(address) = self.node_address() else { return };
         if let Some(link) = self.host.known.link_with(address) {
             self.send_frame(link.index, kind, address);
+        }
+    }
+
+    /// Asks for the MAC addresses of the peers, if this interface has the node address. The kernel has
+    /// forgotten them with the link, and only asks once a second. A lease may end before that.
+    pub(super) fn on_link_returned(&self, index: u32) {
+        let Some(peers) = &self.config.peers else { return };
+        if self.host.known.link_with(peers.node_address).is_none_or(|link| link.index != index) {
+            return;
+        }
+
+        for peer in peers.addresses.iter().take(MAX_PEERS_ASKED) {
+            self.send_frame(index, FrameKind::Ask(peer.ip()), peers.node_address);
         }
     }
 

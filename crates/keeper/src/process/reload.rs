@@ -106,13 +106,9 @@ impl Keeper {
         for row in &mut self.rows {
             row.tell(KeeperInput::Configured(configured.contains(&row.place.address)));
         }
-        for place in places.into_iter().filter(|place| !place.interface.is_empty()) {
-            let Some(row) = self.find_row(place.address).map(|row| &mut self.rows[row]) else {
-                continue;
-            };
-            if row.place != place {
-                row.place = place;
-                row.tell(KeeperInput::AddressEvent); // it may need another prefix
+        for place in places {
+            if let Some(row) = self.find_row(place.address) {
+                self.rows[row].set_place(place);
             }
         }
         self.add_rows(&new);
@@ -134,6 +130,8 @@ impl Keeper {
         for place in places {
             self.rows.push(AddressRow {
                 place: place.clone(),
+                is_interface_named: !place.interface.is_empty(),
+                has_had_own_address: false,
                 decisions: self.new_decisions(place),
                 ownership: OwnershipRule { vip: place.address, interface_index: 0, has_record },
                 mac: None,
@@ -142,6 +140,13 @@ impl Keeper {
         }
         self.rows.sort_unstable_by_key(|row| row.place.address);
         self.rows.dedup_by_key(|row| row.place.address);
+
+        if let Some(peers) = &self.config.peers {
+            for row in &mut self.rows {
+                row.decisions.set_longest_stall(peers.max_hold);
+            }
+        }
+
         let first = self.locks.get().first();
         if let Some(address) = first.filter(|_| self.fence.is_none()) {
             self.open_fence(address);

@@ -66,10 +66,16 @@ impl Keeper {
         }
 
         self.router_replies.listen_for(&entry);
-        let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
-        let frame = mac.and_then(|mac| frames::build_for_router(frame, mac, entry));
-        if let Some((sockets, frame)) = self.frames.as_ref().zip(frame) {
-            let _ = sockets.sender.send(index, frame.as_bytes());
+        let Some(sockets) = &self.frames else { return };
+        let Some(mac) = self.host.known.links.get(&index).and_then(|link| link.mac) else { return };
+
+        if let Some(built) = frames::build_for_router(frame, mac, entry) {
+            let _ = sockets.sender.send(index, built.as_bytes());
+        }
+        if frame == RouterFrame::Write
+            && let Some(confirmation) = frames::build_confirmation(mac, entry)
+        {
+            let _ = sockets.sender.send(index, confirmation.as_bytes());
         }
     }
 

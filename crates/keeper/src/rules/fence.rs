@@ -19,6 +19,9 @@
 //! not find. So ARP is blocked whenever this node doesn't hold the VIP, even before the copy
 //! exists. Other packets for a copy always pass, for clients on this machine. IPv6 needs no rule for
 //! that: the kernel only answers for addresses of the interface that was asked.
+//!
+//! Linux answers ARP on all interfaces, so a board with a cable and Wi-Fi would show the VIP with two MAC
+//! addresses. The fence lets only the VIP's own interface speak for it.
 
 use super::protocol_of;
 use super::spread::is_probe;
@@ -40,6 +43,7 @@ const LAST_PRIORITY: i32 = 500;
 const ARP: u8 = libc::NFPROTO_ARP as u8;
 const INET: u8 = libc::NFPROTO_INET as u8;
 const ARP_REQUEST: u16 = 1;
+const ARP_REPLY: u16 = 2;
 
 /// The elements that make up a timer, for ARP, IPv4 and IPv6: a table's family and an Ethernet type.
 pub(crate) const TIMER_ELEMENTS: [(u8, u16); 3] =
@@ -56,6 +60,8 @@ pub struct FenceRules {
     pub sources: Vec<HoldSource>,
     /// How long a hold of each source lasts after a renewal.
     pub max_holds: PerSource<Duration>,
+    /// The IPv4 VIPs on interfaces with ARP, each with the index of its interface.
+    pub interfaces: Vec<(IpAddr, u32)>,
     /// Ports that are never blocked, because all nodes serve them.
     pub open_ports: Vec<(IpAddr, Vec<SpreadPort>)>,
     /// All addresses but these belong to Kubernetes Services. `None` if there are no Services.
@@ -122,21 +128,39 @@ impl FenceRules {
         renewing.rule(&[IIF.is(LO), is_renewal, nh(8, 5).is(&self.token[..]), goto("renewals")]);
 
         let mut leaving = Chain::hooked("leaving", "filter", NF_ARP_OUT, FIRST_PRIORITY);
+        let is_on_other_interface = in_set(&[ARP_SADDR_IP], "guarded")
+            .and(in_set(&[ARP_SADDR_IP], "bound"))
+            .and(not_in_set(&[ARP_SADDR_IP, OIF], "interfaces"));
+        // If the VIP or a copy of it sends something, the kernel asks for the receiver in its name.
+        // That host has to answer, but must not believe that the VIP is here.
+        let hide_sender =
+            ARP_OPERATION.is(ARP_REQUEST).and(ARP_SADDR_IP.set(constant(IpAddr::from([0; 4]))));
+
+        leaving.rule(&[is_on_other_interface.clone(), ARP_OPERATION.is(ARP_REPLY), discard()]);
+        if can_change_packets {
+            leaving.rule(&[is_on_other_interface, hide_sender.clone(), accept()]);
+        }
         self.accept_held(&mut leaving, &[(Statement::default(), ARP_SADDR_IP, "")]);
         if can_change_packets {
-            // If a copy of the address sends something, the kernel asks for the receiver in its name.
-            // That host has to answer, but must not believe that the address is here.
-            let nobody = constant(IpAddr::from([0; 4]));
-            leaving.rule(&[ARP_OPERATION.is(ARP_REQUEST), ARP_SADDR_IP.set(nobody), accept()]);
+            leaving.rule(&[hide_sender, accept()]);
         }
         leaving.rule(&[discard()]);
 
         let addresses = self.address_sets("", &IP, entries.iter());
         Table {
             id: self.id(ARP),
-            sets: [self.timer_sets(), addresses].concat(),
+            sets: [self.timer_sets(), addresses, self.interface_sets()].concat(),
             chains: vec![renewing, self.renewals(nh(13, 5)), leaving],
         }
+    }
+
+    fn interface_sets(&self) -> Vec<Set> {
+        let vips = self.interfaces.iter().map(|(vip, _)| octets(*vip));
+        let pairs = self.interfaces.iter().map(|(vip, index)| concat(&[vip, index]));
+        vec![
+            Set::new("bound", IP.addr_type, vips),
+            Set::new("interfaces", IP.addr_type.and(IFACE_INDEX), pairs),
+        ]
     }
 
     fn inet_table(&self, entries: &[(IpAddr, FenceEntry)]) -> Table {

@@ -11,7 +11,7 @@ use cluster::Cluster;
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::ForwarderHandle;
 use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerView, Route};
-use kube_vip_config::Config;
+use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Instant, NodeId, RunId};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_keeper_client::KeeperClient;
@@ -168,6 +168,16 @@ impl Context {
             }
             None if self.config().voter_names().is_some() => false,
             None => present().count() * 2 >= peers.len(),
+        }
+    }
+
+    /// Returns the name of a VIP's interface. Empty if the configuration names none, and the keeper has
+    /// found none.
+    pub(crate) fn interface_of(&self, vip: &VipConfig) -> String {
+        let chosen = self.core().address(vip.address).and_then(|local| local.chosen_interface);
+        match chosen {
+            Some(name) if vip.interface.is_empty() => name.to_string(),
+            _ => vip.interface.clone(),
         }
     }
 }

@@ -13,7 +13,8 @@ use kube_vip_config::Hooks;
 use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{
-    HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, Rival,
+    HoldId, HoldSource, InterfaceName, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
+    Rival,
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -64,6 +65,8 @@ pub(crate) struct AddressSettings {
     pub preference: u8,
     /// In a pair, the router's vote isn't enough to take it.
     pub needs_partner: bool,
+    /// How long a holder bears it if its interface has no link or no address.
+    pub patience: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -203,6 +206,8 @@ enum Timer {
     Stage,
     /// The obstacle ends.
     Obstacle(Obstacle),
+    /// The holder has borne the obstacle long enough, and it begins to count.
+    Patience(Obstacle),
 }
 
 /// What has happened to a VIP since the start.
@@ -233,6 +238,10 @@ pub(crate) struct Address {
     /// The other node that has it as far as this one knows, and since when that is so.
     pub holder: (Option<NodeId>, Instant),
     pub tally: Tally,
+    /// `None` while its interface has a link.
+    pub link_lost_at: Option<Instant>,
+    /// The keeper's choice, if the configuration names no interface.
+    pub chosen_interface: Option<InterfaceName>,
     /// When and why the last hold ended. `None` if another node has had the VIP since.
     pub silent_since: Option<(Instant, Silence)>,
     probe: Probe,
@@ -254,6 +263,8 @@ impl Address {
             obstacles: Obstacles::new(),
             holder: (None, now),
             tally: Tally::default(),
+            link_lost_at: None,
+            chosen_interface: None,
             silent_since: None,
             probe: Probe::Ordered,
             must_probe: false,
@@ -329,7 +340,12 @@ impl Address {
     }
 
     pub(crate) fn has_link(&self) -> bool {
-        !self.obstacles.contains_key(&Obstacle::NoLink)
+        self.link_lost_at.is_none()
+    }
+
+    fn has_or_bears(&self, obstacle: Obstacle) -> bool {
+        self.obstacles.contains_key(&obstacle)
+            || self.timers.contains_key(&Timer::Patience(obstacle))
     }
 
     /// Returns true if the caller has to wait for [`AddressInput::HookEnded`].
@@ -474,7 +490,7 @@ impl Address {
                 (_, Some(Reason::NoQuorum)) => Silence::NoQuorum,
                 _ => Silence::Released,
             };
-            self.silent_since = Some((now - took, silence));
+            self.silent_since = Some((self.link_lost_at.unwrap_or(now - took), silence));
         }
         let is_given_up = why.ends_connections() && self.has_link();
         if self.hold.added_at.is_some() && self.clients == Clients::Served && !is_given_up {
@@ -494,6 +510,12 @@ impl Address {
     }
 
     fn finish(&mut self) {
+        let may_resume =
+            matches!(self.hold.release, Some(Release { reason: Reason::NoQuorum, .. }));
+        if !may_resume {
+            self.end_patience();
+        }
+
         if self.stage > Stage::Probing {
             self.run_hook(Hook::Lost);
         }
@@ -537,12 +559,14 @@ impl Address {
             }
             KeeperReport::Probing if self.probe == Probe::Ordered => return self.on_probing(now),
             KeeperReport::Conflict { mac } => return self.on_claimed(mac, now),
-            KeeperReport::Link { up }
-                if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) =>
-            {
-                self.probe = Probe::Void;
+            KeeperReport::Link { up } if up != self.has_link() => {
+                self.on_link_changed(up, now);
                 LogEvent::Link { up }
             }
+            KeeperReport::OwnAddress { missing } => {
+                return self.set_bearable_obstacle(Obstacle::NoAddress, missing, now);
+            }
+            KeeperReport::InterfaceChosen(name) => return self.on_interface_chosen(name),
             KeeperReport::Foreign { present }
                 if self.set_obstacle(Obstacle::Foreign, present.then_some(Scope::Taking)) =>
             {
@@ -557,6 +581,19 @@ impl Address {
             _ => return,
         };
         self.actions.push(Action::Log(event));
+    }
+
+    fn on_interface_chosen(&mut self, name: InterfaceName) {
+        let Some(old) = self.chosen_interface.replace(name) else { return };
+        if old == name {
+            return;
+        }
+
+        self.actions.push(Action::Log(LogEvent::NewInterface { old }));
+        if self.stage == Stage::Held {
+            // The kernel has deleted the routes that depended on the VIP.
+            self.run_hook(Hook::Gained);
+        }
     }
 
     /// This doesn't end the hold: the VIP may be on this machine until its removal is reported.
@@ -603,6 +640,9 @@ impl Address {
             self.timers.remove(&timer);
             match (timer, self.stage, self.probe) {
                 (Timer::Obstacle(obstacle), ..) => _ = self.obstacles.remove(&obstacle),
+                (Timer::Patience(obstacle), ..) => {
+                    self.obstacles.insert(obstacle, Scope::Always);
+                }
                 (Timer::Stage, Stage::Resetting, _) => self.remove(),
                 (Timer::Stage, _, Probe::Unanswered(end)) if now < end + FREE_TIME => self.begin(),
                 (Timer::Stage, _, Probe::Ordered) => {
@@ -627,6 +667,47 @@ impl Address {
                 Some(scope) => self.obstacles.insert(obstacle, scope),
                 None => self.obstacles.remove(&obstacle),
             }
+    }
+
+    /// For an obstacle that often ends by itself, like a link that flaps. It keeps a standby from taking
+    /// the VIP at once. A holder bears it as long as any other loss of frames.
+    fn set_bearable_obstacle(&mut self, obstacle: Obstacle, is_there: bool, now: Instant) {
+        if is_there == self.has_or_bears(obstacle) {
+            return;
+        }
+
+        if !is_there {
+            self.obstacles.remove(&obstacle);
+            self.timers.remove(&Timer::Patience(obstacle));
+        } else if self.stage == Stage::Held {
+            self.timers.insert(Timer::Patience(obstacle), now + self.settings.patience);
+        } else {
+            self.obstacles.insert(obstacle, Scope::Always);
+        }
+    }
+
+    fn on_link_changed(&mut self, is_up: bool, now: Instant) {
+        self.probe = Probe::Void;
+        self.set_bearable_obstacle(Obstacle::NoLink, !is_up, now);
+        if !is_up {
+            self.link_lost_at = Some(now);
+            return;
+        }
+
+        // The voters have seen no gap in this hold, so only the holder can tell the history.
+        let lost_at = self.link_lost_at.take();
+        if let (Some(since), Stage::Held) = (lost_at, self.stage) {
+            self.actions.push(Action::RecordSilence(now - since, Silence::NoLink));
+        }
+    }
+
+    /// Lets all obstacles count that this node has borne as the holder.
+    fn end_patience(&mut self) {
+        for timer in self.timers.keys() {
+            if let Timer::Patience(obstacle) = timer {
+                self.obstacles.insert(*obstacle, Scope::Always);
+            }
+        }
     }
 
     fn obstruct_until(&mut self, obstacle: Obstacle, end: Instant) {

@@ -3,7 +3,7 @@
 use super::address::{Hold, Silence};
 use kube_vip_holds::{NodeId, Release};
 use kube_vip_keeper::frames::MacAddress;
-use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
+use kube_vip_keeper::{InterfaceName, KernelTask, RefusalReason, RemovalReason};
 use std::time::Duration;
 
 /// Something about a VIP that is worth a log line.
@@ -32,6 +32,10 @@ pub(crate) enum LogEvent {
     /// The interface went up or down.
     Link {
         up: bool,
+    },
+    /// The keeper has chosen another interface.
+    NewInterface {
+        old: InterfaceName,
     },
     /// Another host answers for the VIP while this node holds it.
     Conflict(MacAddress),

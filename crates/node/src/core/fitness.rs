@@ -31,6 +31,10 @@ pub enum Obstacle {
     /// The VIP is the control plane's, and this machine has never had an API server.
     Worker,
     Cordoned,
+    /// Its interface has lost its own address, for example because its DHCP lease has ended.
+    NoAddress,
+    /// This node has no quorum, and its node address or its route to the other nodes is gone.
+    NoRoute,
     Service,
     /// A load balancer has no working backend here, but on another node.
     NoBackend,
@@ -71,6 +75,8 @@ impl Obstacle {
             Self::GoProgram => "go-program",
             Self::RequiredService | Self::Service => "health-check",
             Self::NoApiServer | Self::Worker => "no-api-server",
+            Self::NoAddress => "no-address",
+            Self::NoRoute => "no-route",
             Self::Full => "full",
             Self::Cordoned | Self::NodeExcluded => "cordoned",
             Self::NoBackend => "no-backend",
@@ -126,6 +132,10 @@ impl fmt::Display for Obstacle {
             Self::Worker => "it has no API server",
             Self::AddressConflict => "another machine uses the VIP",
             Self::Full => "it has as many other VIPs as a node can have",
+            Self::NoAddress => {
+                "its interface has lost its address, and with it the route to the clients"
+            }
+            Self::NoRoute => "it has lost its node address, or its route to the other nodes",
             Self::Witness => "it only votes",
             Self::Cordoned => "it is cordoned",
             Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",

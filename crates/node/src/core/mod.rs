@@ -524,6 +524,11 @@ impl Core {
         self.outputs.extend(action.map(|action| Output::Address(address, action)));
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
 
+        let had_no_link = self.address(address).is_some_and(|vip| !vip.has_link());
+        if had_no_link && matches!(report, KeeperReport::Link { up: true }) {
+            self.tell_candidate(CandidateInput::LinkUp, now);
+        }
+
         let is_held = self.address(address).is_some_and(|vip| vip.held_since().is_some());
         if !is_held {
             return;

@@ -31,6 +31,7 @@ fn plain(last: u8) -> AddressSettings {
         anchor: None,
         preference: 0,
         needs_partner: false,
+        patience: Duration::ZERO, // these tests use a missing link as the simplest obstacle
     }
 }
 

@@ -5,6 +5,7 @@ pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
 #[cfg_attr(not(feature = "kubernetes"), path = "kubernetes/disabled.rs")]
 pub(crate) mod kubernetes; // Services, and nodes that find each other
 mod node_list; // lists the nodes, and checks changes of `nodes`
+mod own_route; // whether this node could answer anybody
 mod reload; // applies a changed configuration file on this node
 mod state_files; // writes a deleted state directory again
 mod systemd; // reports the state to systemd
@@ -95,6 +96,7 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
         }
         let node = daemon.node.clone();
         runtime::spawn(async move { node.pair.keep_testing(&node).await });
+        runtime::spawn(daemon.clone().watch_own_route());
         runtime::spawn(daemon.clone().reload_on_sighup());
         runtime::spawn(daemon.clone().keep_state_files());
         runtime::spawn(daemon.clone().follow_services());

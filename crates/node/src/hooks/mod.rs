@@ -8,6 +8,7 @@ use crate::core::address::{AddressInput, Hold, Hook};
 use crate::core::fitness::Obstacle;
 use futures_channel::oneshot;
 use kube_vip_cluster::history::Arrival;
+use kube_vip_config::preflight::expected_interface;
 use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::NodeId;
 use kube_vip_status::explanation::format_outage;
@@ -186,9 +187,15 @@ fn list_variables(
         }
     };
     let name = |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default();
+    let mut interface = node.interface_of(vip);
+    if interface.is_empty() {
+        // The first `lost` can run before the keeper has reported its choice.
+        interface = expected_interface(&node.config(), vip);
+    }
+
     let mut variables = vec![
         ("address", address.to_string()),
-        ("interface", vip.interface.clone()),
+        ("interface", interface),
         ("node", me.to_string()),
         ("hook", hook.key().to_owned()),
         ("from", name(from)),

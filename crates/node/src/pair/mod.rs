@@ -269,7 +269,7 @@ impl Pair {
         Some(TiebreakerStatus {
             is_agreed: epoch.is_some(),
             router: epoch.and_then(|it| Some(it.tiebreaker.router()?.host.to_string())),
-            problem: test.and_then(Result::err).map(|why| why.to_string()),
+            problem: test.and_then(Result::err).map(|problem| self.explain(node, problem)),
         })
     }
 }

@@ -1,7 +1,10 @@
 //! Tests whether a router may vote. No client notices that.
 //!
-//! One node writes the lock, and the other one reads it as often as a node that is alone would. The
+//! One node writes the lock, and the other one reads it as often as both would in a split. The
 //! replies must reach only the writer. Then they change roles.
+//!
+//! Some routers log each change of an entry. So one that has passed is only tested once an hour, and in
+//! between a single ping *checks* that it is still there.
 
 use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_settings};
 use crate::context::Context;
@@ -19,7 +22,12 @@ use smol::future::FutureExt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-const TEST_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// So many checks follow a test that was passed, unless one of them fails.
+const CHECKS_PER_TEST: u32 = 60;
+/// The pause after a test that the router has failed, and after one that was disturbed.
+const FAILED_TEST_PAUSE: Duration = Duration::from_secs(15);
+const DISTURBED_TEST_PAUSE: Duration = Duration::from_secs(1);
 /// How long a frame may take.
 const FRAME_TIME: Duration = Duration::from_millis(100);
 /// No step takes longer.
@@ -28,21 +36,18 @@ const STEP_TIME: Duration = Duration::from_secs(5);
 /// `None`: a node was disturbed, so nothing is known about the router.
 type Outcome<T> = Result<T, Option<RouterProblem>>;
 
-/// Returns the time until the next test, unless a connection or a setting changes before.
-fn pause_after<T>(outcome: &Outcome<T>) -> Duration {
-    match outcome {
-        Ok(_) => TEST_INTERVAL,
-        Err(Some(_)) => TEST_INTERVAL / 4,
-        Err(None) => TEST_INTERVAL / 60,
-    }
-}
-
 /// A pair with other nodes has another lock, so a former partner doesn't get in its way.
 fn lock_address(node: &Context) -> IpAddr {
     let config = node.config();
     let number = |text: String| fingerprint(text.bytes()) as u32;
     let numbers = settings::all_nodes(&config).map(|it| number(it.address.to_string()));
     config.lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
+}
+
+/// The holder writes last. If it fails soon after, the standby's write begins a new entry, which Linux
+/// doesn't drop in the middle of the wait.
+fn standby_and_holder<'a>(node: &'a Context, partner: &'a NodeId) -> [&'a NodeId; 2] {
+    if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] }
 }
 
 impl Pair {
@@ -62,10 +67,7 @@ impl Pair {
             };
             // One disturbance of the network is no reason to alarm anybody.
             if let Err(Some(
-                RouterProblem::Silent(_)
-                | RouterProblem::NoIpv6(_)
-                | RouterProblem::Slow(..)
-                | RouterProblem::Misdirects(_),
+                RouterProblem::Silent(_) | RouterProblem::Slow(..) | RouterProblem::Misdirects(_),
             )) = result
             {
                 result = self.test_routers(node, &before.0).await;
@@ -74,14 +76,44 @@ impl Pair {
                 continue;
             }
 
-            let pause = pause_after(&result);
-            if let Some(result) = result.map_or_else(|why| why.map(Err), |router| Some(Ok(router)))
-            {
-                self.record(node, result);
-            }
+            let wait_for_next_test = async {
+                match result {
+                    Ok(router) => {
+                        self.record(node, Ok(router.clone()));
+                        self.keep_checking(node, &before.0, &router).await;
+                    }
+                    Err(Some(problem)) => {
+                        self.record(node, Err(problem));
+                        runtime::sleep(FAILED_TEST_PAUSE).await;
+                    }
+                    Err(None) => runtime::sleep(DISTURBED_TEST_PAUSE).await,
+                }
+            };
             let has_changed = || (situation().as_ref() != Some(&before)).then_some(());
-            node.wait_for(has_changed).or(runtime::sleep(pause)).await;
+            node.wait_for(has_changed).or(wait_for_next_test).await;
         }
+    }
+
+    /// Returns when a router that has passed needs its next test.
+    async fn keep_checking(&self, node: &Context, partner: &NodeId, router: &Router) {
+        for _ in 0..CHECKS_PER_TEST {
+            runtime::sleep(CHECK_INTERVAL).await;
+            if !self.is_still_there(node, partner, router).await {
+                return;
+            }
+        }
+    }
+
+    /// Returns true if both nodes find the router where it was, and it answers a ping.
+    async fn is_still_there(&self, node: &Context, partner: &NodeId, router: &Router) -> bool {
+        let located = self.locate(node, partner, router.host, router.entry.lock).await;
+        if located.as_ref() != Ok(router) {
+            return false;
+        }
+
+        let [standby, holder] = standby_and_holder(node, partner);
+        let trial = self.run_trial(node, router, holder, standby, TestStep::ReadOnce).await;
+        trial.is_some_and(|trial| trial.at_writer > 0 && trial.at_reader == 0)
     }
 
     fn record(&self, node: &Context, result: Result<Router, RouterProblem>) {
@@ -91,10 +123,26 @@ impl Pair {
                 Ok(router) => {
                     info!("the router {} has passed its test as the tiebreaker", router.host)
                 }
-                Err(why) => info!("no router has passed the test as the tiebreaker: {why}"),
+                Err(problem) => {
+                    let why = self.explain(node, problem);
+                    info!("no router has passed the test as the tiebreaker: {why}");
+                }
             }
             node.notify_change();
         }
+    }
+
+    /// Describes a problem, with the remedy if the link-local lock may be its cause.
+    pub(super) fn explain(&self, node: &Context, problem: RouterProblem) -> String {
+        let has_link_local_lock = node.config().lock_address.is_none();
+        let has_worked = self.allowed_router(node).is_some();
+        if !has_link_local_lock || has_worked || !problem.depends_on_lock() {
+            return problem.to_string();
+        }
+
+        format!(
+            "over IPv6, {problem}. Set `lockAddress` on both nodes to an unused IPv4 address of the router's network, outside the DHCP range"
+        )
     }
 
     /// Returns the router on the disk, if it was tested with today's partner, and the configuration
@@ -140,6 +188,26 @@ impl Pair {
         host: IpAddr,
         lock: IpAddr,
     ) -> Outcome<Router> {
+        let router = self.locate(node, partner, host, lock).await?;
+
+        let [standby, holder] = standby_and_holder(node, partner);
+        let first =
+            self.run_trial(node, &router, standby, holder, TestStep::Read).await.ok_or(None)?;
+        let second =
+            self.run_trial(node, &router, holder, standby, TestStep::Read).await.ok_or(None)?;
+
+        router.judge([first, second])?;
+        Ok(router)
+    }
+
+    /// Lets both nodes look for a router. They must find the same one.
+    async fn locate(
+        &self,
+        node: &Context,
+        partner: &NodeId,
+        host: IpAddr,
+        lock: IpAddr,
+    ) -> Outcome<Router> {
         let locate = async |on| match self.run_step(node, on, TestStep::Locate { host, lock }).await
         {
             Some(ConsensusResponse::RouterLocated(result)) => result.map_err(Some),
@@ -152,21 +220,7 @@ impl Pair {
         }
         let interfaces = [(node.me.clone(), own), (partner.clone(), theirs)].into();
         let lease = node.config().lease.min(Router::MAX_LEASE);
-        let router = Router { host, entry, interfaces, lease };
-        // The holder writes last. If it fails soon after, the standby's write begins a new entry, which
-        // Linux doesn't drop in the middle of the wait.
-        let [standby, holder] =
-            if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] };
-        let first = self.run_trial(node, &router, standby, holder).await.ok_or(None)?;
-        let second = self.run_trial(node, &router, holder, standby).await.ok_or(None)?;
-        match router.judge([first, second]) {
-            Err(RouterProblem::Silent(_))
-                if entry.router != host && self.allowed_router(node).is_none() =>
-            {
-                Err(Some(RouterProblem::NoIpv6(host)))
-            }
-            result => result.map(|()| router).map_err(Some),
-        }
+        Ok(Router { host, entry, interfaces, lease })
     }
 
     async fn run_trial(
@@ -175,6 +229,7 @@ impl Pair {
         router: &Router,
         writer: &NodeId,
         reader: &NodeId,
+        read: fn(Router) -> TestStep,
     ) -> Option<Trial> {
         let count = async |on, step| match self.run_step(node, on, step).await? {
             ConsensusResponse::RouterCounts(counts) => Some(counts),
@@ -182,7 +237,7 @@ impl Pair {
         };
         let reader_before = count(reader, TestStep::Count).await?;
         let writer_before = count(writer, TestStep::Write(router.clone())).await?;
-        let reader_after = count(reader, TestStep::Read(router.clone())).await?;
+        let reader_after = count(reader, read(router.clone())).await?;
         let writer_after = count(writer, TestStep::Count).await?;
         let trial = Trial {
             at_writer: writer_after.other_replies.checked_sub(writer_before.other_replies)?,
@@ -208,14 +263,15 @@ impl Pair {
     pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> ConsensusResponse {
         let send = |router: &Router, frame| self.send_to_router(node, router, frame);
         match step {
+            _ if node.parts.keeper.is_none() => {
+                return ConsensusResponse::RouterLocated(Err(RouterProblem::Witness));
+            }
             // Without the fence, an address needs longer to go than the lock lasts.
-            _ if node.parts.keeper.is_none()
-                || matches!(node.core().fence, FenceState::Unavailable { .. }) =>
-            {
+            _ if matches!(node.core().fence, FenceState::Unavailable { .. }) => {
                 return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
             }
             TestStep::Locate { host, lock } => {
-                let usual = node.config().vips.first().map(|vip| vip.interface.clone());
+                let usual = node.config().vips.first().map(|vip| node.interface_of(vip));
                 let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
                 if let Ok(result) = runtime::run_blocking(locate).await {
                     return ConsensusResponse::RouterLocated(result);
@@ -233,8 +289,11 @@ impl Pair {
                 for _ in 0..router.test_reads() {
                     let echo = Echo::for_test(node.run.0[0], now());
                     send(&router, RouterFrame::Read(echo));
-                    runtime::sleep(router.read_interval()).await;
+                    runtime::sleep(router.test_interval()).await;
                 }
+            }
+            TestStep::ReadOnce(router) => {
+                send(&router, RouterFrame::Read(Echo::for_test(node.run.0[0], now())));
             }
             TestStep::Read(_) | TestStep::Count => {}
         }
@@ -249,19 +308,5 @@ impl Pair {
         let RouterCounts { own_replies, other_replies, .. } = &mut *self.counts.borrow_mut();
         let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
         *count = count.wrapping_add(1);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// docs/troubleshooting.md says how long `status` may need to notice a change of the router.
-    #[test]
-    fn a_router_is_tested_each_minute_and_sooner_if_it_has_not_passed() {
-        let seconds_after = |outcome: Outcome<()>| pause_after(&outcome).as_secs();
-        assert_eq!(seconds_after(Ok(())), 60);
-        assert_eq!(seconds_after(Err(Some(RouterProblem::Missing))), 15);
-        assert_eq!(seconds_after(Err(None)), 1);
     }
 }

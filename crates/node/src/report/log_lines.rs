@@ -67,7 +67,8 @@ impl LogEvent {
                 )
             }
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
-            Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
+            Self::Link { up: false } => format!("link is down: no client reaches {name} here"),
+            Self::NewInterface { old } => format!("using {name} from now on, instead of {old}"),
             Self::Conflict(mac) => format!(
                 "another host ({}) claims {name}: find the machine with this MAC address and \
                  remove the VIP there, or configure another one. `kube-vip status` counts the \
@@ -128,10 +129,10 @@ fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Relea
 /// Returns the VIP as the log shows it: `10.0.0.100/32 on eth0`.
 fn name_with_interface(node: &Node, address: IpAddr) -> String {
     let prefix = if address.is_ipv4() { 32 } else { 128 };
-    match node.config().vips.iter().find(|vip| vip.address == address) {
-        Some(vip) if !vip.interface.is_empty() => {
-            format!("{address}/{prefix} on {}", vip.interface)
-        }
+    let config = node.config();
+    let vip = config.vips.iter().find(|vip| vip.address == address);
+    match vip.map(|vip| node.interface_of(vip)) {
+        Some(interface) if !interface.is_empty() => format!("{address}/{prefix} on {interface}"),
         _ => format!("{address}/{prefix}"),
     }
 }
@@ -180,8 +181,9 @@ pub(crate) fn log_fence_change(errno: i32) {
         );
     } else {
         warn!(
-            "there is no kernel fence ({}): if kube-vip crashes here, the VIPs stay for \
-                 some seconds, and the other nodes wait that much longer before they take them over",
+            "there is no kernel fence, because nf_tables doesn't work ({}). If kube-vip crashes here, \
+             the VIPs stay for some seconds. Three nodes wait that much longer before they take them \
+             over, and a pair has no failover",
             Error::from_raw_os_error(errno)
         );
     }

@@ -117,8 +117,12 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
     let config = node.config();
     match obstacle {
         Obstacle::NoLink => {
+            let lost_at = node.core().address(address).and_then(|local| local.link_lost_at);
+            status.failing_ms = lost_at.map(|since| to_millis(now() - since));
+
             let vip = config.vips.iter().find(|vip| vip.address == address);
-            status.reason = match vip.map_or("", |vip| &vip.interface) {
+            let interface = vip.map(|vip| node.interface_of(vip)).unwrap_or_default();
+            status.reason = match interface.as_str() {
                 "" => "no interface there is in its network".to_owned(),
                 name if is_interface_missing(name) => format!("there is no interface {name}"),
                 name => format!("{name} has no link"),
@@ -180,7 +184,13 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
     }
     if let FenceState::Unavailable { errno } = core.fence {
         let reason = std::io::Error::from_raw_os_error(errno);
-        add(Note, "fence", format!("the kernel can't disable a VIP if kube-vip crashes: {reason}"));
+        add(
+            Note,
+            "fence",
+            format!(
+                "the kernel can't disable a VIP if kube-vip crashes, because nf_tables doesn't work: {reason}"
+            ),
+        );
     }
     for vip in &config.vips {
         let Some(local) = core.address(vip.address) else { continue };
@@ -242,7 +252,7 @@ impl Obstacle {
                 Impact::Excluded
             }
             _ if self.fitness() < Fitness::Poor => Impact::Unable,
-            Self::Service | Self::NoBackend => Impact::Failing,
+            Self::Service | Self::NoBackend | Self::NoAddress => Impact::Failing,
             _ => Impact::LastChoice,
         }
     }

@@ -150,7 +150,9 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
     let (address, config) = (vip.address.to_string(), node.config());
     let own = of.machine.obstacles.get(&address);
     let obstacle = own.filter(|it| it.keeps_away()).map(|it| it.reason.clone());
-    let is_service = |it: &&ObstacleStatus| it.impact == Impact::Failing || it.failing_ms.is_some();
+    let is_service = |found: &&ObstacleStatus| {
+        found.impact == Impact::Failing || found.failing_ms.is_some() && local.has_link()
+    };
     let balancers = config
         .balancers
         .iter()
@@ -162,7 +164,7 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         address,
         balancers: balancers.map(|it| it.name.clone()).collect(),
         service_problem: own.filter(is_service).map(|it| it.reason.clone()),
-        interface: vip.interface.clone(),
+        interface: node.interface_of(vip),
         holder: holder.as_ref().map(|(id, _)| id.to_string()),
         held_since: holder.as_ref().map(|(id, at)| reported_since(id).unwrap_or(to_unix_secs(*at))),
         nobody_since: is_nobodys.then(|| to_unix_secs(local.holder.1)),
@@ -178,7 +180,8 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),
         obstacle,
         link_down: !local.has_link(),
-        interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
+        interface_missing: !local.has_link()
+            && machine::is_interface_missing(&node.interface_of(vip)),
         fence_armed: core.fence == core::FenceState::Armed,
         conflicts: local.tally.conflicts.0,
         last_conflict: local

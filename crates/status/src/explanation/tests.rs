@@ -95,7 +95,7 @@ fn explains_what_to_do_after_changes_of_the_machine() {
     s.vips[0].interface = "eth0".into();
     (s.vips[0].link_down, s.vips[0].interface_missing) = (true, true);
     let text = first_line(&s);
-    assert!(text.contains("There is no eth0 here. If it was renamed, restart"), "{text}");
+    assert!(text.contains("There is no eth0 here. If it was renamed, correct"), "{text}");
     s.lost_address = Some("10.0.0.2".into());
     let text = first_line(&s);
     assert!(

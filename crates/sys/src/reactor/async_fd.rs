@@ -96,12 +96,27 @@ impl<T: AsFd> AsyncFd<T> {
     /// # Errors
     /// Returns the error of fcntl(2), epoll_ctl(2) or [`current_reactor`].
     pub fn new(inner: T) -> io::Result<Self> {
+        let this = Self::unregistered(inner)?;
+        this.reactor.add_connection(&this.inner, this.token())?;
+        Ok(this)
+    }
+
+    /// Like [`Self::new`], if no task will wait to write. Sending a datagram then causes no event.
+    pub fn for_reading(inner: T) -> io::Result<Self> {
+        let this = Self::unregistered(inner)?;
+        this.reactor.add_source(&this.inner, this.token())?;
+        Ok(this)
+    }
+
+    fn token(&self) -> u64 {
+        FIRST_TASK_TOKEN + self.source_index as u64
+    }
+
+    fn unregistered(inner: T) -> io::Result<Self> {
         SockRef::from(&inner).set_nonblocking(true)?;
         let (reactor, source) = (current_reactor()?, Rc::<IoSource>::default());
         let source_index = reactor.sources.borrow_mut().insert(source.clone());
-        let this = Self { inner, reactor, source, source_index };
-        this.reactor.add_connection(&this.inner, FIRST_TASK_TOKEN + source_index as u64)?;
-        Ok(this)
+        Ok(Self { inner, reactor, source, source_index })
     }
 
     pub fn get_ref(&self) -> &T {

@@ -135,7 +135,7 @@ impl RuntimeEnv for RealEnv {
             job();
             drop(running);
         };
-        smol::unblock(job).detach();
+        blocking::unblock(job).detach();
         Box::pin(async { _ = reactor::relay(ended).await })
     }
 }

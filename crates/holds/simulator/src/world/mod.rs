@@ -10,9 +10,9 @@ use crate::Random;
 use keeper::Kernel;
 pub use keeper::{Acquired, Released};
 use kube_vip_holds::{
-    Agreement, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput, Instant,
-    Members, Negotiator, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, Tiebreaker, Timing,
-    Voter, VoterInput, VoterMessage, VoterOutput,
+    Ack, Agreement, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput,
+    Instant, Members, Negotiator, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement,
+    Tiebreaker, Timing, Voter, VoterInput, VoterMessage, VoterOutput,
 };
 use network::Connection;
 pub use network::{CUT, Path};
@@ -139,6 +139,7 @@ pub struct Process {
     pub candidate: Candidate,
     /// What the voter has reported with [`VoterOutput::Holder`].
     pub holders: BTreeMap<IpAddr, NodeId>,
+    last_acks: BTreeMap<NodeId, Ack>,
     negotiator: Negotiator,
     run: RunId,
     /// The current connection to each voter, and from each candidate.
@@ -299,6 +300,7 @@ impl World {
             voter: Voter::new(run, machine.saved_lease, machine.clock(self.now)),
             candidate: Candidate::new(name(machine.node), run, machine.timing),
             holders: BTreeMap::new(),
+            last_acks: BTreeMap::new(),
             negotiator: Negotiator::default(),
             run,
             dialed: BTreeMap::new(),
@@ -387,6 +389,22 @@ impl World {
     pub fn set_own_vote(&mut self, node: usize, own_vote: OwnVote) {
         self.machines[node].own_vote = own_vote;
         self.tell_candidate(node, CandidateInput::OwnVote(own_vote));
+    }
+
+    /// Returns the newest acknowledgement that a node has got from a voter.
+    pub fn last_ack(&mut self, node: usize, voter: usize) -> CandidateInput {
+        let ack = self.process(node).last_acks[&name(voter)];
+        CandidateInput::Ack(name(voter), ack)
+    }
+
+    /// Passes an input to a candidate, whatever the state of the network.
+    pub fn deliver(&mut self, node: usize, input: CandidateInput) {
+        self.schedule(0, node, Event::ToCandidate(input));
+    }
+
+    /// Tells a node that its cable was plugged in again.
+    pub fn report_link(&mut self, node: usize) {
+        self.deliver(node, CandidateInput::LinkUp);
     }
 
     /// Gives a node the lease that breaks ties, for this long on its own clock.
@@ -502,6 +520,9 @@ impl World {
             return;
         } else if !matches!(input, CandidateInput::Timeout | CandidateInput::Ack(..)) {
             self.trace(|| format!("c{node} < {input:?}"));
+        }
+        if let CandidateInput::Ack(voter, ack) = &input {
+            self.process(node).last_acks.insert(voter.clone(), *ack);
         }
         self.process(node).candidate.handle(input, now);
         while let Some(output) = self.process(node).candidate.poll_output() {

@@ -100,7 +100,7 @@ impl World {
             self.write_for_test(writer, router);
             self.router.test_replies = [0; 2];
             for _ in 0..router.test_reads() {
-                self.advance(micros(router.read_interval()));
+                self.advance(micros(router.test_interval()));
                 let echo = Echo::for_test(0, Instant::default());
                 self.send_to_router(1 - writer, router, RouterFrame::Read(echo));
             }

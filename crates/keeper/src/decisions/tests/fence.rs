@@ -182,9 +182,10 @@ fn a_refused_hold_leaves_no_fence() {
 #[test]
 fn the_current_state_is_repeated_if_reports_were_dropped() {
     let link = |up| KeeperReport::Link { up };
-    for (changes, last_reports) in
-        [(2, vec![link(false), link(true)]), (40, vec![link(true), link(true)])]
-    {
+    for (changes, last_reports) in [
+        (2, vec![link(false), link(true)]),
+        (40, vec![KeeperReport::OwnAddress { missing: false }, link(true)]),
+    ] {
         let mut w = World::new(false);
         w.input(KeeperInput::SocketFull(true));
         (0..changes).for_each(|n| w.input(KeeperInput::Link { present: true, up: n % 2 == 1 }));

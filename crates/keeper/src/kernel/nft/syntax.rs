@@ -180,6 +180,7 @@ const fn field(place: Place, len: i32) -> Field {
 
 pub(crate) const IIF: Field = field(Place::Meta(libc::NFT_META_IIF), 4);
 pub(crate) const IIFNAME: Field = field(Place::Meta(libc::NFT_META_IIFNAME), 16);
+pub(crate) const OIF: Field = field(Place::Meta(libc::NFT_META_OIF), 4);
 pub(crate) const META_L4PROTO: Field = field(Place::Meta(libc::NFT_META_L4PROTO), 1);
 pub(crate) const META_MARK: Field = field(Place::Meta(libc::NFT_META_MARK), 4);
 pub(crate) const META_NFPROTO: Field = field(Place::Meta(libc::NFT_META_NFPROTO), 1);
@@ -275,6 +276,7 @@ pub(crate) const ETHER_TYPE: DataType = DataType { id: 10, len: 2 };
 pub(crate) const INET_PROTO: DataType = DataType { id: 12, len: 1 };
 pub(crate) const INET_SERVICE: DataType = DataType { id: 13, len: 2 };
 pub(crate) const MARK: DataType = DataType { id: 19, len: 4 };
+pub(crate) const IFACE_INDEX: DataType = DataType { id: 20, len: 4 };
 pub(crate) const IFNAME: DataType = DataType { id: 41, len: 16 };
 
 impl DataType {

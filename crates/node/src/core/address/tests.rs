@@ -14,6 +14,7 @@ const PLAIN: AddressSettings = AddressSettings {
     anchor: None,
     preference: 0,
     needs_partner: false,
+    patience: Duration::from_secs(3),
 };
 
 fn at(ms: u64) -> Instant {
@@ -324,4 +325,27 @@ fn silence_means_nothing_without_a_keeper_or_a_link() {
         (901, Timeout, "is gone"),
         (902, acquire(2), "probe"),
     ]);
+}
+
+#[test]
+fn only_a_holder_bears_a_missing_link_or_address_and_only_for_a_lease() {
+    let own_address = |is_there: bool| Keeper(KeeperReport::OwnAddress { missing: !is_there });
+    for (obstacle, report) in
+        [(Obstacle::NoLink, link as fn(_) -> _), (Obstacle::NoAddress, own_address)]
+    {
+        let mut standby = Address::started(PLAIN);
+        standby.expect([(10, report(false), "")]);
+        assert!(standby.obstacles.contains_key(&obstacle));
+
+        let mut holder = Address::holding(PLAIN);
+        holder.expect([
+            (10, report(false), ""),
+            (2010, report(true), ""),
+            (2500, report(false), ""),
+        ]);
+        holder.expect([(5499, Timeout, "")]);
+        assert!(holder.obstacles.is_empty(), "the holder gives up too early");
+        holder.expect([(5500, Timeout, "")]);
+        assert!(holder.obstacles.contains_key(&obstacle));
+    }
 }

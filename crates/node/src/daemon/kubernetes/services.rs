@@ -12,6 +12,7 @@ use crate::leases::new_api_client;
 use crate::settings;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_first, join_with};
+use kube_vip_config::preflight::expected_interface;
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
@@ -117,11 +118,14 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
     let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
     let interfaces = host::list_interfaces().unwrap_or_default();
     // An address that is in none of the machine's networks gets the interface of the first `vip`.
-    let find_interface = |address: IpAddr| match &config.interface[..] {
-        "" => host::choose_interface(&interfaces, address)
-            .map(|interface| &interface.name)
-            .or(config.vips.first().map(|vip| &vip.interface)),
-        _ => Some(&config.interface),
+    let fallback = config.vips.first().map(|vip| expected_interface(config, vip));
+    let find_interface = |address: IpAddr| {
+        let is_near = interfaces.iter().any(|interface| interface.is_in_network_of(address));
+        if is_near || !config.interface.is_empty() {
+            Some(&config.interface)
+        } else {
+            fallback.as_ref()
+        }
     };
     let spread_ports = |ports: &Vec<SpreadPort>| {
         let is_possible = ports.len() <= MAX_SPREAD_PORTS && config.has_cluster();

@@ -1,0 +1,89 @@
+//! Notices that this node can't answer anybody: its DHCP lease has ended, or a VPN has taken its route.
+//!
+//! Such a node loses its quorum. But the router's vote needs neither an address nor a route, so the holder
+//! of a pair would keep its VIPs for ever. With [`Obstacle::NoRoute`] it gives way to a partner that is
+//! better off, and only to that.
+
+use super::Daemon;
+use crate::core::Input;
+use crate::core::fitness::Obstacle;
+use crate::pair;
+use kube_vip_config::Config;
+use kube_vip_sys::host;
+use kube_vip_sys::runtime::{self, now};
+use log::{info, warn};
+use smol::future::FutureExt;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How often a node without its partner looks at its routes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Daemon {
+    pub(super) async fn watch_own_route(self: Rc<Self>) {
+        let node = &self.node;
+        loop {
+            let is_alone = || !node.core().can_acquire() && pair::partner(node).is_some();
+            node.wait_for(|| is_alone().then_some(())).await;
+
+            let partner_returns = node.wait_for(|| (!is_alone()).then_some(()));
+            partner_returns.or(self.keep_checking_route()).await;
+            self.set_route_lost(false);
+        }
+    }
+
+    /// Network managers remove an address for a moment, so a holder bears that for a lease. A standby doesn't:
+    /// if both lose their addresses, it must not seem to be the better node in between.
+    async fn keep_checking_route(&self) {
+        let mut had_route_at = now();
+        loop {
+            let changed = self.node.next_change();
+            let config = self.config();
+            let has_route = has_route_to_peers(&config);
+            if has_route {
+                had_route_at = now();
+            }
+
+            let is_bearable = !self.node.core().is_idle() && now() - had_route_at < config.lease;
+            let is_lost = !has_route && !is_bearable;
+            self.set_route_lost(is_lost);
+
+            // When the route returns, the obstacle has to go before the partner can make use of it.
+            let pause = runtime::sleep(CHECK_INTERVAL);
+            if is_lost { changed.or(pause).await } else { pause.await }
+        }
+    }
+
+    fn set_route_lost(&self, is_lost: bool) {
+        if is_lost == self.node.core().has_obstacle(Obstacle::NoRoute) {
+            return;
+        }
+
+        if is_lost {
+            warn!(
+                "this node gives way to its partner: {}. See `ip address` and `ip rule`",
+                Obstacle::NoRoute
+            );
+        } else {
+            info!("this node has its address and its route again");
+        }
+        self.node.handle(Input::Obstacle(Obstacle::NoRoute, is_lost));
+    }
+}
+
+/// Returns true if this machine has its node address, and its packets for peers in that network stay
+/// there. They may leave by another interface, such as Wi-Fi.
+fn has_route_to_peers(config: &Config) -> bool {
+    let node_address = config.local.address.ip();
+    let Some(interfaces) = host::list_interfaces() else { return true };
+    let mut networks = interfaces.iter().flat_map(|interface| &interface.networks);
+    let Some(network) = networks.find(|own| own.addr() == node_address) else {
+        return node_address.is_loopback();
+    };
+
+    config.remotes.iter().all(|peer| {
+        let peer = peer.address.ip();
+        let Some(source) = host::source_address_for(peer) else { return false };
+        network.contains(&source) || !network.contains(&peer)
+    })
+}
