@@ -14,9 +14,10 @@ nodes:
 
 # The virtual IP: an unused address of the nodes' network.
 vip: 192.168.0.100
-
 # Its interface. Without this key: the one in the same network.
 #interface: eth0
+# Another unused address, for two nodes whose router has no IPv6.
+#lockAddress: 192.168.0.99
 
 # A load balancer for the clients of the virtual IP.
 #loadBalancers:

@@ -99,11 +99,12 @@ by_one_binary() {
 write_single() { write "$1" "$2" "nodes: [one]"$'\n'"vip: $vip"$'\n'"${3:-}"; }
 
 install_refused() {
-    local try='/tmp/new/kube-vip install -c /tmp/bad.yaml' state mistake
+    local try='/tmp/new/kube-vip install -c /tmp/bad.yaml' state mistake pid
     new_machines refuse1
     write_single refuse1 /tmp/old/config.yaml
     for state in 'a new machine' 'a running service'; do
         for mistake in 'laese: 3s=unknown key' 'user: daemon=a user of its own' 'stateDir: /srv/state=can only write to' \
+            "healthCheck: {command: /home/pi/ok}=can't see /home/pi/ok" \
             'hooks: {gained: /bin/true, user: root}=Add `user: kube-vip`'; do
             write_single refuse1 /tmp/bad.yaml "${mistake%=*}"
             is_refused refuse1 "$try" "${mistake#*=}"
@@ -119,6 +120,20 @@ install_refused() {
         ok "bad files and a full disk change nothing on $state"
     done
 
+    on refuse1 systemd-run --quiet systemd-socket-activate -l 8080 true
+    wait_for 'the port is taken' 10 on refuse1 grep -q :1F90 /proc/net/tcp6
+    write_single refuse1 /tmp/bad.yaml 'loadBalancers: [{listen: 8080, backends: ["192.168.0.7:80"]}]'
+    pid=$(keeper refuse1)
+    ! on refuse1 kube-vip install -c /tmp/bad.yaml &>/dev/null && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
+    on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the refused file is still in place'
+    ok 'a change that the node refuses is taken back'
+
+    write_single refuse1 /tmp/bad.yaml $'user: kube-vip\nhooks: {gained: /bin/true, user: root}'
+    on refuse1 chown daemon /usr/local/bin
+    is_refused refuse1 "$try" 'only root may be able to replace'
+    on refuse1 chown root /usr/local/bin
+
+    write refuse1 "$unit.d/override.conf" $'[Service]\nNice=-5'
     on refuse1 chmod 700 /etc/kube-vip
     is_refused refuse1 '/tmp/new/kube-vip install' 'may not enter /etc/kube-vip'
     on refuse1 chmod 755 /etc/kube-vip

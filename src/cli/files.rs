@@ -134,11 +134,9 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
 
 /// `import`: runs the program that converts files of other programs.
 pub(crate) fn import_config(files: &[PathBuf]) -> Outcome {
-    let installed = std::env::current_exe()
-        .ok()
-        .map(|program| program.with_file_name(IMPORT_PROGRAM))
-        .filter(|program| program.exists());
-    let error = Command::new(installed.unwrap_or_else(|| IMPORT_PROGRAM.into())).args(files).exec();
+    let error = Command::new(find_importer_nearby().unwrap_or_else(|| IMPORT_PROGRAM.into()))
+        .args(files)
+        .exec();
     let reason = match error.kind() {
         ErrorKind::NotFound => format!(
             "{IMPORT_PROGRAM} is not installed. Copy it from a release to /usr/local/bin, or run scripts/import in a clone of kube-vip's repository"
@@ -148,13 +146,24 @@ pub(crate) fn import_config(files: &[PathBuf]) -> Outcome {
     Err(reason.into())
 }
 
+/// Returns the importer in the directory of this binary. That may be /tmp, so a file of another user
+/// doesn't count.
+fn find_importer_nearby() -> Option<PathBuf> {
+    let this_binary = std::env::current_exe().ok()?;
+    let importer = this_binary.with_file_name(IMPORT_PROGRAM);
+
+    let owner = importer.symlink_metadata().ok()?.uid();
+    let is_trusted = owner == 0 || owner == this_binary.metadata().ok()?.uid();
+    is_trusted.then_some(importer)
+}
+
 /// `sample secret`: prints a new secret, or writes it to a new file.
 pub(crate) fn create_secret(args: &SampleSecretArgs) -> Outcome {
     let secret = ClusterSecret::random()?;
     let Some(file) = &args.file else { return Ok(print(&secret.to_hex())) };
     let name = file.display();
     match write_secret_file(file, &format!("{}\n", secret.to_hex())) {
-        Ok(()) => Ok(print(&format!("Created {name}. Copy it to the same place on all nodes, and run `sudo kube-vip reload` on each."))),
+        Ok(()) => Ok(print(&format!("Created {name}. All nodes need it in the same place. Those that run already use it after `sudo kube-vip reload`."))),
         Err(e) if e.kind() == ErrorKind::AlreadyExists => Err(format!("{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`").into()),
         Err(e) => Err(format!("can't write {name}: {e}").into()),
     }

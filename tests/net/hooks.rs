@@ -399,3 +399,19 @@ fn a_reload_runs_a_new_hook_which_ends_with_the_daemon() {
     kill(Pid::from_raw(node.daemon_pid()), Signal::SIGKILL).expect("it runs");
     wait_until("`gained` has ended", secs(20), || !alive(gained));
 }
+
+#[test]
+#[needs(Namespaces, Root)]
+fn a_vip_that_leaves_the_file_still_runs_its_hook_of_root() {
+    let host = Lab::new().host("n1");
+    let mut config = NodeConfig::single(&host);
+    config.vips =
+        vec!["10.99.0.101".into(), format!("{{address: {VIP4}, {}}}", role_hooks("user: root"))];
+    config.extra.push("user: nobody".into());
+    let node = Node::start(&host, &config);
+    wait_for_role(&node, "gained");
+
+    config.vips.pop();
+    node.reload_with(|_| config.yaml()).expect("a valid file");
+    wait_for_role(&node, "lost");
+}

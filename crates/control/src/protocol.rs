@@ -88,6 +88,8 @@ pub enum ControlCommand {
         address: IpAddr,
         port: Option<u16>,
     },
+    /// Name the changed keys of the file that a reload can't apply. The answer is empty if there are none.
+    ListRestartKeys,
 }
 
 /// Why the daemon hasn't done what was asked, and what to do. Only people read it.
@@ -142,6 +144,7 @@ impl ControlCommand {
             Self::Uncordon { node } => format!("uncordon{}", optional_word(" ", node)),
             Self::Reload { .. } => "reload".to_owned(),
             Self::ListNodes => "node list".to_owned(),
+            Self::ListRestartKeys => "install".to_owned(),
             Self::Recover { .. } => "node recover".to_owned(),
             Self::Drain => "node drain".to_owned(),
             Self::AskAsClient { .. } => "drill".to_owned(),

@@ -79,6 +79,13 @@ pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
         }
     }
 
+    if units::needs_root(&config) {
+        check_binary_directory()?;
+    }
+    if has_usual_unit && !units::lifts_sandbox(&config) {
+        check_programs_visible(&config)?;
+    }
+
     for warning in warnings {
         eprintln!("{warning}");
     }
@@ -136,11 +143,43 @@ fn check_keys(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Whoever can replace the binary would become root at the next start.
+fn check_binary_directory() -> Result<(), Failure> {
+    let open_place =
+        Path::new(BINARY).parent().and_then(|directory| find_open_place(directory, None));
+    match open_place {
+        Some(place) if !systemd::has_package() => refuse(format!(
+            "programs with a `user` need a service that starts as root, so only root may be able to replace {BINARY}. But others can change {}",
+            quote_path(&place.path)
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn check_programs_visible(config: &Config) -> Result<(), Failure> {
+    for program in config.programs() {
+        if let Some(name) = program.command.first()
+            && is_hidden(Path::new(name))
+        {
+            let name = quote_path(Path::new(name));
+            return refuse(format!(
+                "{}: {}: the service can't see {name}. Move it to /usr/local/bin",
+                config.file.display(),
+                program.key
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn is_hidden(file: &Path) -> bool {
+    HIDDEN_DIRECTORIES.iter().any(|hidden| file.starts_with(hidden))
+}
+
 /// Checks that the service can enter the directories above a file.
 fn check_reachable(file: &Path, config: &Config) -> Result<(), Failure> {
     let file = file.canonicalize().unwrap_or(file.to_owned());
-    let is_hidden = HIDDEN_DIRECTORIES.iter().any(|hidden| file.starts_with(hidden));
-    if is_hidden && !units::lifts_sandbox(config) {
+    if is_hidden(&file) && !units::lifts_sandbox(config) {
         let file = quote_path(&file);
         return refuse(format!("the service can't see {file}. Move it to /etc/kube-vip"));
     }

@@ -26,7 +26,7 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides, preflight};
 use kube_vip_control::protocol::ControlCommand;
-use kube_vip_control::socket;
+use kube_vip_control::socket::{self, ControlError};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
 use nix::unistd::geteuid;
@@ -72,15 +72,23 @@ fn install(file: &CheckedFile) -> Outcome {
 
     let was_running = systemd::is_running();
     let old_version = describe_old_version(was_running.then_some(&config));
-    let needs_restart = write_files(Some(&config))? || lock.was_abandoned;
+    let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
+    let has_new_units = write_files(Some(&config))? || lock.was_abandoned;
 
-    if needs_restart || !systemd::runs_this_binary() || !try_reload(&config) {
-        restart(&config, was_running)?;
+    if has_new_units || !systemd::runs_this_binary() || !can_reload(&config) {
+        let restarted = restart(&config, was_running);
+        if restarted.is_err() && old_text.is_some() {
+            print(&format!("The previous configuration is in {OLD_CONFIG_PATH}."));
+        }
+        restarted?;
+
         lock.finish();
         print_versions(old_version);
         wait::wait_for_cluster(&config.control_socket);
     } else {
+        let reloaded = reload(&config, old_text.as_deref());
         lock.finish();
+        reloaded?;
         print(&format!("{} is installed and runs already.", version()));
     }
     wait::print_summary(&config.control_socket)
@@ -265,15 +273,42 @@ fn share_files(config: &Config, new_config: Option<&StagedFile>) -> Result<(), O
     Ok(())
 }
 
-/// Returns false if the running service needs a restart to use the configuration.
-fn try_reload(config: &Config) -> bool {
+/// Returns false if the running service needs a restart to use the configuration, or doesn't answer.
+fn can_reload(config: &Config) -> bool {
+    match socket::send_command(&config.control_socket, ControlCommand::ListRestartKeys) {
+        Ok(keys) if keys.is_empty() => true,
+        Ok(keys) => {
+            print(&format!("A change of {} needs a restart.", to_printable(&keys)));
+            false
+        }
+        Err(error) => matches!(error, ControlError::Refused(_)),
+    }
+}
+
+/// A node refuses a change that would do harm, so no restart may force it. The file gets its `old_text`
+/// back then.
+fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
     let command = ControlCommand::Reload { fingerprint: None };
     let result = socket::send_command(&config.control_socket, command);
-    match &result {
-        Ok(text) => print(text),
-        Err(why) => print(&format!("A reload isn't enough: {why}")),
-    };
-    result.is_ok()
+
+    if let (Err(ControlError::Refused(_)), Some(old_text)) = (&result, old_text) {
+        print("Putting the previous configuration back.");
+        let old = StagedFile::write(DEFAULT_CONFIG_PATH, old_text, 0o600)?;
+        share_files(config, Some(&old))?;
+        old.put_in_place()?;
+    }
+    print(&result?);
+    Ok(())
+}
+
+/// Says what clients will notice of a restart.
+fn announce_stop(config: &Config) {
+    let Ok(status) = socket::query_node_status(&config.control_socket) else { return };
+    if let Some(redundancy) = status.redundancy.filter(|redundancy| !redundancy.is_safe) {
+        print(&format!("The restart may interrupt clients: {}.", to_printable(&redundancy.text)));
+    } else if status.vips.iter().any(|vip| vip.held) {
+        print("This node hands its VIPs over before it stops.");
+    }
 }
 
 /// One job of systemd, which goes on if this process is killed.
@@ -281,7 +316,7 @@ fn restart(config: &Config, was_running: bool) -> Result<(), Failure> {
     let others: Vec<&str> = config.remotes.iter().map(|node| node.id.as_str()).collect();
     if !others.is_empty() {
         if was_running {
-            print("This node hands its VIPs over before it stops.");
+            announce_stop(config);
         }
         print(&format!("Starting. That waits up to 15 s for {}.", join_with(others, "and")));
     }

@@ -9,6 +9,7 @@ use crate::cli::control::list_sockets_of_this_network;
 use crate::cli::start::describe_cleanup;
 use crate::cli::{Failure, Outcome, load_config, print};
 use kube_vip_common::os_error::OsError;
+use kube_vip_common::secret::DEFAULT_SECRET_PATH;
 use kube_vip_config::{Config, RUNTIME_DIR, STATE_ROOT};
 use kube_vip_keeper as keeper;
 use kube_vip_sys::file::create_parent;
@@ -119,6 +120,9 @@ fn keep_copy(unit: &Path) -> Result<(), OsError> {
 }
 
 fn purge() -> Result<(), Failure> {
+    // The directory may be a link, whose target stays. The next group with that number could read these.
+    remove(DEFAULT_SECRET_PATH)?;
+    remove(DEFAULT_CONFIG_PATH)?;
     remove(CONFIG_DIRECTORY)?;
     remove(STATE_ROOT)?;
 
@@ -135,7 +139,7 @@ fn purge() -> Result<(), Failure> {
 fn print_what_is_left(config: Option<&Config>) {
     for path in [CONFIG_DIRECTORY, STATE_ROOT, DROP_IN_DIRECTORY] {
         if Path::new(path).exists() {
-            print(&format!("Kept {path}, for the next `install`. `--purge` removes it."));
+            print(&format!("Kept {path}, for the next `install`. Otherwise, remove it."));
         }
     }
     let Some(config) = config else { return };

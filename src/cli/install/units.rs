@@ -102,10 +102,25 @@ pub(super) fn lifts_sandbox(config: &Config) -> bool {
     needs_root(config) && config.programs().filter_map(|program| program.user).any(is_root)
 }
 
-/// Returns true if the administrator has changed the service, in its unit or by a drop-in.
+/// Returns true if the administrator may have changed the user of the service, or which files it sees.
 pub(super) fn is_customized() -> bool {
-    let mut drop_ins = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
-    is_edited(UNIT) || drop_ins.any(|entry| is_edited(&entry.path().to_string_lossy()))
+    let drop_ins = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
+    let mut texts = drop_ins.filter_map(|entry| fs::read_to_string(entry.path()).ok());
+    is_edited(UNIT) || texts.any(|text| !is_ours(&text) && changes_access(&text))
+}
+
+fn changes_access(drop_in: &str) -> bool {
+    const KEY_STARTS: [&str; 8] = [
+        "User",
+        "Group",
+        "Supplementary",
+        "Protect",
+        "Private",
+        "ReadWrite",
+        "Bind",
+        "StateDirectory",
+    ];
+    drop_in.lines().any(|line| KEY_STARTS.iter().any(|start| line.trim_start().starts_with(start)))
 }
 
 /// Returns true if there is a file, and somebody else has written or changed it.

@@ -2,6 +2,7 @@
 #
 #   - hosts: pis
 #     become: true
+#     serial: 1                             # a failure then spares the other machines
 #     roles:
 #       - role: kube-vip
 #         kube_vip_url: https://…           # the address of the release

@@ -31,6 +31,9 @@ impl ControlHandler for Daemon {
         if command == ControlCommand::ListNodes {
             return self.list_nodes().await.map_err(Refusal::new);
         }
+        if command == ControlCommand::ListRestartKeys {
+            return self.list_restart_keys().await.map_err(Refusal::new);
+        }
         if let ControlCommand::AskAsClient { address, port } = command {
             let asker = drill::ask_from_outside(&self.node, address, port).await;
             return asker.map(|id| id.to_string()).map_err(Refusal::new);
@@ -114,6 +117,7 @@ impl Daemon {
             ControlCommand::Reload { fingerprint } => Ok(self.reload(fingerprint).await?),
             // `run_command` handles these without the lock.
             ControlCommand::ListNodes
+            | ControlCommand::ListRestartKeys
             | ControlCommand::Drain
             | ControlCommand::AskAsClient { .. } => self.list_nodes().await,
             ControlCommand::Recover { is_promised } => recover(&self.node, is_promised).await,

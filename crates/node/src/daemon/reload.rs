@@ -21,6 +21,7 @@ use std::time::Duration;
 
 /// How long `status` waits for the file.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
+const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
 
@@ -80,7 +81,7 @@ impl Daemon {
         self.check_new_secrets(&new).await?;
         self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
         self.mark_secret().await;
-        launcher::reload_programs();
+        self.forbid_old_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
         let file = running.file.display();
         let mut lines = vec![match &changes[..] {
@@ -92,6 +93,26 @@ impl Daemon {
             lines.extend(report::peers::list_outdated_peers(&self.node, cluster));
         }
         Ok(lines.join("\n"))
+    }
+
+    /// Returns the changed keys that a reload can't apply. Empty if there are none.
+    pub(super) async fn list_restart_keys(&self) -> Result<String, ReloadError> {
+        let new = self.read_file(None).await?.config;
+        match diff::list_changes(&self.config(), &new) {
+            Ok(_) => Ok(String::new()),
+            Err(diff::NeedsRestart(keys)) => Ok(keys),
+        }
+    }
+
+    /// Lets the launcher read the new file, once the VIPs that have left it have run their last hook.
+    fn forbid_old_programs(&self) {
+        let node = self.node.clone();
+        runtime::spawn(async move {
+            while node.hooks.is_busy_with_removed_vip(&node) {
+                runtime::sleep(HOOK_POLL_INTERVAL).await;
+            }
+            launcher::reload_programs();
+        });
     }
 
     /// Refuses secrets that would cut this node off from all its peers. A first secret has to.

@@ -71,6 +71,17 @@ impl HookQueues {
         used.map(|hooks| (hooks.long_timeout() + KILL_TIMEOUT) * 2).max().unwrap_or_default()
     }
 
+    /// Returns true while a VIP that has left the file may still need one of its programs.
+    pub(crate) fn is_busy_with_removed_vip(&self, node: &Context) -> bool {
+        let config = node.config();
+        let core = node.core();
+        self.0.borrow().iter().any(|(address, entry)| {
+            let is_configured = config.vips.iter().any(|vip| vip.address == *address);
+            let may_call_hook = core.address(*address).is_some() || core.has_outputs();
+            !is_configured && (may_call_hook || !entry.queue.may_stop())
+        })
+    }
+
     pub(crate) fn failure_count(&self, address: IpAddr) -> u64 {
         self.0.borrow().get(&address).map_or(0, |entry| entry.queue.failure_count)
     }

@@ -153,6 +153,15 @@ impl HookQueue {
         }
 
         let Some(mut job) = self.job.take_if(|job| job.state == JobState::Running) else { return };
+
+        // The next holder relies on `losing`, also if systemd has begun to stop this node meanwhile.
+        let was_cut_short =
+            job.call.hook == Hook::Losing && result == Err(ProgramError::Terminated);
+        if was_cut_short && job.failures == 0 {
+            self.job = Some(Job { state: JobState::DueAt(now), failures: 1, ..job });
+            return;
+        }
+
         if delays_move(job.call.hook) {
             self.outputs.push(QueueOutput::Proceed(job.call.hook, job.call.hold));
             return;
@@ -182,7 +191,7 @@ impl HookQueue {
     }
 }
 
-/// The programs of these hooks run only once, even if they fail.
+/// The programs of these hooks aren't repeated if they fail.
 fn delays_move(hook: Hook) -> bool {
     matches!(hook, Hook::Gaining | Hook::Losing)
 }
@@ -235,6 +244,16 @@ mod tests {
                 assert_eq!(found.join(", "), expected, "after {seconds} s");
             }
         }
+    }
+
+    #[test]
+    fn losing_runs_once_more_if_sigterm_has_ended_it() {
+        const IS_TERMINATED: QueueInput = QueueInput::Ended(Err(ProgramError::Terminated));
+        HookQueue::default().expect([
+            (0, call(Losing), "losing"),
+            (1, IS_TERMINATED, "losing"),
+            (2, IS_TERMINATED, "proceed"),
+        ]);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use smol::future::or;
 use std::io::{self, PipeReader, Read};
 use std::os::unix::process::CommandExt;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -68,6 +69,9 @@ pub enum ProgramError {
     Cancelled,
     #[error("can't start it: the forwarder did not answer")]
     NoForwarder,
+    /// systemd sends that signal to all processes of a service that it stops.
+    #[error("ended by SIGTERM")]
+    Terminated,
 }
 
 /// Asks for the end of a running program, from any thread. Dropping its sender does the same.
@@ -138,6 +142,9 @@ async fn run_as_login(
     let words =
         output.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let output = words.fold(String::new(), |line, word| line + " " + word);
+    if status.signal() == Some(libc::SIGTERM) {
+        return Err(ProgramError::Terminated);
+    }
     Err(ProgramError::Failed { status: status.to_string(), output })
 }
 
