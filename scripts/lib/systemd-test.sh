@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `scripts/test systemd`: an administrator's day on Debian 12 and 13 machines, with the commands of README.md and docs/.
 # It tests what needs a booted system: packages, systemd and network managers. The rest is in tests/net.
+# Like Raspberry Pis, the machines have a cable and Wi-Fi in one network, and no SOCK_DESTROY.
 #   scripts/test systemd [--binaries DIR]    DIR: the output of scripts/build-static. By default, builds it
 #   scripts/test systemd --only PART…        only these functions of this file, such as service_moved, on three machines
 #                                           that already share an address. Uses $KUBE_VIP_BIN, or target/debug/kube-vip
@@ -12,7 +13,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 vip=192.168.0.100 config=/etc/kube-vip/config.yaml
 nodes=(pi1 pi2 pi3)
-day=(installed confined reconfigured forwarded replaced upgraded stopped networks_restarted drained all_rebooted
+day=(installed confined reconfigured forwarded replaced upgraded stopped like_pis networks_restarted drained all_rebooted
     secret_replaced programs_as_root service_moved advice_followed removed as_pair without_ipv6
     by_one_binary install_refused install_interrupted from_keepalived all_typed)
 
@@ -36,7 +37,8 @@ main() {
         build_packages "$@"
     fi
     trap box_groups_end EXIT
-    unshare --mount --net --pid --fork --mount-proc --kill-child -- "${BASH_SOURCE[0]}" --inside "$home" "${parts[@]}"
+    box_has_wifi=1 "$here/scripts/lib/without-sock-destroy" \
+        unshare --mount --net --pid --fork --mount-proc --kill-child -- "${BASH_SOURCE[0]}" --inside "$home" "${parts[@]}"
 }
 
 # Builds the package, and a newer one with the same program.
@@ -335,9 +337,34 @@ networks_restarted() {
     typed pi2 'nmcli connection up lan'
     settled 'a restart of the connection in NetworkManager'
     on pi1 sh -ec 'ip link set eth0 down; ip link set eth0 name lan0; ip link set lan0 up'
-    typed pi1 'systemctl restart kube-vip'
-    move_to pi1
     settled 'a new name of the interface'
+    move_to pi1
+}
+
+is_on_cable() { [[ $(on "$1" ip -o addr show dev eth0 to "$vip") ]]; }
+
+# Each network manager reacts in its own way when a link flaps.
+like_pis() {
+    local name
+    on pi1 grep -q :00FF /proc/net/raw || fail 'the keeper can use SOCK_DESTROY'
+    for name in "${nodes[@]}"; do
+        move_to "$name"
+        ip link set "to-$name" down
+        sleep 1
+        ip link set "to-$name" up
+        sleep 4 # longer than a failover
+        is_on_cable "$name" || fail "a flap of its link has taken the VIP from $name"
+    done
+    settled 'link flaps move nothing'
+
+    move_to pi1
+    on pi1 ip address del 192.168.0.1/24 dev eth0
+    wait_for 'the VIP leaves the node without an address' 20 one_holds_other_than pi1
+    ! on pi1 systemctl restart kube-vip 2>/dev/null || fail 'kube-vip has started without its node address'
+    on pi1 ip address add 192.168.0.1/24 dev eth0
+    settled 'an address that goes, and comes after the start'
+    move_to pi1
+    is_on_cable pi1 || fail 'the VIP is on Wi-Fi'
 }
 
 # All nodes serve. One reboots, and its service still answers until the last client has left.
@@ -417,6 +444,8 @@ programs_as_root() {
     move_to pi1
     move_to pi2
     wait_for 'the hook has run as root' 10 on pi2 grep -qsx 0 /run/gained
+    on pi2 systemctl reload kube-vip
+    on pi2 runuser -u kube-vip kube-vip node list >/dev/null || fail 'after a reload, only root can use the control socket'
     each on sed -i '/^user: /d; /^hooks: /d' "$config"
     each install_again
     is pi1 User kube-vip || fail 'the service still starts as root'

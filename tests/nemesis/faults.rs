@@ -73,7 +73,7 @@ fn take_step(world: &World, step: &Step) {
     let is_lasting = fault.is_grave() || world.router.is_some() && fault.suspends_router();
     let until = (!is_lasting).then(|| world.now());
     let scope = match step.length {
-        Length::Hiccup if *fault == Fault::Silent => Some(Scope::Frames),
+        Length::Hiccup if matches!(fault, Fault::Silent | Fault::Cable) => Some(Scope::Frames),
         Length::Hiccup => None,
         _ => scope(world, fault, &id),
     };
@@ -115,7 +115,8 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         // No fence is promised if it is deleted while the keeper can't act. See "What is not
         // covered" in docs/safety.md.
         FlushFirewall => vec![part("program")],
-        Cable => vec![part("cable")],
+        LateDhcp => vec![part("program"), part("interface")],
+        Cable | Flaps => vec![part("cable")],
         Service | FailsHere(_) | FailsEverywhere(_) => vec![part("service")],
         FlushAddresses | InterfaceDown => vec![part("interface")],
         FullDisk => vec![part("disk")],
@@ -164,11 +165,11 @@ fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
 /// Begins the fault, calls `last`, and ends the fault.
 fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
     let ports = |is_meant: &dyn Fn(&str) -> bool| -> Vec<String> {
-        world.machines().iter().filter(|m| is_meant(&m.id)).map(|m| m.host.port()).collect()
+        world.machines().iter().filter(|m| is_meant(&m.id)).flat_map(|m| m.host.ports()).collect()
     };
     let (id, disk) = (machine.id.as_str(), &machine.disk);
     let drop_frames = |others: &[String], way, percent| {
-        drop_frames(world, &machine.host.port(), others, way, percent, last);
+        drop_frames(world, &machine.host.ports(), others, way, percent, last);
     };
     match fault {
         Fault::Kill(whom) => {
@@ -196,6 +197,8 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
             last();
             machine.set_cable(true);
         }
+        Fault::LateDhcp => boot_before_dhcp(machine, last),
+        Fault::Flaps => flap(machine, world.plan.lease, last),
         Fault::Silent => drop_frames(&["p*".to_owned()], Way::Both, 100),
         Fault::Isolate(way) => drop_frames(&ports(&|other| other != id), *way, 100),
         Fault::Cut(way) => drop_frames(&ports(&|other| other == next_node(world, id)), *way, 100),
@@ -285,6 +288,36 @@ fn starve(pids: &[i32], lease: Duration, last: &dyn Fn()) {
     });
 }
 
+fn flap(machine: &Machine, lease: Duration, last: &dyn Fn()) {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut rng = Rng::new(0);
+            while !is_over.load(SeqCst) {
+                machine.set_cable(false);
+                sleep(lease.mul_f64(rng.unit()));
+                machine.set_cable(true);
+                sleep(ms(rng.within(10, 1000)));
+            }
+        });
+        last();
+        is_over.store(true, SeqCst);
+    });
+}
+
+fn boot_before_dhcp(machine: &Machine, last: &dyn Fn()) {
+    machine.power_off();
+    last();
+    machine.power_on();
+
+    std::thread::scope(|scope| {
+        upset_interface(machine, "addr flush dev eth0 scope global", &|| {
+            scope.spawn(|| machine.start());
+            sleep(secs(3));
+        });
+    });
+}
+
 fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
     machine.power_off();
     let action = match disk {
@@ -299,10 +332,10 @@ fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
     machine.start();
 }
 
-/// The switch drops so many percent of the frames between the port `own` and the `others`.
+/// The switch drops so many percent of the frames between the ports `own` and the `others`.
 fn drop_frames(
     world: &World,
-    own: &str,
+    own: &[String],
     others: &[String],
     way: Way,
     percent: u8,
@@ -314,9 +347,15 @@ fn drop_frames(
         format!("iifname \"{from}\" oifname \"{to}\" numgen random mod 101 <= {percent} drop; ")
     };
     let mut rules = String::from("type filter hook forward priority 0; ");
-    for other in others {
-        rules.extend((way != Way::In).then(|| rule(own, other)));
-        rules.extend((way != Way::Out).then(|| rule(other, own)));
+    for own in own {
+        for other in others {
+            if way != Way::In {
+                rules += &rule(own, other);
+            }
+            if way != Way::Out {
+                rules += &rule(other, own);
+            }
+        }
     }
     sh(&format!("{nft} 'table bridge t{table} {{ chain frames {{ {rules} }}; }}'"));
     last();
@@ -341,7 +380,7 @@ fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
     let (Some(router), nft) = (&world.router, world.nft.display()) else { return };
     match fault {
         RouterFault::Down => {
-            drop_frames(world, &router.port(), &["p*".to_owned()], Way::Both, 100, last);
+            drop_frames(world, &router.ports(), &["p*".to_owned()], Way::Both, 100, last);
             router.sh("ip neigh flush all");
         }
         RouterFault::Forgets => {

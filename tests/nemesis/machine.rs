@@ -1,6 +1,8 @@
 //! A host of the lab that runs a node, as an administrator would have set it up. It has a small
 //! disk that outlives its power, and a `/run/kube-vip` that doesn't. So nothing here needs to know
 //! which files the program writes.
+//!
+//! Like a Raspberry Pi, it has a cable and Wi-Fi in one network, and no SOCK_DESTROY.
 
 use crate::nemesis::plan::Whom;
 use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
@@ -65,9 +67,9 @@ impl Machine {
 
     /// That fails while its interface is down. The end of that fault calls this again.
     pub fn add_routes(&self) {
-        ROUTERS
-            .iter()
-            .for_each(|router| self.sh(&format!("ip route replace default via {router} || true")));
+        ROUTERS.iter().for_each(|router| {
+            self.sh(&format!("ip route replace default via {router} dev eth0 || true"))
+        });
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -5,7 +5,7 @@
 //! nodes 3                             two nodes get a router
 //! witness n3
 //! spread no                           `spread` needs root
-//! lease 2000                          milliseconds
+//! lease 3000                          milliseconds
 //! patience 90                         seconds that may pass before all is well
 //!
 //! round
@@ -67,7 +67,11 @@ pub enum Fault {
     Starve(Whom),
     Restart,
     Power(Disk),
+    /// A power cut, after which the cable gets its addresses some seconds later than the Wi-Fi.
+    LateDhcp,
     Cable,
+    /// The link of the cable goes down and up again and again.
+    Flaps,
     /// The switch drops all frames from and to the machine, whose link stays up.
     Silent,
     /// Cut off from the other nodes, but not from the clients.
@@ -173,7 +177,9 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("power", 9, Fault::Power(Disk::Kept)),
     ("power and wipe", 3, Fault::Power(Disk::Wiped)),
     ("power and damage", 3, Fault::Power(Disk::Damaged)),
+    ("power and late dhcp", 6, Fault::LateDhcp),
     ("cable", 8, Fault::Cable),
+    ("link flaps", 6, Fault::Flaps),
     ("silent", 6, Fault::Silent),
     ("isolate in", 4, Fault::Isolate(Way::In)),
     ("isolate out", 4, Fault::Isolate(Way::Out)),
@@ -255,7 +261,7 @@ impl Default for Plan {
             nodes: 3,
             witness: None,
             has_spread: true,
-            lease: ms(2000),
+            lease: ms(3000),
             patience: secs(90),
             rounds: Vec::new(),
         }
@@ -363,6 +369,7 @@ fn round_of_hiccups(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         Freeze(Whom::Daemon),
         Freeze(Whom::Keeper),
         Silent,
+        Cable,
         Isolate(Way::In),
         Isolate(Way::Out),
     ];
@@ -442,7 +449,7 @@ fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
     }
     if steps.iter().any(|step| step.fault.is_grave()) {
         // With neither its state nor its node address, a node can't know which one it is.
-        steps.retain(|step| step.fault != Fault::FlushAddresses);
+        steps.retain(|step| !matches!(step.fault, Fault::FlushAddresses | Fault::LateDhcp));
     }
     steps.sort_by_key(|step| step.at);
     steps
@@ -543,7 +550,7 @@ fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
 
 #[test]
 fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
-    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_nodes(2, seed, 3)]);
+    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_nodes(2, seed, 10)]);
     let rounds: Vec<_> = plans.flat_map(|plan| plan.rounds).collect();
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");

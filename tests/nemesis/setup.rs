@@ -67,7 +67,7 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
         let witness = plan.witness.as_ref() == Some(id);
         text += &format!("- {{id: {id}, address: {ip}, witness: {witness}}}\n");
     }
-    text += "interface: eth0\nvip:\n";
+    text += "vip:\n";
     for address in &ADDRESSES {
         let mut keys = vec![format!("address: '{}'", address.ip)];
         keys.extend(address.prefer.map(|node| format!("prefer: {node}")));

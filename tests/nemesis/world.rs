@@ -76,11 +76,12 @@ pub fn play(plan: &Plan, nft: PathBuf) -> Vec<Finding> {
 
 impl World {
     fn new(plan: &Plan, nft: PathBuf) -> World {
+        lab::kernel::deny_sock_destroy();
         let lab = Lab::new();
         let mut state = State::default();
         for id in plan.names() {
             let is_witness = plan.witness.as_ref() == Some(&id);
-            let machine = Arc::new(Machine::new(&id, lab.host(&id), is_witness));
+            let machine = Arc::new(Machine::new(&id, lab.pi(&id), is_witness));
             state.machines.push(machine.clone());
             state.members.insert(id, machine);
         }
@@ -175,13 +176,15 @@ impl World {
     pub fn add_machine(&self, id: Option<&str>) -> Arc<Machine> {
         let lab = self.lab.lock().expect("no fault has panicked");
         let name = format!("m{}", self.machines().len() + 1);
-        let machine = Arc::new(Machine::new(id.unwrap_or(&name), lab.host(&name), false));
+        let machine = Arc::new(Machine::new(id.unwrap_or(&name), lab.pi(&name), false));
         self.state().machines.push(machine.clone());
         machine
     }
 
     fn name_of(&self, mac: [u8; 6]) -> String {
-        let machine = self.machines().into_iter().find(|machine| machine.host.mac() == mac);
+        let has_mac =
+            |machine: &Arc<Machine>| [machine.host.mac(), machine.host.wifi_mac()].contains(&mac);
+        let machine = self.machines().into_iter().find(has_mac);
         machine.map_or("a stranger".to_owned(), |machine| machine.id.clone())
     }
 

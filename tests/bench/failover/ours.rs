@@ -196,7 +196,7 @@ pub fn knows_handover() -> bool {
 /// first answered ping.
 pub fn first_holder_times(scene: &Scene, trials: usize) -> Result<Vec<Duration>, String> {
     use lab::{Prober, net::VIP4};
-    let mut ours = Ours::new(Setting::ours(ms(2000)));
+    let mut ours = Ours::new(Setting::ours(ms(3000)));
     let mut times = Vec::new();
     for _ in 0..trials {
         let prober = Prober::start(&scene.client, VIP4);

@@ -26,7 +26,7 @@ pub struct Plan {
 impl Plan {
     /// Creates the plan from the options. Fails if they contain an unknown name.
     pub fn new(options: &Options) -> Result<Plan, String> {
-        let mut settings = vec![Setting::ours(ms(2000)), Setting::ours(ms(250))];
+        let mut settings = vec![Setting::ours(ms(3000)), Setting::ours(ms(250))];
         settings.extend([1000, 100, 10].map(|advert| Setting::keepalived(ms(advert))));
         let names = |of: &[Setting]| of.iter().map(|s| s.name.clone()).collect::<Vec<_>>();
         let fault_names: Vec<String> = Fault::ALL.iter().map(|f| f.name().to_owned()).collect();

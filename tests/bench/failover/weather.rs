@@ -19,6 +19,10 @@ const TICK: Duration = ms(20);
 const IDLE_TIME: Duration = secs(40);
 /// How long the observers go on after a disturbance: a late move still counts.
 const REST: Duration = secs(4);
+/// The time of a failover varies with the moment of the cut, so fewer say little.
+const MIN_POWER_CUTS: usize = 10;
+/// Longer than any failover.
+const POWER_CUT_TIME: Duration = secs(6);
 
 /// The switch drops all frames of the ports in `lost`, and 5 % of those from the ports in `lossy`.
 const SWITCH: &str = "table bridge weather {
@@ -38,9 +42,13 @@ enum Trouble {
     Stall,
     Dropout,
     Loss,
+    /// The holder's link goes down.
+    Flap,
+    /// The links of all nodes do.
+    SwitchReboot,
 }
 
-const HICCUPS: [(Trouble, u64); 9] = {
+const HICCUPS: [(Trouble, u64); 11] = {
     use Trouble::*;
     [
         (Pause, 200),
@@ -52,9 +60,13 @@ const HICCUPS: [(Trouble, u64); 9] = {
         (Dropout, 300),
         (Dropout, 1000),
         (Loss, 5000),
+        (Flap, 300),
+        (Flap, 1000),
     ]
 };
-const LONG_PAUSES: [(Trouble, u64); 4] = [
+const LONG_TROUBLES: [(Trouble, u64); 6] = [
+    (Trouble::Flap, 2000),
+    (Trouble::SwitchReboot, 15_000),
     (Trouble::Pause, 2000),
     (Trouble::Pause, 4000),
     (Trouble::Stall, 2000),
@@ -122,9 +134,9 @@ pub fn measure(trials: usize) -> bool {
     };
     HICCUPS.into_iter().for_each(|hiccup| run(hiccup, &mut total));
     print_row(&format!("all {} hiccups", trials * HICCUPS.len()), total.map(Outcome::cell));
-    LONG_PAUSES.into_iter().for_each(|pause| run(pause, &mut total));
+    LONG_TROUBLES.into_iter().for_each(|pause| run(pause, &mut total));
     field.wait_calm();
-    field.print_failovers();
+    field.print_failovers(trials.max(MIN_POWER_CUTS));
     !has_doubles
 }
 
@@ -140,6 +152,8 @@ impl Trouble {
             Self::Stall => "only the program stalls",
             Self::Dropout => "the holder's frames are lost",
             Self::Loss => "5 % of all frames are lost",
+            Self::Flap => "the holder's link is down",
+            Self::SwitchReboot => "the switch is off",
         };
         format!("{what} for {} s", time.as_secs_f64())
     }
@@ -184,8 +198,11 @@ impl Contender {
                 let process = keepalived::launch(host, &text).unwrap_or_else(|why| panic!("{why}"));
                 programs.push(Program::Theirs(process));
             } else {
-                let config =
-                    NodeConfig { vip: address.into(), ..NodeConfig::member(host, &hosts, false) };
+                let config = NodeConfig {
+                    vip: address.into(),
+                    lease: String::new(),
+                    ..NodeConfig::member(host, &hosts, false)
+                };
                 programs.push(Program::Ours(Node::start(host, &config).into()));
             }
         }
@@ -228,6 +245,18 @@ impl Observers {
 
 fn signal(pids: &[i32], signal: Signal) {
     pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
+}
+
+fn stall(pids: &[i32], time: Duration) {
+    signal(pids, Signal::SIGSTOP);
+    sleep(time);
+    signal(pids, Signal::SIGCONT);
+}
+
+fn set_links(hosts: &[&Host], state: &str) {
+    let lines: String =
+        hosts.iter().map(|host| format!("link set {} {state}\n", host.port())).collect();
+    sh(&format!("ip -batch - <<END\n{lines}END"));
 }
 
 /// The kernel takes the ports out of the set in time.
@@ -275,27 +304,38 @@ impl Field {
         });
         let (mut hosts, mut pids) = (Vec::new(), Vec::new());
         for (contender, holder) in self.contenders.iter().zip(holders) {
-            let is_hit =
-                |n: &usize| *n == holder || matches!(trouble, Trouble::PauseOfAll | Trouble::Loss);
+            let is_hit = |n: &usize| {
+                *n == holder
+                    || matches!(
+                        trouble,
+                        Trouble::PauseOfAll | Trouble::Loss | Trouble::SwitchReboot
+                    )
+            };
             for index in (0..contender.hosts.len()).filter(is_hit) {
                 hosts.push(&contender.hosts[index]);
                 pids.extend(contender.processes(index));
             }
         }
         match trouble {
-            Trouble::Pause | Trouble::PauseOfAll | Trouble::Dropout => {
-                drop_frames("lost", hosts, time)
+            Trouble::Pause | Trouble::PauseOfAll => {
+                drop_frames("lost", hosts, time);
+                stall(&pids, time);
+            }
+            Trouble::Stall => stall(&pids, time),
+            Trouble::Dropout => {
+                drop_frames("lost", hosts, time);
+                sleep(time);
             }
             Trouble::Loss => {
-                drop_frames("lossy", hosts.into_iter().chain([&self.client, &self.router]), time)
+                drop_frames("lossy", hosts.into_iter().chain([&self.client, &self.router]), time);
+                sleep(time);
             }
-            Trouble::Stall => {}
+            Trouble::Flap | Trouble::SwitchReboot => {
+                set_links(&hosts, "down");
+                sleep(time);
+                set_links(&hosts, "up");
+            }
         }
-        if !matches!(trouble, Trouble::Dropout | Trouble::Loss) {
-            signal(&pids, Signal::SIGSTOP);
-        }
-        sleep(time);
-        signal(&pids, Signal::SIGCONT);
         sleep(REST);
         [0, 1, 2, 3].map(|n| {
             let (Observers { watch, pings }, mut connection) = (&observers[n], &connections[n]);
@@ -312,17 +352,46 @@ impl Field {
         })
     }
 
-    fn print_failovers(&self) {
-        let (holders, observers) = (self.wait_calm(), self.observe());
-        let hosts = (1..4).map(|n| &self.contenders[n].hosts[holders[n]]);
-        drop_frames("lost", hosts, secs(60));
-        let cut_at = Instant::now();
-        (1..4).for_each(|n| signal(&self.contenders[n].processes(holders[n]), Signal::SIGKILL));
+    fn print_failovers(&self, trials: usize) {
+        let mut rows = Vec::new();
+        for trial in 0..trials {
+            self.wait_calm();
+            sleep(ms(1000 * trial as u64 / trials as u64));
+            rows.push(self.cut_power());
+        }
+
         let cell = |n: usize| {
+            let seconds = || rows.iter().map(|row| row[n].as_secs_f64());
+            let mean = seconds().sum::<f64>() / trials as f64;
+            let shortest = seconds().fold(f64::MAX, f64::min);
+            let longest = seconds().fold(0.0, f64::max);
+            format!("{mean:.2} s ({shortest:.1} to {longest:.1})")
+        };
+        print_row(
+            &format!("a power cut, mean of {trials}"),
+            ["never".to_owned(), cell(0), cell(1), cell(2)],
+        );
+    }
+
+    /// Returns how long each program's address was silent. To the others, a holder that is frozen and
+    /// cut off has lost power, and it can return for the next trial.
+    fn cut_power(&self) -> [Duration; 3] {
+        let holders = self.wait_calm();
+        let observers = self.observe();
+        let pids: Vec<i32> =
+            (1..4).flat_map(|n| self.contenders[n].processes(holders[n])).collect();
+
+        drop_frames("lost", (1..4).map(|n| &self.contenders[n].hosts[holders[n]]), POWER_CUT_TIME);
+        let cut_at = Instant::now();
+        signal(&pids, Signal::SIGSTOP);
+        let silences = [1, 2, 3].map(|n| {
             let is_back = |pings: &Prober| pings.first_answer_after(cut_at).is_some();
             wait_until("another node answers", secs(30), || observers[n].pings.iter().all(is_back));
-            format!("{:.1} s", observers[n].silence().as_secs_f64())
-        };
-        print_row("one power cut", ["never".to_owned(), cell(1), cell(2), cell(3)]);
+            observers[n].silence()
+        });
+
+        signal(&pids, Signal::SIGCONT);
+        sleep(POWER_CUT_TIME + REST);
+        silences
     }
 }

@@ -48,6 +48,7 @@ struct Computer {
 
 impl Site {
     pub fn new(nft: PathBuf) -> Site {
+        lab::kernel::deny_sock_destroy();
         let lab = Lab::new();
         let router = lab.host(ROUTER);
         let [four, six] = ROUTERS;
@@ -105,7 +106,7 @@ impl Site {
 
     /// Connects a new machine. It is on, but runs no node yet.
     pub fn connect(&mut self, name: &str) {
-        let machine = Machine::new(node_of(name), self.lab.host(name), false);
+        let machine = Machine::new(node_of(name), self.lab.pi(name), false);
         let address = machine.host.ip4().into();
         let computer = Computer { machine, address, has_overlay: false, started_at: None };
         self.computers.insert(name.to_owned(), computer);
@@ -186,7 +187,7 @@ impl Site {
 
         let port = |name: &String| match name.as_str() {
             ROUTER => self.router.port(),
-            _ => self.machine(name).host.port(),
+            _ => self.machine(name).host.ports().join(", "),
         };
         let side: Vec<String> = names.iter().map(port).collect();
         let on_both_sides = match split.kind {
