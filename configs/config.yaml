@@ -1,6 +1,5 @@
 # Edit this file, and run `sudo kube-vip start -c config.yaml` on each node.
 # The reference has all other keys: docs/configuration.md
-
 # All nodes. Each finds itself by its address, so all can have the same file.
 nodes:
 - {id: server1, address: 192.168.0.1}

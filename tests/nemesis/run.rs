@@ -25,7 +25,7 @@ usage: scripts/test nemesis [OPTION…]
   --hours H     go on with the next seeds for so long, or until a check fails
   --count N     play so many plans, even if some fail. Default: one for each job
   --jobs N      play so many plans side by side. Default: 1
-  --lease MS    the lease of the nodes. Default: 2000, as in the configuration
+  --lease MS    the lease of the nodes. Default: 3000, as in the configuration
   --plan FILE   play this plan instead of a random one
   --shrink      if a check fails, drop faults for as long as it still does
   --print       only print the plan

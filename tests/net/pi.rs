@@ -1,7 +1,7 @@
 //! Machines like a Raspberry Pi at home: a cable and Wi-Fi in one network, addresses that come and go,
 //! and links that flap. Their files have neither `interface` nor `lease`.
 
-use lab::net::VIP4;
+use lab::net::{VIP4, mac_text};
 use lab::{
     ArpWatch, Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, ms, never_within, secs, sh,
     wait_for, wait_until,
@@ -145,6 +145,42 @@ fn the_vip_is_where_the_node_address_is_and_one_on_lo_answers_everywhere() {
     let answering = ArpWatch::start(&client, VIP4).wait_answer(PATIENCE);
     assert!(nodes.iter().any(|node| node.host.wifi_mac() == answering));
     ArpWatch::start(&client, on_lo).wait_answer(PATIENCE);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_container_in_a_macvlan_network_reaches_the_vip_on_its_own_host() {
+    let home = Home::start(1);
+    let container = Lab::separate_host("container");
+    home.nodes[0].host.sh(
+        "ip link add link eth0 name eth1 netns container type macvlan mode bridge
+         ip link add link eth0 name shim up type macvlan mode bridge
+         ip address add 10.99.0.60/32 dev shim; ip route add 10.99.0.61 dev shim",
+    );
+    container.sh("ip address add 10.99.0.61/24 dev eth1; ip link set eth1 up");
+
+    container
+        .enter(|| TcpStream::connect_timeout(&(VIP4, ECHO_PORT).into(), PATIENCE))
+        .expect("an answer");
+}
+
+/// Wi-Fi answers ARP for the node address too, and sometimes first.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn the_peers_find_the_cable_when_the_wifi_goes() {
+    let home = Home::start(3);
+    let holder = &home.nodes[0].host;
+    let peer = &home.nodes[1].host;
+    peer.sh(&format!(
+        "ip neighbour replace {} lladdr {} nud reachable dev eth0",
+        holder.ip4(),
+        mac_text(holder.wifi_mac())
+    ));
+
+    sh(&format!("ip link set {} down", holder.wifi_port()));
+    wait_until("the peer sends to the cable", secs(3), || {
+        peer.neighbour(holder.ip4()) == mac_text(holder.mac())
+    });
 }
 
 fn flaps_move_nothing(count: usize) {

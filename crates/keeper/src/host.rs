@@ -70,14 +70,13 @@ impl Host {
         self.links.get(&self.family(address).find(address).first()?.1.interface_index)
     }
 
-    /// Returns the best interface whose network contains a VIP.
-    pub(crate) fn choose_link(&self, vip: IpAddr, node_address: Option<IpAddr>) -> Option<&Link> {
-        let node_link = node_address.and_then(|address| self.link_with(address));
+    /// Returns the best interface whose network contains a VIP. `node_link` has the node address.
+    pub(crate) fn choose_link(&self, vip: IpAddr, node_link: Option<u32>) -> Option<&Link> {
         let near = self.family(vip).networks.iter().filter(|own| own.network.contains(&vip));
 
         near.filter_map(|own| self.links.get(&own.interface_index)).max_by_key(|link| {
             InterfaceRank {
-                has_node_address: node_link.is_some_and(|own| own.index == link.index),
+                has_node_address: node_link == Some(link.index),
                 has_neighbors: link.mac.is_some(),
                 has_carrier: link.up,
                 position: Reverse(link.index as usize),

@@ -70,6 +70,15 @@ pub fn promotes_secondaries(index: u32) -> bool {
     interface_name(index).and_then(read) > Some(0)
 }
 
+/// Returns true if an interface ignores hosts to which another one has the better route (`rp_filter` and
+/// `arp_filter` in ip-sysctl.rst).
+pub fn filters_by_route(interface: &str) -> bool {
+    ["rp_filter", "arp_filter"].iter().any(|key| {
+        let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/{key}"));
+        read("all").max(read(interface)) == Some(1)
+    })
+}
+
 /// Returns true if this host is an IPv6 router on an interface.
 pub fn forwards_ipv6(interface: &str) -> bool {
     read_number(&format!("sys/net/ipv6/conf/{interface}/forwarding")) > Some(0)
@@ -146,7 +155,7 @@ pub fn node_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
 /// differs decides, and the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InterfaceRank {
-    /// The votes arrive there, so the VIP and the hold fail together.
+    /// The administrator has chosen that one for the cluster.
     pub has_node_address: bool,
     /// A VPN may cover the same network, but no client asks for the VIP there.
     pub has_neighbors: bool,

@@ -1,6 +1,6 @@
 //! Which node has each VIP on its interface, or had it last, according to the bids.
 //!
-//! This is for people, and for the next holder. No grant depends on it.
+//! This is for people, and for the next holder. Safety doesn't depend on it.
 
 use super::MAX_ADDRESSES;
 use crate::{Bidder, Departure, Instant, NodeId, Reason, RunId, Stance};
@@ -28,6 +28,12 @@ impl Holders {
     pub(crate) fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
         let Tenure { node, reason, ended_at, .. } = self.0.get(&address)?;
         Some(Departure { node: node.clone(), reason: *reason, ago: now - (*ended_at)? })
+    }
+
+    /// Returns true if the last hold has ended, although nobody wanted that.
+    pub(crate) fn was_cut_off(&self, address: IpAddr) -> bool {
+        let ended = self.0.get(&address).filter(|tenure| tenure.ended_at.is_some());
+        ended.is_some_and(|tenure| matches!(tenure.reason, Reason::Lost | Reason::NoQuorum))
     }
 
     /// Follows the bids for a VIP. If two contradict, the node that was heard last is right.

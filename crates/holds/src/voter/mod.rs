@@ -25,6 +25,8 @@ const REVIEWS_PER_INPUT: u32 = 16;
 
 /// A bidding window lasts one lease, but no longer than this.
 const MAX_WINDOW: Duration = Duration::from_secs(1);
+/// The same if the last holder was cut off. After a switch has rebooted, its ports return one by one.
+const MAX_WINDOW_AFTER_OUTAGE: Duration = Duration::from_secs(3);
 
 /// No table has more VIPs. This leaves room to replace the largest configuration at once.
 const MAX_ADDRESSES: usize = 65_536;
@@ -336,7 +338,12 @@ impl Voter {
                 let lease =
                     self.sessions[&best.run].validity.map_or(MAX_WINDOW, |validity| validity.lease);
                 let has_bid = |node: &NodeId| bidders.iter().any(|bidder| bidder.node == node);
-                self.windows.open(address, now + lease.min(MAX_WINDOW))
+                let longest = if self.holders.was_cut_off(address) {
+                    MAX_WINDOW_AFTER_OUTAGE
+                } else {
+                    MAX_WINDOW
+                };
+                self.windows.open(address, now + lease.min(longest))
                     && !best.bid.is_incumbent()
                     && !self.members.is_unanimous(has_bid)
             }

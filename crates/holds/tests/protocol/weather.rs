@@ -77,6 +77,23 @@ fn a_power_cut_costs_at_most_a_lease_with_two_nodes_as_with_three() {
     }
 }
 
+#[test]
+fn the_holders_port_returns_last_after_a_reboot_of_the_switch() {
+    for mut world in clusters(3) {
+        for node in 0..3 {
+            world.isolate(node);
+        }
+        world.run_for(30 * SECOND);
+
+        world.heal_network();
+        world.isolate(0);
+        world.run_for(2 * SECOND);
+        world.heal_network();
+        world.run_for(5 * SECOND);
+        assert_eq!(world.holder(FIRST), Some(0), "needless move");
+    }
+}
+
 /// Its heartbeats keep its sessions alive, so it has to resign by itself.
 #[test]
 fn a_deaf_holder_does_not_hope_for_ever() {
@@ -155,8 +172,7 @@ fn a_split_needs_fewer_than_five_pings_a_second() {
             cable.loss[1] = 100;
         }
     };
-    let scenes: [(fn(&mut World), f64); 3] =
-        [(one_holder, 3.2), (two_holders, 4.6), (no_replies, 4.6)];
+    let scenes = [(one_holder as fn(&mut World), 3.2), (two_holders, 4.6), (no_replies, 4.6)];
 
     for (prepare, most_per_second) in scenes {
         for mut world in clusters(2).step_by(3) {

@@ -105,6 +105,8 @@ pub struct Link {
     pub mac: Option<MacAddress>,
     /// It is enabled, and the driver reports that it can transmit.
     pub up: bool,
+    /// The index of the interface below a macvlan or VLAN, if that is in this namespace.
+    pub parent: Option<u32>,
 }
 
 impl Link {
@@ -278,11 +280,16 @@ fn parse_link(Message { body, .. }: Message<'_>) -> Option<Link> {
     let has_arp = read_u16(body, 2)? == libc::ARPHRD_ETHER && flags & libc::IFF_NOARP == 0;
     let properties = parse_attributes(get(IFLA_PROP_LIST).unwrap_or_default());
     let other_names = properties.filter(|(kind, _)| *kind == IFLA_ALT_IFNAME);
+    let parent = match get(libc::IFLA_LINK_NETNSID) {
+        Some(_) => None,
+        None => get(libc::IFLA_LINK).and_then(|index| read_u32(index, 0)),
+    };
     Some(Link {
         index: read_u32(body, 4)?,
         name: read_text(get(IFLA_IFNAME)?)?,
         other_names: other_names.filter_map(|(_, name)| read_text(name)).collect(),
         mac: get(IFLA_ADDRESS).filter(|_| has_arp).and_then(|mac| mac.try_into().ok()),
         up: flags & up_and_running == up_and_running,
+        parent,
     })
 }

@@ -1,8 +1,9 @@
 //! Waits for events and handles them: changes of addresses and interfaces, results of the worker,
 //! orders from the daemon, and signals.
 
-use super::Keeper;
+use super::{AddressRow, Keeper};
 use crate::decisions::KeeperInput;
+use crate::host::Host;
 use crate::kernel::route::{HostAddress, Link, RouteEvent};
 use crate::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
@@ -11,11 +12,13 @@ use crate::worker::Outcome;
 use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{self, PollInterest};
+use kube_vip_sys::host::filters_by_route;
 use kube_vip_sys::process;
 use nix::errno::Errno;
 use nix::sys::signal::Signal;
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
@@ -149,17 +152,18 @@ impl Keeper {
     /// Returns true if the change concerns a VIP.
     fn set_link(&mut self, index: u32, link: Option<Link>) -> bool {
         let old = self.host.known.links.remove(&index);
-        let could_be_chosen = self.host.known.has_network_on(index);
-        let is_used = old.iter().chain(&link).any(|link| self.has_rows(link));
-        let is_news = old != link && (is_used || could_be_chosen);
-        let has_returned =
-            old.is_some_and(|old| !old.up) && link.as_ref().is_some_and(|new| new.up);
+        let has_network = self.host.known.has_network_on(index);
+        let is_used =
+            old.iter().chain(&link).any(|link| self.has_rows(link) || link.parent.is_some());
+        let is_news = old != link && (is_used || has_network);
+        let was_up = old.is_some_and(|old| old.up);
+        let is_up = link.as_ref().is_some_and(|new| new.up);
 
         if let Some(link) = link {
             self.host.known.links.insert(index, link);
         }
-        if has_returned {
-            self.on_link_returned(index);
+        if has_network && was_up != is_up {
+            self.refresh_peer_entries();
         }
         is_news
     }
@@ -192,20 +196,27 @@ impl Keeper {
         }
 
         if let Some(fence) = &mut self.fence {
-            let with_arp = self.rows.iter().filter(|row| row.uses_arp());
-            fence.rules.interfaces =
-                with_arp.map(|row| (row.place.address, row.ownership.interface_index)).collect();
+            fence.rules.interfaces = list_arp_interfaces(&self.rows, host);
         }
     }
 
     /// A VIP keeps its last interface while none is in its network.
     fn choose_interfaces(&mut self) {
-        let node_address = self.node_address();
+        if self.rows.iter().all(|row| row.is_interface_named) {
+            return;
+        }
+
+        // With a strict filter, only the interface with the best route gets packets. That is the cable,
+        // even if the node address is on Wi-Fi.
+        let node_link = self.node_address().and_then(|address| self.host.known.link_with(address));
+        let preferred =
+            node_link.filter(|link| !filters_by_route(&link.name)).map(|link| link.index);
+
         let mut has_changed = false;
         self.check_deadlines();
 
         for row in self.rows.iter_mut().filter(|row| !row.is_interface_named) {
-            if let Some(link) = self.host.known.choose_link(row.place.address, node_address)
+            if let Some(link) = self.host.known.choose_link(row.place.address, preferred)
                 && row.should_move_to(link)
             {
                 row.move_to(link, &mut self.host.route);
@@ -315,6 +326,22 @@ impl Keeper {
             }
         }
     }
+}
+
+/// Returns each VIP with the interfaces that may speak for it: its own, and those on top of that.
+/// Containers in a macvlan network only reach their host through such a one.
+fn list_arp_interfaces(rows: &[AddressRow], host: &Host) -> Vec<(IpAddr, u32)> {
+    let stacked: Vec<&Link> = host.links.values().filter(|link| link.parent.is_some()).collect();
+
+    let mut pairs = Vec::new();
+    for row in rows.iter().filter(|row| row.uses_arp()) {
+        let own = row.ownership.interface_index;
+        pairs.push((row.place.address, own));
+        for link in stacked.iter().filter(|link| link.parent == Some(own)) {
+            pairs.push((row.place.address, link.index));
+        }
+    }
+    pairs
 }
 
 fn readable(source: &impl AsFd) -> Option<(BorrowedFd<'_>, PollInterest)> {

@@ -94,16 +94,15 @@ impl Keeper {
         }
     }
 
-    /// Asks for the MAC addresses of the peers, if this interface has the node address. The kernel has
-    /// forgotten them with the link, and only asks once a second. A lease may end before that.
-    pub(super) fn on_link_returned(&self, index: u32) {
+    /// Asks for the MAC addresses of the peers, from the interface with the node address. That corrects
+    /// the entries on both sides, for which a lease is too short otherwise:
+    ///
+    /// - The kernel forgets its neighbours with the link, and only asks again once a second.
+    /// - Wi-Fi answers ARP for the cable's address too, so the peers may send to a link that has gone.
+    pub(super) fn refresh_peer_entries(&self) {
         let Some(peers) = &self.config.peers else { return };
-        if self.host.known.link_with(peers.node_address).is_none_or(|link| link.index != index) {
-            return;
-        }
-
         for peer in peers.addresses.iter().take(MAX_PEERS_ASKED) {
-            self.send_frame(index, FrameKind::Ask(peer.ip()), peers.node_address);
+            self.send_node_address_frame(FrameKind::Ask(peer.ip()));
         }
     }
 

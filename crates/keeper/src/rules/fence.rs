@@ -60,7 +60,7 @@ pub struct FenceRules {
     pub sources: Vec<HoldSource>,
     /// How long a hold of each source lasts after a renewal.
     pub max_holds: PerSource<Duration>,
-    /// The IPv4 VIPs on interfaces with ARP, each with the index of its interface.
+    /// The IPv4 VIPs on interfaces with ARP, each with the index of an interface that may speak for it.
     pub interfaces: Vec<(IpAddr, u32)>,
     /// Ports that are never blocked, because all nodes serve them.
     pub open_ports: Vec<(IpAddr, Vec<SpreadPort>)>,

@@ -61,7 +61,7 @@ impl Daemon {
 
         if is_lost {
             warn!(
-                "this node gives way to its partner: {}. See `ip address` and `ip rule`",
+                "this node gives way to its partner, if that is better off: {}. See `ip address` and `ip rule`",
                 Obstacle::NoRoute
             );
         } else {

@@ -10,7 +10,9 @@ use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_s
 use crate::context::Context;
 use crate::core::{FenceState, Input};
 use crate::settings;
-use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, RouterCounts, TestStep};
+use kube_vip_cluster::consensus::{
+    ConsensusRequest, ConsensusResponse, RouterCounts, RouterSettings, TestStep,
+};
 use kube_vip_holds::{
     CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
 };
@@ -50,27 +52,48 @@ fn standby_and_holder<'a>(node: &'a Context, partner: &'a NodeId) -> [&'a NodeId
     if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] }
 }
 
+/// All that a test depends on. After a change, the router is tested again.
+#[derive(PartialEq)]
+struct Situation {
+    partner: NodeId,
+    own_settings: RouterSettings,
+    their_settings: RouterSettings,
+    lease: Duration,
+    /// That of the first VIP. The agreement has its name, which may change.
+    interface: Option<String>,
+}
+
 impl Pair {
+    /// Returns `None` unless this node is the one that tests, and could do that now.
+    fn situation(&self, node: &Context) -> Option<Situation> {
+        let config = node.config();
+        Some(Situation {
+            partner: partner(node).filter(|partner| node.me < *partner && is_steady(node))?,
+            own_settings: router_settings(node),
+            their_settings: self.theirs.borrow().as_ref()?.settings,
+            lease: config.lease,
+            interface: config.vips.first().map(|vip| node.interface_of(vip)),
+        })
+    }
+
     /// Tests the router regularly, after each new connection, and after a change of its settings.
     pub(crate) async fn keep_testing(&self, node: &Context) {
-        let situation = || {
-            let partner = partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
-            let theirs = self.theirs.borrow().as_ref()?.settings;
-            Some((partner, theirs, router_settings(node), node.config().lease))
-        };
+        let situation = || self.situation(node);
         loop {
             let before = node.wait_for(situation).await;
-            let mut result = match before {
-                (_, _, own, _) if own.is_off => Err(Some(RouterProblem::Off)),
-                (_, theirs, own, _) if theirs != own => Err(Some(RouterProblem::OtherSettings)),
-                _ => self.test_routers(node, &before.0).await,
+            let mut result = if before.own_settings.is_off {
+                Err(Some(RouterProblem::Off))
+            } else if before.own_settings != before.their_settings {
+                Err(Some(RouterProblem::OtherSettings))
+            } else {
+                self.test_routers(node, &before.partner).await
             };
             // One disturbance of the network is no reason to alarm anybody.
             if let Err(Some(
                 RouterProblem::Silent(_) | RouterProblem::Slow(..) | RouterProblem::Misdirects(_),
             )) = result
             {
-                result = self.test_routers(node, &before.0).await;
+                result = self.test_routers(node, &before.partner).await;
             }
             if situation().as_ref() != Some(&before) {
                 continue;
@@ -80,7 +103,7 @@ impl Pair {
                 match result {
                     Ok(router) => {
                         self.record(node, Ok(router.clone()));
-                        self.keep_checking(node, &before.0, &router).await;
+                        self.keep_checking(node, &before.partner, &router).await;
                     }
                     Err(Some(problem)) => {
                         self.record(node, Err(problem));
