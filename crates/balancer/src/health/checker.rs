@@ -192,7 +192,14 @@ impl HealthCheckTask {
     async fn run(mut self, context: Rc<CheckerContext>, first_start: Instant) {
         let mut next_start = first_start;
         loop {
-            or(sleep_until(next_start), context.hurry.listen()).await;
+            // A doubt has to last until the other nodes have noticed the recovery too.
+            let must_keep_pace = self.extra_rise > 0 && self.strict_counter.is_up() == Some(false);
+            if must_keep_pace {
+                sleep_until(next_start).await;
+            } else {
+                or(sleep_until(next_start), context.hurry.listen()).await;
+            }
+
             let slot = context.check_slots.acquire().await;
             let jitter = 0.9 + 0.2 * fastrand::f64();
             next_start = now() + self.probes[0].check.interval.mul_f64(jitter);

@@ -1,7 +1,8 @@
 //! Tests of health checks with real sockets.
 
+use super::checker::RequestedCheck;
 use super::probe::{HealthProbe, ProbeOutcome};
-use super::{CheckSubject, HealthChecker, HealthFinding, MAX_PARALLEL_CHECKS};
+use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, MAX_PARALLEL_CHECKS};
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind};
@@ -410,5 +411,30 @@ fn the_number_of_parallel_checks_is_limited() {
         for _ in 0..BACKENDS {
             expect(&reports, true, "").await;
         }
+    });
+}
+
+/// Otherwise a node that gets other VIPs would seem to recover before the holder of this one.
+#[test]
+fn a_service_in_doubt_is_not_checked_early() {
+    let checks = Arc::new(AtomicUsize::new(0));
+    let counted = checks.clone();
+    let address = server(move |_stream| _ = counted.fetch_add(1, Ordering::SeqCst));
+    let target = BackendTarget::Address(address);
+
+    let check = HealthCheck { interval: LONG, ..http(None) };
+    let request = RequestedCheck {
+        probes: vec![HealthProbe::new(&check, address, &target)],
+        subject: CheckSubject::Backend(CheckedBackendId { balancer: "b".into(), address, target }),
+        was_up: false,
+        extra_rise: 2,
+    };
+    with_checker(async |checker, reports| {
+        checker.set_checks(vec![request]);
+        next(&reports).await;
+
+        checker.check_now();
+        reactor::sleep(SHORT * 5).await;
+        assert_eq!(checks.load(Ordering::SeqCst), 1);
     });
 }
