@@ -49,7 +49,7 @@ box_groups_end() {
 # box NAME NUMBER DEBIAN [MANAGER]: switches on a machine with the address 192.168.0.NUMBER. The first time, its disk
 # (of $box_disk bytes) is a copy of the directory DEBIAN; later it is as the machine left it. MANAGER configures its
 # network: systemd-networkd, NetworkManager or networking (ifupdown).
-# If $box_has_wifi is set, it also has wlan0 with the address 192.168.0.(NUMBER + 170), before eth0 has any.
+# If $box_has_wifi is set, it also has wlan0 with the address 192.168.0.(NUMBER + 210), before eth0 has any.
 box() {
     local name=$1 outer inside disk=$box_home/$1 group=$box_home/cgroup/$box_group/$1
     inside=$(declare -f box_inside) # not in the command below, where it would start another child process
@@ -74,7 +74,7 @@ box() {
     ip link delete "to-$name" 2>/dev/null || true # the kernel may still be removing the machine's last one
     ip link add "to-$name" type veth peer name eth0 netns "${box_pid[$name]}"
     ip link set "to-$name" master br0 up
-    [[ ! ${box_has_wifi:-} ]] || box_add_wifi "$name" "192.168.0.$(($2 + 170))/24"
+    [[ ! ${box_has_wifi:-} ]] || box_add_wifi "$name" "192.168.0.$(($2 + 210))/24"
 }
 
 box_add_wifi() {

@@ -347,7 +347,7 @@ is_on_cable() { [[ $(on "$1" ip -o addr show dev eth0 to "$vip") ]]; }
 like_pis() {
     local name
     on pi1 grep -q :00FF /proc/net/raw || fail 'the keeper can use SOCK_DESTROY'
-    for name in "${nodes[@]}"; do
+    for name in pi1 pi2; do
         move_to "$name"
         ip link set "to-$name" down
         sleep 1

@@ -232,6 +232,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
         Fault::FlushFirewall => {
             sleep(patient(secs(1))); // for a keeper that was frozen until now
             machine.sh(&format!("{} flush ruleset", world.nft.display()));
+            world.state().firewall_flushes.push((world.now(), machine.host.clone()));
             sleep(patient(secs(1))); // before it may be frozen again
         }
         Fault::FlushAddresses => upset_interface(machine, "addr flush dev eth0 scope global", last),

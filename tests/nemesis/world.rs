@@ -49,6 +49,8 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
+    /// When and where all tables of nftables were deleted.
+    pub firewall_flushes: Vec<(Duration, Host)>,
     /// Steps of this round that haven't ended, apart from those that wait for a failover.
     pub steps_left: usize,
     /// The number of the last edit.
@@ -430,6 +432,9 @@ impl World {
             }
         }
         let mut questions: Vec<_> = asked.iter().map(|at| *at - self.start).zip(macs).collect();
+        for (at, macs) in &mut questions {
+            self.forgive_wifi_without_rules(*at, macs);
+        }
 
         // A fault may come before the first question of its round. The one before shows the holder.
         let last_before = questions.iter().map(|(at, _)| *at).rfind(|at| *at < begin);
@@ -441,6 +446,15 @@ impl World {
             holders: same[0].1.iter().map(|&mac| self.name_of(mac)).collect(),
         });
         periods.collect()
+    }
+
+    /// Until the keeper has restored a deleted firewall, both interfaces of its machine answer.
+    fn forgive_wifi_without_rules(&self, at: Duration, macs: &mut BTreeSet<[u8; 6]>) {
+        for (flushed_at, host) in &self.state().firewall_flushes {
+            if flushed_at.abs_diff(at) < patient(ms(500)) && macs.contains(&host.mac()) {
+                macs.remove(&host.wifi_mac());
+            }
+        }
     }
 
     /// If the observer itself stood still, then the nodes may have, too.

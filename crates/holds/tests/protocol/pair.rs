@@ -110,11 +110,11 @@ fn one_lost_reply_does_not_restart_the_wait() {
     let (mut world, holder, standby) = pair(0);
     world.cut_power(holder);
     wait_for_entry(&mut world, standby);
-    world.run_for(90 * MS);
+    world.run_for(100 * MS);
     world.router.cables[standby].loss[1] = 100;
     world.run_for(20 * MS);
     world.router.cables[standby].repair();
-    world.run_for(145 * MS);
+    world.run_for(135 * MS);
     assert_eq!(world.holder(FIRST), Some(standby), "too slow");
 }
 
