@@ -173,7 +173,7 @@ name_if_holder() { ! has_vip "$1" || echo "$1"; }
 holders() { each name_if_holder; }
 one_holds() { [[ $(holders | wc -l) == 1 ]]; }
 one_holds_other_than() { one_holds && [[ $(holders) != "$1" ]]; }
-takes() { has_vip "$1" || { on "$1" kube-vip handover --to "$1" &>/dev/null && has_vip "$1"; }; }
+takes() { has_vip "$1" || { on "$1" kube-vip handover "$vip" --to "$1" &>/dev/null && has_vip "$1"; }; }
 move_to() { wait_for "$1 takes the VIP" 30 takes "$1"; }
 answers() { ping -c1 -W1 "$vip" >/dev/null; }
 show() { on "$1" systemctl show -P "$2" kube-vip; }
