@@ -237,6 +237,21 @@ fn timed_a_switch_that_reboots_moves_nothing() {
     assert_echoes(&connection);
 }
 
+/// TCP would wait about as long again as the outage has lasted. Here it stays silent altogether.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_the_first_datagram_after_an_outage_replaces_the_connection() {
+    let home = Home::start(3);
+    let standby = &home.nodes[1].host;
+    standby.sh("nft 'table inet outage {
+            chain in { type filter hook input priority 0; meta l4proto { tcp, udp } drop; }
+        }'");
+    sleep(ms(3200));
+    standby.sh("nft insert rule inet outage in meta l4proto udp accept");
+
+    home.nodes[1].wait_for_log("it was silent for a lease", secs(10));
+}
+
 #[test]
 #[needs(Namespaces, NfTables)]
 fn a_holder_without_its_address_gives_way_but_only_to_a_better_partner() {
