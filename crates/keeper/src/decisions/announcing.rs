@@ -42,6 +42,9 @@ const PROBE_ANSWER_TIMEOUT: Duration = ms(1000);
 /// Minimum time between two reports about the same host, and between two announcements against
 /// claims (DEFEND_INTERVAL in RFC 5227).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// If a claim follows the defence, the VIP is announced once more after this time. A paused VM goes on
+/// announcing for a moment when it resumes, and clients believe whoever has spoken last.
+const LAST_WORD_DELAY: Duration = Duration::from_secs(1);
 /// Minimum time between two reports of a rival.
 const RIVAL_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Frames of the last holder may arrive until this long after the VIP has moved here.
@@ -95,9 +98,9 @@ impl FrameSchedule {
         Self::new(PROBE_OFFSETS, Some(NODE_ADDRESS_PROBE_INTERVAL), now)
     }
 
-    /// Moves the next frame forward to `now`.
-    fn send_now(&mut self, now: Instant) {
-        self.next = Some(self.next.map_or(now, |next| next.min(now)));
+    /// Moves the next frame forward to this time.
+    fn send_by(&mut self, time: Instant) {
+        self.next = Some(self.next.map_or(time, |next| next.min(time)));
     }
 
     pub(super) const fn next_frame_time(&self) -> Option<Instant> {
@@ -131,6 +134,8 @@ pub(super) struct AddressClaims {
     last_defended: Option<Instant>,
     /// The next announcement has to begin with [`FrameKind::Defend`].
     is_defence_due: bool,
+    /// See [`LAST_WORD_DELAY`].
+    may_repeat_defence: bool,
     /// No rival is reported before this time.
     next_rival_report: Instant,
 }
@@ -141,6 +146,7 @@ impl Default for AddressClaims {
             reported: LogOnce::new(DEFEND_INTERVAL, MAX_REPORTED_HOSTS),
             last_defended: None,
             is_defence_due: false,
+            may_repeat_defence: false,
             next_rival_report: Instant::default(),
         }
     }
@@ -171,11 +177,14 @@ impl AddressKeeper {
             self.queue_report(KeeperReport::Conflict { mac });
         }
         // There are only announcements during a hold.
-        if let Some(announcing) = &mut self.announcing
-            && self.claims.start_defence(now)
-        {
-            announcing.send_now(now);
+        let Some(announcing) = &mut self.announcing else { return };
+        if self.claims.start_defence(now) {
+            announcing.send_by(now);
             self.claims.is_defence_due = true;
+            self.claims.may_repeat_defence = true;
+        } else if self.claims.may_repeat_defence && !self.claims.is_defence_due {
+            announcing.send_by(now + LAST_WORD_DELAY);
+            self.claims.may_repeat_defence = false;
         }
     }
 
@@ -347,7 +356,7 @@ mod tests {
         let at = |n: u64| Instant::from_nanos(n * 1_000_000);
         let mut s = FrameSchedule::announce(false, at(0));
         (0..7).for_each(|_| s.next_frame_time().into_iter().for_each(|t| s.on_frame_sent(t)));
-        s.send_now(at(20_000));
+        s.send_by(at(20_000));
         assert_eq!(s.next_frame_time(), Some(at(20_000)));
         s.on_frame_sent(at(20_000));
         assert_eq!(s.next_frame_time(), Some(at(65_000)));

@@ -54,7 +54,7 @@ fn reactions_to_many_hosts_are_limited() {
 }
 
 #[test]
-fn the_address_is_announced_against_claims_every_ten_seconds() {
+fn the_address_is_announced_against_claims_twice_in_ten_seconds() {
     let mut w = World::new(true);
     hold(&mut w, 0, 6000, |_, _| {});
     w.frames.clear();
@@ -65,7 +65,8 @@ fn the_address_is_announced_against_claims_every_ten_seconds() {
     });
     use frames::FrameKind::{Announce, AnnounceReply, Defend};
     let answer = vec![Defend, Announce, AnnounceReply];
-    assert_eq!(sent, [6000, 16_000, 26_000, 36_000].map(|ms| (ms, answer.clone())));
+    let with_last_word = |ms| [(ms, answer.clone()), (ms + 1100, vec![Announce, AnnounceReply])];
+    assert_eq!(sent, [6000, 16_000, 26_000, 36_000].map(with_last_word).concat());
 }
 
 #[test]
