@@ -265,3 +265,6 @@ impl Lock {
         self.partner_keeps_until = self.partner_keeps_until.max(now + time_to_outlast(time_left));
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -94,6 +94,23 @@ fn a_former_voter_restarts_and_has_no_list_yet() {
     assert_eq!(world.holder(FIRST), Some(1));
 }
 
+#[test]
+fn a_holder_does_not_learn_that_its_voter_was_replaced() {
+    let mut world = scene((3, 1));
+    world.set_fitness(0, Fitness::Unable);
+    world.set_offer(2, FIRST, Some(Offer { handover: 1, ..FIT }));
+    world.run_for(SECOND);
+    assert_eq!(world.holder(FIRST), Some(2));
+
+    for (version, voters) in [(1, &[0, 1][..]), (2, &[1])] {
+        for node in 0..2 {
+            world.set_members(node, members(version, 3, &[voters]));
+        }
+        world.run_for(2 * SECOND);
+    }
+    assert_eq!(world.holder(FIRST), Some(1));
+}
+
 /// Node 0 has the only vote, and node 1 holds the VIP.
 fn holder_without_a_vote() -> World {
     let mut world = scene((2, 1));
