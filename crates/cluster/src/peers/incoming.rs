@@ -194,7 +194,9 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) -> Opti
     // The sessions have expired. New ones need TCP, whose backoff would last as long again as the outage.
     let was_cut_off = peer.last_contact().is_some_and(|at| now() - at > network.outage_time());
     if was_cut_off {
-        peer.disconnect(network, "it was silent for a lease");
+        let reason = "it was silent for a lease";
+        log::info!("node {}: connecting again, because {reason}", peer.member.id);
+        peer.disconnect(network, reason);
         return None;
     }
 

@@ -67,6 +67,17 @@ fn the_standbys_write_arrives_late() {
 }
 
 #[test]
+fn the_holders_reply_arrives_late() {
+    let mut race = Race::new();
+    let Some(RouterFrame::Read(echo)) = race.locks[HOLDER].act(RANK, at(0)).pop() else {
+        panic!("it doesn't read");
+    };
+    race.run(STANDBY, 1..1000);
+    race.locks[HOLDER].handle_echo(echo, at(1000));
+    race.finish(1000);
+}
+
+#[test]
 fn the_holder_writes_just_before_the_end_of_the_wait() {
     let mut race = Race::new();
     race.run(STANDBY, 0..1900);
