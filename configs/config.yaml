@@ -1,5 +1,6 @@
 # Edit this file, and run `sudo kube-vip start -c config.yaml` on each node.
 # The reference has all other keys: docs/configuration.md
+
 # All nodes. Each finds itself by its address, so all can have the same file.
 nodes:
 - {id: server1, address: 192.168.0.1}
@@ -13,11 +14,10 @@ nodes:
 
 # The virtual IP: an unused address of the nodes' network.
 vip: 192.168.0.100
-# Its interface. Without this key: the one in the same network.
-#interface: eth0
-# Another unused address, for two nodes whose router has no IPv6.
-#lockAddress: 192.168.0.99
 
-# A load balancer for the clients of the virtual IP.
-#loadBalancers:
+#interface: eth0   # without this key: the one in the VIP's network
+
+#lockAddress: 192.168.0.99   # an unused one, if a pair's router has no IPv6
+
+#loadBalancers:   # for the clients of the virtual IP
 #- {listen: "vip:80", backends: [192.168.0.70:8080, 192.168.0.71:8080]}
