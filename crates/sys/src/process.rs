@@ -168,6 +168,16 @@ pub fn raise_fd_limit() -> io::Result<rlim_t> {
     Ok(soft)
 }
 
+/// Maps the part of the stack that the caller will need. Call it once, before [`lock_memory`].
+///
+/// A locked stack can't grow in a process that is above RLIMIT_MEMLOCK and has dropped CAP_IPC_LOCK. The
+/// kernel ends such a process with SIGSEGV (`acct_stack_growth` in mm/vma.c).
+#[inline(never)]
+pub fn reserve_stack() {
+    let mut stack = [1u8; 64 * 1024];
+    std::hint::black_box(&mut stack);
+}
+
 /// Locks the memory that this process uses now, for a small process that doesn't grow. Fails with
 /// EPERM or ENOMEM if RLIMIT_MEMLOCK is too low.
 ///
@@ -177,8 +187,6 @@ pub fn raise_fd_limit() -> io::Result<rlim_t> {
 ///   after the fork would have to wait for memory. It is only used with the feature `large-program`: the
 ///   keeper never runs most of the one for Kubernetes.
 pub fn lock_memory() -> io::Result<()> {
-    let mut stack = [1u8; 64 * 1024]; // maps the part of the stack that the caller will need
-    std::hint::black_box(&mut stack);
     let on_fault = if cfg!(feature = "large-program") {
         MlockAllFlags::ONFAULT
     } else {

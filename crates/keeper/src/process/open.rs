@@ -185,6 +185,7 @@ fn spawn(
 /// Locks memory and sets a real-time priority, so that the keeper is never late. Then drops the
 /// privileges that it no longer needs.
 fn restrict_loop(daemon: Option<DaemonProcess>) {
+    process::reserve_stack();
     if let Err(e) = process::lock_memory() {
         log::warn!(
             "can't lock the keeper's memory: {e}; it may react late when memory is scarce (set LimitMEMLOCK to at least 16M)"
