@@ -361,7 +361,8 @@ fn a_failed_removal_is_repeated_until_the_address_is_gone() {
 fn the_lifetime_is_renewed_while_dumps_fail() {
     let mut w = World::new(false);
     w.order(A, 150);
-    let (keeper, now) = (&mut w.keeper, w.now + ADDRESS_LIFETIME / 2);
+    let now = w.now + ADDRESS_LIFETIME / 2;
+    let keeper = &mut w.keeper;
     keeper.handle_input(KeeperInput::AddressEvent, now);
     assert_eq!(keeper.next_action(now), KeeperAction::DumpAddresses);
     keeper.handle_input(KeeperInput::KernelAnswer(libc::EAGAIN), now);

@@ -184,17 +184,19 @@ fn list_variables(
     hold: &Hold,
     arrival: &Arrival,
 ) -> Vec<(String, String)> {
-    let (address, me, release) = (vip.address, &node.me, hold.release.as_ref());
+    let address = vip.address;
+    let me = &node.me;
     let previous = arrival.from.as_ref().map(|(id, _)| id);
     let (from, to, reason) = match hook {
         Hook::Gaining | Hook::Gained => (previous, Some(me), Some(arrival.code())),
-        Hook::Losing | Hook::Lost => match release {
+        Hook::Losing | Hook::Lost => match &hold.release {
             Some(release) => (Some(me), release.to.as_ref(), Some(release.reason.code())),
             None => (None, None, Some("standby")),
         },
         Hook::Unable => {
             let core = node.core();
-            (None, None, core.address(address).and_then(|it| core.fault(it)).map(Obstacle::code))
+            let fault = core.address(address).and_then(|local| core.fault(local));
+            (None, None, fault.map(Obstacle::code))
         }
     };
     let name = |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default();
