@@ -22,6 +22,7 @@ use kube_vip_keeper::{
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
+use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use kube_vip_sys::programs::ProgramLauncher;
 use kube_vip_sys::service_manager::ServiceManager;
@@ -237,26 +238,33 @@ fn run_daemon(
         }
         None => None,
     };
+
     raise_priority();
-    capabilities::drop_privileges(config.user.as_deref())
+    let locked = process::lock_growing_memory();
+    let mut kept = CapabilitySet::NET_BIND_SERVICE;
+    match &locked {
+        Ok(needed) => kept |= *needed,
+        Err(e) => log::debug!("can't lock the daemon's memory: {e}"),
+    }
+    capabilities::drop_privileges(config.user.as_deref(), kept)
         .map_err(|e| ExitError(ProgramExit::MissingPrivilege, e.to_string()))?;
     let keeper_link =
         link.map(KeeperLink::new).transpose().map_err(failed_to("use the socket to the keeper"))?;
-    let parts = DaemonParts { keeper_link, signals, run: secret.run(), service_manager };
+    let parts = DaemonParts {
+        keeper_link,
+        signals,
+        run: secret.run(),
+        service_manager,
+        is_memory_locked: locked.is_ok(),
+    };
     Ok(if node::run_daemon(config, parts) { ProgramExit::Success } else { ProgramExit::Failed })
 }
 
-/// Gives the daemon a higher priority than other processes, and keeps its memory from being swapped
-/// out, as far as this machine allows it.
+/// Gives the daemon a higher priority than other processes, if this machine allows it.
 fn raise_priority() {
-    let scheduled = process::set_realtime_priority(process::priority::DAEMON_PRIORITY)
-        .map_err(|e| format!("can't use real-time scheduling ({e})"));
-    let locked = process::lock_growing_memory().map_err(|e| format!("can't lock memory ({e})"));
-    let failures: Vec<String> = [scheduled, locked].into_iter().filter_map(Result::err).collect();
-    if !failures.is_empty() {
+    if let Err(e) = process::set_realtime_priority(process::priority::DAEMON_PRIORITY) {
         log::debug!(
-            "{}: the daemon may react late if this machine is busy. To allow it, add CAP_SYS_NICE and CAP_SYS_RESOURCE, or raise the limits",
-            failures.join(", ")
+            "can't use real-time scheduling ({e}): the daemon may react late if this machine is busy. To allow it, add CAP_SYS_NICE"
         );
     }
 }

@@ -642,15 +642,23 @@ fn the_keeper_keeps_three_capabilities() {
 #[test]
 #[needs(Namespaces)]
 fn the_daemon_keeps_one_capability() {
-    let e = capabilities::drop_privileges(Some("no-such-user")).expect_err("no such user");
+    let e = capabilities::drop_privileges(
+        Some("no-such-user"),
+        capabilities::CapabilitySet::NET_BIND_SERVICE,
+    )
+    .expect_err("no such user");
     assert!(e.to_string().contains("there is no user no-such-user"), "{e}");
     // In a home that is closed to it, root runs the tests without a user namespace.
     if std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|it| it.trim() == "deny") {
-        let e = capabilities::drop_privileges(Some("65533"))
-            .expect_err("a user namespace with one user allows no other");
+        let e = capabilities::drop_privileges(
+            Some("65533"),
+            capabilities::CapabilitySet::NET_BIND_SERVICE,
+        )
+        .expect_err("a user namespace with one user allows no other");
         assert!(e.to_string().contains("supplementary groups"), "{e}");
     }
-    capabilities::drop_privileges(None).expect("dropping is allowed");
+    capabilities::drop_privileges(None, capabilities::CapabilitySet::NET_BIND_SERVICE)
+        .expect("dropping is allowed");
     let status = std::fs::read_to_string("/proc/thread-self/status").expect("own status");
     for (name, want) in [
         ("CapPrm:", 0x400),

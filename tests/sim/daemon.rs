@@ -140,6 +140,7 @@ async fn live(
         balancer: ForwarderHandle::disabled(),
         run_program,
         run,
+        is_memory_locked: true,
     };
     let node = Node::start(&config, parts, Some(SimulatedPort(inside.sockets.clone()))).await?;
     let _ = inside.node.set(node.clone());

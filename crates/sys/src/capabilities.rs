@@ -59,7 +59,7 @@ pub fn can_change_user() -> bool {
 
 /// Changes to `user` (name or number) and its primary group if there is one, leaves all other
 /// groups then, and drops all capabilities except NET_BIND_SERVICE.
-pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
+pub fn drop_privileges(user: Option<&str>, kept: CapabilitySet) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
 
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
@@ -74,8 +74,7 @@ pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
             .map_err(error_context(&format!("become user {uid} (needs CAP_SETUID)")))?;
         set_keep_capabilities(false).map_err(error_context("stop keeping capabilities"))?;
     }
-    keep_only_capabilities(CapabilitySet::NET_BIND_SERVICE)
-        .map_err(error_context("drop capabilities"))
+    keep_only_capabilities(kept).map_err(error_context("drop capabilities"))
 }
 
 /// Returns the user's ID and the ID of its primary group. `user` is a name or number. By default,

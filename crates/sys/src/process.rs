@@ -5,8 +5,9 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
-use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::mm::{MlockAllFlags, mlockall, munlockall};
 use rustix::process::{getpriority_process, setpriority_process};
+use rustix::thread::CapabilitySet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::process::CommandExt;
@@ -169,13 +170,37 @@ pub fn raise_fd_limit() -> io::Result<rlim_t> {
 }
 
 /// Maps the part of the stack that the caller will need. Call it once, before [`lock_memory`].
-///
-/// A locked stack can't grow in a process that is above RLIMIT_MEMLOCK and has dropped CAP_IPC_LOCK. The
-/// kernel ends such a process with SIGSEGV (`acct_stack_growth` in mm/vma.c).
 #[inline(never)]
 pub fn reserve_stack() {
     let mut stack = [1u8; 64 * 1024];
     std::hint::black_box(&mut stack);
+}
+
+/// Frees this process from RLIMIT_MEMLOCK. Returns the capabilities that it has to keep for that: none if
+/// the limit could be removed, and else CAP_IPC_LOCK, as in a Pod. Call it before any memory is locked.
+///
+/// A process above its limit gets no more locked memory. If its stack has to grow, the kernel ends it with
+/// SIGSEGV (`acct_stack_growth` in mm/vma.c).
+///
+/// # Errors
+/// The limit stays in force.
+pub fn lift_memory_lock_limit() -> io::Result<CapabilitySet> {
+    if setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok() {
+        return Ok(CapabilitySet::empty());
+    }
+
+    // In a user namespace, a process can have the capability without any effect. So ask the kernel: with
+    // a limit of 0, it only accepts this call if the capability counts (`can_do_mlock` in mm/mlock.c).
+    let (_, limit) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
+    setrlimit(Resource::RLIMIT_MEMLOCK, 0, limit)?;
+    let is_exempt = mlockall(MlockAllFlags::FUTURE).is_ok();
+    munlockall()?;
+    setrlimit(Resource::RLIMIT_MEMLOCK, limit, limit)?;
+
+    if !is_exempt {
+        return Err(io::Error::other(format!("locked memory is limited to {} KiB", limit >> 10)));
+    }
+    Ok(CapabilitySet::IPC_LOCK)
 }
 
 /// Locks the memory that this process uses now, for a small process that doesn't grow. Fails with
@@ -183,32 +208,21 @@ pub fn reserve_stack() {
 ///
 /// It avoids two flags:
 /// - With MCL_FUTURE, later allocations would fail at the limit instead of staying unlocked.
-/// - MCL_ONFAULT would save only a tenth of the keeper's memory, and the first write to a page
-///   after the fork would have to wait for memory. It is only used with the feature `large-program`: the
-///   keeper never runs most of the one for Kubernetes.
+/// - With MCL_ONFAULT, code that runs for the first time would have to wait for the disk. This way the
+///   whole binary stays in memory, also for the other processes that run it.
 pub fn lock_memory() -> io::Result<()> {
-    let on_fault = if cfg!(feature = "large-program") {
-        MlockAllFlags::ONFAULT
-    } else {
-        MlockAllFlags::empty()
-    };
-    Ok(mlockall(MlockAllFlags::CURRENT | on_fault)?)
+    Ok(mlockall(MlockAllFlags::CURRENT)?)
 }
 
-/// Locks the memory that this process uses now and later, each page when it is first used.
-///
-/// Requires that locked memory is unlimited, or that this process may lift the limit
-/// (CAP_SYS_RESOURCE). With a limit, a later allocation or a growing stack would fail.
+/// Locks the memory that this process uses now and later, each page when it is first used. Returns the
+/// capabilities that it has to keep for that.
 ///
 /// # Errors
-/// If there is a limit, or if the kernel is older than 4.4, which can't lock pages on first use.
-pub fn lock_growing_memory() -> io::Result<()> {
-    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
-    let (limit, _) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
-    if limit != RLIM_INFINITY {
-        return Err(io::Error::other(format!("locked memory is limited to {} KiB", limit >> 10)));
-    }
-    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
+/// [`lift_memory_lock_limit`] fails, or the kernel is older than 4.4 and can't lock pages on first use.
+pub fn lock_growing_memory() -> io::Result<CapabilitySet> {
+    let needed = lift_memory_lock_limit()?;
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
+    Ok(needed)
 }
 
 /// Gives the calling thread real-time priority (SCHED_RR), from 1 to 99. The threads and processes

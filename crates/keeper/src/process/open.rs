@@ -185,11 +185,11 @@ fn spawn(
 /// Locks memory and sets a real-time priority, so that the keeper is never late. Then drops the
 /// privileges that it no longer needs.
 fn restrict_loop(daemon: Option<DaemonProcess>) {
+    let for_locking = process::lift_memory_lock_limit().unwrap_or(CapabilitySet::empty());
     process::reserve_stack();
     if let Err(e) = process::lock_memory() {
-        log::warn!(
-            "can't lock the keeper's memory: {e}; it may react late when memory is scarce (set LimitMEMLOCK to at least 16M)"
-        );
+        // The daemon has the same limit, and reports it in `status`.
+        log::debug!("can't lock the keeper's memory: {e}");
     }
     if let Err(e) = process::set_realtime_priority(KEEPER_PRIORITY) {
         log::debug!(
@@ -199,7 +199,8 @@ fn restrict_loop(daemon: Option<DaemonProcess>) {
     let kill = daemon
         .filter(|daemon| daemon.other_user)
         .map_or(CapabilitySet::empty(), |_| CapabilitySet::KILL);
-    if let Err(e) = capabilities::keep_only_capabilities(NETWORK_CAPABILITIES | kill) {
+    if let Err(e) = capabilities::keep_only_capabilities(NETWORK_CAPABILITIES | kill | for_locking)
+    {
         log::warn!("can't drop capabilities that the keeper doesn't need: {e}");
     }
     if let Err(e) = sandbox::enter_sandbox(daemon.map(|daemon| daemon.pid)) {

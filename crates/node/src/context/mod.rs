@@ -35,6 +35,8 @@ pub struct NodeParts {
     pub keeper: Option<Rc<dyn KeeperClient>>,
     pub balancer: ForwarderHandle,
     pub run_program: ProgramRunner,
+    /// Otherwise the kernel may drop pages of this process, which then waits for the disk.
+    pub is_memory_locked: bool,
 }
 
 /// Runs a hook, as [`ProgramSpec::run`] does.

@@ -67,6 +67,7 @@ pub struct DaemonParts {
     pub run: RunId,
     /// systemd, if it has started this program and wants reports.
     pub service_manager: Option<ServiceManager>,
+    pub is_memory_locked: bool,
 }
 
 /// Runs the daemon until it is asked to stop. Logs the reason and returns false if it can't start
@@ -82,13 +83,15 @@ pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
 fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let DaemonParts { keeper_link, signals, run, service_manager } = parts;
+    let DaemonParts { keeper_link, signals, run, service_manager, is_memory_locked } = parts;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options)?;
     let socket_path = config.control_socket.clone();
     let work = executor.spawn(async move {
-        let daemon = Rc::new(Daemon::start(config, keeper_link, balancer, run, notifier).await?);
+        let daemon = Rc::new(
+            Daemon::start(config, keeper_link, balancer, run, is_memory_locked, notifier).await?,
+        );
         #[cfg(feature = "kubernetes")]
         {
             runtime::spawn(daemon.clone().follow_found_nodes());
@@ -155,6 +158,7 @@ impl Daemon {
         mut keeper_link: Option<KeeperLink>,
         balancer: ForwarderHandle,
         run: RunId,
+        is_memory_locked: bool,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, NodeError> {
         // Nodes that find each other join later: a Lease doesn't need their port.
@@ -173,6 +177,7 @@ impl Daemon {
                 })
             },
             run,
+            is_memory_locked,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
         if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {

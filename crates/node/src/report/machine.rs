@@ -182,6 +182,10 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         );
         add(Note, "delay", text);
     }
+    if !node.parts.is_memory_locked && config.can_hold() {
+        let text = "its memory isn't locked, so a slow disk can cost it the VIPs. Give kube-vip the capability IPC_LOCK";
+        add(Note, "memory", text.to_owned());
+    }
     if let FenceState::Unavailable { errno } = core.fence {
         let reason = std::io::Error::from_raw_os_error(errno);
         add(
