@@ -43,9 +43,8 @@ fn is_journal() -> bool {
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata) -> bool {
-        // Of other crates, only warnings and errors are useful.
-        metadata.level() <= log::max_level()
-            && (metadata.target().starts_with("kube_vip") || metadata.level() <= Level::Warn)
+        // Libraries log each failed attempt. Their errors reach our own code, which logs them once.
+        metadata.level() <= log::max_level() && metadata.target().starts_with("kube_vip")
     }
 
     fn log(&self, record: &Record) {

@@ -112,7 +112,7 @@ impl ForwardingEngine {
             next_sweep: now,
             accept_paused: false,
             accept_pauses: 0,
-            log_once: LogOnce::once_a_minute(),
+            log_once: LogOnce::unless_recent(),
         })
     }
 

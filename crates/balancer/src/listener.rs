@@ -106,7 +106,7 @@ impl BalancerListener {
             state: ListenerState::Open,
             pool: BackendPool::default(),
             counters: BalancerStatus::default(),
-            log_once: LogOnce::once_a_minute(),
+            log_once: LogOnce::unless_recent(),
         }
     }
 

@@ -4,24 +4,44 @@ use kube_vip_holds::Instant;
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// Remembers what was logged recently, so that neither a lasting problem nor a client that never
+/// Remembers what has happened recently, so that neither a lasting problem nor a client that never
 /// stops can flood the log.
 #[derive(Debug)]
 pub struct LogOnce<T> {
-    /// The same thing may be logged again after this time.
-    repeat_after: Duration,
-    /// Maximum number of different things to log within that time.
+    /// A thing is forgotten after this time.
+    memory: Duration,
+    counts_from: CountsFrom,
+    /// Maximum number of different things to remember. Further ones aren't logged.
     max_recent: usize,
-    recent: RefCell<Vec<(Instant, T)>>,
+    recent: RefCell<Vec<Recent<T>>>,
+}
+
+#[derive(Debug, PartialEq)]
+enum CountsFrom {
+    LastOccurrence,
+    LastLine,
+}
+
+#[derive(Debug)]
+struct Recent<T> {
+    what: T,
+    since: Instant,
 }
 
 impl<T: PartialEq> LogOnce<T> {
-    pub const fn new(repeat_after: Duration, max_recent: usize) -> Self {
-        Self { repeat_after, max_recent, recent: RefCell::new(Vec::new()) }
+    /// Logs a thing once, however long it lasts. It is new again if it hasn't occurred for `memory`.
+    pub const fn new(memory: Duration, max_recent: usize) -> Self {
+        let counts_from = CountsFrom::LastOccurrence;
+        Self { memory, counts_from, max_recent, recent: RefCell::new(Vec::new()) }
     }
 
-    /// Logs everything, but the same thing only once a minute.
-    pub const fn once_a_minute() -> Self {
+    /// Reports a lasting thing again after each `interval`.
+    pub fn repeating(interval: Duration, max_recent: usize) -> Self {
+        Self { counts_from: CountsFrom::LastLine, ..Self::new(interval, max_recent) }
+    }
+
+    /// Logs everything that hasn't occurred in the last minute.
+    pub const fn unless_recent() -> Self {
         Self::new(Duration::from_secs(60), usize::MAX)
     }
 
@@ -30,16 +50,23 @@ impl<T: PartialEq> LogOnce<T> {
         self.recent.get_mut().clear();
     }
 
-    /// Returns true if `what` should be logged now, and counts it as logged.
+    /// Records that `what` has occurred. Returns true if it should be logged.
     pub fn should_log(&self, now: Instant, what: T) -> bool {
         let mut recent = self.recent.borrow_mut();
-        recent.retain(|(at, _)| now - *at < self.repeat_after);
-        let is_new =
-            recent.len() < self.max_recent && recent.iter().all(|(_, logged)| *logged != what);
-        if is_new {
-            recent.push((now, what));
+        recent.retain(|known| now - known.since < self.memory);
+
+        if let Some(known) = recent.iter_mut().find(|known| known.what == what) {
+            if self.counts_from == CountsFrom::LastOccurrence {
+                known.since = now;
+            }
+            return false;
         }
-        is_new
+        if recent.len() >= self.max_recent {
+            return false;
+        }
+
+        recent.push(Recent { what, since: now });
+        true
     }
 }
 
@@ -48,8 +75,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lasting_fault_is_logged_once() {
+        let log_once = LogOnce::unless_recent();
+        let occurs_at =
+            |secs: u64| log_once.should_log(Instant::from_nanos(secs * 1_000_000_000), ());
+
+        assert!(occurs_at(0));
+        assert!(!(1..1000).any(occurs_at));
+        assert!(occurs_at(1060), "it had ended");
+    }
+
+    #[test]
     fn each_thing_is_logged_once_and_their_number_is_limited() {
-        let log_once = LogOnce::new(Duration::from_secs(600), 3);
+        let log_once = LogOnce::repeating(Duration::from_secs(600), 3);
         let at = |secs| Instant::default() + Duration::from_secs(secs);
         let events = [
             (0, 'a'),

@@ -111,7 +111,7 @@ impl HealthChecker {
             spawner,
             report,
             check_slots,
-            shortage_log: LogOnce::once_a_minute(),
+            shortage_log: LogOnce::unless_recent(),
             hurry: Event::new(),
         };
         Self { context: Rc::new(context), checks: RefCell::default() }

@@ -143,7 +143,7 @@ pub(super) struct AddressClaims {
 impl Default for AddressClaims {
     fn default() -> Self {
         Self {
-            reported: LogOnce::new(DEFEND_INTERVAL, MAX_REPORTED_HOSTS),
+            reported: LogOnce::repeating(DEFEND_INTERVAL, MAX_REPORTED_HOSTS),
             last_defended: None,
             is_defence_due: false,
             may_repeat_defence: false,

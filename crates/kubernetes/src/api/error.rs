@@ -1,5 +1,4 @@
-//! Errors from the API server. All threads share one log limit, so each problem is logged only once
-//! in a while.
+//! Errors from the API server. All threads share one log limit, so each problem is logged only once.
 
 use super::client::ApiResponse;
 use kube::core::Status;
@@ -11,15 +10,15 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-/// A problem that lasts is logged again after this time.
-const API_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// A problem has ended if it hasn't occurred for this long. Some requests are only sent once a minute.
+const ERROR_MEMORY: Duration = Duration::from_secs(120);
 /// Maximum number of different problems that are logged in that time.
 const MAX_LOGGED_API_ERRORS: usize = 100;
 /// Longest pause after an overloaded server asks for one.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(20);
 
 static LOGGED_API_ERRORS: Mutex<LogOnce<String>> =
-    Mutex::new(LogOnce::new(API_ERROR_LOG_INTERVAL, MAX_LOGGED_API_ERRORS));
+    Mutex::new(LogOnce::new(ERROR_MEMORY, MAX_LOGGED_API_ERRORS));
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +69,7 @@ impl ApiError {
         matches!(self.status, 400..=428 | 430..=499) && !self.message.contains(": RBAC: ")
     }
 
-    /// Logs that kube-vip can't do `task`, unless the same problem was logged recently.
+    /// Logs that kube-vip can't do `task`, unless the same problem has lasted since it was logged.
     ///
     /// Each missing permission is one problem, and so is a server that doesn't answer, whatever the
     /// task was.

@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// How often to look for missing files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often to log that they can't be written.
-const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Daemon {
     /// Writes all state files again whenever one is missing.
@@ -33,7 +31,7 @@ impl Daemon {
         let _ = self.node.restore_lease_file().await;
 
         let missing = format!("files are missing in {}", directory.display());
-        let error_log = LogOnce::new(ERROR_LOG_INTERVAL, 1);
+        let error_log = LogOnce::unless_recent();
         loop {
             runtime::sleep_between(now() + CHECK_INTERVAL, now() + CHECK_INTERVAL * 6 / 5).await;
 

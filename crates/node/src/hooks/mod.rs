@@ -14,7 +14,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_status::explanation::format_outage;
 use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, now};
-use log::{debug, warn};
+use log::{debug, info, warn};
 use queue::{Call, HookQueue, QueueInput, QueueOutput};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -32,6 +32,8 @@ struct VipHooks {
     queue: HookQueue,
     /// Dropping this kills the running program.
     kill: Option<oneshot::Sender<()>>,
+    /// The last program has failed, and the log has this line about it.
+    logged_failure: Option<String>,
 }
 
 impl HookQueues {
@@ -46,6 +48,7 @@ impl HookQueues {
                 vip: VipConfig { hooks: Hooks::default(), ..vip.clone() },
                 queue: HookQueue::default(),
                 kill: None,
+                logged_failure: None,
             });
             let old = std::mem::replace(&mut entry.vip, vip.clone()).hooks;
 
@@ -120,6 +123,26 @@ impl HookQueues {
         self.handle(node, address, QueueInput::Call(Call { hook, hold: hold.id, program }));
     }
 
+    /// A program is retried until it succeeds, but the same failure is logged only once.
+    fn log_result(&self, address: IpAddr, name: &str, result: &Result<(), ProgramError>) {
+        let mut all = self.0.borrow_mut();
+        let Some(entry) = all.get_mut(&address) else { return };
+
+        let logged = entry.logged_failure.take();
+        match result {
+            Ok(()) if logged.is_some() => info!("{address}: {name} has succeeded"),
+            Ok(()) => debug!("{address}: {name} has succeeded"),
+            Err(ProgramError::Cancelled) => debug!("{address}: {name} was killed: it is outdated"),
+            Err(why) => {
+                let line = format!("{address}: {name} failed: {why}");
+                if logged.as_ref() != Some(&line) {
+                    warn!("{line}");
+                }
+                entry.logged_failure = Some(line);
+            }
+        }
+    }
+
     /// Passes an input to the queue of a VIP, and carries out what it decides.
     fn handle(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, input: QueueInput) {
         let mut all = self.0.borrow_mut();
@@ -133,7 +156,10 @@ impl HookQueues {
                     let (sender, kill) = oneshot::channel();
                     entry.kill = Some(sender);
                     runtime::spawn(async move {
-                        let result = run(&node, address, call, kill).await;
+                        let name =
+                            format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
+                        let result = run(&node, call.program, kill).await;
+                        hooks.log_result(address, &name, &result);
                         hooks.handle(&node, address, QueueInput::Ended(result));
                     });
                 }
@@ -153,27 +179,11 @@ impl HookQueues {
     }
 }
 
-/// Runs a program once, and logs its result.
-async fn run(
-    node: &Context,
-    address: IpAddr,
-    call: Call,
-    kill: KillRequest,
-) -> Result<(), ProgramError> {
-    let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
-    let started_at = now();
-
+async fn run(node: &Context, program: ProgramSpec, kill: KillRequest) -> Result<(), ProgramError> {
     // The thread that runs the program may hang. The VIP must not wait for it.
-    let limit = call.program.timeout + KILL_TIMEOUT;
-    let result = runtime::timeout(limit, (node.parts.run_program)(call.program, kill)).await;
-    let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));
-
-    match &result {
-        Ok(()) => debug!("{address}: {name} took {} ms", (now() - started_at).as_millis()),
-        Err(ProgramError::Cancelled) => debug!("{address}: {name} was killed: it is outdated"),
-        Err(why) => warn!("{address}: {name} failed: {why}"),
-    }
-    result
+    let limit = program.timeout + KILL_TIMEOUT;
+    let result = runtime::timeout(limit, (node.parts.run_program)(program, kill)).await;
+    result.unwrap_or(Err(ProgramError::TimedOut(limit)))
 }
 
 /// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
