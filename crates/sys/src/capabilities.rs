@@ -58,7 +58,7 @@ pub fn can_change_user() -> bool {
 }
 
 /// Changes to `user` (name or number) and its primary group if there is one, leaves all other
-/// groups then, and drops all capabilities except NET_BIND_SERVICE.
+/// groups then, and drops all capabilities except `kept`.
 pub fn drop_privileges(user: Option<&str>, kept: CapabilitySet) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
 

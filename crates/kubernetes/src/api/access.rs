@@ -54,15 +54,6 @@ impl ApiAccessSource {
         }
         Ok(config)
     }
-
-    /// Returns the `super-admin.conf` beside `admin.conf`, if it exists.
-    ///
-    /// While `kubeadm init` runs, `admin.conf` has no permissions yet, but that file has all.
-    pub(super) fn super_admin(&self) -> Option<Self> {
-        let Self::Kubeconfig(path) = self else { return None };
-        let other = path.with_file_name("super-admin.conf");
-        (path.file_name()? == "admin.conf" && other.is_file()).then_some(Self::Kubeconfig(other))
-    }
 }
 
 /// Returns the namespace of this Pod. `None` without a service account.

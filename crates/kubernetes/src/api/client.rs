@@ -7,12 +7,14 @@ use super::error::ApiError;
 use async_compat::Compat;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use kube::{Client, Config};
-use kube_vip_sys::{name_lookup, runtime};
+use kube_vip_sys::{host, name_lookup, runtime};
+use serde::de::DeserializeOwned;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// How long to wait for a connection before trying the next server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const UNAUTHORIZED: u16 = 401;
 /// The certificate of every API server is valid for this name too.
 const API_SERVER_NAME: &str = "kubernetes";
 /// It works even before the cluster's node addresses do. On workers, some distributions have a proxy
@@ -38,7 +40,7 @@ impl ApiRequest {
         Self { method, path: path.into(), body }
     }
 
-    async fn send(&self, client: &Client) -> Result<ApiResponse, ApiError> {
+    pub(super) async fn send(&self, client: &Client) -> Result<ApiResponse, ApiError> {
         let (method, media_type) = match self.method {
             "PATCH" => ("PATCH", "application/merge-patch+json"),
             "APPLY" => ("PATCH", "application/apply-patch+yaml"),
@@ -72,6 +74,15 @@ impl ApiResponse {
     pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
+
+    /// # Errors
+    /// The server has returned an error, or something else than a `T`.
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        if !self.is_success() {
+            return Err(ApiError::from_response(self));
+        }
+        Ok(serde_json::from_slice(&self.body)?)
+    }
 }
 
 /// A client for the API. It tries this machine's server and the configured one in turn.
@@ -83,8 +94,8 @@ pub struct ApiClient {
     /// Servers at these addresses are never used, because the response may decide which node has
     /// the VIP.
     pub(crate) vips: Vec<IpAddr>,
-    /// The only server to use, if it is set.
-    pub only_server: Option<SocketAddr>,
+    /// This machine's server, if no other one may be used. The client follows a change of its address.
+    pub own_server: Option<SocketAddr>,
     uses_local_server: bool,
     client: Option<Client>,
 }
@@ -92,7 +103,7 @@ pub struct ApiClient {
 impl ApiClient {
     /// Creates a client. It connects with the first request.
     pub fn new(source: ApiAccessSource, vips: Vec<IpAddr>) -> Self {
-        Self { source, vips, only_server: None, uses_local_server: true, client: None }
+        Self { source, vips, own_server: None, uses_local_server: true, client: None }
     }
 
     /// Sends a request and waits up to `limit` for the whole response. The server may get it twice.
@@ -106,49 +117,67 @@ impl ApiClient {
     ) -> Result<ApiResponse, ApiError> {
         let attempts = async {
             let first = self.try_request(request).await;
-            match &first {
-                Ok(response) if !self.renew_credentials(response.status) => first,
-                _ => self.try_request(request).await,
-            }
+            let is_worth_repeating = match &first {
+                Ok(response) => response.status == UNAUTHORIZED,
+                // The second attempt gets a new connection, and the other server if there is one.
+                Err(error) => !error.is_closed || self.own_server.is_none(),
+            };
+            if is_worth_repeating { self.try_request(request).await } else { first }
         };
         runtime::timeout(limit, Compat::new(attempts)).await.unwrap_or_else(|_| {
             self.switch_server();
-            Err(ApiError::no_response(format!("no answer within {} ms", limit.as_millis())))
+            Err(ApiError::timed_out(limit))
         })
     }
 
     async fn try_request(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-        let response = async { request.send(&self.connect().await?).await };
-        response.await.inspect_err(|_| self.switch_server())
+        let result = match self.connect().await {
+            Ok(client) => request.send(&client).await,
+            Err(error) => Err(error),
+        };
+
+        match result.as_ref().map(|response| response.status) {
+            // The next connection reads the credentials again.
+            Ok(UNAUTHORIZED) => self.client = None,
+            Ok(500..) | Err(_) => self.switch_server(),
+            Ok(_) => {}
+        }
+        result
     }
 
-    /// Returns true if the next request may succeed with other credentials, after a response with
-    /// this status code.
-    pub(super) fn renew_credentials(&mut self, status: u16) -> bool {
-        match (status, self.source.super_admin()) {
-            (401, _) => {}
-            (403, Some(source)) => self.source = source,
-            _ => return false,
+    /// Finds this machine's server again if the machine has got another address.
+    fn follow_own_server(&mut self) -> Result<(), ApiError> {
+        let Some(server) = &mut self.own_server else { return Ok(()) };
+        let old = server.ip();
+        if old.is_loopback() || host::source_address_for(old) == Some(old) {
+            return Ok(());
         }
+
         self.client = None;
-        true
+        let Some(new) = find_node_address(&self.vips) else {
+            return Err(ApiError::no_response(format!("this machine has lost its address {old}")));
+        };
+        server.set_ip(new);
+        Ok(())
     }
 
     pub(super) fn switch_server(&mut self) {
-        (self.client, self.uses_local_server) = (None, !self.uses_local_server);
+        self.client = None;
+        self.uses_local_server = !self.uses_local_server;
     }
 
     /// Returns kube's client for the current server. Must run in a [`Compat`].
     pub(super) async fn connect(&mut self) -> Result<Client, ApiError> {
+        self.follow_own_server()?;
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
         let mut config = self.source.read().await?;
         (config.connect_timeout, config.proxy_url) = (Some(CONNECT_TIMEOUT), None);
         config.default_retry = false; // callers have deadlines
-        if self.only_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await {
+        if self.own_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await {
             config.cluster_url =
-                format!("https://{}", self.only_server.unwrap_or(LOCAL_SERVER)).parse()?;
+                format!("https://{}", self.own_server.unwrap_or(LOCAL_SERVER)).parse()?;
             config.tls_server_name = Some(API_SERVER_NAME.to_owned());
         }
         Ok(self.client.insert(config.try_into()?).clone())
@@ -160,4 +189,14 @@ impl ApiClient {
         let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
         found.into_iter().flatten().flatten().any(|ip| self.vips.contains(&ip.to_canonical()))
     }
+}
+
+/// Returns this machine's address in the network of the first VIP, or else the one for its default route.
+pub fn find_node_address(vips: &[IpAddr]) -> Option<IpAddr> {
+    if let Some(vip) = vips.first()
+        && let Some((_, address)) = host::find_interface_for(*vip)
+    {
+        return Some(address);
+    }
+    host::default_route_address().filter(|address| !vips.contains(address))
 }

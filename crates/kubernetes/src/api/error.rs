@@ -53,6 +53,10 @@ impl ApiError {
         Self { message: why.to_string(), status: 0, is_closed: false, retry_after: Duration::ZERO }
     }
 
+    pub(crate) fn timed_out(limit: Duration) -> Self {
+        Self::no_response(format!("no answer within {} ms", limit.as_millis()))
+    }
+
     /// The server returned an error.
     pub(crate) fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
         let text = serde_json::from_slice::<Status>(body).map(|it| it.message).unwrap_or_default();

@@ -9,7 +9,7 @@ pub mod thread_channel; // passes messages between threads
 mod watch; // follows the changes in a collection
 
 pub use access::{ApiAccessSource, NoApiAccess, pod_namespace};
-pub use client::{ApiClient, ApiRequest, ApiResponse};
+pub use client::{ApiClient, ApiRequest, ApiResponse, find_node_address};
 pub use error::ApiError;
 pub use objects::ObjectMeta;
 pub use watch::{Collection, ObjectEvent};

@@ -1,21 +1,35 @@
-//! Follows a collection of objects with kube's watcher: first a list of all, then each change.
+//! Follows a collection of objects: first a list of all, then each change.
+//!
+//! kube's own watcher waits for ever if a request gets no answer, and repeats a watch that ends at once
+//! without a pause. So this module sends the requests itself ("Efficient detection of changes" in
+//! Kubernetes API Concepts).
 
-use super::client::ApiClient;
+use super::client::{ApiClient, ApiRequest};
 use super::error::ApiError;
 use async_compat::Compat;
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
-use kube::runtime::watcher::{self, Event, watcher};
-use kube_vip_sys::runtime;
-use serde::de::DeserializeOwned;
+use kube::api::{
+    ApiResource, DynamicObject, GroupVersionKind, ListParams, WatchEvent, WatchParams,
+};
+use kube::core::{ListMeta, Request};
+use kube::{Client, Resource};
+use kube_vip_sys::runtime::{self, now};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use smol::stream::StreamExt;
 use std::pin::pin;
 use std::time::Duration;
 
-/// The server ends a watch after this many seconds, and kube begins the next. So a server that has
-/// lost power is noticed soon.
-const WATCH_SECS: u32 = 20;
+/// The server ends a watch after this time. So a server that has lost power is noticed soon.
+const WATCH_TIME: Duration = Duration::from_secs(20);
+/// How long a server may take to begin or end a watch, or to read one object.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a page of the list.
-const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+const LIST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The least time between two watches, and the pause after a first error.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// The pause grows up to this while errors last.
+const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// Number of objects per request, so that the JSON text of a long list is never in memory as a
 /// whole.
 const LIST_PAGE_SIZE: u32 = 50;
@@ -36,6 +50,33 @@ impl Collection {
     pub const fn core(kind: &'static str) -> Self {
         Self { group: "", kind, only: None, labels: "" }
     }
+
+    fn requests(&self) -> Request {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(self.group, "v1", self.kind));
+        Request::new(DynamicObject::url_path(&resource, self.only.map(|(namespace, _)| namespace)))
+    }
+
+    fn field_selector(&self) -> Option<String> {
+        self.only.map(|(_, name)| format!("metadata.name={name}"))
+    }
+
+    fn list_request(
+        &self,
+        limit: u32,
+        continue_token: Option<String>,
+    ) -> Result<ApiRequest, ApiError> {
+        let field_selector = self.field_selector();
+        let params = ListParams { field_selector, continue_token, ..ListParams::default() };
+        let request = self.requests().list(&params.labels(self.labels).limit(limit))?;
+        Ok(ApiRequest::get(request.uri().to_string()))
+    }
+
+    fn watch_request(&self, version: &str) -> Result<http::Request<Vec<u8>>, ApiError> {
+        let params =
+            WatchParams { field_selector: self.field_selector(), ..WatchParams::default() };
+        let params = params.labels(self.labels).timeout(WATCH_TIME.as_secs() as u32);
+        Ok(self.requests().watch(&params, version)?)
+    }
 }
 
 /// A change to the collection.
@@ -48,69 +89,135 @@ pub enum ObjectEvent<T> {
     Deleted(T),
 }
 
+#[derive(Deserialize)]
+struct ListPage<T> {
+    metadata: ListMeta,
+    items: Vec<T>,
+}
+
 impl ApiClient {
-    /// Passes all objects and then each change to `on_event`, until that fails.
+    /// Passes all objects and then each change to `on_event`, and never returns. After an error it pauses,
+    /// and begins again with a list.
     pub async fn watch<T: DeserializeOwned>(
-        &mut self,
+        mut self,
         collection: Collection,
         mut on_event: impl FnMut(ObjectEvent<T>),
-    ) -> ApiError {
-        let mut has_retried = false;
+        mut on_error: impl FnMut(&ApiError),
+    ) {
+        let mut failures: u32 = 0;
         loop {
-            let Err(error) = Compat::new(self.read_events(collection, &mut on_event)).await;
-            if !self.renew_credentials(error.status) && !error.is_refusal() {
-                self.switch_server();
+            let error = match self.list(collection, &mut on_event).await {
+                Ok(version) => {
+                    let listed_at = now();
+                    let error = self.follow_changes(collection, version, &mut on_event).await;
+                    if now() - listed_at > WATCH_TIME + ANSWER_TIMEOUT * 2 {
+                        failures = 0;
+                    }
+                    error
+                }
+                Err(error) => error,
+            };
+
+            // A single failure is normal: servers restart, and versions expire.
+            failures = failures.saturating_add(1);
+            if failures > 1 || error.is_refusal() {
+                on_error(&error);
             }
-            if std::mem::replace(&mut has_retried, true) || !error.retry_after.is_zero() {
-                return error;
+
+            let pause = (MIN_PAUSE * failures).min(MAX_PAUSE).max(error.retry_after);
+            runtime::sleep(pause + runtime::random_jitter(MIN_PAUSE)).await;
+        }
+    }
+
+    /// Reports all objects, and returns the version of that list.
+    async fn list<T: DeserializeOwned>(
+        &mut self,
+        collection: Collection,
+        on_event: &mut impl FnMut(ObjectEvent<T>),
+    ) -> Result<String, ApiError> {
+        let mut objects = Vec::new();
+        let mut next_page = None;
+        loop {
+            let request = collection.list_request(LIST_PAGE_SIZE, next_page)?;
+            let page: ListPage<T> = self.send_request(&request, LIST_TIMEOUT).await?.parse()?;
+            objects.extend(page.items);
+
+            next_page = page.metadata.continue_.filter(|token| !token.is_empty());
+            if next_page.is_none() {
+                on_event(ObjectEvent::Listed(objects));
+                return page.metadata.resource_version.ok_or_else(no_version);
             }
         }
     }
 
-    async fn read_events<T: DeserializeOwned>(
+    /// Reports each change after `version`, until that fails.
+    async fn follow_changes<T: DeserializeOwned>(
         &mut self,
-        Collection { group, kind, only, labels }: Collection,
+        collection: Collection,
+        mut version: String,
         on_event: &mut impl FnMut(ObjectEvent<T>),
-    ) -> Result<std::convert::Infallible, ApiError> {
-        let (client, resource) = (
-            self.connect().await?,
-            ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind)),
-        );
-        let config =
-            watcher::Config::default().timeout(WATCH_SECS).page_size(LIST_PAGE_SIZE).labels(labels);
-        let mut events = pin!(match only {
-            Some((namespace, name)) => watcher(
-                Api::namespaced_with(client, namespace, &resource),
-                config.fields(&format!("metadata.name={name}"))
-            ),
-            None => watcher(Api::all_with(client, &resource), config),
-        });
-        // Only the fields that kube-vip uses stay in memory.
-        let convert =
-            |object: DynamicObject| serde_json::to_value(object).and_then(serde_json::from_value);
-        let mut list = Some(Vec::new());
+    ) -> ApiError {
         loop {
-            let limit = if list.is_some() { LIST_TIMEOUT } else { Duration::from_secs(86400) };
-            match runtime::timeout(limit, events.next()).await {
-                Ok(Some(Ok(Event::Init))) => list = Some(Vec::new()),
-                Ok(Some(Ok(Event::InitApply(object)))) => {
-                    list.get_or_insert_default().push(convert(object)?)
+            let started_at = now();
+            let turn = async {
+                let client = within(ANSWER_TIMEOUT, self.connect()).await??;
+                watch_once(&client, collection, &mut version, on_event).await?;
+                check_database(&client, collection).await
+            };
+            if let Err(error) = Compat::new(turn).await {
+                if !error.is_refusal() {
+                    self.switch_server();
                 }
-                Ok(Some(Ok(Event::InitDone))) => {
-                    on_event(ObjectEvent::Listed(list.take().unwrap_or_default()))
-                }
-                Ok(Some(Ok(Event::Apply(object)))) => {
-                    on_event(ObjectEvent::Changed(convert(object)?))
-                }
-                Ok(Some(Ok(Event::Delete(object)))) => {
-                    on_event(ObjectEvent::Deleted(convert(object)?))
-                }
-                // kube lists again if its version is too old.
-                Ok(Some(Err(watcher::Error::WatchError(status)))) if status.code == 410 => {}
-                Ok(Some(Err(error))) => return Err(error.into()),
-                Err(_) if list.is_none() => {}
-                Ok(None) | Err(_) => return Err(ApiError::no_response("the list doesn't arrive")),
+                return error;
             }
+
+            runtime::sleep_until(started_at + MIN_PAUSE).await;
         }
     }
+}
+
+/// Reports changes and advances `version`, until the server ends the watch.
+async fn watch_once<T: DeserializeOwned>(
+    client: &Client,
+    collection: Collection,
+    version: &mut String,
+    on_event: &mut impl FnMut(ObjectEvent<T>),
+) -> Result<(), ApiError> {
+    let request = client.request_events::<Value>(collection.watch_request(version)?);
+    let mut events = pin!(within(ANSWER_TIMEOUT, request).await??);
+
+    while let Some(event) = within(WATCH_TIME + ANSWER_TIMEOUT, events.next()).await? {
+        match event? {
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                *version = version_of(&object)?;
+                on_event(ObjectEvent::Changed(serde_json::from_value(object)?));
+            }
+            WatchEvent::Deleted(object) => {
+                *version = version_of(&object)?;
+                on_event(ObjectEvent::Deleted(serde_json::from_value(object)?));
+            }
+            WatchEvent::Bookmark(bookmark) => *version = bookmark.metadata.resource_version,
+            WatchEvent::Error(status) => return Err(ApiError::no_response(&status.message)),
+        }
+    }
+    Ok(())
+}
+
+/// A server that has lost etcd still serves watches, but they stay silent. A list needs etcd.
+async fn check_database(client: &Client, collection: Collection) -> Result<(), ApiError> {
+    let request = collection.list_request(1, None)?;
+    within(ANSWER_TIMEOUT, request.send(client)).await??.parse::<IgnoredAny>()?;
+    Ok(())
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, ApiError> {
+    runtime::timeout(limit, work).await.map_err(|_| ApiError::timed_out(limit))
+}
+
+fn version_of(object: &Value) -> Result<String, ApiError> {
+    object["metadata"]["resourceVersion"].as_str().map(str::to_owned).ok_or_else(no_version)
+}
+
+fn no_version() -> ApiError {
+    ApiError::no_response("the API server has sent no resourceVersion")
 }

@@ -53,7 +53,7 @@ async fn send_lease_requests(
     out: Queue<LeaseEvent>,
 ) {
     let mut other = client.clone();
-    client.only_server = own_server;
+    client.own_server = own_server;
     loop {
         for request in inbox.receive().await {
             let result = try_request(&mut client, &name, &request, ANSWER_TIMEOUT).await;

@@ -163,21 +163,19 @@ impl Registry {
     }
 
     async fn watch_secret(self: Rc<Self>) {
-        let mut client = self.settings.client.clone();
-        loop {
-            let on_event = |event| {
-                self.record_secret(match event {
-                    ObjectEvent::Listed(all) => all.into_iter().next(),
-                    ObjectEvent::Changed(object) => Some(object),
-                    ObjectEvent::Deleted(_) => None,
-                });
-                self.report_problem(Task::Reading, None);
-            };
-            let error = client.watch(SECRET, on_event).await;
+        let on_event = |event| {
+            self.record_secret(match event {
+                ObjectEvent::Listed(all) => all.into_iter().next(),
+                ObjectEvent::Changed(object) => Some(object),
+                ObjectEvent::Deleted(_) => None,
+            });
+            self.report_problem(Task::Reading, None);
+        };
+        let on_error = |error: &ApiError| {
             error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
             self.report_problem(Task::Reading, Some(error.to_string()));
-            rest_after(&error).await;
-        }
+        };
+        self.settings.client.clone().watch(SECRET, on_event, on_error).await;
     }
 
     fn record_secret(&self, object: Option<SecretObject>) {
@@ -190,19 +188,17 @@ impl Registry {
     }
 
     async fn watch_machines(self: Rc<Self>) {
-        let mut client = self.settings.client.clone();
-        loop {
-            let on_event = |event| {
-                self.machines.borrow_mut().get_or_insert_default().handle_event(event);
-                self.changed.notify();
-            };
-            let error = client.watch(Collection::core("Node"), on_event).await;
+        let on_event = |event| {
+            self.machines.borrow_mut().get_or_insert_default().handle_event(event);
+            self.changed.notify();
+        };
+        let on_error = |error: &ApiError| {
             error.log_error("see which Nodes there are");
             if error.is_refusal() {
                 self.machines.borrow_mut().get_or_insert_default();
             }
-            rest_after(&error).await;
-        }
+        };
+        self.settings.client.clone().watch(Collection::core("Node"), on_event, on_error).await;
     }
 
     /// Returns the nodes whose Nodes are deleted or out of service.
@@ -359,6 +355,7 @@ impl Registry {
             if write_secret(client, &seen, &new).await? {
                 return Ok(());
             }
+            runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
         }
     }
 }

@@ -199,27 +199,30 @@ impl ServiceController {
         collection: Collection,
         on_event: fn(&Self, ObjectEvent<T>),
     ) {
-        let mut client = self.settings.client.clone();
         let is_first = Cell::new(true);
         let count_first = || {
             let unlisted = self.unlisted_collections.get();
             self.unlisted_collections.set(unlisted - u32::from(is_first.take()));
         };
-        loop {
-            let on_event = |event| {
-                count_first();
-                on_event(&self, event);
-                self.inventory_changed.notify();
-            };
-            let error = client.watch(collection, on_event).await;
+        let on_event = |event| {
+            count_first();
+            on_event(&self, event);
+            self.inventory_changed.notify();
+        };
+        let on_error = |error: &ApiError| {
             if [POOLS, ENDPOINTS].contains(&collection) && error.is_refusal() {
                 count_first(); // most clusters don't need these
                 self.inventory_changed.notify();
             }
-            error.log_error(&format!("watch {}s", collection.kind));
-            let pause = error.retry_after.max(Duration::from_secs(1));
-            runtime::sleep(pause + runtime::random_jitter(Duration::from_secs(4))).await;
-        }
+
+            // The Go program's Pods may not read the pools. Their cloud provider does that.
+            let chooses_addresses =
+                self.settings.allowed.iter().any(|(_, range)| !range.requested_only);
+            if collection != POOLS || chooses_addresses {
+                error.log_error(&format!("watch {}s", collection.kind));
+            }
+        };
+        self.settings.client.clone().watch(collection, on_event, on_error).await;
     }
 
     /// Plans again after each change. Many changes at once need only a few plans.

@@ -2,6 +2,7 @@
 
 mod server;
 mod services;
+mod watch;
 
 use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest};
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
