@@ -10,6 +10,7 @@ extern crate lab_macros;
 mod config; // configuration files and the command line
 mod forwarder; // the load balancer with real sockets
 mod keeper; // the keeper with the real kernel
+mod layout; // which crate may use which
 mod nemesis; // whole clusters under random faults
 mod net; // whole clusters in private networks
 mod static_build; // the scripts for the static binaries

@@ -2,6 +2,8 @@
 #   vip: 192.168.0.100
 #   services: 192.168.0.200-192.168.0.250
 # With `vip`, `healthCheck` is kube-apiserver unless you set it. Without `services`, the Pods then only run on the control plane.
+# Each release has its own Lease. Only `kube-vip` in kube-system has that of the Go program, plndr-cp-lock. If another
+# release replaces the Go program, set `leaseName: plndr-cp-lock`.
 config: {}
 image:
   repository: localhost/kube-vip

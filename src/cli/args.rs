@@ -222,7 +222,11 @@ command_with_keys! {
 impl StartArgs {
     /// Returns the settings that take precedence over the file.
     pub(crate) fn overrides(&self) -> ConfigOverrides {
-        ConfigOverrides { disable_vip: self.never_hold, values: with_environment(self.flags()) }
+        ConfigOverrides {
+            disable_vip: self.never_hold,
+            values: with_environment(self.flags()),
+            ..kube_vip_preflight::environment()
+        }
     }
 }
 

@@ -5,10 +5,8 @@ use super::{Outcome, install, print};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, ResolvedConfig, preflight,
-};
-use kube_vip_keeper_client::describe_conflict;
+use kube_vip_config::{self as config, Config, ConfigError};
+use kube_vip_preflight::{self as preflight, Runnable, describe_conflict};
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -33,12 +31,12 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
         has_warned.set(true);
         eprintln!("{}: warning: {text}", args.config.display());
     };
-    let checked = config::check_file(&args.config, &ConfigOverrides::default())?;
+    let checked = config::check_file(&args.config, &preflight::environment())?;
     checked.warnings.iter().for_each(|line| eprintln!("{line}"));
     if !args.here {
         return Ok(format!("no problems. {}", checked.summarize()));
     }
-    let mut resolved = checked.resolve_here()?;
+    let mut resolved = preflight::resolve_here(&checked)?;
     let is_service = args.config == default_config_path() && install::has_service();
     if is_service {
         install::assume_service_user(&mut resolved.config);
@@ -59,9 +57,9 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
             print_warning(&conflict);
         }
     }
-    let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
+    let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
     warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
-    let is_spread = config.vips.iter().any(|vip| !vip.spread.ports.is_empty());
+    let is_spread = config.vips.iter().any(|vip| !vip.spread.is_empty());
     if is_spread && Path::new(FIREWALLD_DIRECTORY).exists() {
         print_warning(
             "firewalld lets the ports in `spread` pass for everybody who reaches the VIP, whatever its zones say, because it accepts all that NAT has redirected. Only name ports that may be open",
@@ -74,7 +72,7 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
         );
     }
     let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
-    for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
+    for (n, reason) in joining::find_secret_mismatches(&others, &secrets) {
         print_warning(&format!("{}: {reason}", config.remotes[n].id));
     }
     let (contents, id) = (checked.summarize(), &config.local.id);
@@ -89,7 +87,7 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
 fn find_missing_redirects(config: &Config) -> Option<String> {
     config.vips.iter().filter(|_| config.can_hold()).find_map(|vip| {
         let mut ports = preflight::dns_server_redirects(vip.address);
-        ports.retain(|port| !vip.redirect.contains(port) && !vip.spread.ports.contains(port));
+        ports.retain(|port| !vip.redirect.contains(port) && !vip.spread.contains(port));
         ports.retain(|port| config.balancers.iter().all(|it| it.port != port.port));
         (!ports.is_empty()).then(|| join_all(ports))
     })

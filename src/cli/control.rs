@@ -3,11 +3,12 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
 use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
-use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT, preflight};
+use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_control::protocol::{
     ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
 };
 use kube_vip_control::socket;
+use kube_vip_preflight as preflight;
 use kube_vip_status::table;
 use kube_vip_sys::host;
 use std::collections::BTreeSet;

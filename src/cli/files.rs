@@ -5,7 +5,11 @@ use super::compat::with_environment;
 use super::install::SERVICE_USER;
 use super::{Outcome, print, usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
-use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
+use kube_vip_config::{
+    self as config, ConfigOverrides, DEFAULT_LEASE_NAME, DEFAULT_NAMESPACE,
+    DEFAULT_SERVICES_LEASE_NAME, KeyOverride, LeaseName, LeaseNames,
+};
+use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
@@ -36,7 +40,7 @@ pub(crate) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 pub(crate) fn print_config(args: &SampleConfigArgs) -> Outcome {
     let text = config::render_sample(&with_environment(args.flags()));
     let exit = print(&text);
-    config::check_text(Path::new("sample"), &text, &ConfigOverrides::default())?;
+    config::check_text(Path::new("sample"), &text, &preflight::environment())?;
     Ok(exit)
 }
 
@@ -99,12 +103,12 @@ fn print_manifest_from_flags(
         let args = format!("\"start\"{args}");
         render_pod(image, &args, &config::quote_yaml(path), path_type, ", readOnly: true")
     };
-    let exit = print(&manifest);
+    let exit = print(&name_after_lease(manifest, &values));
     if is_daemonset {
         // It has a service account instead. Without either, the configuration would need `nodes`.
         values.push(admin_kubeconfig);
     }
-    let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
+    let overrides = ConfigOverrides { values, ..preflight::environment() };
     config::check_text(Path::new("flags"), "", &overrides)?;
     Ok(exit)
 }
@@ -129,7 +133,63 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
         Some((for_lease, _)) if !has("services") && !has("spread") => for_lease,
         _ => RBAC,
     };
+    let permissions = allow_lease(permissions, DEFAULT_LEASE_NAME, find_lease(values, "leaseName"));
+    let permissions = allow_lease(
+        &permissions,
+        DEFAULT_SERVICES_LEASE_NAME,
+        find_lease(values, "servicesLeaseName"),
+    );
     format!("{permissions}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
+}
+
+/// Returns the Lease that a flag sets for this key.
+fn find_lease(values: &[KeyOverride], key: &str) -> Option<LeaseName> {
+    let flag = values.iter().rfind(|flag| flag.sets(key))?;
+    Some(LeaseNames::parse(flag.value.trim_matches(['[', ']'])).ok()?.own)
+}
+
+/// Returns `permissions` for this Lease instead of the `default` one.
+fn allow_lease(permissions: &str, default: &str, lease: Option<LeaseName>) -> String {
+    let Some(LeaseName { namespace, name }) = lease else { return permissions.to_owned() };
+    let quoted_name = config::quote_yaml(&name);
+    let mut permissions = permissions.replace(default, &quoted_name);
+    if namespace == DEFAULT_NAMESPACE {
+        return permissions;
+    }
+
+    // After the account come the Role and the RoleBinding for one Lease.
+    let metadata = format!("metadata: {{name: kube-vip-{name}, namespace: {namespace}}}");
+    for object in RBAC.split("---\n").skip(1).take(2) {
+        permissions += "---\n";
+        permissions += &object
+            .replace(DEFAULT_LEASE_NAME, &quoted_name)
+            .replace("metadata: {name: kube-vip, namespace: kube-system}", &metadata)
+            .replace("Role, name: kube-vip", &format!("Role, name: kube-vip-{name}"));
+    }
+    permissions
+}
+
+/// Gives an installation with a Lease of its own also its own objects and directories, so that it can run
+/// beside another one.
+fn name_after_lease(mut manifest: String, values: &[KeyOverride]) -> String {
+    let Some(lease) = find_lease(values, "leaseName") else { return manifest };
+    if lease.name == DEFAULT_LEASE_NAME {
+        return manifest;
+    }
+
+    let own = format!("kube-vip-{}", lease.name.replace('.', "-"));
+    for place in [
+        "name: kube-vip-services",
+        "name: kube-vip\n",
+        "name: kube-vip,",
+        "name: kube-vip}",
+        "serviceAccountName: kube-vip",
+        "{path: /var/lib/kube-vip",
+        "{path: /run/kube-vip",
+    ] {
+        manifest = manifest.replace(place, &place.replace("kube-vip", &own));
+    }
+    manifest
 }
 
 /// `import`: runs the program that converts files of other programs.

@@ -15,10 +15,11 @@ mod start; // `start` and `node cleanup`
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartArgs};
 use control::send_command;
-use kube_vip_config::preflight::UntrustedFile;
-use kube_vip_config::{self as config, ConfigError, ConfigOverrides, ResolvedConfig};
+use kube_vip_config::{ConfigError, ResolvedConfig};
 use kube_vip_control::protocol::ControlCommand;
 use kube_vip_keeper::{KeeperOpenError, KeeperOpenErrorKind};
+use kube_vip_preflight as preflight;
+use kube_vip_preflight::UntrustedFile;
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
@@ -142,7 +143,7 @@ fn run_node_command(command: NodeCommand) -> Outcome {
 
 /// Reads a node's configuration.
 fn load_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
-    config::load(file, &ConfigOverrides::default())
+    preflight::load(file, &preflight::environment())
         .or_else(|problems| compat::load_as_single_node(file).ok_or(problems))
 }
 

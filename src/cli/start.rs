@@ -10,18 +10,17 @@ use super::{
 };
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::os_error::OsError;
+use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{
-    self as config, CheckedFile, Config, ConfigOverrides, HolderChoice, ResolvedConfig, VipConfig,
-    preflight,
-};
+use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides};
 use kube_vip_control::socket;
 use kube_vip_keeper::{
     self as keeper, CleanupReport, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig,
     KeeperLinkEnd,
 };
 use kube_vip_keeper_client::KeeperLink;
-use kube_vip_node::{self as node, DaemonParts};
+use kube_vip_node::{self as node, DaemonParts, Extension, Inventory, VipList, Voters};
+use kube_vip_preflight::{self as preflight, Runnable};
 use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use kube_vip_sys::programs::ProgramLauncher;
@@ -30,10 +29,36 @@ use kube_vip_sys::{capabilities, process};
 use log::{error, info};
 use nix::unistd::Pid;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the keeper and the daemon start from.
+struct Setup {
+    config: Config,
+    extension: Option<Rc<dyn Extension>>,
+    inventory: Inventory,
+}
+
+impl Setup {
+    fn new(config: Config, secrets: Vec<ClusterSecret>) -> Self {
+        #[cfg(feature = "kubernetes")]
+        let extension = node::kubernetes::load(&config);
+        #[cfg(not(feature = "kubernetes"))]
+        let extension: Option<Rc<dyn Extension>> = None;
+
+        let inventory = Inventory::new(&config, secrets, extension.as_deref());
+        Self { config, extension, inventory }
+    }
+
+    /// Reads the VIPs of Services that the file allows.
+    fn read_service_vips(&self, list: VipList) -> Vec<InterfaceAddress> {
+        let Some(extension) = &self.extension else { return Vec::new() };
+        extension.read_vips(&self.config, list).iter().map(node::keeper_address).collect()
+    }
+}
 
 pub(crate) fn run(args: &StartArgs) -> Outcome {
     let threads = process::count_threads().unwrap_or(1);
@@ -61,18 +86,19 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
 }
 
 /// Loads the configuration, and checks that this machine can run it.
-fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
+fn choose_config(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     preflight::check_file_owner(file)?;
-    let resolved = wait_for_node_address(file, &args.overrides())?.resolve_here()?;
+    let resolved = preflight::resolve_here(&wait_for_node_address(file, &args.overrides())?)?;
     socket::check_not_running(&resolved.config.control_socket)?;
-    let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
+    let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
+    let setup = Setup::new(config, secrets);
 
     logger::start(args.log.unwrap_or(log::LevelFilter::Info));
-    log_summary(&config);
+    log_summary(&setup);
     for warning in warnings {
         log::warn!("{warning}");
     }
-    Ok(config)
+    Ok(setup)
 }
 
 /// Returns the file once this machine has its node address. It is read again and again, because the
@@ -82,7 +108,7 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, Failure> {
 fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, Failure> {
     let mut checked = config::check_file(file, overrides)?;
     let is_unit = std::env::var_os("NOTIFY_SOCKET").is_some();
-    if is_unit || !checked.awaits_node_address() {
+    if is_unit || !preflight::awaits_node_address(&checked) {
         return Ok(checked);
     }
 
@@ -90,7 +116,7 @@ fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<Che
         "{}: waiting for this machine's node address. Unless DHCP is only late, correct its entry in `nodes`",
         file.display()
     );
-    while checked.awaits_node_address() {
+    while preflight::awaits_node_address(&checked) {
         std::thread::sleep(ADDRESS_POLL_INTERVAL);
         preflight::check_file_owner(file)?;
         checked = config::check_file(file, overrides)?;
@@ -103,14 +129,14 @@ fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {
 }
 
 /// Logs the most important settings in one line.
-fn log_summary(config: &Config) {
+fn log_summary(Setup { config, inventory, .. }: &Setup) {
     let peers: Vec<String> =
-        config.remotes.iter().map(|node| format!("{} ({})", node.id, node.address)).collect();
-    let peers = match config.holder_choice {
-        HolderChoice::SingleNode => "single node".to_string(),
-        HolderChoice::Lease => "holder chosen by a Kubernetes Lease".to_string(),
-        HolderChoice::FoundNodes(_) if peers.is_empty() => "other nodes not found yet".to_string(),
-        HolderChoice::FoundNodes(_) | HolderChoice::ListedNodes => {
+        inventory.peers.iter().map(|node| format!("{} ({})", node.id, node.address)).collect();
+    let peers = match inventory.voters {
+        Voters::OnlyThisNode => "single node".to_string(),
+        Voters::Nobody => "holder chosen by a Kubernetes Lease".to_string(),
+        Voters::Chosen(_) if peers.is_empty() => "other nodes not found yet".to_string(),
+        Voters::Chosen(_) | Voters::Listed => {
             format!("other nodes {}", peers.join(", "))
         }
     };
@@ -124,8 +150,10 @@ fn log_summary(config: &Config) {
         .chain(config.services.as_ref().map(|_| "VIPs of Services".to_owned()))
         .collect();
     let leases = [
-        config.has_lease().then(|| format!("Lease {} s", config.kubernetes_lease.as_secs())),
-        (config.holder_choice != HolderChoice::Lease).then(|| format!("lease {:?}", config.lease)),
+        config.has_lease().then(|| {
+            format!("Lease {} of {} s", config.vip_lease.own, config.kubernetes_lease.as_secs())
+        }),
+        (inventory.voters != Voters::Nobody).then(|| format!("lease {:?}", config.lease)),
     ];
     info!(
         "starting kube-vip {} on {}: {}{}, {peers}, {}, {} load balancer(s)",
@@ -143,7 +171,8 @@ fn log_summary(config: &Config) {
 }
 
 /// Becomes the keeper and starts the daemon. A node that never has a VIP is only a daemon.
-fn start_processes(config: Config, threads: usize) -> Outcome {
+fn start_processes(setup: Setup, threads: usize) -> Outcome {
+    let config = &setup.config;
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
     let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
         log::warn!("{reason}");
@@ -151,9 +180,9 @@ fn start_processes(config: Config, threads: usize) -> Outcome {
     });
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| ExitError(ProgramExit::BadConfig, e.to_string()))?;
-    preflight::make_directories(&config, uid, gid);
+    preflight::make_directories(config, uid, gid);
     if !config.can_hold() {
-        return run_daemon(config, None, &secret, manager);
+        return run_daemon(setup, None, &secret, manager);
     }
     let (keeper_end, daemon_end) =
         keeper::create_link().map_err(failed_to("create a socket pair"))?;
@@ -161,11 +190,11 @@ fn start_processes(config: Config, threads: usize) -> Outcome {
     match process::fork(threads).map_err(failed_to("start the daemon process"))? {
         ForkSide::Child => {
             drop((keeper_end, keeper_is_ready));
-            run_daemon(config, Some((wait_for_keeper, daemon_end)), &secret, manager)
+            run_daemon(setup, Some((wait_for_keeper, daemon_end)), &secret, manager)
         }
         ForkSide::Parent(pid) => {
             drop((daemon_end, wait_for_keeper, manager));
-            run_keeper(config, (keeper_is_ready, keeper_end), &secret, pid)
+            run_keeper(setup, (keeper_is_ready, keeper_end), &secret, pid)
         }
     }
 }
@@ -175,7 +204,7 @@ fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, Failure> {
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
     let read_programs = move || {
         preflight::check_file_owner(&file).ok()?;
-        let mut programs = config::load(&file, &overrides).ok()?.config.programs_with_user();
+        let mut programs = preflight::load(&file, &overrides).ok()?.config.programs_with_user();
         programs
             .retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
         Some(programs)
@@ -187,13 +216,16 @@ fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, Failure> {
 
 /// Sends a byte to the daemon when the addresses of an earlier run are gone.
 fn run_keeper(
-    config: Config,
+    setup: Setup,
     (mut ready, link): (PipeWriter, KeeperLinkEnd),
     secret: &ExitSecret,
     pid: Pid,
 ) -> Outcome {
-    let (first, other_user) = (keeper_config(&config), config.user.is_some());
-    let Config { file, overrides, .. } = config;
+    let mut first = node::keeper_config(&setup.config, &setup.inventory);
+    first.old_services = setup.read_service_vips(VipList::Saved);
+    let other_user = setup.config.user.is_some();
+
+    let Config { file, overrides, .. } = setup.config;
     let read_again =
         Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
     let keeper = Keeper::open(first, secret, read_again)?;
@@ -222,7 +254,7 @@ fn run_keeper(
 }
 
 fn run_daemon(
-    config: Config,
+    Setup { config, extension, inventory }: Setup,
     keeper: Option<(PipeReader, KeeperLinkEnd)>,
     secret: &ExitSecret,
     service_manager: Option<ServiceManager>,
@@ -252,12 +284,17 @@ fn run_daemon(
         link.map(KeeperLink::new).transpose().map_err(failed_to("use the socket to the keeper"))?;
     let parts = DaemonParts {
         keeper_link,
+        extension,
         signals,
         run: secret.run(),
         service_manager,
         is_memory_locked: locked.is_ok(),
     };
-    Ok(if node::run_daemon(config, parts) { ProgramExit::Success } else { ProgramExit::Failed })
+    Ok(if node::run_daemon(config, inventory, parts) {
+        ProgramExit::Success
+    } else {
+        ProgramExit::Failed
+    })
 }
 
 /// Gives the daemon a higher priority than other processes, if this machine allows it.
@@ -266,24 +303,6 @@ fn raise_priority() {
         log::debug!(
             "can't use real-time scheduling ({e}): the daemon may react late if this machine is busy. To allow it, add CAP_SYS_NICE"
         );
-    }
-}
-
-/// Returns the file in which the keeper records its addresses. It is beside the control socket,
-/// because like the addresses it must not survive a reboot.
-fn state_file(config: &Config) -> PathBuf {
-    config.control_socket.with_extension("vip")
-}
-
-fn keeper_config(config: &Config) -> KeeperConfig {
-    KeeperConfig {
-        text: config.text.to_string(),
-        addresses: interface_addresses(config),
-        max_hold: node::max_hold_time(config),
-        state_file: state_file(config),
-        peers: node::keeper_peers(config),
-        has_services: config.services.is_some(),
-        old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
     }
 }
 
@@ -298,19 +317,13 @@ fn read_keeper_config(
         Some(text) => config::check_text(file, text, overrides),
         None => config::check_file(file, overrides),
     };
-    let mut config = checked.and_then(|it| it.resolve_here()).map_err(log_error).ok()?.config;
-    config.vips.extend(node::allowed_service_vips(&config));
-    Some(KeeperConfig { old_services: Vec::new(), ..keeper_config(&config) })
-}
+    let resolved =
+        checked.and_then(|file| preflight::resolve_here(&file)).map_err(log_error).ok()?;
 
-/// Returns the addresses that this node may have, and their interfaces.
-fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
-    config.vips.iter().map(interface_address).collect()
-}
-
-fn interface_address(vip: &VipConfig) -> InterfaceAddress {
-    let VipConfig { address, prefix_len, interface, spread, redirect, .. } = vip.clone();
-    InterfaceAddress { address, prefix_len, interface, spread, redirect }
+    let setup = Setup::new(resolved.config, Vec::new());
+    let mut allowed = node::keeper_config(&setup.config, &setup.inventory);
+    allowed.addresses.extend(setup.read_service_vips(VipList::Current));
+    Some(allowed)
 }
 
 /// `node cleanup`: removes VIPs that an earlier run left on this machine, with their firewall
@@ -327,8 +340,8 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
         }
     };
 
-    let removed =
-        keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
+    let own = node::keeper_config(&config, &Inventory::from_file(&config, Vec::new()));
+    let removed = keeper::remove_leftovers(&own.addresses, &own.state_file, keeps_spread);
 
     let mut lines = describe_cleanup(removed?);
     if lines.is_empty() {

@@ -1,7 +1,7 @@
 //! Whole files: valid ones, invalid ones, and those of 2020.
 
 use super::{OLD, kube_vip, load, output_of, root};
-use kube_vip_config::{ConfigOverrides, check_text};
+use kube_vip_config::{ConfigOverrides, ServiceRanges, check_text, parse_pools};
 use std::path::Path;
 
 /// Only the first invalid value is reported. Returns the messages that follow if each line with
@@ -163,7 +163,8 @@ fn a_command_that_expects_a_shell_gets_a_warning() {
 #[test]
 fn services_can_be_a_list() {
     let services = |value| load(&format!("nodes: a\nservices: {value}"), &[]).map(|it| it.services);
-    let expected = Ok(Some("10.0.0.200,a=10.0.1.0/28 requested".to_owned()));
+    let pools = parse_pools("10.0.0.200,a=10.0.1.0/28 requested").expect("ranges");
+    let expected = Ok(Some(ServiceRanges::Listed(pools)));
     assert_eq!(services("[10.0.0.200, a=10.0.1.0/28 requested]"), expected);
     assert_eq!(services("10.0.0.200, a=10.0.1.0/28 requested"), expected);
     for invalid in ["[]", "''", "[10.0.0.200, requested]", "[10.0.0.200, x]"] {

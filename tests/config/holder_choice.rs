@@ -1,6 +1,6 @@
 //! The keys that say who chooses the holder, in all combinations.
 
-use kube_vip_config::{ConfigOverrides, HolderChoice, KeyOverride, VoterNames, check_text};
+use kube_vip_config::{ConfigOverrides, HolderChoice, KeyOverride, check_text};
 use std::path::Path;
 
 const NODES: &str = "nodes: [{id: a, address: 10.0.0.1}, {id: b, address: 10.0.0.2}]\n";
@@ -45,7 +45,7 @@ fn a_lease_is_refused_together_with_any_other_way_to_choose() {
 
 #[test]
 fn only_single_node_takes_the_address_without_asking() {
-    let found = HolderChoice::FoundNodes(VoterNames::default());
+    let found = HolderChoice::FoundNodes;
     for (text, election, single_node, expected) in [
         (NODES, "nodes", "false", Some(HolderChoice::ListedNodes)),
         (NODES, "nodes", "true", None),

@@ -66,7 +66,7 @@ pub fn effort(k: &KeeperProcess) -> (u64, Duration) {
 }
 
 pub fn present(vip: &str) -> bool {
-    kube_vip_keeper_client::is_address_present(vip.parse().expect("an address")).expect("a dump")
+    kube_vip_preflight::is_address_present(vip.parse().expect("an address")).expect("a dump")
 }
 
 #[test]

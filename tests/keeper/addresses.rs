@@ -244,7 +244,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
     assert!(sh("ip addr show dev x0").contains(&moves.to_string()));
     assert_eq!(
         [stays, goes, moves, comes]
-            .map(|a| kube_vip_keeper_client::is_address_present(a).expect("a dump")),
+            .map(|a| kube_vip_preflight::is_address_present(a).expect("a dump")),
         [true, false, true, true]
     );
 
@@ -259,8 +259,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
         assert_eq!(read(&mut k, lines), Err(problem));
     }
     assert_eq!(
-        [stays, moves, comes]
-            .map(|a| kube_vip_keeper_client::is_address_present(a).expect("a dump")),
+        [stays, moves, comes].map(|a| kube_vip_preflight::is_address_present(a).expect("a dump")),
         [true; 3],
         "all as it was"
     );

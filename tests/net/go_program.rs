@@ -2,7 +2,7 @@
 
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
-use lab::node::kube_vip;
+use lab::node::{assert_quiet, kube_vip};
 use lab::{Host, Lab, Process, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
@@ -31,12 +31,12 @@ fn pods_of_the_go_program_work() {
     for pod in &pods {
         pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
     }
-    assert_eq!(holders(VIP4), 0);
-    cluster.kubectl_ok("-n default delete lease kubevip-web");
-    wait_until("one node has the VIP", secs(40), || holders(VIP4) == 1);
+    wait_until("the control plane needn't wait", secs(40), || holders(VIP4) == 1);
     let web = lab.host("web");
     cluster.create(&service("any", "", &web, None));
     cluster.create(&service("web", &format!("loadBalancerIP: {WEB},"), &web, None));
+    assert!(cluster.kubectl("-n kube-system get lease plndr-svcs-lock").is_err());
+    cluster.create(&lease("kubevip-web").replace("600", "2"));
     let addresses = |name: &str| {
         let path = "{.status.loadBalancer.ingress[*].ip}";
         cluster.kubectl_ok(&format!("get service {name} -o jsonpath={path}"))
@@ -47,20 +47,28 @@ fn pods_of_the_go_program_work() {
     assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
     assert!(pods.iter().all(uses_lease));
 
-    // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
     let stop = |pods: &[Process]| {
         pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
         pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
     };
+    stop(&pods);
+    let pods = start_pods(&format!("{variables}svc_election=true\n"));
+    wait_until("the Service has its VIP again", secs(40), || holders(WEB) == 1);
+    assert!(
+        pods.iter().all(|pod| pod.output().matches("may still use").count() == 1),
+        "a later start has waited"
+    );
+
+    // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
     stop(&pods);
     cluster.kubectl_ok("delete service web");
     std::fs::write(NAMESPACE_FILE, "default").expect("/run is the test's own");
     cluster.create(&lease("plndr-svcs-lock"));
     let pods = start_pods(&format!("{variables}cp_enable=false\n"));
     for pod in &pods {
-        pod.wait_for_log("may still use the Lease default/plndr-svcs-lock", secs(20));
+        pod.wait_for_log("servicesLeaseName=default/plndr-svcs-lock", secs(20));
     }
-    cluster.kubectl_ok("-n default delete lease plndr-svcs-lock");
+    cluster.create(&lease("plndr-svcs-lock").replace("600", "2"));
     std::fs::write(NAMESPACE_FILE, "kube-system").expect("/run is the test's own");
     let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
     cluster.create(&service("web", &spec, &web, None));
@@ -68,6 +76,9 @@ fn pods_of_the_go_program_work() {
     wait_until("the holder says that it has no Pod", secs(40), || {
         pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
     });
+    let holder = cluster.kubectl_ok("get lease plndr-svcs-lock -o jsonpath={.spec.holderIdentity}");
+    assert!(holder.contains('_'), "{holder}");
+    assert_quiet(|| pods.iter().map(Process::output).collect());
 
     // With all permissions, too. `vip_leaseduration` says how long a Lease lasts.
     stop(&pods);

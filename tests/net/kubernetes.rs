@@ -3,7 +3,7 @@
 
 use lab::kubernetes::{Kubernetes, MANIFESTS, service};
 use lab::net::VIP4;
-use lab::node::write_config;
+use lab::node::{kube_vip, write_config};
 use lab::sessions::{NameService, Session, add_crowd, crowd_address};
 use lab::{
     ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, never_within,
@@ -264,6 +264,46 @@ fn the_control_plane_needs_nothing_but_its_api() {
     });
     never_within("a worker has it", secs(14), || nodes[2].has_vip().then_some(()));
     watch.assert_one_holder();
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn two_installations_have_two_vips_and_a_server_may_change_its_address() {
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    cluster.join(lab.host("n2"));
+    let start = |host: &Host, yaml: &str| {
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), yaml))
+    };
+    let first = start(&cluster.hosts[0], &format!("vip: {VIP4}\nhealthCheck: kube-apiserver"));
+    wait_until("the first has its VIP", MOVE, || first.has_vip());
+
+    let second = start(&cluster.hosts[1], &format!("vip: {WEB}"));
+    second.wait_status_says("give each its own `leaseName`");
+    assert_eq!(second.wait_status().vips[0].holder, None);
+    second.stop(Signal::SIGTERM);
+
+    // It gets the permissions that its manifest asks for, and leaves those of the first alone.
+    let flags = format!("sample manifest --daemonset --vip {WEB} --set leaseName=default/second");
+    let manifest = second.host.run(kube_vip().args(flags.split(' '))).stdout;
+    cluster.create(&String::from_utf8_lossy(&manifest));
+    let account = "--as system:serviceaccount:kube-system:kube-vip";
+    cluster.kubectl_ok(&format!("auth can-i update lease/second {account}-second"));
+    cluster.kubectl_ok(&format!("auth can-i -n kube-system update lease/plndr-cp-lock {account}"));
+
+    let yaml =
+        format!("vip: {WEB}\nleaseName: default/second\nkubeconfig: /run/lab/super-admin.conf");
+    let second = start(&cluster.hosts[1], &yaml);
+    wait_until("both have their VIPs", MOVE, || first.has_vip() && second.host.has(WEB));
+
+    let old = first.host.ip4();
+    first.host.sh(&format!("ip addr del {old}/24 dev eth0; ip addr add 10.99.0.77/24 dev eth0"));
+    // The API server has to connect to etcd anew.
+    cluster.servers[0].signal(Signal::SIGKILL);
+    cluster.servers[0].wait_exit(MOVE);
+    wait_until("the VIP is gone", MOVE, || !first.has_vip());
+    let _server = lab::kubernetes::serve(&first.host);
+    wait_until("it is back", secs(90), || first.has_vip());
 }
 
 /// At most five nodes vote. The others hold addresses, too.

@@ -132,6 +132,18 @@ fn helm_installs_and_upgrades_the_chart() {
     helm("--reuse-values --set config.vip=10.99.0.100");
     assert!(get("configmap", r".data.config\.yaml").contains("\nhealthCheck: kube-apiserver\n"));
     assert_eq!(get("daemonset", ".metadata.generation"), "3", "the Pods are replaced");
+
+    // A second release of the same name shares nothing with the first.
+    let said = helm("--namespace default --take-ownership=false --set config.vip=10.99.0.101");
+    assert!(said.contains("deployed"), "{said}");
+    let second = cluster.kubectl_ok("get configmap,daemonset kube-vip -o yaml");
+    assert!(second.contains("leaseName: default-kube-vip"), "{second}");
+    assert!(second.contains("path: /run/default-kube-vip-daemonset"), "{second}");
+
+    let may = "auth can-i --as system:serviceaccount:default:kube-vip update";
+    cluster.kubectl_ok(&format!("{may} -n kube-system lease/default-kube-vip"));
+    helm("--namespace default --reuse-values --set config.leaseName=default/mine");
+    cluster.kubectl_ok(&format!("{may} -n default lease/mine"));
 }
 
 /// The nodes start with the VIPs that they have saved, so this needs no API server.

@@ -32,6 +32,7 @@ mod pair; // two machines, and their tiebreaker
 mod peers; // strangers and damaged frames on the peers' port
 mod pi;
 mod privileges; // what the daemon's user can make root do
+mod quiet; // what the log says while nothing changes
 mod redirect; // local services of the holder
 mod reload; // configuration changes while a node runs
 mod reporting; // any node reports where a VIP is, and why

@@ -1,7 +1,8 @@
 //! An attacker has the daemon's user, or can write the configuration. Root's commands must not run or
 //! change anything for them.
 
-use lab::node::kube_vip;
+use kube_vip_sys::capabilities::CapabilitySet;
+use lab::node::{binary, kube_vip, use_program_with_kubernetes, write_config};
 use lab::process::{emulated, proc_status};
 use lab::{Host, Lab, Node, NodeConfig, secs, sh, wait_until};
 use nix::sys::signal::Signal;
@@ -152,10 +153,58 @@ fn each_process_only_has_the_privileges_that_it_needs() {
     let permitted = |pid| {
         sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))
     };
+    let has_limit =
+        !sh(&format!("grep 'locked memory' /proc/{daemon}/limits")).contains("unlimited");
+    let is_locked = !proc_status(daemon, "VmLck").starts_with('0');
+    let ipc_lock = if has_limit && is_locked { CapabilitySet::IPC_LOCK.bits() } else { 0 };
+
     // NET_ADMIN, NET_RAW, NET_BIND_SERVICE, and KILL for the daemon. The emulator has a thread of its own.
     if !emulated(keeper) {
-        assert_eq!(permitted(keeper), "0000000000001000\n0000000000003400\n0000000000003420\n");
+        assert_eq!(
+            permitted(keeper),
+            format!("0000000000001000\n0000000000003400\n{:016x}\n", 0x3420 | ipc_lock)
+        );
     }
-    assert_eq!(proc_status(daemon, "CapPrm"), "0000000000000400");
+    assert_eq!(proc_status(daemon, "CapPrm"), format!("{:016x}", 0x400 | ipc_lock));
     assert!(proc_status(daemon, "Uid").starts_with("65534"));
+}
+
+/// Starts the larger binary with a limit of locked memory that it can't lift, as in a Pod.
+fn start_like_a_pod(dropped_capabilities: &str) -> Node {
+    use_program_with_kubernetes();
+    let (host, config) = machine();
+    let wrapper = "/run/lab/private/pod";
+    let program = binary().to_string_lossy().into_owned();
+    let script = format!(
+        "#!/bin/sh\nexec prlimit --memlock=1000000 setpriv --bounding-set={dropped_capabilities} '{program}' \"$@\""
+    );
+    std::fs::write(wrapper, script).expect("writable");
+    sh(&format!("chmod +x {wrapper}"));
+
+    let node =
+        Node::start_program(wrapper.as_ref(), &host, &config, &write_config("n1", &config.yaml()));
+    wait_until("it has the VIP", secs(30), || node.has_vip());
+    node
+}
+
+#[test]
+#[needs(Namespaces, Root, NoEmulator)]
+fn a_pod_locks_its_memory() {
+    let node = start_like_a_pod("-sys_resource");
+    node.reload_with(|text| text + "drainTimeout: 7s\n").expect("applied");
+
+    for pid in [node.keeper_pid(), node.daemon_pid()] {
+        assert!(!proc_status(pid, "VmLck").starts_with('0'));
+
+        // Without the capability, a stack that grows would end the process.
+        let effective = u64::from_str_radix(&proc_status(pid, "CapEff"), 16).expect("a number");
+        assert!(CapabilitySet::from_bits_retain(effective).contains(CapabilitySet::IPC_LOCK));
+    }
+    assert!(!node.status_text().1.contains("IPC_LOCK"));
+}
+
+#[test]
+#[needs(Namespaces, Root, NoEmulator)]
+fn status_warns_of_a_pod_that_can_not_lock_its_memory() {
+    start_like_a_pod("-sys_resource,-ipc_lock").wait_status_says("IPC_LOCK");
 }

@@ -504,7 +504,8 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
     let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
     wait_until("n3 gets no more packets", secs(20), || !has_n3());
 
-    run(&nodes[0], &["node", "drain"]);
+    // With a `drainTimeout` of 0, the command may end before the connections are counted.
+    nodes[0].run_command(&["node", "drain"]);
     assert!(run(&nodes[0], &["status"]).contains("it was drained"));
     wait_shares(&cluster, &[0, 100, 0]);
     services[1].1 = None;

@@ -10,7 +10,7 @@ use kube_vip_config::Config;
 use kube_vip_holds::RunId;
 use kube_vip_keeper::MAX_ADDRESS_LIFETIME;
 use kube_vip_node::error::NodeError;
-use kube_vip_node::{Node, NodeParts, ProgramRunner, report};
+use kube_vip_node::{Inventory, Node, NodeParts, ProgramRunner, report};
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::runtime::{self, Notify};
 use smol::future::FutureExt;
@@ -47,7 +47,13 @@ pub struct DaemonParts {
 
 impl Daemon {
     /// Creates the process. The world must then run it for the first time.
-    pub fn start(env: Rc<SimEnv>, config: Config, id: RunId, pipe: Rc<KeeperConnection>) -> Self {
+    pub fn start(
+        env: Rc<SimEnv>,
+        config: Config,
+        inventory: Inventory,
+        id: RunId,
+        pipe: Rc<KeeperConnection>,
+    ) -> Self {
         let sockets = Sockets::new(env.effect_sender());
         let inside = Rc::new(DaemonParts {
             sockets,
@@ -58,7 +64,7 @@ impl Daemon {
         let (run, within, effect_sender) = (env.run, inside.clone(), env.effect_sender());
         let live = async move {
             let run_program = simulated_hooks(effect_sender.clone());
-            let ended = live(config, id, run_program, &within).await;
+            let ended = live(config, inventory, id, run_program, &within).await;
             effect_sender.effect(Effect::Exit(ended.map_err(|e| e.to_string())));
         };
         env.executor.spawn(live).detach();
@@ -131,6 +137,7 @@ fn simulated_hooks(effect_sender: EffectSender) -> ProgramRunner {
 
 async fn live(
     config: Config,
+    inventory: Inventory,
     run: RunId,
     run_program: ProgramRunner,
     inside: &DaemonParts,
@@ -139,10 +146,12 @@ async fn live(
         keeper: Some(inside.pipe.clone()),
         balancer: ForwarderHandle::disabled(),
         run_program,
+        extension: None,
         run,
         is_memory_locked: true,
     };
-    let node = Node::start(&config, parts, Some(SimulatedPort(inside.sockets.clone()))).await?;
+    let node =
+        Node::start(config, inventory, parts, Some(SimulatedPort(inside.sockets.clone()))).await?;
     let _ = inside.node.set(node.clone());
     let signal = async {
         inside.signalled.wait().await;

@@ -463,7 +463,7 @@ impl World {
             strict: false,
             reason: Some("refused".to_owned()),
         }];
-        self.command(node, async move |node| node.set_failing_services(&failing, Vec::new()));
+        self.command(node, async move |node| node.set_failing_services(&failing));
         self.begin(ActiveFault::Service { node }, lasts);
     }
 
@@ -526,7 +526,7 @@ impl World {
             }
             ActiveFault::Disk { node } => self.hosts[node].disk.disk_state = DiskState::Good,
             ActiveFault::Service { node } => {
-                self.command(node, async |node| node.set_failing_services(&[], Vec::new()))
+                self.command(node, async |node| node.set_failing_services(&[]))
             }
         }
     }

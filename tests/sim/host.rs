@@ -10,7 +10,8 @@ use super::setup::{Setup, address_of};
 use super::sockets::address;
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_config::{Config, ConfigOverrides, VipConfig, check_text};
-use kube_vip_spread::SpreadPorts;
+use kube_vip_keeper::HoldSource;
+use kube_vip_node::{Inventory, Origin, Vip};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -126,17 +127,28 @@ impl Host {
             .expect("a sound configuration");
         let resolved =
             draft.resolve(&[address(self.index)], None).expect("this node's configuration");
-        let mut config = Config { control_socket: self.root.join("socket"), ..resolved.config };
+        Config { control_socket: self.root.join("socket"), ..resolved.config }
+    }
+
+    /// Returns the nodes and VIPs of the file, and the VIPs of Services.
+    pub fn inventory(config: &Config, setup: &Setup) -> Inventory {
         let service = VipConfig {
             prefer: Default::default(),
             group: None,
             hooks: Default::default(),
-            spread: SpreadPorts { ports: Vec::new(), is_service: true },
             ..config.vips[0].clone()
         };
-        let services = (setup.vips.len()..setup.addresses()).map(address_of);
-        config.vips.extend(services.map(|address| VipConfig { address, ..service.clone() }));
-        config
+
+        let mut inventory = Inventory::from_file(config, Vec::new());
+        for address in (setup.vips.len()..setup.addresses()).map(address_of) {
+            let config = VipConfig { address, ..service.clone() };
+            inventory.vips.push(Vip {
+                config,
+                origin: Origin::Service,
+                source: HoldSource::Sessions,
+            });
+        }
+        inventory
     }
 
     /// Returns when the holds end according to the current or last keeper.

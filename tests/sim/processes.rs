@@ -54,7 +54,9 @@ impl World {
         let pipe =
             KeeperConnection::new(env.effect_sender(), words.clone(), host.kernel.present.clone());
         host.keeper = Some(Keeper::new(host, &self.setup, words, self.hub.now()));
-        host.daemon = Some(Daemon::start(env, host.config(&self.setup), host.secret.run(), pipe));
+        let config = host.config(&self.setup);
+        let inventory = super::host::Host::inventory(&config, &self.setup);
+        host.daemon = Some(Daemon::start(env, config, inventory, host.secret.run(), pipe));
         self.hub.note(node, "unit starts", run, 0);
         self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
         self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run });

@@ -7,6 +7,9 @@
 {{- fail "kube-vip-nodes is only for the nodes' Secret. Choose another namespace" }}
 {{- end }}
 {{- $name := ternary .Release.Name (printf "%s-kube-vip" .Release.Name) (contains "kube-vip" .Release.Name) }}
+{{- /* What all releases could share is named after the release and its namespace. */}}
+{{- $unique := ternary $name (printf "%s-%s" .Release.Namespace $name) (eq .Release.Namespace "kube-system") }}
+{{- if and (ne $unique "kube-vip") (not $config.leaseName) }}{{ $_ := set $config "leaseName" $unique }}{{ end }}
 {{- $own := dict "name" $name "namespace" .Release.Namespace }}
 {{- $labels := dict "app.kubernetes.io/name" "kube-vip" "app.kubernetes.io/instance" .Release.Name }}
 {{- $daemonSet := .Files.Get "daemonset.yaml" | fromYaml }}
@@ -16,6 +19,7 @@
 {{- $_ = set $daemonSet.spec.selector "matchLabels" $labels }}
 {{- $_ = set $pod.metadata "labels" (merge (deepCopy $labels) .Values.podLabels) }}
 {{- $_ = set (first $pod.spec.volumes).configMap "name" $name }}
+{{- range rest $pod.spec.volumes }}{{ $_ = set .hostPath "path" (replace "kube-vip" $unique .hostPath.path) }}{{ end }}
 {{- $_ = set $container "image" (printf "%s:%v" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion)) }}
 {{- $_ = set $container "imagePullPolicy" .Values.image.pullPolicy }}
 {{- with .Values.resources }}{{ $_ = set $container "resources" . }}{{ end }}
@@ -36,12 +40,23 @@
 {{- if not (or $config.services (contains "spread:" (toYaml $config))) }}
 {{- $permissions = first (splitList "---\n# The rest" $permissions) }}
 {{- end }}
+{{- /* After the account come the Role and the RoleBinding for one Lease. A Lease in another namespace needs a copy of them. */}}
+{{- $forOneLease := join "\n---\n" (slice (splitList "\n---\n" $permissions) 1 3) }}
+{{- range $key, $default := dict "leaseName" "plndr-cp-lock" "servicesLeaseName" "plndr-svcs-lock" }}
+{{- $lease := get $config $key | default $default }}
+{{- if not (has (dir $lease) (list "." "kube-system")) }}
+{{- $metadata := printf "metadata: {name: kube-vip-%s, namespace: %q}" (lower $key) (dir $lease) }}
+{{- $copy := $forOneLease | replace "plndr-cp-lock" $default | replace "metadata: {name: kube-vip, namespace: kube-system}" $metadata }}
+{{- $permissions = printf "%s\n---\n%s" $permissions $copy }}
+{{- end }}
+{{- $permissions = replace $default (quote (base $lease)) $permissions }}
+{{- end }}
 {{- range splitList "\n---\n" $permissions }}
 {{- $object := fromYaml . }}
 {{- if eq $object.kind "ServiceAccount" }}
 {{- $_ = set $object "metadata" $own }}
 {{- else if ne $object.kind "Namespace" }}
-{{- $_ = set $object.metadata "name" (replace "kube-vip" $name $object.metadata.name) }}
+{{- $_ = set $object.metadata "name" (replace "kube-vip" $unique $object.metadata.name) }}
 {{- end }}
 {{- if $object.roleRef }}
 {{- $_ = set $object.roleRef "name" $object.metadata.name }}

@@ -3,16 +3,16 @@
 use super::checks::balancers::BalancerChecker;
 use super::checks::{nodes, vips};
 use super::diagnostics::{
-    ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path,
+    ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path, key_path,
 };
 use super::diff::SettingsDigest;
 use super::schema::keys::FileKeys;
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
 use super::{compat, file, overrides, yaml};
+use crate::kubernetes_keys::{DEFAULT_LEASE_NAME, DEFAULT_SERVICES_LEASE_NAME, LeaseNames};
 use crate::types::{HealthCheck, HealthCheckKind, KeyOverride};
 use kube_vip_common::text::{join_all, join_first};
-use kube_vip_sys::host;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -56,12 +56,11 @@ pub fn check_text(
     let mut diagnostics = Diagnostics::default();
     let (keys, local_node) = read_text(text, overrides, &mut diagnostics)
         .map_err(|problem| ConfigError::new(file, problem))?;
-    let checked = check_keys(&keys, local_node, &mut diagnostics);
+    let checked = check_keys(&keys, local_node, overrides, &mut diagnostics);
     let mut common = Config {
         file: file.to_owned(),
         text: text.into(),
         is_shared: checked.holder_choice == HolderChoice::ListedNodes && !local_node.is_first,
-        overrides: overrides.clone(),
         disable_vip: overrides.disable_vip,
         ..checked
     };
@@ -123,11 +122,19 @@ fn read_text(
 fn check_keys(
     keys: &FileKeys,
     local_node: compat::LocalNode,
+    overrides: &ConfigOverrides,
     diagnostics: &mut Diagnostics,
 ) -> Config {
     let mut config = Config {
-        holder_choice: nodes::check_holder_choice(keys, local_node, diagnostics),
+        holder_choice: nodes::check_holder_choice(keys, local_node, overrides, diagnostics),
+        overrides: overrides.clone(),
         services: keys.services.clone(),
+        service_classes: keys.load_balancer_class.clone(),
+        vip_lease: keys.lease_name.clone().unwrap_or(LeaseNames::new(DEFAULT_LEASE_NAME)),
+        services_lease: keys
+            .services_lease_name
+            .clone()
+            .unwrap_or(LeaseNames::new(DEFAULT_SERVICES_LEASE_NAME)),
         kubeconfig: keys.kubeconfig.clone(),
         lease: keys.lease.unwrap_or(DEFAULT_LEASE),
         tiebreaker: keys.tiebreaker,
@@ -145,7 +152,7 @@ fn check_keys(
         HolderChoice::ListedNodes | HolderChoice::SingleNode => {
             nodes::check_nodes(&keys.nodes, diagnostics)
         }
-        HolderChoice::FoundNodes(_) | HolderChoice::Lease => {
+        HolderChoice::FoundNodes | HolderChoice::Lease => {
             nodes::check_kubernetes(keys, &mut config, diagnostics)
         }
     }
@@ -163,23 +170,6 @@ fn check_keys(
 }
 
 impl CheckedFile {
-    /// Finds out which node this machine is, and returns its configuration.
-    ///
-    /// # Errors
-    /// None or several of its nodes are this machine.
-    pub fn resolve_here(&self) -> Result<ResolvedConfig, ConfigError> {
-        let own_addresses = host::list_addresses();
-        let mut resolved = self.resolve(&own_addresses, host::state_directory().as_deref())?;
-        #[cfg(feature = "kubernetes")]
-        if resolved.config.voter_names().is_some() {
-            resolved.config.find_nodes();
-        }
-        if resolved.config.witness {
-            resolved.use_home_directory(self.keys.state_dir.is_some());
-        }
-        Ok(resolved)
-    }
-
     /// Finds out which node a machine is, and returns its configuration.
     ///
     /// `node_addresses` are the addresses of the machine. They only matter if the file is shared.
@@ -231,24 +221,17 @@ impl CheckedFile {
         })
     }
 
-    /// Returns true if this machine has run as one of the listed nodes before, but has none of their
-    /// addresses now. Usually DHCP hasn't answered yet.
-    pub fn awaits_node_address(&self) -> bool {
+    /// Returns the node addresses in `nodes`. Empty unless the nodes need them for each other.
+    pub fn node_addresses(&self) -> Vec<IpAddr> {
         if self.common.holder_choice != HolderChoice::ListedNodes {
-            return false;
+            return Vec::new();
         }
+        self.keys.nodes.iter().filter_map(|node| node.ip()).collect()
+    }
 
-        let own_addresses = host::list_addresses();
-        let mut listed = self.keys.nodes.iter().filter_map(|node| node.ip());
-        if listed.clone().any(|address| address.is_loopback() || own_addresses.contains(&address)) {
-            return false;
-        }
-
-        let state_directory = host::state_directory();
-        listed.any(|address| {
-            let resolved = self.resolve(&[address], state_directory.as_deref());
-            resolved.is_ok_and(|resolved| resolved.config.state_dir.is_dir())
-        })
+    /// Returns true if the file sets `stateDir`.
+    pub fn has_state_dir(&self) -> bool {
+        self.keys.state_dir.is_some()
     }
 
     fn find_local_node(&self, node_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
@@ -281,7 +264,7 @@ impl CheckedFile {
     pub fn summarize(&self) -> String {
         let nodes: Vec<&str> = self.keys.nodes.iter().map(|n| n.id.as_str()).collect();
         let nodes = match self.common.holder_choice {
-            HolderChoice::FoundNodes(_) | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
+            HolderChoice::FoundNodes | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
             HolderChoice::SingleNode => format!("one node, {}", nodes.join(", ")),
             HolderChoice::ListedNodes => {
                 format!("nodes {}", nodes.join(", "))
@@ -305,19 +288,13 @@ impl CheckedFile {
 }
 
 impl ResolvedConfig {
-    /// Any user may run a witness. If this one can't write to the usual directories, the files go
-    /// into their home directory.
-    fn use_home_directory(&mut self, has_state_dir: bool) {
-        let config = &mut self.config;
-        let Some(home) = host::user_state_directory().map(|home| home.join(&config.local.id))
-        else {
-            return;
-        };
-        if !host::can_write(&config.control_socket) {
-            config.control_socket = home.join("control.sock");
-        }
-        if !has_state_dir && !host::can_write(&config.state_dir) {
-            config.state_dir = home;
-        }
+    /// Returns an empty list for further problems. It knows the line of each key.
+    pub fn diagnostics(&self) -> Diagnostics {
+        Diagnostics::new(self.places.clone())
+    }
+
+    /// Returns the path of a key in this node's entry, e.g. `nodes[1].address`.
+    pub fn local_key(&self, key: &str) -> String {
+        key_path(&self.local_path, key)
     }
 }

@@ -92,7 +92,7 @@ fn ancestors(path: &str) -> impl Iterator<Item = &str> {
 
 /// A problem in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ConfigProblem {
+pub struct ConfigProblem {
     /// Starts at 1. `None` if the problem isn't on a certain line.
     pub line: Option<u64>,
     /// Empty for syntax errors.
@@ -145,8 +145,8 @@ const MAX_PROBLEMS: usize = 100;
 
 /// Collects problems, which prevent a start, and warnings, which don't.
 #[derive(Debug, Default)]
-pub(crate) struct Diagnostics {
-    pub places: Places,
+pub struct Diagnostics {
+    pub(crate) places: Places,
     pub problems: Vec<ConfigProblem>,
     pub warnings: Vec<ConfigProblem>,
 }
@@ -156,18 +156,18 @@ impl Diagnostics {
         Self { places, ..Self::default() }
     }
 
-    pub(crate) fn add_problem(&mut self, path: &str, text: impl Into<String>) {
+    pub fn add_problem(&mut self, path: &str, text: impl Into<String>) {
         if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(self.places.problem(path, text));
         }
     }
 
-    pub(crate) fn add_missing_privilege(&mut self, text: String) {
+    pub fn add_missing_privilege(&mut self, text: String) {
         let problem = ConfigProblem::new(None, "", text);
         self.problems.push(ConfigProblem { is_missing_privilege: true, ..problem });
     }
 
-    pub(crate) fn add_warning(&mut self, path: &str, text: impl Into<String>) {
+    pub fn add_warning(&mut self, path: &str, text: impl Into<String>) {
         if self.warnings.len() < MAX_PROBLEMS {
             self.warnings.push(self.places.problem(path, text));
         }
@@ -177,7 +177,7 @@ impl Diagnostics {
     ///
     /// # Errors
     /// All problems.
-    pub(crate) fn finish(self, file: &Path) -> Result<Vec<ConfigWarning>, ConfigError> {
+    pub fn finish(self, file: &Path) -> Result<Vec<ConfigWarning>, ConfigError> {
         match self.problems.is_empty() {
             true => Ok(format_lines(&self.warnings, file, "warning")),
             false => Err(ConfigError { file: file.to_owned(), problems: self.problems }),

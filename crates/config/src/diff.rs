@@ -6,7 +6,6 @@ use super::types::{Config, VipConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::mem::discriminant;
 
 /// A hash for each key that should have the same value on all nodes.
 ///
@@ -54,6 +53,8 @@ impl SettingsDigest {
             ("statusPage", hash_set(config.status_page.map(|page| page.port()))),
             ("drainTimeout", hash_set([config.drain_timeout])),
             ("services", hash_set(&config.services)),
+            ("loadBalancerClass", hash_set([&config.service_classes])),
+            ("leaseName", hash_set([&config.vip_lease.own])),
         ];
         // A file with `localPeer` doesn't say which of the other nodes are witnesses.
         keys.extend(config.is_shared.then(|| ("witness", of_nodes(|node| node.witness.into()))));
@@ -99,9 +100,12 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("lease", old.has_lease() && old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
+        ("loadBalancerClass", old.service_classes != new.service_classes),
+        ("leaseName", old.vip_lease != new.vip_lease),
+        ("servicesLeaseName", old.services_lease != new.services_lease),
         (
             "who chooses the holder (whether the only node has an address, election, or whether nodes are listed)",
-            discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
+            old.holder_choice != new.holder_choice,
         ),
         ("stateDir", old.state_dir != new.state_dir),
         ("user", old.user != new.user),
@@ -120,7 +124,6 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ("interface", new_interfaces().next().is_some()),
         ("statusPage", old.status_page != new.status_page && !keys.contains(&"statusPage")),
         ("secretFile", old.secret_file != new.secret_file),
-        ("the secret", old.secrets != new.secrets),
     ]));
     Ok(keys.join(", "))
 }
@@ -132,7 +135,7 @@ fn changed_keys<const N: usize>(keys: [(&str, bool); N]) -> impl Iterator<Item =
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ConfigOverrides, HolderChoice, VoterNames, check_text};
+    use crate::{ConfigOverrides, HolderChoice, check_text};
     use std::path::Path;
 
     const FILE: &str = "vip: 10.0.0.9
@@ -154,14 +157,11 @@ loadBalancers:
     fn who_chooses_the_holder_never_changes_without_a_restart() {
         use HolderChoice::{FoundNodes, Lease, ListedNodes, SingleNode};
         let with = |holder_choice| Config { holder_choice, ..config(FILE) };
-        let all = [ListedNodes, FoundNodes(VoterNames::default()), Lease, SingleNode].map(with);
+        let all = [ListedNodes, FoundNodes, Lease, SingleNode].map(with);
         for (old, new) in all.iter().flat_map(|old| all.iter().map(move |new| (old, new))) {
             let choices = (&old.holder_choice, &new.holder_choice);
             assert_eq!(list_changes(old, new).is_ok(), old == new, "{choices:?}");
         }
-        let bootstrap_nodes = ["a".to_owned()].into();
-        let found_more = with(FoundNodes(VoterNames { bootstrap_nodes, ..VoterNames::default() }));
-        assert_eq!(list_changes(&all[1], &found_more), Ok(String::new()));
     }
 
     #[test]

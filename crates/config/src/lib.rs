@@ -6,30 +6,33 @@
 //!
 //! The first invalid value is reported, or else all keys that contradict each other, each with its
 //! line and how to fix it. A [`CheckedFile`] is
-//! valid on its own and the same on every machine; [`CheckedFile::resolve_here`] finds out which of
-//! its nodes this machine is. `preflight` checks whether this machine can run it.
+//! valid on its own and the same on every machine; [`CheckedFile::resolve`] finds out which of its nodes a
+//! machine is. This crate reads nothing but the file: all that depends on the machine is in `preflight`.
 #![warn(unreachable_pub)]
 
+mod address_range; // from one address to another
 mod checked_file; // checks a file, and finds this node in it
 mod checks; // checks whether the keys fit together
 mod compat; // translates old spellings
 mod diagnostics; // problems and warnings
 pub mod diff; // compares two configurations, of one node or of two
 mod file; // reads the file
-#[cfg(feature = "kubernetes")]
-mod found_nodes; // nodes that find each other through a Kubernetes cluster
+mod kubernetes_keys; // the values of the keys for Kubernetes
 mod overrides; // values from command-line flags and environment variables
-pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // writes a file with the values of flags
 mod schema; // all keys, with their descriptions
 mod types; // the checked configuration, as the rest of the program uses it
 mod yaml; // parses YAML
 
+pub use address_range::{AddressRange, InvalidRange, Pool, parse_pools};
 pub use checked_file::{CheckedFile, FlaggedVip, ResolvedConfig, check_text, read_flagged_vips};
 pub use checks::vips::MAX_VIPS;
-pub(crate) use diagnostics::Diagnostics;
-pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
+pub use diagnostics::{ConfigError, ConfigProblem, ConfigWarning, Diagnostics, InvalidValue};
 pub use file::text_fingerprint;
+pub use kubernetes_keys::{
+    DEFAULT_CLASS, DEFAULT_LEASE_NAME, DEFAULT_NAMESPACE, DEFAULT_SERVICES_LEASE_NAME, GoLease,
+    LEASE_PER_SERVICE, LeaseName, LeaseNames, NO_CLASS, ServiceClasses, ServiceRanges,
+};
 pub use sample::{quote_yaml, render_file, render_sample};
 pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
@@ -38,7 +41,7 @@ pub use types::{
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, HealthCheck,
     HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes, ProxyVersion,
     RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT, TiebreakerChoice, VipConfig,
-    VipHealthCheck, VoterNames,
+    VipHealthCheck,
 };
 
 use kube_vip_holds::NodeId;
@@ -62,15 +65,6 @@ pub mod values {
 pub fn check_file(path: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, ConfigError> {
     let text = file::read(path).map_err(|problem| ConfigError::new(path, problem))?;
     check_text(path, &text, overrides)
-}
-
-/// Reads and checks the file at `path`, and finds out which of its nodes this machine is. Changes
-/// nothing.
-///
-/// # Errors
-/// All problems of the file, or that none or several of its nodes are this machine.
-pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, ConfigError> {
-    check_file(path, overrides)?.resolve_here()
 }
 
 /// Checks the id of a node. An error message continues a sentence that starts with the id.

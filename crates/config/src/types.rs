@@ -1,11 +1,10 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
 use crate::diff::SettingsDigest;
+use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::schema::keys::Hooks;
-use kube_vip_common::secret::ClusterSecret;
-use kube_vip_spread::{SpreadPort, SpreadPorts};
+use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -29,6 +28,10 @@ pub const SECRET_MARKER: &str = "had-secret";
 pub struct ConfigOverrides {
     pub disable_vip: bool,
     pub values: Vec<KeyOverride>,
+    /// The program runs in a Pod, so the file needs neither `nodes` nor `kubeconfig`.
+    pub is_pod: bool,
+    /// The id of this node if the file lists none.
+    pub node_name: String,
 }
 
 /// A value for a key, and the flag or variable it comes from, e.g. `--vip` or `vip_address`.
@@ -40,7 +43,7 @@ pub struct KeyOverride {
     pub value: String,
 }
 
-/// The checked configuration of one node.
+/// The checked file of one node. It never changes after loading: a reload makes a new one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     /// The configuration file, for messages and for reloading.
@@ -55,17 +58,22 @@ pub struct Config {
     pub overrides: ConfigOverrides,
     /// Who decides which node has a VIP.
     pub holder_choice: HolderChoice,
-    /// This node. A single node may have an unspecified address.
+    /// This node. Its IP address is unspecified if the file doesn't have it.
     pub local: ClusterNode,
-    /// The other nodes. Empty without a [cluster](Self::has_cluster), and as long as this node has
-    /// found no other one.
+    /// The other nodes that the file lists.
     pub remotes: Vec<ClusterNode>,
     /// The VIPs, without duplicates. There is at least one, unless `services` is set.
     pub vips: Vec<VipConfig>,
     /// `interface` of this node or of the file, for addresses of Services. Empty if there is none.
     pub interface: String,
     /// Address ranges for Kubernetes Services of type LoadBalancer.
-    pub services: Option<String>,
+    pub services: Option<ServiceRanges>,
+    /// Which Services get an address.
+    pub service_classes: ServiceClasses,
+    /// The Lease for `vips`, if Kubernetes elects their holder.
+    pub vip_lease: LeaseNames,
+    /// The Lease for the VIPs of Services.
+    pub services_lease: LeaseNames,
     /// Path of the kubeconfig file. `None`: use the Pod's service account.
     pub kubeconfig: Option<PathBuf>,
     /// Never hold a VIP (`-d`).
@@ -95,22 +103,20 @@ pub struct Config {
     pub status_page: Option<SocketAddr>,
     /// File with the cluster's secrets. `None`: the default locations.
     pub secret_file: Option<PathBuf>,
-    /// The cluster's secrets. Only `start` and a reload read them.
-    pub secrets: Vec<ClusterSecret>,
     /// User (name or number) of the daemon process, which also gets this user's group. Only works
     /// if kube-vip may change its user.
     pub user: Option<String>,
 }
 
 /// Who decides which node has a VIP. It can't change while the program runs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HolderChoice {
     /// A quorum of the nodes that the file lists. One node with a node address is a cluster too.
     #[default]
     ListedNodes,
     /// For Services, a quorum of the voters among nodes that find each other through a Kubernetes
     /// cluster. For the addresses of the file, a Lease there.
-    FoundNodes(VoterNames),
+    FoundNodes,
     /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
     Lease,
     /// Nobody: the only node has no node address, or `singleNode`. It opens no port for other nodes.
@@ -136,7 +142,7 @@ pub struct VipConfig {
     pub health_check: Option<VipHealthCheck>,
     pub hooks: Hooks,
     /// The ports that all nodes serve together, whichever has the VIP.
-    pub spread: SpreadPorts,
+    pub spread: Vec<SpreadPort>,
     /// The ports whose packets are translated to the holder's address.
     pub redirect: Vec<SpreadPort>,
 }
@@ -222,7 +228,7 @@ impl Config {
     /// Returns true if this node talks to other nodes, even if it hasn't found any yet.
     pub fn has_cluster(&self) -> bool {
         match self.holder_choice {
-            HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => true,
+            HolderChoice::ListedNodes | HolderChoice::FoundNodes => true,
             HolderChoice::Lease | HolderChoice::SingleNode => false,
         }
     }
@@ -230,16 +236,8 @@ impl Config {
     /// Returns true if a Lease in Kubernetes decides who has the addresses of the file.
     pub fn has_lease(&self) -> bool {
         match self.holder_choice {
-            HolderChoice::FoundNodes(_) | HolderChoice::Lease => crate::HAS_KUBERNETES,
+            HolderChoice::FoundNodes | HolderChoice::Lease => crate::HAS_KUBERNETES,
             HolderChoice::ListedNodes | HolderChoice::SingleNode => false,
-        }
-    }
-
-    /// Returns the nodes that should vote, if the nodes find each other instead of being listed.
-    pub fn voter_names(&self) -> Option<&VoterNames> {
-        match &self.holder_choice {
-            HolderChoice::FoundNodes(names) => Some(names),
-            HolderChoice::ListedNodes | HolderChoice::Lease | HolderChoice::SingleNode => None,
         }
     }
 
@@ -268,21 +266,6 @@ impl Config {
         };
         self.programs().filter_map(user_and_command).collect()
     }
-}
-
-/// The ids of nodes that should vote. The others only hold addresses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VoterNames {
-    /// Identifies the log that the nodes share. `None` while this node takes no part.
-    pub bootstrap: Option<u64>,
-    /// The index of the list of members that Kubernetes has a copy of.
-    pub published_index: u64,
-    /// Nodes that say that they have left, or have lost the log.
-    pub absent: BTreeSet<String>,
-    /// The voters of a new cluster. Empty as long as they aren't known.
-    pub bootstrap_nodes: BTreeSet<String>,
-    /// The nodes of the control plane.
-    pub preferred: BTreeSet<String>,
 }
 
 /// One node of the cluster.

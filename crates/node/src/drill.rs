@@ -53,10 +53,11 @@ pub(crate) async fn ask_as_client(
     chosen: Option<u16>,
 ) -> Option<String> {
     let config = node.config();
-    let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
+    let inventory = node.inventory();
+    let Some(vip) = inventory.vip(address) else {
         return Some("a VIP that its configuration lacks".to_owned());
     };
-    for port in ClientPort::list(&config, vip, chosen) {
+    for port in ClientPort::list(&config, &vip.config, chosen) {
         if let Err(why) = ask_patiently(&port, address).await {
             return Some(format!("{port} ({why})"));
         }

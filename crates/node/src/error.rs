@@ -7,11 +7,11 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::ConfigError;
 use kube_vip_config::diff::NeedsRestart;
-use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_control::protocol::PROMISE_QUESTION;
 use kube_vip_control::socket::BindError;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
+use kube_vip_preflight::UntrustedFile;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use nix::unistd::{getegid, geteuid};
@@ -33,10 +33,7 @@ pub enum NodeError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error(transparent)]
-    #[cfg(feature = "kubernetes")]
-    NoApiAccess(#[from] kube_vip_kubernetes::api::NoApiAccess),
-    #[error("can't start a thread for the Kubernetes API: {0}")]
-    ApiThread(io::Error),
+    Extension(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     KeeperEnded(io::Error),
     #[error(transparent)]

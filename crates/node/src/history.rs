@@ -3,11 +3,11 @@
 use crate::context::Context;
 use crate::core::address::{AddressInput, Hold, Silence};
 use crate::core::{Input, Placement};
+use crate::inventory::{Origin, Vip};
 use crate::{settings, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
-use kube_vip_config::VipConfig;
 use kube_vip_holds::{NodeId, Reason};
 use kube_vip_status::{ChangeStatus, explanation};
 use kube_vip_sys::clock::wall_time;
@@ -77,7 +77,7 @@ impl SharedHistory {
             node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
         let outage = hold.added_at.unwrap_or_else(now) - left_at;
         // A failover needs one lease.
-        let failover_end = left_at + settings::longest_lease(&node.config()) * 2;
+        let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
         Arrival {
             from: Some((from, reason)),
             ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
@@ -111,7 +111,7 @@ impl SharedHistory {
         why: Silence,
     ) {
         // A node that stalls misses the answers of the others.
-        let began = now() - time - settings::hold_margin(&node.config());
+        let began = now() - time - settings::hold_margin(&node.inventory());
         let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
         let why = if has_stalled { Silence::Stall } else { why };
         node.handle_address(address, AddressInput::Silent(time, why));
@@ -202,19 +202,19 @@ impl SharedHistory {
 
     /// Tells the core what the log and the history say about the VIPs.
     pub(crate) fn update_placements(&self, node: &Context) {
-        let (config, history) = (node.config(), self.log.borrow());
+        let history = self.log.borrow();
         let state = node.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
-        let placement = |vip: &VipConfig| {
+        let placement = |Vip { config: vip, origin, .. }: &Vip| {
             let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
             let handover = handover.filter(|it| it.to == node.run).map_or(0, |it| it.number);
             let mut placement = Placement { handover, ..Placement::default() };
-            if config.has_cluster() && !vip.spread.is_service {
+            if *origin == Origin::File {
                 placement.failures = history.failures(vip.address, &node.me).0;
             }
             (placement != Placement::default()).then_some((vip.address, placement))
         };
         let placements: BTreeMap<IpAddr, Placement> =
-            config.vips.iter().filter_map(placement).collect();
+            node.inventory().vips.iter().filter_map(placement).collect();
         node.handle(Input::Placements(placements));
     }
 }

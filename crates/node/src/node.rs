@@ -5,7 +5,6 @@ use crate::context::Context;
 use crate::error::NodeError;
 use crate::history::SharedHistory;
 use crate::hooks::HookQueues;
-use crate::leases::Leases;
 use crate::pair::Pair;
 use crate::services::Services;
 use crate::spread::{Spread, SpreadWork};
@@ -18,7 +17,6 @@ use std::rc::Rc;
 /// A running node. Only the reports, the driver and the daemon see all of it.
 pub struct Node {
     pub(crate) context: Rc<Context>,
-    pub(crate) leases: Leases,
     pub(crate) history: Rc<SharedHistory>,
     pub(crate) pair: Pair,
     pub(crate) hooks: Rc<HookQueues>,

@@ -3,9 +3,11 @@
 use crate::context::Context;
 use crate::core::address::AddressInput;
 use crate::core::fitness::{Obstacle, Scope};
+use crate::inventory::{Origin, Vip};
 use kube_vip_balancer::FailingService;
-use kube_vip_config::{BalancerConfig, VipConfig};
+use kube_vip_config::BalancerConfig;
 use kube_vip_holds::Instant;
+use kube_vip_keeper::HoldSource;
 use kube_vip_status::cluster_status::{MachineStatus, ObstacleStatus};
 use kube_vip_status::{BackendState, BackendStatus, BalancerStatus};
 use kube_vip_sys::runtime::{self, now};
@@ -56,7 +58,7 @@ impl Services {
         };
         let Ok(mut balancers) = counters else { return };
         // Without checks and clients, nothing would ever show that a backend works again.
-        let is_standby = config.has_cluster() && node.core().is_idle();
+        let is_standby = node.cluster().is_some() && node.core().is_idle();
         let is_blind = |it: &&mut BalancerStatus| {
             (!it.serving || is_standby && it.open == 0)
                 && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
@@ -79,8 +81,10 @@ impl Services {
     pub(crate) fn compare_backends(&self, node: &Context, peers: &[&MachineStatus]) {
         let (config, own) = (node.config(), self.balancers.borrow());
         let before = self.without_backend.take();
-        let is_listed = |vip: &&VipConfig| !vip.spread.is_service && !config.has_lease();
-        for VipConfig { address, .. } in config.vips.iter().filter(is_listed) {
+        let inventory = node.inventory();
+        let has_bids =
+            |vip: &&Vip| vip.origin == Origin::File && vip.source == HoldSource::Sessions;
+        for address in inventory.vips.iter().filter(has_bids).map(|vip| &vip.config.address) {
             let find_patience = |balancer: &BalancerConfig| {
                 let check =
                     balancer.health_checks.first().filter(|_| balancer.bind.includes(*address))?;

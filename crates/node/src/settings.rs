@@ -1,27 +1,19 @@
-//! Derives the settings of the other parts from the configuration.
+//! Derives the settings of the other parts from the file and the inventory.
 
 use crate::core::Timings;
 use crate::core::address::AddressSettings;
-use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
+use crate::inventory::{Inventory, Origin, Vip, Voters};
+use kube_vip_cluster::consensus::ConfiguredNodes;
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_config::{ClusterNode, Config, HolderChoice, TiebreakerChoice, VipConfig};
+use kube_vip_config::{ClusterNode, Config, TiebreakerChoice, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
-use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
-use std::collections::BTreeSet;
+use kube_vip_keeper::{InterfaceAddress, KeeperConfig, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
+use kube_vip_spread::SpreadPorts;
 use std::time::Duration;
 
-/// No peer waits for the end of a single node's hold, so it can be long. That saves wake-ups.
-const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
-/// A Lease in Kubernetes grows up to this while writes are slow.
-const GROWN_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
 const HEARTBEATS_PER_LEASE: u32 = 5;
 /// How long after its deadline the kernel fence may still let a VIP answer.
 const REMOVAL_TIME: Duration = Duration::from_millis(10);
-
-/// Returns all nodes of a configuration, starting with this one.
-pub(crate) fn all_nodes(config: &Config) -> impl Iterator<Item = &ClusterNode> {
-    std::iter::once(&config.local).chain(&config.remotes)
-}
 
 /// Returns the id for a name in the configuration, which was checked.
 pub(crate) fn node_id(name: &str) -> NodeId {
@@ -29,60 +21,39 @@ pub(crate) fn node_id(name: &str) -> NodeId {
 }
 
 /// Returns the nodes that should belong to the cluster.
-pub(crate) fn configured_nodes(config: &Config) -> ConfiguredNodes {
-    let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).collect();
-    let voter_choice = config.voter_names().map(|names| VoterChoice {
-        bootstrap: names.bootstrap,
-        published_index: names.published_index,
-        absent: to_ids(&names.absent),
-        bootstrap_nodes: to_ids(&names.bootstrap_nodes),
-        preferred: to_ids(&names.preferred),
-    });
-    ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).collect(), voter_choice }
-}
-
-pub(crate) fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {
-    let member =
-        |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
-    PeerNetworkSettings {
-        me: node_id(&config.local.id),
-        run,
-        members: all_nodes(config).map(member).collect(),
-        are_members_listed: config.voter_names().is_none(),
-        lease: config.lease,
-        secrets: config.secrets.clone(),
+pub(crate) fn configured_nodes(inventory: &Inventory) -> ConfiguredNodes {
+    ConfiguredNodes {
+        ids: inventory.nodes().map(|node| node_id(&node.id)).collect(),
+        voter_choice: inventory.voter_choice().cloned(),
     }
 }
 
-pub(crate) fn address_settings(config: &Config) -> Vec<AddressSettings> {
-    let settings = |vip: &VipConfig| {
-        let is_service = vip.spread.is_service;
-        let place = vip.prefer.0.iter().position(|id| *id == config.local.id);
-        AddressSettings {
-            address: vip.address,
-            source: match config.holder_choice {
-                HolderChoice::Lease if is_service => HoldSource::ServicesLease,
-                _ if config.has_lease() && !is_service => HoldSource::Lease,
-                _ => HoldSource::Sessions,
-            },
-            has_hooks: vip.hooks.commands().next().is_some(),
-            has_unable_hook: !vip.hooks.unable.is_empty(),
-            is_service,
-            anchor: vip.group,
-            preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
-            needs_partner: config.tiebreaker == TiebreakerChoice::Off,
-            patience: config.lease,
-        }
-    };
-    config.vips.iter().map(settings).collect()
+pub(crate) fn peer_network_settings(inventory: &Inventory, run: RunId) -> PeerNetworkSettings {
+    let member =
+        |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
+    PeerNetworkSettings {
+        me: node_id(&inventory.local.id),
+        run,
+        members: inventory.nodes().map(member).collect(),
+        are_members_listed: inventory.voters == Voters::Listed,
+        lease: inventory.shortest_lease,
+        secrets: inventory.secrets.clone(),
+    }
 }
 
-/// Returns the lease of the holds that end first.
-fn shortest_lease(config: &Config) -> Duration {
-    match config.holder_choice {
-        HolderChoice::SingleNode => SINGLE_NODE_LEASE,
-        HolderChoice::Lease => config.kubernetes_lease,
-        HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => config.lease,
+pub(crate) fn address_settings(config: &Config, vip: &Vip) -> AddressSettings {
+    let VipConfig { address, prefer, group, hooks, .. } = &vip.config;
+    let place = prefer.0.iter().position(|id| *id == config.local.id);
+    AddressSettings {
+        address: *address,
+        source: vip.source,
+        has_hooks: hooks.commands().next().is_some(),
+        has_unable_hook: !hooks.unable.is_empty(),
+        is_service: vip.origin == Origin::Service,
+        anchor: *group,
+        preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
+        needs_partner: config.tiebreaker == TiebreakerChoice::Off,
+        patience: config.lease,
     }
 }
 
@@ -95,39 +66,51 @@ fn hold_time(lease: Duration) -> Duration {
 /// Returns the timing with and without a kernel fence.
 ///
 /// Without it, the next holder has to wait until the kernel has removed the VIPs of a dead one.
-pub(crate) fn timing(config: &Config) -> Timings {
-    let lease = shortest_lease(config);
+pub(crate) fn timing(inventory: &Inventory) -> Timings {
+    let lease = inventory.shortest_lease;
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
-    let delay = if config.has_cluster() { MAX_UNFENCED_ADDRESS_LIFETIME } else { Duration::ZERO };
+    let delay =
+        if inventory.has_cluster() { MAX_UNFENCED_ADDRESS_LIFETIME } else { Duration::ZERO };
     let (lease, removal_time) = (lease + delay * 5 / 4, REMOVAL_TIME + delay);
     Timings { fenced, unfenced: Timing { heartbeat, lease, removal_time, is_fenced: false } }
 }
 
-/// Returns the longest lease that a node with this configuration can ask for.
-pub(crate) fn longest_lease(config: &Config) -> Duration {
-    timing(config).unfenced.lease
-}
-
-/// Returns how far ahead the keeper follows a deadline of this node.
-pub fn max_hold_time(config: &Config) -> Duration {
-    let in_kubernetes =
-        config.has_lease().then_some(config.kubernetes_lease.max(GROWN_KUBERNETES_LEASE));
-    hold_time(shortest_lease(config).max(in_kubernetes.unwrap_or_default()))
+/// Returns the longest lease that a node can ask of the voters.
+pub(crate) fn longest_lease(inventory: &Inventory) -> Duration {
+    timing(inventory).unfenced.lease
 }
 
 /// Returns how late this node can react without losing what it holds.
-pub(crate) fn hold_margin(config: &Config) -> Duration {
-    let lease = shortest_lease(config);
+pub(crate) fn hold_margin(inventory: &Inventory) -> Duration {
+    let lease = inventory.shortest_lease;
     hold_time(lease).saturating_sub(lease / HEARTBEATS_PER_LEASE)
 }
 
-/// Returns the nodes that get the keeper's exit notice.
-pub fn keeper_peers(config: &Config) -> Option<Peers> {
-    config.has_cluster().then(|| Peers {
-        node_address: config.local.address.ip(),
-        max_hold: hold_time(config.lease),
+/// Returns what the keeper may do. The keeper makes both arguments itself, because it doesn't trust the
+/// daemon.
+pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
+    let peers = inventory.has_cluster().then(|| Peers {
+        node_address: inventory.local.address.ip(),
+        max_hold: hold_time(inventory.shortest_lease),
         lock_address: config.lock_address,
-        addresses: config.remotes.iter().map(|node| node.address).collect(),
-    })
+        addresses: inventory.peers.iter().map(|node| node.address).collect(),
+    });
+    KeeperConfig {
+        text: config.text.to_string(),
+        addresses: inventory.vips.iter().map(keeper_address).collect(),
+        max_hold: hold_time(inventory.longest_lease),
+        // Like the VIPs that it records, this file must not survive a reboot.
+        state_file: config.control_socket.with_extension("vip"),
+        peers,
+        has_services: config.services.is_some(),
+        old_services: Vec::new(),
+    }
+}
+
+/// Returns what the keeper needs to know of a VIP.
+pub fn keeper_address(vip: &Vip) -> InterfaceAddress {
+    let VipConfig { address, prefix_len, interface, spread, redirect, .. } = vip.config.clone();
+    let spread = SpreadPorts { ports: spread, is_service: vip.origin == Origin::Service };
+    InterfaceAddress { address, prefix_len, interface, spread, redirect }
 }

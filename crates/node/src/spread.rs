@@ -4,10 +4,11 @@
 use crate::context::Context;
 use crate::context::cluster::Cluster;
 use crate::core::fitness::{Obstacle, Scope};
+use crate::inventory::{Inventory, Vip};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, WriteError,
 };
-use kube_vip_config::{Config, VipConfig};
+use kube_vip_config::VipConfig;
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
@@ -105,13 +106,13 @@ impl Spread {
         let Self { node, cluster, work } = &self;
         let (mut losses, mut sent, mut leading_since) = (Vec::new(), None, now());
         let mut logged: Vec<String> = Vec::new();
-        let mut config = node.config();
-        let mut configured = list_spread_addresses(&config);
+        let mut inventory = node.inventory();
+        let mut configured = list_spread_addresses(&inventory);
         loop {
             // This runs after each change of any VIP, and there may be thousands.
-            if !Rc::ptr_eq(&config, &node.config()) {
-                config = node.config();
-                configured = list_spread_addresses(&config);
+            if !Rc::ptr_eq(&inventory, &node.inventory()) {
+                inventory = node.inventory();
+                configured = list_spread_addresses(&inventory);
             }
             let state = &cluster.consensus.state().spread;
             let is_draining = state.tables.iter().any(|table| table.is_draining(&node.me));
@@ -300,7 +301,7 @@ impl Spread {
     /// Returns why this node isn't among the servers of a VIP, if that is a problem.
     pub(crate) fn find_problem(&self, vip: &VipConfig) -> Option<String> {
         let (Self { node, cluster, .. }, address) = (self, vip.address);
-        if vip.spread.ports.is_empty() {
+        if vip.spread.is_empty() {
             return None;
         }
         let (state, report) = (&cluster.consensus.state().spread, self.work.report.borrow());
@@ -330,8 +331,8 @@ impl Spread {
     }
 }
 
-fn list_spread_addresses(config: &Config) -> Vec<IpAddr> {
-    config.vips.iter().filter(|vip| !vip.spread.ports.is_empty()).map(|vip| vip.address).collect()
+fn list_spread_addresses(inventory: &Inventory) -> Vec<IpAddr> {
+    inventory.vips.iter().filter(|vip| !vip.config.spread.is_empty()).map(Vip::address).collect()
 }
 
 fn server_status(table: &SlotTable) -> Vec<ServerStatus> {

@@ -41,6 +41,8 @@ pub struct NodeStatus {
     pub tiebreaker: Option<TiebreakerStatus>,
     /// A Lease in Kubernetes is the tiebreaker of the two voters.
     pub lease_votes: bool,
+    /// The only node of the Kubernetes control plane. Without it, nobody gets a Lease.
+    pub only_api_server: Option<String>,
     pub health: Health,
     /// What happens to the VIPs if a machine fails now. `None` if this node can't know that.
     pub redundancy: Option<Redundancy>,

@@ -12,6 +12,8 @@ use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
+const NO_API_SERVER: &str = "it has the only API server. Without that, Services need three nodes";
+
 /// Returns the bids for a VIP that this node knows.
 pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
 
@@ -62,7 +64,10 @@ pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Redundancy> {
         failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
     };
     let is_safe = weakness.is_none();
-    let text = weakness.unwrap_or_else(|| "survives the loss of any one machine".to_owned());
+    // An etcd of two members doesn't survive the loss of one, but the database may be elsewhere.
+    let condition = if s.lease_votes { ", if an API server still answers then" } else { "" };
+    let text =
+        weakness.unwrap_or_else(|| format!("survives the loss of any one machine{condition}"));
     Some(Redundancy { is_safe, text })
 }
 
@@ -91,6 +96,9 @@ fn describe_first_loss(s: &NodeStatus, bids: Bids) -> Option<String> {
         let survivors = find_survivors(s, failing);
         for (a, is_affected) in s.vips.iter().zip(&mut is_affected) {
             let loss = match &survivors {
+                _ if a.lease.is_some() && has_only_api_server(s, failing) => {
+                    Some(Loss::NoHolder(NO_API_SERVER.to_owned()))
+                }
                 _ if a.lease.is_some() => {
                     let left = s.machines().filter(|it| it.is_running && it.id != failing.id);
                     find_loss(a, failing, &left.map(|it| (it, None)).collect::<Vec<_>>(), bids)
@@ -191,6 +199,10 @@ fn find_survivors<'a>(
     s: &'a NodeStatus,
     failing: &MachineStatus,
 ) -> Result<Vec<Survivor<'a>>, Loss> {
+    if s.lease_votes && has_only_api_server(s, failing) {
+        return Err(Loss::NoHolder(NO_API_SERVER.to_owned()));
+    }
+
     let has_tiebreaker = s.lease_votes || pair::partner(s).is_some();
     let needed = s.voters.len() / 2 + usize::from(!has_tiebreaker);
     let left = || s.machines().filter(|it| it.is_running && it.id != failing.id);
@@ -291,4 +303,8 @@ fn is_linked(a: &MachineStatus, b: &MachineStatus) -> bool {
 
 fn has_vote(s: &NodeStatus, machine: &MachineStatus) -> bool {
     s.voters.contains(&machine.id)
+}
+
+fn has_only_api_server(s: &NodeStatus, machine: &MachineStatus) -> bool {
+    s.only_api_server.as_ref() == Some(&machine.id)
 }

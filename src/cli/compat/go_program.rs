@@ -7,6 +7,10 @@
 use crate::cli::Failure;
 use crate::cli::args::format_flag;
 use crate::cli::flags::split_value;
+use kube_vip_config::{
+    DEFAULT_CLASS, DEFAULT_LEASE_NAME, DEFAULT_NAMESPACE, DEFAULT_SERVICES_LEASE_NAME,
+    LEASE_PER_SERVICE, NO_CLASS,
+};
 use std::collections::BTreeMap;
 
 #[cfg(feature = "kubernetes")]
@@ -14,19 +18,9 @@ pub(super) mod manager;
 
 /// Each API server listens on this port, unless `port` says something else.
 const API_PORT: &str = "6443";
-/// Values that the Go program writes into each manifest, and that change nothing.
-const DEFAULT_VALUES: [&str; 10] = [
-    "false",
-    "False",
-    "FALSE",
-    "f",
-    "F",
-    "0",
-    "kube-system",
-    "plndr-cp-lock",
-    "plndr-svcs-lock",
-    "kube-vip.io/kube-vip-class",
-];
+/// How Go spells the two values of a switch (`strconv.ParseBool`).
+const TRUE_WORDS: [&str; 6] = ["true", "True", "TRUE", "t", "T", "1"];
+const FALSE_WORDS: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
 
 /// What happens to a setting of the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,11 +52,13 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
     ("vip_leaseduration=leaseDuration", Translated, "`lease`: the least duration of the Lease, from 5 s to 60 s"),
     ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease every second"),
-    ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed with this program's manifest: each address can be on a different node"),
+    ("vip_leasename=leaseName svc_leasename=servicesLeaseName cp_namespace=namespace", Translated, "`leaseName` and `servicesLeaseName`"),
+    ("svc_election=servicesElection per_service_election_on_demand=perServiceElectionOnDemand", Missing, "one node holds the VIPs of all Services, so `externalTrafficPolicy: Local` only works for Pods on that node. With this program's manifest, each VIP follows its Pods"),
+    ("lb_class_only=lbClassOnly lb_class_name=lbClassName lb_class_legacy_handling=lbClassNameLegacyHandling", Translated, "`loadBalancerClass`"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
     ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its VIPs"),
     ("vip_loglevel=log", NotNeeded, "the flag `--log` of `start`"),
-    ("enable_endpoints=enableEndpoints lb_class_legacy_handling=lbClassNameLegacyHandling dns_mode=dnsMode dhcp_mode=dhcpMode dhcp_backoff_attempts=dhcpBackoffAttempts debounce_time=debounceTime instance_name=instanceName iptables_backend backend_health_check_interval vip_singlenode vip_startleader=startAsLeader", NotNeeded, "not needed"),
+    ("enable_endpoints=enableEndpoints dns_mode=dnsMode dhcp_mode=dhcpMode dhcp_backoff_attempts=dhcpBackoffAttempts debounce_time=debounceTime instance_name=instanceName iptables_backend backend_health_check_interval vip_singlenode vip_startleader=startAsLeader", NotNeeded, "not needed"),
     ("enable_service_security=onlyAllowTrafficServicePorts", Missing, "other ports of these addresses are not blocked. Use a firewall"),
     ("vip_preserve_on_leadership_loss=preserveVipOnLeadershipLoss", Missing, "a node always removes a VIP that it has lost"),
     ("svc_namespace", Missing, "Services of all namespaces get addresses"),
@@ -74,8 +70,6 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("health_check_port=healthCheckPort", Missing, "nothing listens on this port. Remove `livenessProbe` from the Pod, or Kubernetes restarts it again and again"),
     ("bgp_enable=bgp vip_routingtable=table vip_wireguard=wireguard", Refused, "there is no BGP, WireGuard or routing table mode, only ARP and NDP. If all nodes are in one network, remove this variable and set `vip_arp` to `true`; otherwise, announce the address with a routing daemon, as docs/recipes.md shows"),
     ("vip_ddns=ddns", Refused, "addresses from DHCP are not supported. Set `address` to an unused address of the nodes' network"),
-    ("vip_leasename=leaseName cp_namespace=namespace", Refused, "a Pod with a new image waits for this Lease. A new manifest only knows `plndr-cp-lock` in `kube-system`: first remove all Pods of the Go program, then this setting"),
-    ("lb_class_only=lbClassOnly lb_class_name=lbClassName", Refused, "Services without a class would get addresses too. If another program serves these, give them the annotation `kube-vip.io/ignore: \"true\"`. Then remove this variable"),
     ("config_file=config-file", Refused, "this program can't read that file. Use environment variables, or `kube-vip sample config`"),
 ];
 
@@ -119,17 +113,93 @@ fn parse_flags(args: &[String]) -> (GoValues, Vec<String>) {
     (values, other_args)
 }
 
+fn get<'a>(values: &'a GoValues, variable: &str) -> Option<&'a str> {
+    values.get(variable).map(String::as_str).filter(|text| !text.is_empty())
+}
+
+fn is_true(values: &GoValues, variable: &str) -> bool {
+    get(values, variable).is_some_and(|text| TRUE_WORDS.contains(&text))
+}
+
+/// Returns `loadBalancerClass`, unless it is the default.
+fn translate_classes(values: &GoValues) -> Option<String> {
+    let class = get(values, "lb_class_name").unwrap_or(DEFAULT_CLASS);
+    let is_strict =
+        get(values, "lb_class_legacy_handling").is_some_and(|text| FALSE_WORDS.contains(&text));
+    if is_strict || is_true(values, "lb_class_only") {
+        return Some(class.to_owned());
+    }
+    (class != DEFAULT_CLASS).then(|| format!("{class},{NO_CLASS}"))
+}
+
+/// Where the Go program runs, or would run.
+#[derive(Clone, Copy, Default)]
+struct Surroundings<'a> {
+    /// That of its service account. A static Pod has none.
+    pod_namespace: Option<&'a str>,
+    /// Other Pods of the same manifest may still run the Go program.
+    is_switching: bool,
+}
+
+/// Returns the flags for `leaseName` and `servicesLeaseName`, unless they are the defaults.
+///
+/// The Go program has its Leases in the namespace of its Pod, or else in `cp_namespace`. But until February
+/// 2026, the control plane's was always in `cp_namespace`. If these differ, this program uses one and
+/// waits for the other.
+fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String> {
+    let cp_namespace = get(values, "cp_namespace");
+    let earlier_namespace = cp_namespace.unwrap_or(DEFAULT_NAMESPACE);
+    let namespace = surroundings.pod_namespace.unwrap_or(earlier_namespace);
+
+    let name = get(values, "vip_leasename").unwrap_or(DEFAULT_LEASE_NAME);
+    let mut for_vip = vec![qualify(name, namespace), qualify(name, earlier_namespace)];
+    if cp_namespace.is_some() {
+        for_vip.reverse();
+    }
+    if for_vip[0] == for_vip[1] || !has_vip(values) {
+        for_vip.truncate(1);
+    }
+
+    let name = get(values, "svc_leasename").unwrap_or(DEFAULT_SERVICES_LEASE_NAME);
+    let mut for_services = vec![qualify(name, namespace)];
+    let elects_per_service =
+        is_true(values, "svc_election") || is_true(values, "per_service_election_on_demand");
+    if elects_per_service && surroundings.is_switching {
+        for_services.push(LEASE_PER_SERVICE.to_owned());
+    }
+
+    let mut flags = Vec::new();
+    if for_vip != [DEFAULT_LEASE_NAME] {
+        flags.push(format_flag("leaseName", &for_vip.join(",")));
+    }
+    if for_services != [DEFAULT_SERVICES_LEASE_NAME] {
+        flags.push(format_flag("servicesLeaseName", &for_services.join(",")));
+    }
+    flags
+}
+
+/// Returns the name of a Lease as this program's keys need it.
+fn qualify(name: &str, namespace: &str) -> String {
+    if name.contains('/') || namespace == DEFAULT_NAMESPACE {
+        return name.to_owned();
+    }
+    format!("{namespace}/{name}")
+}
+
+fn has_vip(values: &GoValues) -> bool {
+    is_true(values, "cp_enable") || !is_true(values, "svc_enable")
+}
+
 /// Returns the flags of `start` that mean the same as these settings.
 ///
 /// # Errors
 /// Why this program can't replace the Go program here.
-fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
-    let get = |variable| values.get(variable).map(String::as_str).filter(|text| !text.is_empty());
-    let is_true =
-        |variable| matches!(get(variable), Some("true" | "True" | "TRUE" | "t" | "T" | "1"));
+fn translate(values: &GoValues, surroundings: Surroundings) -> Result<Vec<String>, Failure> {
+    let get = |variable| get(values, variable);
+    let is_true = |variable| is_true(values, variable);
     for (variable, _, treatment, text) in settings() {
         if treatment == Refused
-            && let Some(value) = get(variable).filter(|value| !DEFAULT_VALUES.contains(value))
+            && let Some(value) = get(variable).filter(|value| !FALSE_WORDS.contains(value))
         {
             return Err(format!("{variable}={value}: {text}").into());
         }
@@ -137,7 +207,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
     let mut flags = Vec::new();
     let mut add = |key: &str, value: &str| flags.push(format_flag(key, value));
     let api_port = get("port").unwrap_or(API_PORT);
-    let has_vip = is_true("cp_enable") || !is_true("svc_enable");
+    let has_vip = has_vip(values);
     if let Some(address) = get("address").or(get("vip_address")).filter(|_| has_vip) {
         add("vip", address);
         let port = if api_port == API_PORT { "" } else { &format!(":{api_port}") };
@@ -151,7 +221,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
             }
         }
     }
-    if let Some(services) = get("svc_enable").filter(|text| !DEFAULT_VALUES.contains(text)) {
+    if let Some(services) = get("svc_enable").filter(|text| !FALSE_WORDS.contains(text)) {
         add("services", if is_true("svc_enable") { "requested" } else { services });
     }
     if let Some(port) = get("lb_port").filter(|port| is_true("lb_enable") && *port != api_port) {
@@ -165,6 +235,10 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
     if let Some(address) = get("prometheus_server") {
         add("statusPage", address.trim_start_matches(':'));
     }
+    if let Some(classes) = translate_classes(values) {
+        add("loadBalancerClass", &classes);
+    }
+    flags.extend(translate_leases(values, surroundings));
     Ok(flags)
 }
 
@@ -177,7 +251,11 @@ pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, Fa
     let (values, mut other_args) = parse_flags(args);
     other_args.retain(|arg| !MANIFEST_FLAGS.contains(&arg.trim_end_matches("=true")));
     let kubeconfig = values.get("k8s_config_file").map(|path| format!("--kubeconfig={path}"));
-    Ok(translate(&values)?.into_iter().chain(kubeconfig).chain(other_args).collect())
+    Ok(translate(&values, Surroundings::default())?
+        .into_iter()
+        .chain(kubeconfig)
+        .chain(other_args)
+        .collect())
 }
 
 #[cfg(test)]
@@ -208,6 +286,13 @@ mod tests {
                 "--address 10.0.0.9 --cidr 32 --bgp=False --services=0",
                 "--vip=10.0.0.9 --health-check=kube-apiserver",
             ),
+            ("--leaseName second", "--set=leaseName=second"),
+            ("--lbClassOnly", "--set=loadBalancerClass=kube-vip.io/kube-vip-class"),
+            ("--lbClassName mine", "--set=loadBalancerClass=mine,none"),
+            (
+                "--lbClassName mine --lbClassNameLegacyHandling=false",
+                "--set=loadBalancerClass=mine",
+            ),
             // Without the control plane, its address isn't used.
             ("--services --address 10.0.0.9 --inCluster --taint", "--services=requested"),
             (
@@ -228,11 +313,33 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_respects_each_lease_that_any_version_of_the_go_program_would_use() {
+        for (namespace, variables, expected) in [
+            ("kube-system", "", "leaseName=a servicesLeaseName=b"),
+            ("kube-system", "svc_election=true", "leaseName=a servicesLeaseName=b,kubevip-*"),
+            ("kube-system", "cp_namespace=x", "leaseName=x/a,a servicesLeaseName=b"),
+            ("x", "cp_namespace=x", "leaseName=x/a servicesLeaseName=x/b"),
+            ("x", "", "leaseName=x/a,a servicesLeaseName=x/b"),
+            ("x", "svc_enable=true", "leaseName=x/a servicesLeaseName=x/b"),
+            ("x", "vip_leasename=y/a", "leaseName=y/a servicesLeaseName=x/b"),
+        ] {
+            let mut values =
+                GoValues::from([("vip_leasename", "a".into()), ("svc_leasename", "b".into())]);
+            if let Some((name, value)) = variables.split_once('=') {
+                values.insert(name, value.to_owned());
+            }
+
+            let surroundings = Surroundings { pod_namespace: Some(namespace), is_switching: true };
+            let flags = translate_leases(&values, surroundings).join(" ");
+            assert_eq!(flags.replace("--set=", ""), expected, "{namespace}: {variables}");
+        }
+    }
+
+    #[test]
     fn modes_without_arp_are_refused() {
         for (line, expected) in [
             ("--address 10.0.0.9 --bgp --localAS 65000", "bgp_enable=true: there is no BGP"),
-            ("--leaseName other", "vip_leasename=other: a Pod with a new image"),
-            ("--namespace vip", "cp_namespace=vip: a Pod with a new image"),
+            ("--ddns", "vip_ddns=true: addresses from DHCP"),
         ] {
             let reason = translate_words(line).expect_err(line);
             assert!(reason.starts_with(expected), "{line}: {reason}");

@@ -6,6 +6,7 @@ mod go_program; // the flags and environment variables of the Go program of the 
 use super::args::format_flag;
 use super::{Failure, flags};
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConfig};
+use kube_vip_preflight as preflight;
 use std::path::Path;
 
 /// The settings of 2020: the environment variable, the flag, and the key that they set.
@@ -130,7 +131,7 @@ fn translate_flags(words: &[&str]) -> Vec<String> {
 /// Reads a file that is only valid for a node that was started with `-s`.
 pub(super) fn load_as_single_node(file: &Path) -> Option<ResolvedConfig> {
     let values = vec![KeyOverride::flag("singleNode", "true")];
-    config::load(file, &ConfigOverrides { values, ..ConfigOverrides::default() }).ok()
+    preflight::load(file, &ConfigOverrides { values, ..preflight::environment() }).ok()
 }
 
 fn as_words(args: &[String]) -> Vec<&str> {

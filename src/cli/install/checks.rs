@@ -6,9 +6,9 @@ use super::{BINARY, SERVICE_USER, has_service_user, is_this_binary, systemd, uni
 use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::DEFAULT_SECRET_PATH;
-use kube_vip_config::preflight::{self, UntrustedFile};
-use kube_vip_config::{CheckedFile, Config, ResolvedConfig, STATE_ROOT};
+use kube_vip_config::{CheckedFile, Config, STATE_ROOT};
 use kube_vip_control::socket;
+use kube_vip_preflight::{self as preflight, Runnable, Running, UntrustedFile};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
 use std::os::unix::fs::MetadataExt;
@@ -51,7 +51,7 @@ pub(super) fn check_unit() -> Result<(), Failure> {
 
 /// Returns the configuration of this node, and prints its warnings.
 pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
-    let mut resolved = file.resolve_here()?;
+    let mut resolved = preflight::resolve_here(file)?;
     if !systemd::is_running() && socket::check_not_running(&resolved.config.control_socket).is_err()
     {
         return Err("kube-vip runs on this machine, but not as the service. Stop it first".into());
@@ -65,9 +65,9 @@ pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
 
     assume_service_user(&mut resolved.config);
     // Unlike a start, a reload doesn't insist on a secret that this process can't see.
-    let running = has_secret_in_unit().then(|| resolved.config.clone());
-    let ResolvedConfig { config, warnings, .. } =
-        preflight::check_machine(resolved, running.as_ref())?;
+    let running = Running { config: &resolved.config, has_secret: false };
+    let Runnable { config, warnings, .. } =
+        preflight::check_machine(resolved.clone(), has_secret_in_unit().then_some(running))?;
 
     for file in [Some(Path::new(DEFAULT_CONFIG_PATH)), secret_file(&config)].into_iter().flatten() {
         // The service doesn't know who has typed `sudo`, so that user isn't trusted here either.
@@ -113,11 +113,8 @@ pub(in crate::cli) fn assume_service_user(config: &mut Config) {
 
 /// Returns the file from which a checked configuration has its secrets.
 pub(super) fn secret_file(config: &Config) -> Option<&Path> {
-    match &config.secret_file {
-        Some(_) if config.secrets.is_empty() => None,
-        Some(file) => Some(file),
-        None => Some(Path::new(DEFAULT_SECRET_PATH)).filter(|file| file.exists()),
-    }
+    let file = config.secret_file.as_deref().unwrap_or(Path::new(DEFAULT_SECRET_PATH));
+    file.exists().then_some(file)
 }
 
 /// Returns true if the service may get its secret as a credential, or in its environment.

@@ -24,9 +24,10 @@ use super::files::share_with_service;
 use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
-use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides, preflight};
+use kube_vip_config::{self as config, CheckedFile, Config};
 use kube_vip_control::protocol::ControlCommand;
 use kube_vip_control::socket::{self, ControlError};
+use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
 use nix::unistd::geteuid;
@@ -62,7 +63,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome {
         None => return install_without_config(),
     };
     preflight::check_file_owner(file)?;
-    install(&config::check_file(file, &ConfigOverrides::default())?)
+    install(&config::check_file(file, &preflight::environment())?)
 }
 
 /// Makes this binary the running service, with this configuration.

@@ -11,11 +11,12 @@ use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, FlaggedVip, KeyOverride,
-    STATE_FILES, STATE_ROOT, TiebreakerChoice, preflight,
+    self as config, Config, DEFAULT_NODE_PORT, FlaggedVip, KeyOverride, STATE_FILES, STATE_ROOT,
+    TiebreakerChoice,
 };
 use kube_vip_keeper::frames::link_local_lock;
-use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_router, try_router};
+use kube_vip_preflight as preflight;
+use kube_vip_preflight::{describe_conflict, list_default_routers, locate_router, try_router};
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -185,8 +186,8 @@ fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
 
 fn check_new_file(text: &str) -> Result<Config, Failure> {
     let checked =
-        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())?;
-    Ok(checked.resolve_here()?.config)
+        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &preflight::environment())?;
+    Ok(preflight::resolve_here(&checked)?.config)
 }
 
 /// Returns an error message that contains the machine's addresses.

@@ -8,8 +8,9 @@ use crate::cli::{Failure, Outcome, print, start};
 use kube_vip_cluster::peers::joining::{self};
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::secret::{self, ClusterSecret};
-use kube_vip_config::{self as config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride};
+use kube_vip_config::{self as config, DEFAULT_NODE_PORT, KeyOverride};
 use kube_vip_holds::NodeId;
+use kube_vip_preflight as preflight;
 use kube_vip_sys::host;
 use nix::sys::termios::{self, LocalFlags, SetArg};
 use std::io::{self, ErrorKind};
@@ -97,8 +98,8 @@ fn fetch_config(
             }
             reason => format!("can't join {node}: {reason}"),
         })?;
-    let resolved = config::check_text(Path::new("its file"), &text, &ConfigOverrides::default())
-?.resolve_here()
+    let checked = config::check_text(Path::new("its file"), &text, &preflight::environment())?;
+    let resolved = preflight::resolve_here(&checked)
         .map_err(|_| format!("this machine isn't in the configuration of {node}. First add `- {entry}` to `nodes` on all running nodes, and run `sudo kube-vip reload` on each"))?;
     if !resolved.config.is_shared {
         return Err(format!("the file of {node} has `localPeer`, so it only fits that machine. Write one for this machine, or list all nodes in `nodes` there").into());

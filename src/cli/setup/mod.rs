@@ -11,7 +11,7 @@ use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
 use super::install::{self, start_command};
 use super::{Failure, Outcome, files, print};
 use kube_vip_common::secret::{self, ClusterSecret};
-use kube_vip_config::{self as config, ConfigOverrides, preflight};
+use kube_vip_preflight as preflight;
 use kube_vip_sys::host;
 use std::io;
 use std::path::Path;
@@ -76,6 +76,6 @@ fn start_node() -> Outcome {
 
     let file = Path::new(DEFAULT_CONFIG_PATH);
     preflight::check_file_owner(file)?;
-    preflight::check_machine(config::load(file, &ConfigOverrides::default())?, None)?;
+    preflight::check_machine(preflight::load(file, &preflight::environment())?, None)?;
     Ok(print(&format!("This machine is configured. Start kube-vip with: {}", start_command())))
 }

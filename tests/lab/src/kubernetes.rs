@@ -232,7 +232,7 @@ fn make_certificates(host: &Host) {
 }
 
 /// Starts an API server with the flags of the static Pod that kubeadm writes.
-fn serve(host: &Host) -> Process {
+pub fn serve(host: &Host) -> Process {
     let pod = std::fs::read_to_string("/run/lab/kube-apiserver.yaml").expect("kubeadm wrote it");
     let mut command = Command::new("kube-apiserver");
     command.args(

@@ -553,3 +553,21 @@ pub fn with_node(text: String, id: &str, host: &Host) -> String {
     let entry = format!("nodes:\n- {{id: {id}, address: {}}}\n", host.ip4());
     without_node(text, id).replace("nodes:\n", &entry)
 }
+
+/// Panics unless all logs stand still for longer than a watch, a health check or a retry pauses.
+#[track_caller]
+pub fn assert_quiet(read_logs: impl Fn() -> Vec<String>) {
+    const SETTLING_TIME: Duration = Duration::from_secs(30);
+    const QUIET_TIME: Duration = Duration::from_secs(25);
+
+    let mut logs = read_logs();
+    let mut changed_at = std::time::Instant::now();
+    wait_until("the nodes log nothing", SETTLING_TIME + QUIET_TIME, || {
+        let new = read_logs();
+        if new != logs {
+            logs = new;
+            changed_at = std::time::Instant::now();
+        }
+        changed_at.elapsed() > QUIET_TIME
+    });
+}

@@ -37,7 +37,7 @@ impl ClientPort {
         if let Some(number) = chosen {
             return vec![tcp(number)];
         }
-        let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
+        let spread = vip.spread.iter().filter(|port| !port.is_udp);
         let mut ports: Vec<Self> = spread.map(|port| tcp(port.port)).collect();
         for balancer in config.balancers.iter().filter(|it| it.bind.includes(vip.address)) {
             let mut kinds = balancer.health_checks.iter().map(|check| &check.kind);
@@ -54,7 +54,7 @@ impl ClientPort {
             let is_udp = matches!(check.kind, HealthCheckKind::Dns(_));
             let named = SpreadPort { port: number, is_udp };
             let is_for_clients = match check.kind {
-                _ if vip.spread.ports.contains(&named) || vip.redirect.contains(&named) => true,
+                _ if vip.spread.contains(&named) || vip.redirect.contains(&named) => true,
                 HealthCheckKind::Dns(_) => number == 53 || !has_others,
                 HealthCheckKind::Http { .. } => matches!(number, 80 | 443) && !has_others,
                 _ => !has_others,

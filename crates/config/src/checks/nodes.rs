@@ -5,16 +5,16 @@ use crate::compat::LocalNode;
 use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::schema::keys::{Election, FileKeys, NodeKeys};
 use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
-use crate::types::{ClusterNode, Config, DEFAULT_NODE_PORT, HolderChoice, VoterNames};
-use kube_vip_sys::host;
+use crate::types::{ClusterNode, Config, ConfigOverrides, DEFAULT_NODE_PORT, HolderChoice};
 
 /// Finds out who decides which node has a VIP, and refuses keys that contradict each other.
 pub(crate) fn check_holder_choice(
     file: &FileKeys,
     local_node: LocalNode,
+    overrides: &ConfigOverrides,
     diagnostics: &mut Diagnostics,
 ) -> HolderChoice {
-    let is_kubernetes = file.kubeconfig.is_some() || host::is_pod();
+    let is_kubernetes = file.kubeconfig.is_some() || overrides.is_pod;
     let mut spread = file.vip.iter().flat_map(|vip| &vip.spread).chain([&file.spread]);
     let needs_nodes = file.services.is_some() || spread.any(|ports| !ports.is_empty());
     let mut refuse_lease = |why: &str| {
@@ -38,7 +38,7 @@ pub(crate) fn check_holder_choice(
     }
     match file.election {
         Election::Nodes if !is_kubernetes => HolderChoice::ListedNodes,
-        Election::Nodes if needs_nodes => HolderChoice::FoundNodes(VoterNames::default()),
+        Election::Nodes if needs_nodes => HolderChoice::FoundNodes,
         Election::Nodes | Election::Lease => HolderChoice::Lease,
     }
 }
@@ -119,6 +119,18 @@ pub(crate) fn check_kubernetes(
             "has no effect on a Lease: the first node that asks gets it. List the nodes in `nodes`";
         diagnostics.add_warning("prefer", text);
     }
+    if file.election != Election::Lease && !config.services_lease.awaited.is_empty() {
+        let text = "can only have several names with `election: lease`. Stop the Go program on all machines, and keep the first name";
+        diagnostics.add_problem("servicesLeaseName", text);
+    }
+    if file.election != Election::Lease && config.services_lease.own == config.vip_lease.own {
+        let text = format!(
+            "{} is also `servicesLeaseName`. Choose another name for one of them",
+            config.vip_lease.own
+        );
+        diagnostics.add_problem("leaseName", text);
+    }
+
     config.local.address.set_port(file.cluster_port.unwrap_or(DEFAULT_NODE_PORT));
-    config.local.id = host::node_name();
+    config.local.id = config.overrides.node_name.clone();
 }

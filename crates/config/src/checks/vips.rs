@@ -9,7 +9,7 @@ use crate::types::{
 };
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
-use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
+use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -65,12 +65,11 @@ pub(crate) fn check_vips(
         let mut config = check_vip(n, file, diagnostics);
         config.health_check = config.health_check.or_else(|| health_check.clone());
         // A node without the service must not get clients.
-        config.health_check =
-            config.health_check.or_else(|| check_spread_ports(&config.spread.ports));
+        config.health_check = config.health_check.or_else(|| check_spread_ports(&config.spread));
         for (key, check) in
             config.health_check.iter_mut().flat_map(|health_check| &mut health_check.checks)
         {
-            let mut translated = config.redirect.iter().chain(&config.spread.ports);
+            let mut translated = config.redirect.iter().chain(&config.spread);
             check.is_redirected |=
                 translated.any(|it| (Some(it.port), it.is_udp) == (check.port, *key == "dns"));
         }
@@ -81,7 +80,7 @@ pub(crate) fn check_vips(
             .for_each(|health_check| health_check.strict |= common.has_lease());
         checked.push(config);
     }
-    let count = checked.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
+    let count = checked.iter().filter(|vip| !vip.spread.is_empty()).count();
     if count > MAX_SPREAD_ADDRESSES {
         let text =
             format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_ADDRESSES}");
@@ -164,7 +163,7 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
             .as_ref()
             .map(|entry| build_vip_check(entry, &path("healthCheck"), diagnostics)),
         hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
-        spread: SpreadPorts { ports, is_service: false },
+        spread: ports,
         redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
     }
 }

@@ -6,6 +6,7 @@
 use super::hosts::{Listen, ServerAddress};
 use super::read;
 use super::validators::{PortOrOwn, TlsChoice};
+use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::types::{BalancePolicy, ProxyVersion, TiebreakerChoice};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_spread::SpreadPort;
@@ -83,14 +84,26 @@ pub(crate) struct FileKeys {
     /// decides who has the VIP.
     #[serde(deserialize_with = "read::path")]
     pub kubeconfig: Option<PathBuf>,
+    /// That Lease, as NAME in kube-system or as NAMESPACE/NAME. Each installation in a cluster needs its
+    /// own. Further names are [Leases to wait for](from-go-kube-vip.md#leases). Default: `plndr-cp-lock`.
+    #[serde(deserialize_with = "read::lease_names")]
+    pub lease_name: Option<LeaseNames>,
     /// Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250].
     /// `public=203.0.113.8/29` names a range; `requested` after it keeps it for Services that
     /// request it. `requested` alone allows any address of the nodes' networks.
     #[serde(deserialize_with = "read::services")]
-    pub services: Option<String>,
+    pub services: Option<ServiceRanges>,
+    /// Only Services of these classes get addresses; none stands for those without a class. Leave that
+    /// out beside another load balancer. Default: `[kube-vip.io/kube-vip-class, none]`.
+    #[serde(deserialize_with = "read::classes")]
+    pub load_balancer_class: ServiceClasses,
     /// Who chooses the node for a Service: nodes (they themselves, even while no API server
     /// answers), or lease (one Lease for all, as in the Go program). Default: `nodes`.
     pub election: Election,
+    /// Like leaseName, for Services. With `election: nodes`, it only keeps the Go program away from them.
+    /// Default: `plndr-svcs-lock`.
+    #[serde(deserialize_with = "read::lease_names")]
+    pub services_lease_name: Option<LeaseNames>,
     /// The TCP and UDP port of nodes that find each other through Kubernetes. Default: `10000`.
     #[serde(deserialize_with = "read::port")]
     pub cluster_port: Option<u16>,

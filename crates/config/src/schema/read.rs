@@ -5,6 +5,7 @@ use super::keys::FileKeys;
 use super::limits;
 use super::validators::{self, PortOrOwn, TlsChoice};
 use crate::diagnostics::{ConfigProblem, InvalidValue, Places, item_path, key_path};
+use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::{TiebreakerChoice, parse_node_id};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
@@ -87,6 +88,7 @@ readers! {
     check_count: u32 = single(|text| limits::CHECK_COUNT.parse_number(text));
     check_interval: Duration = single(|text| limits::CHECK_INTERVAL.parse_duration(text));
     check_timeout: Duration = single(|text| limits::CHECK_TIMEOUT.parse_duration(text));
+    classes: ServiceClasses = joined(ServiceClasses::parse);
     connect_timeout: Duration = single(|text| limits::CONNECT_TIMEOUT.parse_duration(text));
     connections: u32 = single(|text| limits::CONNECTIONS.parse_number(text));
     drain_timeout: Duration = single(|text| limits::DRAIN_TIMEOUT.parse_duration(text));
@@ -96,6 +98,7 @@ readers! {
     idle_timeout: Duration = single(|text| limits::IDLE_TIMEOUT.parse_duration(text));
     interface: String = checked(validators::check_interface);
     lease: Duration = single(|text| limits::LEASE.parse_duration(text));
+    lease_names: LeaseNames = joined(LeaseNames::parse);
     listen: Listen = single(Listen::parse);
     lock_address: IpAddr = single(|text| Ok(text.parse().or(Err("is not an IP address"))?));
     node_address: SocketAddr = single(hosts::parse_node_address);
@@ -109,7 +112,7 @@ readers! {
     ports: Vec<SpreadPort> = set(hosts::parse_port);
     router: TiebreakerChoice = single(validators::parse_router);
     server: ServerAddress = single(hosts::parse_server);
-    services: String = joined(validators::parse_services);
+    services: ServiceRanges = joined(ServiceRanges::parse);
     status_range: (u16, u16) = single(validators::parse_status_range);
     switch: bool = single(validators::parse_switch);
     text: String = checked(validators::check_text);

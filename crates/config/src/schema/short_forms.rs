@@ -7,7 +7,7 @@ use crate::diagnostics::{ConfigProblem, Diagnostics, item_path, key_path};
 use serde_json::{Value, json};
 
 /// Keys with a list. Its entries may also be separated by commas.
-pub(crate) const LISTS: [&str; 9] = [
+pub(crate) const LISTS: [&str; 12] = [
     "nodes",
     "remotePeers",
     "vip",
@@ -15,6 +15,9 @@ pub(crate) const LISTS: [&str; 9] = [
     "redirect",
     "spread",
     "services",
+    "loadBalancerClass",
+    "leaseName",
+    "servicesLeaseName",
     "loadBalancers",
     "backends",
 ];

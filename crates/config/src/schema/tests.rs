@@ -17,8 +17,18 @@ const SECTIONS: [(&str, &str, &str); 7] = [
     ("BackendKeys", "A backend", "loadBalancers.backends."),
 ];
 
-const NEED_RESTART: [&str; 7] =
-    ["clusterPort", "election", "interface", "kubeconfig", "services", "stateDir", "user"];
+const NEED_RESTART: [&str; 10] = [
+    "clusterPort",
+    "election",
+    "interface",
+    "kubeconfig",
+    "leaseName",
+    "loadBalancerClass",
+    "services",
+    "servicesLeaseName",
+    "stateDir",
+    "user",
+];
 
 const OLD_SPELLINGS: &str = "
 ## Old spellings
@@ -146,6 +156,7 @@ fn exactly_the_listed_keys_need_a_restart() {
             _ if !crate::HAS_KUBERNETES => continue,
             "services" => (FOUND, "[10.0.0.200, 10.0.0.202]"),
             "election" => (FOUND, "lease"),
+            "leaseName" | "servicesLeaseName" | "loadBalancerClass" => (FOUND, "a/b"),
             "clusterPort" => (FOUND, "7"),
             name => panic!("add an example for {name}"),
         };

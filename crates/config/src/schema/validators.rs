@@ -176,20 +176,6 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
     }
 }
 
-/// Checks the ranges of `services`, separated by commas.
-#[cfg(feature = "kubernetes")]
-pub(crate) fn parse_services(text: &str) -> Result<String, InvalidValue> {
-    match kube_vip_kubernetes::services::parse_pools(text) {
-        Ok(_) if !text.is_empty() => Ok(text.to_owned()),
-        _ => Err("must be ranges like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200, or only the word `requested`".into()),
-    }
-}
-
-#[cfg(not(feature = "kubernetes"))]
-pub(crate) fn parse_services(_: &str) -> Result<String, InvalidValue> {
-    Err(format!("can't be used: {}", crate::BUILT_WITHOUT_KUBERNETES).into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 use super::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};
 use kube_vip_holds::{Deadline, NodeId, Reason};
 use kube_vip_sys::clock::Instant;
+use std::net::IpAddr;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -11,7 +12,7 @@ const RENEWAL_INTERVAL: Duration = SECOND;
 /// Between an answer and the next read.
 const READ_PAUSE: Duration = Duration::from_millis(500);
 /// The duration grows up to this while writes are slow.
-pub(crate) const MAX_DURATION: Duration = Duration::from_secs(15);
+pub const MAX_DURATION: Duration = Duration::from_secs(15);
 /// How long a slow write makes the duration longer.
 const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(20);
 /// How long a node counts as connected after an answer.
@@ -125,6 +126,8 @@ pub(crate) struct LeaseClaim {
     last_holder: Option<LastHolder>,
     /// When a write of another process was last found.
     pub other_wrote_at: Instant,
+    /// For [`LeaseRecord::vips`].
+    pub listed_vips: Vec<IpAddr>,
 }
 
 impl LeaseClaim {
@@ -143,6 +146,7 @@ impl LeaseClaim {
             write_times: Vec::new(),
             last_holder: None,
             other_wrote_at: now,
+            listed_vips: Vec::new(),
         }
     }
 
@@ -158,6 +162,16 @@ impl LeaseClaim {
 
     pub(crate) fn holder(&self) -> Option<&str> {
         self.seen.as_ref()?.record.holder.as_deref()
+    }
+
+    /// Returns the VIPs of this node's file that the file of the holder is known to lack.
+    pub(crate) fn vips_unknown_to_holder(&self) -> Vec<IpAddr> {
+        let Some(SeenLease { record, .. }) = &self.seen else { return Vec::new() };
+        // The Go program keeps the annotations of the holder before it.
+        if self.is_mine() || record.holder.is_none() || record.is_of_go_program() {
+            return Vec::new();
+        }
+        self.listed_vips.iter().copied().filter(|vip| !record.vips.contains(vip)).collect()
     }
 
     /// Returns the other process that is known to have had the VIPs last, or to have them.
@@ -238,6 +252,7 @@ impl LeaseClaim {
             transitions: old.transitions.saturating_add(is_new.into()),
             renewed_at: time,
             addresses: wants.addresses,
+            vips: self.listed_vips.clone(),
         };
         self.promised_until = self.promised_until.max(now + needed);
         // A fifth allows for clocks that run up to 10 % fast or slow. 10 ms are for the removal.
@@ -285,10 +300,9 @@ impl LeaseClaim {
                 let longest = MAX_DURATION.max(self.settings.lease);
                 self.settings.duration_for_others(longest, false).max(record.duration)
             }
-            (None, _) if !version.exists() || record.duration <= SECOND => SECOND,
+            (None, _) if !version.exists() || record.is_of_go_program() => SECOND,
             (None, _) => Duration::ZERO,
-            // Names of nodes have no underscore, and the Go program adds nothing to them.
-            (Some(holder), _) if !holder.contains('_') => record.duration * 3,
+            (Some(_), _) if record.is_of_go_program() => record.time_until_abandoned(),
             (Some(_), _) => record.duration,
         };
         if !is_mine && version.exists() {

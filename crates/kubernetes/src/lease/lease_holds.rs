@@ -96,6 +96,16 @@ impl LeaseHolds {
         self.fenced = fenced;
     }
 
+    /// Sets the VIPs of this node's file, which its records name.
+    pub fn set_listed_vips(&mut self, vips: Vec<IpAddr>) {
+        self.claim.listed_vips = vips;
+    }
+
+    /// Returns the VIPs of this node's file that nobody holds, because the file of the holder lacks them.
+    pub fn vips_unknown_to_holder(&self) -> Vec<IpAddr> {
+        self.claim.vips_unknown_to_holder()
+    }
+
     /// Takes the answer to the last request.
     pub fn handle_response(&mut self, now: Instant, response: LeaseResponse) {
         self.claim.on_response(now, response);

@@ -12,7 +12,7 @@
 //!    the VIPs are gone.
 //! 4. D is 5 s. While writes are slow it grows, up to 15 s. A write never names less than an earlier
 //!    hold still needs. Without a kernel fence a VIP may outlive its hold, so D is longer.
-//! 5. The Go program has no fence, so its record counts three times, and its release 1 s.
+//! 5. The Go program has no fence, so its record counts for D + 5 s, and its release for 1 s.
 //! 6. After a deletion, the others wait for the longest D while the holder writes the Lease again.
 //!    Only a node that has never seen one waits just 1 s, and then probes before it adds a VIP.
 //!
@@ -23,14 +23,16 @@
 //! For the control plane's VIP, a node takes and renews the Lease only through its own API server.
 //! So a renewal is the health check, which a worker can't pass.
 //!
-//! Only [`thread`] reads a clock or a socket.
+//! Only [`thread`] and `awaited` read a clock or a socket.
 
+mod awaited; // waits for other Leases of the Go program
 mod claim; // the rules
+pub(crate) mod go_program; // when the Go program has abandoned a Lease
 mod lease_holds; // holds for the VIPs, as the claim allows
 mod record; // what a Lease says
 pub mod thread; // reads and writes the Lease on a thread of its own
 
-pub(crate) use claim::MAX_DURATION;
-pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
+pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings, MAX_DURATION};
+pub use go_program::CLOSED_BY;
 pub use lease_holds::LeaseHolds;
 pub use record::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};

@@ -1,7 +1,15 @@
 //! What a Lease says, as far as it matters.
 
 use kube_vip_holds::Reason;
+use std::net::IpAddr;
 use std::time::Duration;
+
+/// How long after the end of its Lease the Go program is taken for gone. It has no fence, and needs a
+/// moment to remove its VIPs. Another Pod of it would take the Lease meanwhile: each looks every 4.4 s at
+/// most (client-go: a retry period of 2 s, and a jitter factor of 1.2).
+const GO_PROGRAM_MARGIN: Duration = Duration::from_secs(5);
+/// The duration that client-go writes with a release. This program never writes one that is so short.
+const GO_RELEASE_DURATION: Duration = Duration::from_secs(1);
 
 /// Names one write to one Lease. The default stands for a Lease that doesn't exist.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -22,7 +30,7 @@ impl LeaseVersion {
 /// What the Lease says; none: there is no such Lease.
 pub type FoundLease = Option<(LeaseVersion, LeaseRecord)>;
 
-/// `spec` of a Lease, and one annotation.
+/// `spec` of a Lease, and two annotations.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LeaseRecord {
     /// `holderIdentity`: a run of a node. None: it was released.
@@ -36,6 +44,31 @@ pub struct LeaseRecord {
     /// `leaseTransitions`: how often the holder has changed.
     pub transitions: u32,
     pub addresses: AddressNote,
+    /// The VIPs in the file of its writer. They reveal two installations that use one Lease.
+    pub vips: Vec<IpAddr>,
+}
+
+impl LeaseRecord {
+    /// Returns a release by this program.
+    pub(crate) fn released() -> Self {
+        Self { duration: GO_PROGRAM_MARGIN, ..Self::default() }
+    }
+
+    pub(crate) fn is_of_go_program(&self) -> bool {
+        match &self.holder {
+            // Names of nodes have no underscore, and the Go program adds nothing to them.
+            Some(holder) => !holder.contains('_'),
+            None => self.duration <= GO_RELEASE_DURATION,
+        }
+    }
+
+    /// Returns how long a record of the Go program must stay unchanged until that program is gone.
+    pub(crate) fn time_until_abandoned(&self) -> Duration {
+        match self.holder {
+            Some(_) => self.duration + GO_PROGRAM_MARGIN,
+            None => GO_PROGRAM_MARGIN,
+        }
+    }
 }
 
 /// What the writer of a Lease says about its VIPs. Safety doesn't depend on it.

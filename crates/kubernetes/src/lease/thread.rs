@@ -4,7 +4,10 @@ use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
 use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use crate::lease::{
     AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION,
+    awaited,
 };
+use kube_vip_common::text::join_all;
+use kube_vip_config::{GoLease, LeaseName, LeaseNames};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
 use serde::Deserialize;
@@ -12,7 +15,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+pub(super) const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
+/// The annotation that contains [`LeaseRecord::vips`], separated by commas.
+const LISTED_VIPS: &str = "kube-vip.io/vips";
 /// The annotation that contains the [`AddressNote`].
 const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 /// A request may take as long as the longest hold.
@@ -22,7 +27,7 @@ const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct LeaseThreadSettings {
     pub client: ApiClient,
-    pub name: String,
+    pub names: LeaseNames,
     /// This machine's API server, if the Lease must only be taken and renewed through that.
     pub own_server: Option<SocketAddr>,
 }
@@ -33,6 +38,8 @@ pub enum LeaseEvent {
     Response(LeaseResponse),
     /// True if [`LeaseThreadSettings::own_server`] has answered, false if its port is closed.
     OwnServer(bool),
+    /// The Go program has abandoned all of [`LeaseNames::awaited`]. Not sent if there are none.
+    GoProgramEnded,
 }
 
 /// Starts the thread. It ends when what is returned is dropped, or with the process.
@@ -43,15 +50,33 @@ pub fn start_lease_thread(
     spec: LeaseThreadSettings,
 ) -> io::Result<ThreadLink<LeaseRequest, LeaseEvent>> {
     thread_channel::start_thread("kubernetes", move |out, inbox| {
+        if !spec.names.awaited.is_empty() {
+            runtime::spawn(await_go_program(
+                spec.client.clone(),
+                spec.names.awaited.clone(),
+                out.clone(),
+            ));
+        }
         runtime::spawn(send_lease_requests(spec, inbox, out));
     })
 }
 
+async fn await_go_program(mut client: ApiClient, leases: Vec<GoLease>, out: Queue<LeaseEvent>) {
+    let leftovers = awaited::wait_until_abandoned(&mut client, &leases).await;
+    out.push(LeaseEvent::GoProgramEnded);
+    awaited::release_all(&mut client, leftovers).await;
+}
+
+pub(super) fn lease_path(LeaseName { namespace, name }: &LeaseName) -> String {
+    format!("{LEASE_API}/namespaces/{namespace}/leases/{name}")
+}
+
 async fn send_lease_requests(
-    LeaseThreadSettings { mut client, name, own_server }: LeaseThreadSettings,
+    LeaseThreadSettings { mut client, names, own_server }: LeaseThreadSettings,
     inbox: ThreadInbox<LeaseRequest>,
     out: Queue<LeaseEvent>,
 ) {
+    let name = names.own;
     let mut other = client.clone();
     client.own_server = own_server;
     loop {
@@ -78,7 +103,7 @@ async fn send_lease_requests(
 /// Sends a request about the Lease `name`, and waits up to `limit`. Logs why there is no clear answer.
 pub(crate) async fn send_lease_request(
     client: &mut ApiClient,
-    name: &str,
+    name: &LeaseName,
     request: &LeaseRequest,
     limit: Duration,
 ) -> LeaseResponse {
@@ -87,18 +112,18 @@ pub(crate) async fn send_lease_request(
         .unwrap_or_else(|error| log_failure(name, &error))
 }
 
-fn log_failure(name: &str, error: &ApiError) -> LeaseResponse {
+fn log_failure(name: &LeaseName, error: &ApiError) -> LeaseResponse {
     error.log_error(&format!("use the Lease {name}"));
     LeaseResponse::Unknown(error.retry_after)
 }
 
 async fn try_request(
     client: &mut ApiClient,
-    name: &str,
+    name: &LeaseName,
     request: &LeaseRequest,
     limit: Duration,
 ) -> Result<LeaseResponse, ApiError> {
-    let path = format!("{LEASES_PATH}/{name}");
+    let path = lease_path(name);
     let http = match request {
         LeaseRequest::Get => ApiRequest::get(path),
         // Unlike POST, this only needs the right to create a Lease of this name.
@@ -118,6 +143,8 @@ fn parse_response(request: &LeaseRequest, response: &ApiResponse) -> Option<Leas
         (LeaseRequest::Write { .. }, 200 | 201) => {
             lease().map(|(version, _)| LeaseResponse::Written(version))
         }
+        // The namespace is missing.
+        (LeaseRequest::Write { expected: None, .. }, 404) => None,
         // 422: it exists, and the write names no version.
         (LeaseRequest::Write { .. }, 404 | 409)
         | (LeaseRequest::Write { expected: None, .. }, 422) => Some(LeaseResponse::Conflict),
@@ -147,7 +174,10 @@ impl LeaseObject {
     /// Returns the version and the content.
     pub(crate) fn into_record(self) -> FoundLease {
         let Self { metadata, spec } = self;
+        let vips =
+            metadata.annotations.get(LISTED_VIPS).into_iter().flat_map(|list| list.split(','));
         let record = LeaseRecord {
+            vips: vips.filter_map(|vip| vip.trim().parse().ok()).collect(),
             holder: spec.holder_identity.filter(|name| !name.is_empty()),
             duration: Duration::from_secs(spec.lease_duration_seconds.unwrap_or_default().into()),
             renewed_at: spec.renew_time.unwrap_or_default(),
@@ -165,19 +195,23 @@ impl LeaseObject {
 }
 
 /// Returns the JSON text of a Lease. `version`: the one that it replaces.
-fn lease_json(name: &str, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
+fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
     let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let annotations = match record.addresses {
+    let mut annotations = match record.addresses {
         AddressNote::Present => serde_json::json!({}),
         AddressNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
         AddressNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
     };
+    if !record.vips.is_empty() {
+        annotations[LISTED_VIPS] = join_all(&record.vips).into();
+    }
+
     serde_json::json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
         "metadata": {
-            "name": name,
-            "namespace": "kube-system",
+            "name": name.name,
+            "namespace": name.namespace,
             "uid": version.map(|version| &version.uid),
             "resourceVersion": version.map(|version| version.number.to_string()),
             "annotations": annotations,
@@ -209,14 +243,18 @@ mod tests {
             renewed_at: "2026-12-17T17:00:00.123456Z".into(),
             acquired_at: "2026-12-17T16:00:00.000001Z".into(),
             transitions: 3,
+            vips: vec![[10, 0, 0, 9].into(), [10, 0, 0, 10].into()],
             addresses: AddressNote::Incomplete,
         };
         let addresses = AddressNote::Left(kube_vip_holds::Reason::Stopped);
         let released = LeaseRecord { addresses, ..LeaseRecord::default() };
         for record in [record, released, LeaseRecord::default()] {
-            let lease: LeaseObject =
-                serde_json::from_str(&lease_json("plndr-cp-lock", Some(&version(12)), &record))
-                    .expect("a Lease");
+            let lease: LeaseObject = serde_json::from_str(&lease_json(
+                &LeaseName::new("plndr-cp-lock"),
+                Some(&version(12)),
+                &record,
+            ))
+            .expect("a Lease");
             assert_eq!(lease.into_record(), Some((version(12), record)));
         }
         let bare: LeaseObject =
@@ -272,10 +310,13 @@ mod tests {
                 renewed_at: "2026-12-17T17:00:00.123456Z".into(),
                 acquired_at: "2026-12-17T16:00:00.000001Z".into(),
                 transitions: 3,
+                vips: vec![[10, 0, 0, 9].into(), [10, 0, 0, 10].into()],
                 addresses,
             }
         });
-        let write = |record: &LeaseRecord| lease_json("plndr-cp-lock", Some(&version(12)), record);
+        let write = |record: &LeaseRecord| {
+            lease_json(&LeaseName::new("plndr-cp-lock"), Some(&version(12)), record)
+        };
         let read =
             |text: &str| Some(serde_json::from_str::<LeaseObject>(text).ok()?.into_record()?.1);
         compatibility::check_text("lease", records.chain([LeaseRecord::default()]), write, read);

@@ -12,13 +12,11 @@
 //! (`consensus`). Each node saves what it found, so that it can restart while no API server answers.
 //! If no quorum of the voters can return, the others bootstrap the cluster again (`writer`).
 
-mod go_program; // waits until the Go program kube-vip has given up the addresses (pure)
 mod node_list; // what the Secret contains (pure)
 mod saved; // the last list, for a restart
 mod thread; // reads and writes the Secret on a thread of its own
 mod writer; // what a node writes into the Secret, and when (pure)
 
-pub use go_program::{CLOSED_BY, GoProgramLeases, LEASE_NAMES, MayBeRunning};
 pub use node_list::{FoundNode, FoundNodes, LogState, Voters};
 pub use thread::{NodesEvent, NodesInput, NodesThreadSettings, start_nodes_thread};
 pub use writer::{Fresh, OwnLog, SecretWriter};

@@ -1,16 +1,17 @@
 //! A thread that keeps this node registered, and reports which nodes there are.
 
-use super::go_program::{LEASE_NAMES, LeaseObserver, LeaseState, closed_record};
 use super::node_list::{FoundNode, FoundNodes, LogState};
 use super::saved::StateOwner;
 use super::writer::{Fresh, OwnLog, SecretWriter};
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
 use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta};
+use crate::lease::go_program::{LeaseObserver, LeaseState, closed_record};
 use crate::lease::thread::send_lease_request;
 use crate::lease::{LeaseRequest, LeaseResponse};
 use crate::services::machines::{KubernetesNode, Machines};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_config::LeaseName;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
@@ -47,8 +48,8 @@ pub struct NodesThreadSettings {
     pub me: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
-    /// This node serves Services. Otherwise the Go program may keep them.
-    pub has_services: bool,
+    /// The Go program's Lease for Services. `None` if this node serves none, so that it may keep them.
+    pub services_lease: Option<LeaseName>,
     /// Contains what this node found before it was restarted.
     pub state_dir: PathBuf,
 }
@@ -252,8 +253,8 @@ impl Registry {
         {
             self.changed.wait().or(runtime::sleep(FIRST_CHECK_TIMEOUT)).await;
         }
-        let observer = self.settings.has_services.then(LeaseObserver::default);
-        let mut leases = LeaseChecks { observer, ..LeaseChecks::default() };
+        let mut leases =
+            LeaseChecks { name: self.settings.services_lease.clone(), ..LeaseChecks::default() };
         let (mut client, mut limit) = (self.settings.client.clone(), FIRST_CHECK_TIMEOUT);
         while !self.is_leaving.get() {
             self.report_found(&mut writer, &owner);
@@ -398,7 +399,8 @@ async fn rest_after(error: &ApiError) {
 /// Regular checks of the Lease with which the Go program kube-vip has the VIPs of Services.
 #[derive(Default)]
 struct LeaseChecks {
-    observer: Option<LeaseObserver>,
+    name: Option<LeaseName>,
+    observer: LeaseObserver,
     last_check: Option<Instant>,
     /// The last result that was reported.
     reported: Option<bool>,
@@ -417,9 +419,8 @@ impl LeaseChecks {
             return;
         }
         self.last_check = Some(now());
-        let [_, name] = LEASE_NAMES;
-        let state = match &mut self.observer {
-            Some(observer) => check_lease(client, name, observer, limit).await,
+        let state = match &self.name {
+            Some(name) => check_lease(client, name, &mut self.observer, limit).await,
             None => Some(LeaseState::Closed),
         };
         if state.is_none() && self.reported.is_some() {
@@ -436,7 +437,7 @@ impl LeaseChecks {
 /// Returns `None` without a clear answer.
 async fn check_lease(
     client: &mut ApiClient,
-    name: &str,
+    name: &LeaseName,
     observer: &mut LeaseObserver,
     limit: Duration,
 ) -> Option<LeaseState> {

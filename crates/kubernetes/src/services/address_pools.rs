@@ -1,7 +1,7 @@
 //! The ConfigMap `kubevip`, in which clusters with kube-vip's cloud provider configure ranges for
 //! each namespace, and where Services may share an address.
 
-use super::AddressRange;
+use kube_vip_config::AddressRange;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ impl AddressPools {
     /// Returns the ranges for a namespace. Without any, all addresses can be used.
     pub fn ranges(&self, namespace: &str) -> Vec<AddressRange> {
         let text = self.get("cidr", namespace).or_else(|| self.get("range", namespace));
-        super::parse_ranges(text.map(String::as_str))
+        text.and_then(|text| AddressRange::parse_list(text).ok()).unwrap_or_default()
     }
 
     /// Returns the ranges that aren't completely within `allowed`, as `key: value`.

@@ -10,7 +10,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::{AddressPools, AddressRange, KubernetesService, LocalPods, Refusal};
+use super::{AddressPools, KubernetesService, LocalPods, Refusal};
+use kube_vip_config::{AddressRange, Pool, ServiceClasses};
 use kube_vip_spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +39,12 @@ pub struct ServiceInventory {
     /// Addresses that are given only if no others are left.
     pub last_choices: BTreeMap<IpAddr, LastChoice>,
     /// The configured ranges, with the names of their pools. No address outside of them is ever held.
-    pub allowed: Vec<(String, AddressRange)>,
+    pub allowed: Vec<Pool>,
+    pub classes: ServiceClasses,
+    /// One Lease elects one holder for all Services, wherever their Pods are.
+    pub has_one_holder: bool,
+    /// The addresses of Services of other classes, which another load balancer serves.
+    pub of_other_classes: BTreeSet<IpAddr>,
     pub pools: AddressPools,
     /// Services get no new addresses beyond this number, because the nodes couldn't hold them.
     pub capacity: usize,
@@ -82,8 +88,16 @@ pub enum ServiceUpdate {
     ReportPod(String, bool),
     /// Report that the Service can't be deleted because a cloud provider doesn't respond.
     ReportDeletion(String),
-    /// Report that these annotations have no effect.
-    ReportIgnored(String, Vec<String>),
+    /// Report what works differently than the owner of the Service may expect.
+    ReportLimits(String, Vec<ServiceLimit>),
+}
+
+/// Something that the Go program or MetalLB would do for a Service, and this program doesn't.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ServiceLimit {
+    IgnoredAnnotations(Vec<String>),
+    /// It has `externalTrafficPolicy: Local`, but its VIP doesn't follow its Pods.
+    HolderIgnoresPods,
 }
 
 impl ServiceUpdate {
@@ -93,7 +107,7 @@ impl ServiceUpdate {
             Self::SetStatus(key, _)
             | Self::ReportRefusal(key, _)
             | Self::ReportPod(key, _)
-            | Self::ReportIgnored(key, _)
+            | Self::ReportLimits(key, _)
             | Self::ReportDeletion(key) => key,
         }
     }
@@ -130,8 +144,11 @@ pub(crate) fn plan_allocation(
     let mut plan = AllocationPlan::default();
     let mut allocations =
         Allocations { inventory, services: BTreeMap::new(), free: BTreeMap::new() };
-    let mut ours: Vec<_> =
-        inventory.services.iter().filter(|(_, service)| service.is_ours()).collect();
+    let mut ours: Vec<_> = inventory
+        .services
+        .iter()
+        .filter(|(_, service)| service.is_ours(&inventory.classes))
+        .collect();
     // If two Services have the same address, the one that had it before the other keeps it. An
     // address that was chosen but isn't in a status yet counts less, and is kept in a second round.
     // New Services get what they request before others get any address. Otherwise the older one wins.
@@ -201,9 +218,11 @@ pub(crate) fn plan_allocation(
             && let Some(has_pod) = assigned.iter().find_map(|ip| inventory.has_pod.get(ip))
         {
             plan.updates.push(ServiceUpdate::ReportPod(key.clone(), *has_pod));
-        } else if let Some(names) = Some(service.ignored_annotations()).filter(|it| !it.is_empty())
-        {
-            plan.updates.push(ServiceUpdate::ReportIgnored(key.clone(), names));
+        } else {
+            let limits = inventory.list_limits(service);
+            if !limits.is_empty() {
+                plan.updates.push(ServiceUpdate::ReportLimits(key.clone(), limits));
+            }
         }
         plan.assigned.insert(key.clone(), assigned);
     }
@@ -221,12 +240,34 @@ pub(crate) fn plan_allocation(
     let others = inventory.services.iter().filter(|(_, service)| !service.is_load_balancer());
     let to_clear = others.filter(|(_, service)| inventory.is_ours_to_clear(service));
     plan.updates.extend(to_clear.map(|(key, _)| ServiceUpdate::SetStatus(key.clone(), Vec::new())));
-    let deleted = inventory.services.iter().filter(|(_, service)| service.waits_for_cleanup());
+    let deleted = inventory.services.iter().filter(|(_, service)| {
+        service.has_class(&inventory.classes) && service.waits_for_cleanup()
+    });
     plan.updates.extend(deleted.map(|(key, _)| ServiceUpdate::ReportDeletion(key.clone())));
     plan
 }
 
 impl ServiceInventory {
+    /// Derives [`Self::of_other_classes`] from the Services.
+    pub(crate) fn update_other_classes(&mut self) {
+        let balanced = self.services.values().filter(|service| service.is_load_balancer());
+        let others = balanced.filter(|service| !service.has_class(&self.classes));
+        self.of_other_classes = others.flat_map(KubernetesService::status_addresses).collect();
+    }
+
+    fn list_limits(&self, service: &KubernetesService) -> Vec<ServiceLimit> {
+        let mut limits = Vec::new();
+        if self.has_one_holder && service.needs_local_pod() {
+            limits.push(ServiceLimit::HolderIgnoresPods);
+        }
+
+        let ignored = service.ignored_annotations();
+        if !ignored.is_empty() {
+            limits.push(ServiceLimit::IgnoredAnnotations(ignored));
+        }
+        limits
+    }
+
     /// Returns true if kube-vip has written the status, judging by its addresses.
     fn is_ours_to_clear(&self, service: &KubernetesService) -> bool {
         let in_status = service.status_addresses();
@@ -237,7 +278,7 @@ impl ServiceInventory {
     }
 
     fn is_in_ranges(&self, address: IpAddr) -> bool {
-        self.allowed.iter().any(|(_, range)| range.contains(address))
+        self.allowed.iter().any(|pool| pool.range.contains(address))
     }
 
     /// A kubelet may even take an address that its node holds for the node's own.
@@ -247,11 +288,16 @@ impl ServiceInventory {
     }
 
     fn is_used_otherwise(&self, address: IpAddr) -> bool {
-        self.taken.contains(&address) || self.reported.contains(&address)
+        self.taken.contains(&address)
+            || self.reported.contains(&address)
+            || self.of_other_classes.contains(&address)
     }
 
     /// Checks that a Service can get an address that it doesn't have yet.
     fn check_allowed(&self, address: IpAddr) -> Result<(), Refusal> {
+        if self.of_other_classes.contains(&address) {
+            return Err(Refusal::OtherClass(address));
+        }
         if self.is_used_otherwise(address) {
             return Err(Refusal::Reserved(address));
         }
@@ -264,8 +310,9 @@ impl ServiceInventory {
     /// Returns the ranges of the pool that a Service names. `None` if it names none.
     fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, Refusal> {
         let Some(pool) = service.pool() else { return Ok(None) };
-        let ranges = self.allowed.iter().filter(|(name, _)| name == pool);
-        let ranges = ranges.map(|(_, range)| AddressRange { requested_only: false, ..*range });
+        let ranges = self.allowed.iter().filter(|allowed| allowed.name == pool);
+        let ranges =
+            ranges.map(|Pool { range, .. }| AddressRange { requested_only: false, ..*range });
         match ranges.collect::<Vec<_>>() {
             ranges if ranges.is_empty() => Err(Refusal::UnknownPool(pool.into())),
             ranges => Ok(Some(ranges)),
@@ -274,7 +321,7 @@ impl ServiceInventory {
 
     /// Returns the ranges for Services of a namespace.
     fn ranges(&self, namespace: &str, is_ipv6: bool) -> Vec<AddressRange> {
-        let all = || self.allowed.iter().map(|(_, range)| range);
+        let all = || self.allowed.iter().map(|pool| &pool.range);
         let allowed = || all().filter(|range| range.first.is_ipv6() == is_ipv6);
         let pool = self.pools.ranges(namespace);
         let both: Vec<_> = pool
@@ -344,7 +391,7 @@ impl<'a> Allocations<'a> {
             return Err(Refusal::OutsidePool(*address));
         }
         let has_range = |ip: &IpAddr| {
-            self.inventory.allowed.iter().any(|(_, range)| range.first.is_ipv6() == ip.is_ipv6())
+            self.inventory.allowed.iter().any(|pool| pool.range.first.is_ipv6() == ip.is_ipv6())
         };
         if !service.requires_dual_stack() && chosen.iter().any(has_range) {
             chosen.retain(has_range);

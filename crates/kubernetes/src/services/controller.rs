@@ -8,9 +8,10 @@ use crate::services::updates::{
     STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
 };
 use crate::services::{
-    AddressPools, AddressRange, AllocationPlan, EndpointSlice, KubernetesService, LastChoice,
-    ServiceAddresses, ServiceInventory, ServiceUpdate, plan_allocation,
+    AddressPools, AllocationPlan, EndpointSlice, KubernetesService, LastChoice, ServiceAddresses,
+    ServiceInventory, ServiceUpdate, plan_allocation,
 };
+use kube_vip_config::{Pool, ServiceClasses};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::host;
 use kube_vip_sys::ipc::Queue;
@@ -55,9 +56,12 @@ pub struct ServiceControllerSettings {
     /// No Service gets one of the client's VIPs.
     pub client: ApiClient,
     /// The addresses that Services can get, with the names of their pools.
-    pub allowed: Vec<(String, AddressRange)>,
+    pub allowed: Vec<Pool>,
     /// Those that they had before this process started.
     pub saved: ServiceAddresses,
+    pub classes: ServiceClasses,
+    /// One Lease elects one holder for all Services, wherever their Pods are.
+    pub has_one_holder: bool,
 }
 
 /// A message to the thread.
@@ -93,15 +97,19 @@ fn run_service_thread(
     outbox: Queue<ServiceAddresses>,
     inbox: ThreadInbox<ServiceControllerInput>,
 ) {
-    let inventory =
-        ServiceInventory { allowed: settings.allowed.clone(), ..ServiceInventory::default() };
+    let inventory = ServiceInventory {
+        allowed: settings.allowed.clone(),
+        classes: settings.classes.clone(),
+        has_one_holder: settings.has_one_holder,
+        ..ServiceInventory::default()
+    };
     let controller = Rc::new(ServiceController {
         settings,
         outbox,
         inventory: RefCell::new(inventory),
         machines: RefCell::default(),
         peers: RefCell::default(),
-        reserved: super::address_range::reserved_addresses(),
+        reserved: super::networks::reserved_addresses(),
         own_name: OnceCell::new(),
         follows_pods: Cell::new(false),
         unlisted_collections: Cell::new(3),
@@ -217,7 +225,7 @@ impl ServiceController {
 
             // The Go program's Pods may not read the pools. Their cloud provider does that.
             let chooses_addresses =
-                self.settings.allowed.iter().any(|(_, range)| !range.requested_only);
+                self.settings.allowed.iter().any(|pool| !pool.range.requested_only);
             if collection != POOLS || chooses_addresses {
                 error.log_error(&format!("watch {}s", collection.kind));
             }
@@ -241,8 +249,9 @@ impl ServiceController {
     /// Starts to watch Pods if a Service with `externalTrafficPolicy: Local` exists. In large
     /// clusters, they change all the time.
     fn follow_pods(self: Rc<Self>) {
-        let needs_pods =
-            |service: &KubernetesService| service.is_ours() && service.needs_local_pod();
+        let needs_pods = |service: &KubernetesService| {
+            service.is_ours(&self.settings.classes) && service.needs_local_pod()
+        };
         if self.unlisted_collections.get() == 0
             && self.own_name.get().is_some()
             && self.inventory.borrow().services.values().any(needs_pods)
@@ -271,6 +280,7 @@ impl ServiceController {
         let find_obstacle =
             |name: &String| self.machines.borrow().find_obstacle(name, &self.peers.borrow());
         inventory.own_obstacle = self.own_name.get().and_then(find_obstacle);
+        inventory.update_other_classes();
         let plan = plan_allocation(&inventory, &previous);
         if is_first || plan.addresses != previous.addresses {
             self.outbox.push(plan.addresses.clone());
@@ -329,7 +339,7 @@ impl ServiceController {
             ObjectEvent::Changed(pools) => pools,
             ObjectEvent::Deleted(_) => AddressPools::default(),
         };
-        let allowed: Vec<_> = self.settings.allowed.iter().map(|(_, range)| *range).collect();
+        let allowed: Vec<_> = self.settings.allowed.iter().map(|pool| pool.range).collect();
         let unused = pools.ranges_outside(&allowed);
         if !unused.is_empty() {
             warn!(
@@ -364,7 +374,9 @@ impl ServiceController {
 
     fn report_on_address(&self, address: IpAddr, level: Level, reason: &str, text: &str) {
         for service in self.inventory.borrow().services.values() {
-            if service.is_ours() && service.status_addresses().contains(&address) {
+            if service.is_ours(&self.settings.classes)
+                && service.status_addresses().contains(&address)
+            {
                 self.report(service, level, reason, text);
             }
         }

@@ -3,22 +3,22 @@
 //! The nodes hold the addresses of these Services, and one node chooses them.
 
 mod address_pools; // ranges and permissions for namespaces
-mod address_range; // from one address to another
 mod allocation; // decides which Service gets which address (pure)
 pub mod controller; // watches Services and writes their addresses, on its own thread
 mod local_pods; // which Services have a ready Pod here
 pub(crate) mod machines; // the fields of Nodes that kube-vip uses
+mod networks; // addresses in the networks of this machine
 mod refusal; // why a Service doesn't get an address
 mod service; // the fields of a Service that kube-vip uses
 mod updates; // writes to Services, and texts for their owners
 
 pub use address_pools::AddressPools;
-pub use address_range::{AddressRange, InvalidRange, parse_pools, parse_ranges};
 pub(crate) use allocation::plan_allocation;
 pub use allocation::{
     AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
-    ServiceInventory, ServiceObstacle, ServiceUpdate,
+    ServiceInventory, ServiceLimit, ServiceObstacle, ServiceUpdate,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
+pub use networks::allowed_pools;
 pub use refusal::Refusal;
 pub use service::KubernetesService;

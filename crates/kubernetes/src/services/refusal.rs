@@ -14,6 +14,8 @@ pub enum Refusal {
     Dhcp(IpAddr),
     #[error("{0} belongs to a machine, to the control plane or to the whole network")]
     Reserved(IpAddr),
+    #[error("{0} is taken: a Service of another load balancer has it")]
+    OtherClass(IpAddr),
     #[error("{0} is outside of `services` in kube-vip's configuration")]
     OutsideRanges(IpAddr),
     #[error("it requests {0}, and a pool that doesn't contain it")]

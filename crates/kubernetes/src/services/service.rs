@@ -2,13 +2,12 @@
 
 use super::Refusal;
 use crate::api::ObjectMeta;
+use kube_vip_config::ServiceClasses;
 use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// The value of `loadBalancerClass` for kube-vip.
-const SERVICE_CLASS: &str = "kube-vip.io/kube-vip-class";
 /// Cloud providers add this, and remove it when they have removed their load balancer.
 const CLEANUP_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// Prefixes of the annotations that kube-vip reads. Charts are often written for MetalLB.
@@ -94,12 +93,15 @@ impl KubernetesService {
     }
 
     /// Returns true if kube-vip should give this Service an address.
-    pub fn is_ours(&self) -> bool {
-        let class = self.spec.load_balancer_class.as_deref();
+    pub fn is_ours(&self, classes: &ServiceClasses) -> bool {
         self.is_load_balancer()
             && self.annotation("ignore") != Some("true")
             && self.metadata.deletion_timestamp.is_none()
-            && class.is_none_or(|class| class == SERVICE_CLASS)
+            && self.has_class(classes)
+    }
+
+    pub(crate) fn has_class(&self, classes: &ServiceClasses) -> bool {
+        classes.contains(self.spec.load_balancer_class.as_deref())
     }
 
     /// Returns true if the Service should be deleted, but still waits for a cloud provider.

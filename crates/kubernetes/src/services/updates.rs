@@ -1,6 +1,6 @@
 //! Requests that write to Services, and texts for their owners.
 
-use super::{KubernetesService, ServiceUpdate};
+use super::{KubernetesService, ServiceLimit, ServiceUpdate};
 use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use kube_vip_common::text::join_all;
 use kube_vip_sys::clock::{format_utc, wall_time};
@@ -60,15 +60,28 @@ pub(crate) fn describe_update(
             );
             (Level::Warn, "NoReadyPod", text)
         }
-        ServiceUpdate::ReportIgnored(_, names) => (
-            Level::Warn,
-            "Ignored",
-            format!("these annotations have no effect: {}", join_all(names)),
-        ),
+        ServiceUpdate::ReportLimits(_, limits) => {
+            let texts: Vec<String> = limits.iter().map(describe_limit).collect();
+            (Level::Warn, "Ignored", texts.join(". Also, "))
+        }
         ServiceUpdate::ReportPod(_, true) => {
             (Level::Info, "ReadyPod", format!("{current} answers now: a node has a ready Pod"))
         }
     })
+}
+
+fn describe_limit(limit: &ServiceLimit) -> String {
+    match limit {
+        ServiceLimit::IgnoredAnnotations(names) => {
+            format!("these annotations have no effect: {}", join_all(names))
+        }
+        ServiceLimit::HolderIgnoresPods => {
+            "its externalTrafficPolicy is Local, but one node holds the VIPs of all Services, so it only \
+             answers while that node has one of its Pods. With the manifest of `kube-vip sample manifest \
+             --daemonset`, each VIP follows its Pods"
+                .to_owned()
+        }
+    }
 }
 
 /// Writes the addresses to a Service's status.

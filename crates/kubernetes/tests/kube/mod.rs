@@ -4,6 +4,7 @@ mod server;
 mod services;
 mod watch;
 
+use kube_vip_config::{LeaseName, LeaseNames};
 use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest};
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion};
@@ -84,7 +85,7 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
     let closed = std::net::TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr());
     let settings = LeaseThreadSettings {
         client: client(&server),
-        name: "plndr-cp-lock".into(),
+        names: LeaseNames { own: LeaseName::new("plndr-cp-lock"), awaited: Vec::new() },
         own_server: Some(closed.expect("a free port")),
     };
     let version = |number| LeaseVersion { uid: "u1".into(), number };

@@ -2,10 +2,10 @@
 
 use crate::kube::server::{ReceivedRequest, Reply, Server};
 use crate::kube::{json_reply, run};
+use kube_vip_config::parse_pools;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
-use kube_vip_kubernetes::services::parse_pools;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -70,6 +70,8 @@ fn allocate(server: &Server) -> usize {
         client: crate::kube::client(server),
         allowed: parse_pools("10.0.0.0/16").expect("a range"),
         saved: Default::default(),
+        classes: Default::default(),
+        has_one_holder: false,
     };
     run(async move {
         let (outbox, inbox) = start_service_thread(settings).expect("a thread");

@@ -7,6 +7,8 @@ pub(crate) mod loop_delay; // how late this thread runs
 
 use crate::core::address::AddressInput;
 use crate::core::{Core, Input};
+use crate::extension::Extension;
+use crate::inventory::{Inventory, Voters};
 use cluster::Cluster;
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::ForwarderHandle;
@@ -33,6 +35,7 @@ pub struct NodeParts {
     pub run: RunId,
     /// Without a keeper, this node never holds a VIP.
     pub keeper: Option<Rc<dyn KeeperClient>>,
+    pub extension: Option<Rc<dyn Extension>>,
     pub balancer: ForwarderHandle,
     pub run_program: ProgramRunner,
     /// Otherwise the kernel may drop pages of this process, which then waits for the disk.
@@ -48,8 +51,9 @@ pub struct Context {
     pub(crate) me: NodeId,
     pub(crate) run: RunId,
     pub(crate) parts: NodeParts,
-    /// The running configuration, with the VIPs of Services.
+    /// The file that this node runs with.
     pub(crate) config: RefCell<Rc<Config>>,
+    pub(crate) inventory: RefCell<Rc<Inventory>>,
     pub(crate) core: RefCell<Core>,
     /// Wakes the driver after an input.
     pub(crate) has_outputs: Notify,
@@ -63,12 +67,19 @@ pub struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(me: NodeId, parts: NodeParts, config: Config, core: Core) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        parts: NodeParts,
+        config: Config,
+        inventory: Inventory,
+        core: Core,
+    ) -> Self {
         Self {
             me,
             run: parts.run,
             parts,
             config: RefCell::new(Rc::new(config)),
+            inventory: RefCell::new(Rc::new(inventory)),
             core: RefCell::new(core),
             has_outputs: Notify::default(),
             changed: Event::new(),
@@ -95,6 +106,10 @@ impl Context {
 
     pub(crate) fn config(&self) -> Rc<Config> {
         self.config.borrow().clone()
+    }
+
+    pub(crate) fn inventory(&self) -> Rc<Inventory> {
+        self.inventory.borrow().clone()
     }
 
     /// `None` if the configuration lists no other nodes, and while the node starts.
@@ -168,7 +183,7 @@ impl Context {
             Some(members) => {
                 members.has_quorum(|id| *id == self.me || present().any(|peer| peer.id == *id))
             }
-            None if self.config().voter_names().is_some() => false,
+            None if matches!(self.inventory().voters, Voters::Chosen(_)) => false,
             None => present().count() * 2 >= peers.len(),
         }
     }

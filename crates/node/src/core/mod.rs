@@ -64,6 +64,8 @@ pub(crate) enum Input {
     Services(BTreeMap<IpAddr, Obstacles>),
     /// Sets or removes an obstacle for all VIPs, including those that are added later.
     Obstacle(Obstacle, bool),
+    /// Replaces the obstacle for all VIPs whose holder this source elects.
+    SourceObstacle(HoldSource, Option<Obstacle>),
     Address(IpAddr, AddressInput),
     /// News about the tiebreaker of a pair.
     Tiebreaker(CandidateInput),
@@ -187,6 +189,7 @@ pub(crate) struct Core {
     active: BTreeSet<IpAddr>,
     /// The obstacles that concern all VIPs, such as a cordon.
     obstacles: Obstacles,
+    source_obstacles: BTreeMap<HoldSource, Obstacle>,
     services: BTreeMap<IpAddr, Obstacles>,
     placements: BTreeMap<IpAddr, Placement>,
     pub fence: FenceState,
@@ -226,6 +229,7 @@ impl Core {
             groups: BTreeMap::new(),
             active: BTreeSet::new(),
             obstacles: Obstacles::new(),
+            source_obstacles: BTreeMap::new(),
             services: BTreeMap::new(),
             placements: BTreeMap::new(),
             fence: FenceState::Untried,
@@ -358,14 +362,7 @@ impl Core {
         let is_full = is_service && address.stage == Stage::Idle && self.is_full();
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
-            // The Go program respects our Leases, so it is only an obstacle where the nodes vote.
-            .filter(move |obstacle| {
-                *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
-            })
-            .filter(move |obstacle| {
-                !matches!(obstacle, Obstacle::NoApiServer | Obstacle::Worker)
-                    || source == HoldSource::Lease
-            })
+            .chain(self.source_obstacles.get(&source).copied())
             .chain(is_full.then_some(Obstacle::Full))
     }
 
@@ -428,6 +425,9 @@ impl Core {
             (Input::Obstacle(obstacle, is_there), _) => {
                 self.set_obstacle(obstacle, is_there.then_some(Scope::Always));
             }
+            (Input::SourceObstacle(source, obstacle), _) => {
+                self.set_source_obstacle(source, obstacle)
+            }
             (Input::Address(address, input), _) => {
                 if let AddressInput::Keeper(report) = input {
                     self.on_keeper_report(address, report, now);
@@ -479,6 +479,16 @@ impl Core {
             Some(DuplicateNode { holds_too: true, .. }) => OwnVote::Void,
         };
         self.tell_candidate(CandidateInput::OwnVote(own_vote), now);
+    }
+
+    fn set_source_obstacle(&mut self, source: HoldSource, obstacle: Option<Obstacle>) {
+        let old = match obstacle {
+            Some(obstacle) => self.source_obstacles.insert(source, obstacle),
+            None => self.source_obstacles.remove(&source),
+        };
+        if old != obstacle {
+            self.changed.extend(self.entries.keys());
+        }
     }
 
     fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) {

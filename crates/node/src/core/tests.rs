@@ -289,7 +289,11 @@ fn the_worst_obstacle_gives_the_fitness() {
         (foreign(true), Fitness::Unable, None),
         (Input::Obstacle(Obstacle::Witness, false), Fitness::Unable, None),
         (foreign(false), Fitness::Fit, Some(0)),
-        (Input::Obstacle(Obstacle::GoProgram, true), Fitness::Unable, None),
+        (
+            Input::SourceObstacle(HoldSource::Sessions, Some(Obstacle::GoProgram)),
+            Fitness::Unable,
+            None,
+        ),
         (Input::Obstacle(Obstacle::Stopping, true), Fitness::Stopping, None),
     ]
     .into_iter()

@@ -133,12 +133,20 @@ impl Daemon {
         let to = to.map(|id| self.find_node_id(id));
         // All VIPs of a Lease move together.
         let first = self.config().vips.first().map(|vip| vip.address);
-        let first = first.filter(|_| !self.config().has_cluster() && self.config().has_lease());
+        let first = if self.node.inventory().addresses().all(|vip| is_leased(&self.node, vip)) {
+            first
+        } else {
+            None
+        };
         let address = self.choose_address(address.or(first))?;
-        let holder = match (is_leased(&self.node, address), to) {
-            (false, to) => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
-            (true, None) => self.node.leases.hand_over(&self.node, address).await?,
-            (true, Some(_)) => return Err(HandoverError::LeaseHasNoChoice.into()),
+        let holder = match &self.node.parts.extension {
+            Some(extension) if is_leased(&self.node, address) => {
+                if to.is_some() {
+                    return Err(HandoverError::LeaseHasNoChoice.into());
+                }
+                extension.clone().hand_over(self.node.context.clone(), address).await?
+            }
+            _ => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
         };
         let text =
             format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis());
@@ -154,8 +162,7 @@ impl Daemon {
 
     /// Returns the VIP that the user means. It can be omitted if there is only one.
     fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, CommandError> {
-        let config = self.node.config();
-        let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+        let addresses: Vec<IpAddr> = self.node.inventory().addresses().collect();
 
         match (address, &addresses[..]) {
             (Some(address), _) if addresses.contains(&address) => Ok(address),
@@ -166,8 +173,8 @@ impl Daemon {
     }
 
     fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
-        let running = self.config();
-        let ids: Vec<&str> = settings::all_nodes(&running).map(|node| node.id.as_str()).collect();
+        let inventory = self.node.inventory();
+        let ids: Vec<&str> = inventory.nodes().map(|node| node.id.as_str()).collect();
         if !ids.contains(&id) {
             return Err(CommandError::UnknownNode(id.to_owned(), ids.join(", ")));
         }
@@ -219,10 +226,9 @@ pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, Comma
     let consensus = &node.cluster().ok_or(CommandError::NoCluster)?.consensus;
     let plan = consensus.plan_recovery().await?;
     if let RecoveryAction::GoOnWithout { off, .. } = &plan {
-        node.config()
-            .vips
-            .iter()
-            .for_each(|it| node.handle_address(it.address, AddressInput::Probe));
+        for address in node.inventory().addresses() {
+            node.handle_address(address, AddressInput::Probe);
+        }
         runtime::sleep(PROBE_TIME).await;
         let find_claim = |it: &Address| Some((it.settings.address, it.tally.conflicting_mac?));
         if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
@@ -253,11 +259,12 @@ pub async fn hand_over(
         }
         (None, None) => return Err(HandoverError::NoSuccessor(address).into()),
     };
-    let config = node.config();
-    let anchor = config.vips.iter().find(|vip| vip.address == address).and_then(|vip| vip.group);
-    let group = config
+    let inventory = node.inventory();
+    let anchor = inventory.vip(address).and_then(|vip| vip.config.group);
+    let group = inventory
         .vips
         .iter()
+        .map(|vip| &vip.config)
         .filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
     let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
     let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
@@ -366,7 +373,8 @@ fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
 
 /// Returns the VIPs that the node `id` holds, as far as this one knows.
 fn addresses_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
-    let config = node.config();
-    let all = config.vips.iter().map(|vip| vip.address);
-    all.filter(|address| holder_of(node, *address).as_ref() == Some(id)).collect()
+    node.inventory()
+        .addresses()
+        .filter(|address| holder_of(node, *address).as_ref() == Some(id))
+        .collect()
 }

@@ -2,8 +2,6 @@
 //! signal.
 
 pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
-#[cfg_attr(not(feature = "kubernetes"), path = "kubernetes/disabled.rs")]
-pub(crate) mod kubernetes; // Services, and nodes that find each other
 mod node_list; // lists the nodes, and checks changes of `nodes`
 mod own_route; // whether this node could answer anybody
 mod reload; // applies a changed configuration file on this node
@@ -12,16 +10,16 @@ mod systemd; // reports the state to systemd
 
 use crate::core::Input;
 use crate::core::fitness::Obstacle;
-use crate::daemon::kubernetes::KubernetesState;
-use crate::error::NodeError;
-
 use crate::daemon::systemd::SystemdNotifier;
+use crate::error::NodeError;
+use crate::extension::{Extension, Step};
+use crate::inventory::{Inventory, Voters};
 use crate::spread::Spread;
-use crate::{Node, NodeParts, pair, report, settings};
+use crate::{Node, NodeParts, ProgramRunner, pair, report, settings};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
-use kube_vip_config::{Config, HolderChoice};
+use kube_vip_config::Config;
 use kube_vip_control::{page, socket};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
@@ -42,6 +40,7 @@ use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +61,7 @@ const TASK_TURN: Duration = Duration::from_millis(1);
 pub struct DaemonParts {
     /// The connection to the keeper. Without a keeper, this node never holds a VIP.
     pub keeper_link: Option<KeeperLink>,
+    pub extension: Option<Rc<dyn Extension>>,
     pub signals: SignalReader,
     /// Identifies this process. The keeper can prove that it has ended.
     pub run: RunId,
@@ -72,31 +72,43 @@ pub struct DaemonParts {
 
 /// Runs the daemon until it is asked to stop. Logs the reason and returns false if it can't start
 /// or continue.
-pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
-    let result = try_run_daemon(config, parts);
+pub fn run_daemon(config: Config, inventory: Inventory, parts: DaemonParts) -> bool {
+    let result = try_run_daemon(config, inventory, parts);
     if let Err(why) = &result {
         error!("{why}");
     }
     result.is_ok()
 }
 
-fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
+fn try_run_daemon(
+    config: Config,
+    inventory: Inventory,
+    parts: DaemonParts,
+) -> Result<(), NodeError> {
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let DaemonParts { keeper_link, signals, run, service_manager, is_memory_locked } = parts;
+    let DaemonParts { mut keeper_link, extension, signals, run, service_manager, is_memory_locked } =
+        parts;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options)?;
     let socket_path = config.control_socket.clone();
     let work = executor.spawn(async move {
-        let daemon = Rc::new(
-            Daemon::start(config, keeper_link, balancer, run, is_memory_locked, notifier).await?,
-        );
-        #[cfg(feature = "kubernetes")]
-        {
-            runtime::spawn(daemon.clone().follow_found_nodes());
-            runtime::spawn(daemon.clone().follow_kubernetes_services());
+        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let parts = NodeParts {
+            keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
+            extension: extension.clone(),
+            run_program: program_runner(balancer.clone()),
+            balancer,
+            run,
+            is_memory_locked,
+        };
+        let daemon =
+            Rc::new(Daemon::start(config, inventory, parts, spread_socket, notifier).await?);
+        if let Some(extension) = extension {
+            extension.start(&daemon)?;
         }
+
         let node = daemon.node.clone();
         runtime::spawn(async move { node.pair.keep_testing(&node).await });
         runtime::spawn(daemon.clone().watch_own_route());
@@ -111,6 +123,14 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     socket::remove(&socket_path);
     result.map_err(|e| OsError::new("wait for events", e))?
+}
+
+/// Hooks run on the forwarder's thread.
+fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
+    Box::new(move |program, kill| {
+        let balancer = balancer.clone();
+        Box::pin(async move { balancer.run_program(program, kill).await })
+    })
 }
 
 /// Runs the executor's tasks forever. However many are ready, heartbeats are read in between.
@@ -128,68 +148,55 @@ async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
 }
 
 /// The node and everything else in this process.
-pub(crate) struct Daemon {
-    /// The running configuration, without the VIPs of Services.
-    pub config: RefCell<Rc<Config>>,
-    pub started: Instant,
+pub struct Daemon {
+    pub(crate) started: Instant,
     /// The machine once had the node's address. Behind NAT, it never has.
-    pub had_node_address: bool,
-    pub node: Rc<Node>,
-    pub balancer: ForwarderHandle,
+    pub(crate) had_node_address: bool,
+    pub(crate) node: Rc<Node>,
+    pub(crate) balancer: ForwarderHandle,
     /// The services that VIPs depend on and that don't work well on this node.
-    pub failing_services: RefCell<FailingServices>,
+    pub(crate) failing_services: RefCell<FailingServices>,
 
-    pub systemd_notifier: Rc<SystemdNotifier>,
-    pub sighup: Notify,
+    pub(crate) systemd_notifier: Rc<SystemdNotifier>,
+    pub(crate) sighup: Notify,
     /// Held by the thread that reads the configuration file. If the disk hangs, that may belong to
     /// an earlier reload.
-    pub read_lock: Arc<Mutex<()>>,
+    pub(crate) read_lock: Arc<Mutex<()>>,
     /// The process was started from a terminal.
-    pub has_terminal: bool,
+    pub(crate) has_terminal: bool,
     /// Held by a command that changes something, so that only one runs at a time.
-    pub command_lock: Mutex<()>,
-    pub stopping: Cell<bool>,
-    pub kubernetes: KubernetesState,
+    pub(crate) command_lock: Mutex<()>,
+    pub(crate) stopping: Cell<bool>,
 }
 
 impl Daemon {
     async fn start(
         config: Config,
-        mut keeper_link: Option<KeeperLink>,
-        balancer: ForwarderHandle,
-        run: RunId,
-        is_memory_locked: bool,
+        inventory: Inventory,
+        parts: NodeParts,
+        spread_socket: Option<OwnedFd>,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, NodeError> {
+        let own_address = inventory.local.address;
+        let had_node_address =
+            config.is_shared || host::list_addresses().contains(&own_address.ip());
+
         // Nodes that find each other join later: a Lease doesn't need their port.
-        let is_listed = config.holder_choice == HolderChoice::ListedNodes;
-        let peer_sockets =
-            is_listed.then(|| PeerSockets::open(config.local.address)).transpose()?;
-        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
-        let parts = NodeParts {
-            keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
-            balancer: balancer.clone(),
-            run_program: {
-                let balancer = balancer.clone();
-                Box::new(move |program, kill| {
-                    let balancer = balancer.clone();
-                    Box::pin(async move { balancer.run_program(program, kill).await })
-                })
-            },
-            run,
-            is_memory_locked,
-        };
-        let node = Node::start(&config, parts, peer_sockets).await?;
-        if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
+        let is_listed = inventory.voters == Voters::Listed;
+        let peer_sockets = is_listed.then(|| PeerSockets::open(own_address)).transpose()?;
+        let balancer = parts.balancer.clone();
+        let node = Node::start(config, inventory, parts, peer_sockets).await?;
+
+        if let Some(socket) = spread_socket
+            && node.inventory().has_cluster()
+        {
             let node = node.clone();
             runtime::spawn(async move {
                 node.wait_for(|| node.spread()).await.follow_reports(socket).await
             });
         }
         Ok(Self {
-            had_node_address: config.is_shared
-                || host::list_addresses().contains(&config.local.address.ip()),
-            config: RefCell::new(Rc::new(config)),
+            had_node_address,
             started: now(),
             node,
             balancer,
@@ -201,12 +208,22 @@ impl Daemon {
             has_terminal: process::has_terminal(),
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
-            kubernetes: KubernetesState::default(),
         })
     }
 
     pub(crate) fn config(&self) -> Rc<Config> {
-        self.config.borrow().clone()
+        self.node.config()
+    }
+
+    async fn tell_extension(self: &Rc<Self>, step: Step) {
+        if let Some(extension) = self.node.parts.extension.clone() {
+            extension.take_part(self.clone(), step).await;
+        }
+    }
+
+    /// Sets why a part of the extension doesn't work at the moment, for `status`. `None`: it works.
+    pub fn set_problem(&self, part: &'static str, reason: Option<String>) {
+        self.node.failed_components.set_problem(part, reason);
     }
 
     /// Serves commands. Creates the control socket again if a clean-up job has removed it.
@@ -260,8 +277,8 @@ impl Daemon {
     }
 
     /// Tells the node which services fail here.
-    fn report_service_fitness(&self) {
-        self.node.set_failing_services(&self.failing_services.borrow(), self.service_obstacles());
+    pub(crate) fn report_service_fitness(&self) {
+        self.node.set_failing_services(&self.failing_services.borrow());
     }
 
     /// Returns the complete status, with new reports of all machines.
@@ -287,7 +304,10 @@ impl Daemon {
                 && !self.node.has_quorum()
                 && !host::list_addresses().contains(address)
         };
-        report::node_status(&self.node, Some(self.config().local.address.ip()).filter(is_lost))
+        report::node_status(
+            &self.node,
+            Some(self.node.inventory().local.address.ip()).filter(is_lost),
+        )
     }
 
     /// Reports each change to systemd, and logs if a VIP has no holder.
@@ -303,7 +323,7 @@ impl Daemon {
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
     /// VIPs.
-    async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), NodeError> {
+    async fn run_until_stopped(self: &Rc<Self>, signals: SignalReader) -> Result<(), NodeError> {
         let signals = AsyncFd::new(signals).map_err(|e| OsError::new("read signals", e))?;
         let result = self
             .wait_for_stop_signal(&signals)
@@ -327,23 +347,24 @@ impl Daemon {
         if result.is_ok() {
             let released = self.node.wait_for(|| self.node.core().is_idle().then_some(()));
             let _ = runtime::timeout(config.max_move_time(), released).await;
-        }
-        #[cfg(feature = "kubernetes")]
-        if result.is_ok() {
-            self.pass_on_only_vote().await;
+            self.tell_extension(Step::Stopping).await;
         }
         if result.is_ok() && pair::partner(&self.node).is_some() {
             self.wait_for_partner().await;
         }
-        match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
+        let stop = async {
+            self.node.release_all().await;
+            self.tell_extension(Step::Released).await;
+            self.node.stop().await;
+        };
+        match runtime::timeout(STOP_TIMEOUT, stop).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
             Err(_) => {
                 warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
             }
         }
-        #[cfg(feature = "kubernetes")]
         if result.is_ok() {
-            self.leave_found_nodes().await;
+            self.tell_extension(Step::Stopped).await;
         }
         self.node.finish_hooks().await;
         result
@@ -351,7 +372,8 @@ impl Daemon {
 
     /// Tells the keeper and systemd how long all steps of a stop may take together.
     fn announce_stop_time(&self, config: &Config) {
-        let lease = settings::longest_lease(config).max(self.node.core().longest_lease());
+        let lease =
+            settings::longest_lease(&self.node.inventory()).max(self.node.core().longest_lease());
         let hook_time = config.max_move_time() + self.node.hooks.max_stop_time();
         let time = config.drain_timeout + hook_time + lease * 4 + STOP_TIMEOUT;
         self.node.send_to_keeper(ToKeeper::DelayStop(time));
@@ -360,7 +382,7 @@ impl Daemon {
 
     /// Lets the other node of a pair go on without this one.
     async fn wait_for_partner(&self) {
-        let limit = settings::longest_lease(&self.node.config()) * 2;
+        let limit = settings::longest_lease(&self.node.inventory()) * 2;
         if runtime::timeout(limit, self.node.pair.wait_for_partner(&self.node)).await.is_err() {
             warn!("the other node hasn't taken over in time. It may need this one for that");
         }

@@ -5,7 +5,7 @@
 use super::Daemon;
 use super::commands::cluster_with_quorum;
 use crate::error::{CommandError, NodeChangeError};
-use crate::{report, settings};
+use crate::report;
 use kube_vip_config::Config;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,17 +15,19 @@ impl Daemon {
     pub(super) async fn list_nodes(&self) -> Result<String, CommandError> {
         self.node.cluster().ok_or(CommandError::NoCluster)?;
         report::peers::update_reports(&self.node).await;
-        let (config, status) = (self.config(), self.node_snapshot());
-        let configured = settings::all_nodes(&config).map(|node| &node.id);
+        let inventory = self.node.inventory();
+        let status = self.node_snapshot();
+        let configured = inventory.nodes().map(|node| &node.id);
         let mut table = String::new();
         for id in configured.chain(&status.voters).collect::<BTreeSet<_>>() {
-            let address = settings::all_nodes(&config)
+            let address = inventory
+                .nodes()
                 .find(|node| node.id == *id)
                 .map_or_else(|| "leaving".to_owned(), |node| node.address.ip().to_string());
             // This node may have no connection to it, but another one may.
             let is_here = status.machines().flat_map(|it| &it.connected).any(|it| it.contains(id));
             let place = if is_here || *id == status.id { "running" } else { "missing" };
-            let votes = match (status.voters.contains(id), config.voter_names().is_some()) {
+            let votes = match (status.voters.contains(id), inventory.voter_choice().is_some()) {
                 (true, _) => "votes",
                 (false, true) => "no vote",
                 (false, false) => "no vote yet",
@@ -38,7 +40,7 @@ impl Daemon {
     /// Checks that a change of the members has a quorum, and takes no node away that is in use.
     pub(super) fn check_node_change(&self, new: &Config) -> Result<(), NodeChangeError> {
         let old = self.config();
-        if new.voter_names().is_some() || !old.digest.differences(&new.digest).contains(&"nodes") {
+        if !old.digest.differences(&new.digest).contains(&"nodes") {
             return Ok(());
         }
         let (status, peers) = (self.node_snapshot(), self.node.peers());
@@ -62,7 +64,7 @@ impl Daemon {
         // The voters stay the same if only addresses change. One of a pair has no quorum until it
         // knows the new address of the other.
         let ids = |config: &Config| -> BTreeSet<String> {
-            settings::all_nodes(config).map(|node| node.id.clone()).collect()
+            config.remotes.iter().map(|node| node.id.clone()).collect()
         };
         if ids(&old) == ids(new) {
             return Ok(());

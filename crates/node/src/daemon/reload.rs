@@ -4,13 +4,16 @@
 
 use super::Daemon;
 use crate::error::ReloadError;
+use crate::inventory::Inventory;
 use crate::report;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
-use kube_vip_config::{self as config, Config, ResolvedConfig, diff, preflight};
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_config::{Config, diff, text_fingerprint};
 use kube_vip_control::page::{self, PageError};
 use kube_vip_control::protocol::ControlCommand::Reload;
 use kube_vip_control::socket;
 use kube_vip_keeper::ToKeeper;
+use kube_vip_preflight::{self as preflight, Runnable, Running};
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::runtime;
 use log::{error, info, warn};
@@ -48,20 +51,20 @@ impl Daemon {
 
     /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
     /// be the same that the `kube-vip reload` command has checked.
-    async fn read_file(
-        &self,
-        checked_fingerprint: Option<u64>,
-    ) -> Result<ResolvedConfig, ReloadError> {
+    async fn read_file(&self, checked_fingerprint: Option<u64>) -> Result<Runnable, ReloadError> {
         let running = Config::clone(&self.config());
+        let has_secret = !self.node.inventory().secrets.is_empty();
         // Writing votes to the disk needs the same few threads. They must not all hang here.
         let lock = self.read_lock.try_lock_arc();
         let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
         let load = move || {
             let _lock = lock;
-            load_config(&running)
+            load_config(Running { config: &running, has_secret })
         };
         let loaded = runtime::run_blocking(load).await??;
-        if checked_fingerprint.is_some_and(|checked| checked != loaded.fingerprint) {
+        if checked_fingerprint
+            .is_some_and(|checked| checked != text_fingerprint(&loaded.config.text))
+        {
             return Err(ReloadError::OtherText(loaded.config.file));
         }
         Ok(loaded)
@@ -73,13 +76,19 @@ impl Daemon {
         checked_fingerprint: Option<u64>,
     ) -> Result<String, ReloadError> {
         let running = self.config();
-        let ResolvedConfig { config: new, warnings, .. } =
+        let Runnable { config: new, secrets, warnings } =
             self.read_file(checked_fingerprint).await?;
         let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
-        let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
+        let mut changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
         self.check_node_change(&new).map_err(|e| failed(e.into()))?;
-        self.check_new_secrets(&new).await?;
-        self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
+
+        let inventory = Inventory::new(&new, secrets, self.node.parts.extension.as_deref());
+        if inventory.secrets != self.node.inventory().secrets {
+            self.check_new_secrets(inventory.secrets.clone()).await?;
+            changes += if changes.is_empty() { "the secret" } else { ", the secret" };
+        }
+
+        self.apply_config(new, inventory).await.map_err(failed)?;
         self.mark_secret().await;
         self.forbid_old_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
@@ -116,8 +125,8 @@ impl Daemon {
     }
 
     /// Refuses secrets that would cut this node off from all its peers. A first secret has to.
-    async fn check_new_secrets(&self, new: &Config) -> Result<(), ReloadError> {
-        let (old, secrets) = (&self.config().secrets, new.secrets.clone());
+    async fn check_new_secrets(&self, secrets: Vec<ClusterSecret>) -> Result<(), ReloadError> {
+        let old = &self.node.inventory().secrets;
         let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
         let peers: Vec<_> = connected.map(|peer| peer.address).collect();
         if peers.is_empty() || old.iter().all(|secret| secrets.contains(secret)) {
@@ -149,38 +158,32 @@ impl Daemon {
         runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok()?
     }
 
-    /// Replaces the running configuration. `request` makes the keeper read what has changed.
-    pub(super) async fn apply_config(
-        &self,
-        new: Config,
-        request: ToKeeper,
-    ) -> Result<(), ReloadError> {
+    /// Replaces the running configuration.
+    async fn apply_config(&self, new: Config, inventory: Inventory) -> Result<(), ReloadError> {
         let running = self.config();
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
         // It is always asked: after an earlier timeout, it may have other VIPs than the daemon.
-        if let Err(why) = self.node.reload_keeper(request).await
-            && self.node.concerns_keeper(&self.with_service_addresses(&new))
+        if let Err(why) = self.node.reload_keeper(ToKeeper::Reload).await
+            && self.node.concerns_keeper(&new, &inventory)
         {
             // This works: the load balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
-        self.node.configure(&self.with_service_addresses(&new));
-        *self.config.borrow_mut() = Rc::new(new);
-        self.node.notify_change();
+        self.node.configure(Rc::new(new), inventory);
         Ok(())
     }
 }
 
 /// Reads and checks the file and the secrets. Blocks.
-fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
-    let file = &running.file;
+fn load_config(running: Running) -> Result<Runnable, ReloadError> {
+    let file = &running.config.file;
     if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
         return Err(ReloadError::NotReadable { file: file.clone() });
     }
     preflight::check_file_owner(file)?;
-    Ok(preflight::check_machine(config::load(file, &running.overrides)?, Some(running))?)
+    Ok(preflight::check_machine(preflight::load(file, &running.config.overrides)?, Some(running))?)
 }
 
 /// Refuses to move the page to a port that another program uses.

@@ -3,6 +3,8 @@
 
 use super::Daemon;
 use crate::driver::LEASE_FILE_NAME;
+use crate::extension::Step;
+use crate::inventory::Voters;
 use crate::pair;
 use kube_vip_cluster::consensus::STATE_FILE_NAME;
 use kube_vip_common::log_once::LogOnce;
@@ -64,7 +66,7 @@ impl Daemon {
         names
     }
 
-    async fn write_state_files(&self) -> Result<(), Box<dyn Error>> {
+    async fn write_state_files(self: &Rc<Self>) -> Result<(), Box<dyn Error>> {
         if let Some(cluster) = self.node.cluster() {
             cluster.consensus.save_again().await?;
         }
@@ -80,18 +82,14 @@ impl Daemon {
         self.node.restore_lease_file().await?;
         self.node.pair.save_again(&self.node).await?;
         self.node.history.save_again();
-        #[cfg(feature = "kubernetes")]
-        {
-            self.save_found_nodes_again();
-            self.save_services_again().await;
-        }
+        self.tell_extension(Step::RestoringFiles).await;
         Ok(())
     }
 
     /// Returns true if this node has a secret that doesn't come from Kubernetes.
     fn has_own_secret(&self) -> bool {
-        let config = self.config();
-        !config.secrets.is_empty() && config.has_cluster() && config.voter_names().is_none()
+        let inventory = self.node.inventory();
+        !inventory.secrets.is_empty() && inventory.voters == Voters::Listed
     }
 
     /// If this node has a secret, makes sure that it never starts without one.

@@ -10,7 +10,7 @@ use crate::core::fitness::{Obstacle, Obstacles, Scope};
 use crate::core::{Core, CoreSettings, FenceState, Input, Output};
 use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
-use crate::leases::Leases;
+use crate::inventory::{Inventory, Voters};
 use crate::pair::Pair;
 use crate::report::log_lines::{self, AddressLog};
 use crate::services::Services;
@@ -18,7 +18,7 @@ use crate::{Node, settings, stored};
 use kube_vip_balancer::FailingService;
 use kube_vip_cluster::peers::PeerTransport;
 use kube_vip_common::os_error::OsError;
-use kube_vip_config::{Config, HolderChoice};
+use kube_vip_config::Config;
 use kube_vip_holds::Members;
 use kube_vip_keeper::{FromKeeper, HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_sys::runtime::{self, now};
@@ -43,28 +43,34 @@ impl Node {
     /// with this thread's executor.
     ///
     /// # Errors
-    /// Its state directory or the Kubernetes API can't be used.
+    /// Its state directory can't be used.
     pub async fn start(
-        config: &Config,
+        config: Config,
+        inventory: Inventory,
         parts: NodeParts,
         transport: Option<impl PeerTransport>,
     ) -> Result<Rc<Self>, NodeError> {
         let (me, run) = (settings::node_id(&config.local.id), parts.run);
         // A voter that has lost its disk must expect that it has acknowledged any lease.
         let saved = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
-            .unwrap_or(settings::longest_lease(config));
+            .unwrap_or(settings::longest_lease(&inventory));
         let core = CoreSettings {
             me: me.clone(),
             run,
-            timing: settings::timing(config),
-            saved_lease: (config.holder_choice != HolderChoice::Lease).then_some(saved),
+            timing: settings::timing(&inventory),
+            saved_lease: (inventory.voters != Voters::Nobody).then_some(saved),
             max_addresses: MAX_NODE_ADDRESSES,
         };
-        let empty = Config { vips: Vec::new(), ..config.clone() };
+        let history = SharedHistory::read(&config.state_dir);
         let node = Rc::new(Self {
-            context: Rc::new(Context::new(me.clone(), parts, empty, Core::new(core, now()))),
-            leases: Leases::new(config, run),
-            history: Rc::new(SharedHistory::read(&config.state_dir)),
+            context: Rc::new(Context::new(
+                me.clone(),
+                parts,
+                config,
+                inventory,
+                Core::new(core, now()),
+            )),
+            history: Rc::new(history),
             pair: Pair::default(),
             hooks: Rc::default(),
             spread: Rc::default(),
@@ -76,21 +82,16 @@ impl Node {
             end: Cell::new(None),
         });
         node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
-        // Until an API server has said otherwise.
-        node.handle(Input::Obstacle(Obstacle::GoProgram, config.voter_names().is_some()));
-        node.use_config(config);
+        node.configure_core();
         if let Some(transport) = transport {
             peers::join(&node, transport).await?;
 
-            if config.holder_choice == HolderChoice::ListedNodes {
-                let node = node.clone();
-                runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
-            }
-        } else if config.holder_choice == HolderChoice::SingleNode {
+            let node = node.clone();
+            runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
+        } else if node.inventory().voters == Voters::OnlyThisNode {
             let voter_sets = vec![[me].into()];
             node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
-        node.leases.start(&node.context, config)?;
         runtime::spawn(node.clone().drive());
         runtime::spawn(node.clone().listen_to_keeper());
         runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
@@ -100,10 +101,14 @@ impl Node {
     /// Releases all VIPs and returns when none is left on this machine.
     ///
     /// If this takes too long, the keeper removes the VIPs without the daemon.
-    pub async fn stop(&self) {
+    pub async fn release_all(&self) {
         self.handle(Input::Obstacle(Obstacle::Stopping, true));
         self.wait_for(|| self.core().is_idle().then_some(())).await;
-        self.leases.wait_for_release(self).await;
+    }
+
+    /// Releases all VIPs, and then leaves the cluster.
+    pub async fn stop(&self) {
+        self.release_all().await;
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
         }
@@ -134,11 +139,15 @@ impl Node {
         self.notify_change();
     }
 
-    /// Returns true if the keeper must read its files again before this node can use `new`.
-    pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
-        let old = self.config();
-        (&old.vips, &old.interface, &old.remotes, old.lease, old.lock_address)
-            != (&new.vips, &new.interface, &new.remotes, new.lease, new.lock_address)
+    /// Returns true if the keeper must read its files again before this node can use these.
+    pub(crate) fn concerns_keeper(&self, config: &Config, inventory: &Inventory) -> bool {
+        let old_config = self.config();
+        let old_inventory = self.inventory();
+        old_inventory.vips != inventory.vips
+            || old_inventory.peers != inventory.peers
+            || old_config.interface != config.interface
+            || old_config.lease != config.lease
+            || old_config.lock_address != config.lock_address
     }
 
     /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
@@ -158,37 +167,39 @@ impl Node {
         Ok(reply.map_err(|_| ReloadError::SilentKeeper)??)
     }
 
-    /// Applies a changed configuration, which the keeper knows already. It never waits, so no other
-    /// change can come between making `new` and using it.
-    pub(crate) fn configure(self: &Rc<Self>, new: &Config) {
-        let old = self.config();
-        self.use_config(new);
+    /// Applies a change that the keeper knows already. It never waits, so no other change can come
+    /// between making the arguments and using them.
+    pub(crate) fn configure(&self, config: Rc<Config>, inventory: Inventory) {
+        let is_bootstrapped = inventory.bootstrap() != self.inventory().bootstrap();
+        self.config.replace(config);
+        self.inventory.replace(Rc::new(inventory));
+        self.configure_core();
+
         if let Some(cluster) = self.cluster() {
-            let bootstrap = |config: &Config| config.voter_names()?.bootstrap;
-            if bootstrap(&old) != bootstrap(new) {
+            if is_bootstrapped {
                 self.handle(Input::Bootstrapped);
             }
             peers::configure_network(self, cluster);
-            cluster.consensus.set_configured_members(settings::configured_nodes(new));
+            cluster.consensus.set_configured_members(settings::configured_nodes(&self.inventory()));
         }
+        self.notify_change();
     }
 
-    fn use_config(self: &Rc<Self>, new: &Config) {
-        self.config.replace(Rc::new(new.clone()));
-        self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
-        self.handle(Input::Timing(settings::timing(new)));
+    fn configure_core(&self) {
+        let config = self.config();
+        let inventory = self.inventory();
+        self.handle(Input::Obstacle(Obstacle::Witness, config.witness));
+        self.handle(Input::Timing(settings::timing(&inventory)));
         self.history.update_placements(self);
-        self.handle(Input::Addresses(settings::address_settings(new)));
-        self.hooks.configure(self, &new.vips);
+
+        let vips = inventory.vips.iter().map(|vip| settings::address_settings(&config, vip));
+        self.handle(Input::Addresses(vips.collect()));
+        self.hooks.configure(self, &config.vips);
     }
 
-    /// Replaces the services that fail on this node, and the obstacles for VIPs of Kubernetes
-    /// Services. A service without a reason is only in doubt.
-    pub fn set_failing_services(
-        &self,
-        failing: &[FailingService],
-        in_kubernetes: Vec<(IpAddr, Obstacle)>,
-    ) {
+    /// Replaces the services that fail on this node, and the obstacles that its extension
+    /// knows. A service without a reason is only in doubt.
+    pub fn set_failing_services(&self, failing: &[FailingService]) {
         self.services.set_failing(failing);
         let mut found = BTreeMap::<IpAddr, Obstacles>::new();
         for FailingService { address, strict, reason } in failing {
@@ -197,7 +208,9 @@ impl Node {
             let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
             *known = scope.max(*known);
         }
-        for (address, obstacle) in in_kubernetes {
+        for (address, obstacle) in
+            self.parts.extension.iter().flat_map(|extension| extension.obstacles())
+        {
             found.entry(address).or_default().insert(obstacle, Scope::Always);
         }
         self.handle(Input::Services(found));
@@ -221,7 +234,7 @@ impl Node {
             }
             let now = now();
             if deadline <= now {
-                let margin = settings::hold_margin(&self.config.borrow());
+                let margin = settings::hold_margin(&self.inventory.borrow());
                 self.loop_delay.borrow_mut().record(now, now - deadline.max(started), margin);
                 self.core.borrow_mut().handle(Input::Timeout, now);
             }
@@ -251,7 +264,11 @@ impl Node {
                     let arrival = self.history.describe_arrival(self, address, &hold);
                     self.hooks.queue(&self.context, address, hook, &hold, &arrival)
                 }
-                Action::Source(source, input) => self.leases.handle(source, input),
+                Action::Source(source, input) => {
+                    if let Some(extension) = &self.parts.extension {
+                        extension.handle(source, input);
+                    }
+                }
                 Action::Record(hold, silence) => {
                     if self.hooks.has_health_check(address) {
                         let balancer = self.parts.balancer.clone();
@@ -280,7 +297,7 @@ impl Node {
                 return self.handle(Input::Saved(false));
             }
             warn!("can't write {}: {e}. This node goes on", path.display());
-            while config.has_cluster() && stored::write(&path, &lease).await.is_err() {
+            while self.inventory().has_cluster() && stored::write(&path, &lease).await.is_err() {
                 runtime::sleep(SAVE_RETRY_INTERVAL).await;
             }
         }
@@ -321,7 +338,7 @@ impl Node {
                 }
                 Ok(FromKeeper::NodeAddressConflict { mac }) => {
                     if duplicate_log.should_log(now(), mac) {
-                        log_lines::log_duplicate(mac, self.config().local.address.ip());
+                        log_lines::log_duplicate(mac, self.inventory().local.address.ip());
                     }
                     self.handle(Input::NodeAddressConflict(mac));
                 }

@@ -29,16 +29,16 @@ pub(crate) async fn join(
     node: &Rc<Node>,
     transport: impl PeerTransport,
 ) -> Result<(), StorageError> {
-    let config = node.config();
-    let network_settings = settings::peer_network_settings(&config, node.run);
+    let inventory = node.inventory();
+    let network_settings = settings::peer_network_settings(&inventory, node.run);
     let handler = Rc::new(Handler(Rc::downgrade(node)));
     let network = PeerNetwork::start(transport, network_settings, handler);
     let network = node.network.get_or_init(|| network).clone();
     let settings = ConsensusSettings {
         me: node.me.clone(),
-        members: settings::configured_nodes(&config),
-        state_dir: config.state_dir.clone(),
-        longest_lease: settings::longest_lease(&config),
+        members: settings::configured_nodes(&inventory),
+        state_dir: node.config().state_dir.clone(),
+        longest_lease: settings::longest_lease(&inventory),
         lost_voter_timeout: LOST_VOTER_TIMEOUT,
     };
     let cluster = Rc::new(Cluster {
@@ -62,7 +62,7 @@ pub(crate) async fn join(
 /// failover may need its vote, and the other files may still list it for a long time.
 pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
     let (mut settings, members) =
-        (settings::peer_network_settings(&node.config(), node.run), cluster.consensus.members());
+        (settings::peer_network_settings(&node.inventory(), node.run), cluster.consensus.members());
     for PeerView { id, address, .. } in cluster.network.peers() {
         let is_listed = settings.members.iter().any(|member| member.id == id);
         if settings.are_members_listed && !is_listed && members.has_vote(&id) {
@@ -102,14 +102,14 @@ async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
     loop {
         runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
         pause = (pause * 2).min(*REPORT_INTERVAL.end());
-        let config = node.config();
+        let inventory = node.inventory();
         node.ping_keeper();
         if !node.has_quorum() {
             cluster.no_quorum_at.set(now());
         }
         update_reports(&node).await;
         let in_use = node.core().longest_lease();
-        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
+        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&inventory)));
     }
 }
 

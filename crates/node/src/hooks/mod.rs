@@ -8,9 +8,9 @@ use crate::core::address::{AddressInput, Hold, Hook};
 use crate::core::fitness::Obstacle;
 use futures_channel::oneshot;
 use kube_vip_cluster::history::Arrival;
-use kube_vip_config::preflight::expected_interface;
 use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::NodeId;
+use kube_vip_preflight::expected_interface;
 use kube_vip_status::explanation::format_outage;
 use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, now};
@@ -43,7 +43,7 @@ impl HookQueues {
     /// off what a crash has left on.
     pub(crate) fn configure(&self, node: &Context, vips: &[VipConfig]) {
         let mut all = self.0.borrow_mut();
-        for vip in vips.iter().filter(|vip| !vip.spread.is_service) {
+        for vip in vips {
             let entry = all.entry(vip.address).or_insert_with(|| VipHooks {
                 vip: VipConfig { hooks: Hooks::default(), ..vip.clone() },
                 queue: HookQueue::default(),

@@ -7,13 +7,14 @@ mod router_test; // whether the router may vote
 use crate::context::Context;
 use crate::core::Input;
 use crate::core::fitness::Obstacle;
+use crate::inventory::Voters;
 use crate::stored;
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,
     RouterSettings,
 };
 use kube_vip_common::os_error::OsError;
-use kube_vip_config::{HolderChoice, TiebreakerChoice};
+use kube_vip_config::TiebreakerChoice;
 use kube_vip_holds::{
     Agreement, Candidate, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
     RouterProblem, Tiebreaker,
@@ -57,7 +58,7 @@ struct RouterTest {
 
 /// Returns the other node, if there are two members, and the configuration lists its nodes.
 pub(crate) fn partner(node: &Context) -> Option<NodeId> {
-    let is_listed = node.config().holder_choice == HolderChoice::ListedNodes;
+    let is_listed = node.inventory().voters == Voters::Listed;
     let members = node.cluster().filter(|_| is_listed)?.consensus.members();
     let is_pair = members.is_pair() && members.has_vote(&node.me);
     members.voters().into_iter().find(|id| is_pair && *id != node.me)

@@ -9,7 +9,6 @@
 use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_settings};
 use crate::context::Context;
 use crate::core::{FenceState, Input};
-use crate::settings;
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, RouterCounts, RouterSettings, TestStep,
 };
@@ -17,7 +16,7 @@ use kube_vip_holds::{
     CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
 };
 use kube_vip_keeper::frames::link_local_lock;
-use kube_vip_keeper_client::{list_default_routers, locate_router};
+use kube_vip_preflight::{list_default_routers, locate_router};
 use kube_vip_sys::runtime::{self, now};
 use log::info;
 use smol::future::FutureExt;
@@ -40,10 +39,10 @@ type Outcome<T> = Result<T, Option<RouterProblem>>;
 
 /// A pair with other nodes has another lock, so a former partner doesn't get in its way.
 fn lock_address(node: &Context) -> IpAddr {
-    let config = node.config();
+    let inventory = node.inventory();
     let number = |text: String| fingerprint(text.bytes()) as u32;
-    let numbers = settings::all_nodes(&config).map(|it| number(it.address.to_string()));
-    config.lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
+    let numbers = inventory.nodes().map(|node| number(node.address.to_string()));
+    node.config().lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
 }
 
 /// The holder writes last. If it fails soon after, the standby's write begins a new entry, which Linux

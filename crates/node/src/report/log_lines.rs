@@ -129,9 +129,7 @@ fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Relea
 /// Returns the VIP as the log shows it: `10.0.0.100/32 on eth0`.
 fn name_with_interface(node: &Node, address: IpAddr) -> String {
     let prefix = if address.is_ipv4() { 32 } else { 128 };
-    let config = node.config();
-    let vip = config.vips.iter().find(|vip| vip.address == address);
-    match vip.map(|vip| node.interface_of(vip)) {
+    match node.inventory().vip(address).map(|vip| node.interface_of(&vip.config)) {
         Some(interface) if !interface.is_empty() => format!("{address}/{prefix} on {interface}"),
         _ => format!("{address}/{prefix}"),
     }

@@ -5,9 +5,9 @@ use super::to_millis;
 use crate::context::loop_delay::LoopDelay;
 use crate::core::FenceState;
 use crate::core::fitness::{Obstacle, Scope};
+use crate::inventory::{Inventory, Voters};
 use crate::{Node, settings};
 use kube_vip_common::text::join_with;
-use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::cluster_status::{
@@ -34,20 +34,19 @@ fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
 }
 
 pub(crate) fn describe(node: &Rc<Node>) -> MachineStatus {
-    let config = node.config();
-    let obstacle =
-        |vip: &VipConfig| Some((vip.address.to_string(), find_obstacle(node, vip.address)?));
+    let inventory = node.inventory();
+    let obstacle = |address: IpAddr| Some((address.to_string(), find_obstacle(node, address)?));
     let present = node.peers().into_iter().filter(|peer| peer.is_present);
     MachineStatus {
         id: node.me.to_string(),
-        address: config.local.address.to_string(),
+        address: inventory.local.address.to_string(),
         last_contact_ms: Some(0),
         is_reachable: true,
         connected: Some(present.map(|peer| peer.id.to_string()).collect()),
         quiet: node.core().is_quiet(),
         votes: usable_votes(node),
         exclusion: find_exclusion(node),
-        obstacles: config.vips.iter().filter_map(obstacle).collect(),
+        obstacles: inventory.addresses().filter_map(obstacle).collect(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
         own_backends: list_own_backends(&node.services.balancers.borrow()),
@@ -120,8 +119,11 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
             let lost_at = node.core().address(address).and_then(|local| local.link_lost_at);
             status.failing_ms = lost_at.map(|since| to_millis(now() - since));
 
-            let vip = config.vips.iter().find(|vip| vip.address == address);
-            let interface = vip.map(|vip| node.interface_of(vip)).unwrap_or_default();
+            let interface = node
+                .inventory()
+                .vip(address)
+                .map(|vip| node.interface_of(&vip.config))
+                .unwrap_or_default();
             status.reason = match interface.as_str() {
                 "" => "no interface there is in its network".to_owned(),
                 name if is_interface_missing(name) => format!("there is no interface {name}"),
@@ -156,7 +158,9 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         if let Some(exclusion) = find_exclusion(node) {
             add(Warning, "log", exclusion.describe(node.me.as_str()));
         }
-        if let Some(text) = explain_node_change(&config, &cluster.consensus.members().voters()) {
+        if let Some(text) =
+            explain_node_change(&node.inventory(), &cluster.consensus.members().voters())
+        {
             add(Warning, "nodes", text);
         }
         if !cluster.consensus.raft_status().is_disk_ok {
@@ -175,7 +179,7 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         add(Error, "copy", text);
     }
     let delay = node.loop_delay.borrow().longest(now());
-    if LoopDelay::is_risky(delay, settings::hold_margin(&node.config())) && !core.is_idle() {
+    if LoopDelay::is_risky(delay, settings::hold_margin(&node.inventory())) && !core.is_idle() {
         let text = format!(
             "the daemon reacted up to {} ms late in the last minute, because the machine is busy",
             delay.as_millis()
@@ -196,7 +200,7 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
             ),
         );
     }
-    for vip in &config.vips {
+    for vip in node.inventory().vips.iter().map(|vip| &vip.config) {
         let Some(local) = core.address(vip.address) else { continue };
         if let (Some(mac), (count, Some(at))) = (local.tally.conflicting_mac, local.tally.conflicts)
             && local.held_since().is_some()
@@ -226,11 +230,11 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
 }
 
 /// Returns what to do if the voters aren't the nodes that the file lists.
-fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<String> {
-    if voters.is_empty() || config.voter_names().is_some() {
+fn explain_node_change(inventory: &Inventory, voters: &BTreeSet<NodeId>) -> Option<String> {
+    if voters.is_empty() || inventory.voters != Voters::Listed {
         return None;
     }
-    let listed = settings::configured_nodes(config).ids;
+    let listed = settings::configured_nodes(inventory).ids;
 
     // The change needs a quorum with the same `nodes`, and a file always lists its own node.
     let leaving: Vec<&str> = voters.difference(&listed).map(NodeId::as_str).collect();
@@ -238,7 +242,7 @@ fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<Str
         return Some(format!(
             "a change of `nodes` is incomplete: too few voters stay to take the vote from {}. Stop kube-vip there, and run `sudo kube-vip node recover` on {}",
             join_with(leaving, "and"),
-            config.local.id
+            inventory.local.id
         ));
     }
 

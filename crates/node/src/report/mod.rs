@@ -7,11 +7,12 @@ pub(crate) mod peers; // what the others report
 use crate::context::cluster::Cluster;
 use crate::core::address::{Address, Silence};
 use crate::history::change_status;
+use crate::inventory::{Origin, Vip, Voters};
 use crate::{Node, core, settings};
 use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change};
 use kube_vip_cluster::peers::PeerView;
-use kube_vip_config::{Config, VipConfig};
+use kube_vip_config::VipConfig;
 use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::cluster_status::{
@@ -30,8 +31,12 @@ use std::time::Duration;
 /// node's address, if its machine doesn't have it any more.
 pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus {
     let (now, config, core) = (now(), node.config(), node.core());
+    let leases =
+        node.parts.extension.as_ref().map(|extension| extension.report(node)).unwrap_or_default();
 
     let mut status = NodeStatus {
+        lease_votes: leases.could_break_ties,
+        only_api_server: leases.only_api_server,
         id: node.me.to_string(),
         at: wall_time().as_secs(),
         raft_role: RaftRole::Single,
@@ -46,13 +51,16 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
     };
     if let Some(cluster) = node.cluster() {
         add_cluster(&mut status, node, cluster);
-    } else if let Some(holder) = node.leases.first_holder() {
+    } else if let Some(holder) = leases.first_holder {
         // With a Kubernetes Lease, its holder counts as the leader.
         status.raft_role = if holder == node.me { RaftRole::Leader } else { RaftRole::Follower };
         status.leader = Some(holder.to_string());
     }
-    let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
-    status.vips = config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    for vip in &node.inventory().vips {
+        let Some(local) = core.address(vip.address()) else { continue };
+        let lease = leases.sources.get(&vip.source).copied();
+        status.vips.push(VipStatus { lease, ..address_status(node, vip, local, &status) });
+    }
     cluster_status::judge(&mut status, &|address| core.bidders(address));
     status
 }
@@ -67,20 +75,20 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
         why: arrival.describe(&change.node),
         outage_ms: arrival.outage_ms,
     };
-    for (status, vip) in status.vips.iter_mut().zip(&node.config().vips) {
-        status.moves = node.history.log.borrow().moves(vip.address).map(to_move).collect();
+    for (status, address) in status.vips.iter_mut().zip(node.inventory().addresses()) {
+        status.moves = node.history.log.borrow().moves(address).map(to_move).collect();
     }
 }
 
 /// Returns what the other nodes can only learn from this one.
 pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
     let (now, config, core) = (now(), node.config(), node.core());
-    let holder = |vip: &VipConfig| {
-        let (holder, since) = core.address(vip.address)?.known_holder(&node.me)?;
+    let holder = |address| {
+        let (holder, since) = core.address(address)?.known_holder(&node.me)?;
         Some((holder, (now - since).as_secs()))
     };
     NodeReport {
-        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
+        addresses: node.inventory().addresses().map(|address| (address, holder(address))).collect(),
         machine: machine::describe(node),
         has_log: !cluster.consensus.raft_status().has_no_log,
         settings: config.digest.clone(),
@@ -107,10 +115,10 @@ fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
 }
 
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
-    let (raft, reports, config) =
-        (cluster.consensus.raft_status(), cluster.reports.borrow(), node.config());
+    let raft = cluster.consensus.raft_status();
+    let reports = cluster.reports.borrow();
     for peer in node.peers() {
-        let row = peer_status(&config, &peer, reports.get(&peer.id).map(|(report, _)| report));
+        let row = peer_status(node, &peer, reports.get(&peer.id).map(|(report, _)| report));
         status.peers.insert(status.peers.partition_point(|other| other.id < row.id), row);
     }
     let members = cluster.consensus.members();
@@ -130,12 +138,12 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.stuck = is_stuck(node, cluster);
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
     status.tiebreaker = node.pair.status(node);
-    status.are_nodes_listed = config.voter_names().is_none();
-    status.lease_votes = node.leases.could_break_ties(node);
+    status.are_nodes_listed = node.inventory().voters == Voters::Listed;
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
 }
 
-fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeStatus) -> VipStatus {
+fn address_status(node: &Rc<Node>, vip: &Vip, local: &Address, of: &NodeStatus) -> VipStatus {
+    let Vip { config: vip, origin, .. } = vip;
     let (now, core, holder) = (now(), node.core(), local.known_holder(&node.me));
     let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
     // The holder's own measure is right even if this node has started later.
@@ -156,10 +164,10 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
     let balancers = config
         .balancers
         .iter()
-        .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
+        .filter(|it| it.bind.includes(vip.address) && *origin == Origin::File);
     let to_silent_ms = |(why, time): (&Silence, &_)| (why.names().0.to_owned(), to_millis(*time));
     // Without a holder, no client reaches any of the servers.
-    let spread = node.spread().filter(|_| !vip.spread.ports.is_empty() && holder.is_some());
+    let spread = node.spread().filter(|_| !vip.spread.is_empty() && holder.is_some());
     VipStatus {
         address,
         balancers: balancers.map(|it| it.name.clone()).collect(),
@@ -175,7 +183,6 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
         held: local.held_since().is_some(),
         hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
-        lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
         silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),
         obstacle,
@@ -219,7 +226,7 @@ fn describe_return_delay(
     ))
 }
 
-fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) -> MachineStatus {
+fn peer_status(node: &Node, peer: &PeerView, report: Option<&NodeReport>) -> MachineStatus {
     let report = report.filter(|it| it.machine.connected.is_some());
     let mut row = MachineStatus {
         id: peer.id.to_string(),
@@ -230,18 +237,18 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
         problem: peer.problem.clone(),
         ..report.map(|it| it.machine.clone()).unwrap_or_default()
     };
-    if let Some(text) = report.and_then(|it| explain_other_settings(config, &row.id, it)) {
+    if let Some(text) = report.and_then(|it| explain_other_settings(&node.config(), &row.id, it)) {
         row.problems.push(Problem {
             severity: Severity::Warning,
             topic: "config".to_owned(),
             text,
         });
     }
-    for vip in &config.vips {
-        if report.is_some_and(|it| !it.addresses.contains_key(&vip.address)) {
+    for address in node.inventory().addresses() {
+        if report.is_some_and(|it| !it.addresses.contains_key(&address)) {
             let lack =
                 ObstacleStatus::new(Impact::Unable, "not-configured", "its configuration lacks it");
-            row.obstacles.insert(vip.address.to_string(), lack);
+            row.obstacles.insert(address.to_string(), lack);
         }
     }
     row

@@ -35,11 +35,11 @@ pub(crate) async fn update_reports(node: &Node) {
     node.services
         .compare_backends(node, &Vec::from_iter(reports.values().map(|(it, _)| &it.machine)));
     // A node without a vote gets no bids, so it only knows the holders from the voters.
-    for vip in node.config().vips.iter().filter(|_| members.others.contains(&node.me)) {
-        let holder = holders.remove(&vip.address);
+    for address in node.inventory().addresses().filter(|_| members.others.contains(&node.me)) {
+        let holder = holders.remove(&address);
         let is_news = |known: &Address| !known.is_leased() && known.holder.0 != holder;
-        if node.core().address(vip.address).is_some_and(is_news) {
-            node.handle_address(vip.address, AddressInput::Holder(holder));
+        if node.core().address(address).is_some_and(is_news) {
+            node.handle_address(address, AddressInput::Holder(holder));
         }
     }
 }
@@ -58,7 +58,7 @@ pub(crate) fn list_outdated_peers(node: &Node, cluster: &Cluster) -> Vec<String>
             )),
         }
     };
-    config.remotes.iter().filter(|_| config.voter_names().is_none()).filter_map(describe).collect()
+    config.remotes.iter().filter_map(describe).collect()
 }
 
 /// Returns what to do if a peer runs with other settings than this node.

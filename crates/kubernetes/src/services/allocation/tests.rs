@@ -40,7 +40,7 @@ impl TestCluster {
         let mut cluster = Self {
             inventory: ServiceInventory {
                 taken: ["10.0.0.1", "10.0.0.100"].map(ip).into(),
-                allowed: crate::services::parse_pools(allowed).expect("ranges"),
+                allowed: kube_vip_config::parse_pools(allowed).expect("ranges"),
                 capacity: usize::MAX,
                 ..ServiceInventory::default()
             },
@@ -63,6 +63,7 @@ impl TestCluster {
 
     /// Plans once. Returns the updates.
     fn step(&mut self) -> Vec<ServiceUpdate> {
+        self.inventory.update_other_classes();
         self.plan = plan_allocation(&self.inventory, &self.plan);
         for update in &self.plan.updates {
             if let ServiceUpdate::SetStatus(key, addresses) = update {
@@ -82,9 +83,12 @@ impl TestCluster {
             let report = self.plan.updates.iter().find(|update| update.service() == key);
             let report = match report {
                 Some(ServiceUpdate::ReportRefusal(_, why)) => format!(" ({why})"),
-                Some(ServiceUpdate::ReportIgnored(_, names)) => {
-                    format!(" (ignored: {})", names.join(" "))
-                }
+                Some(ServiceUpdate::ReportLimits(_, limits)) => match &limits[..] {
+                    [ServiceLimit::IgnoredAnnotations(names)] => {
+                        format!(" (ignored: {})", names.join(" "))
+                    }
+                    _ => format!(" ({limits:?})"),
+                },
                 Some(ServiceUpdate::ReportPod(_, has_pod)) => format!(" (Pod: {has_pod})"),
                 _ => String::new(),
             };
@@ -145,10 +149,7 @@ fn ip_family_policies() {
     let shown = cluster.settle();
     assert_eq!(shown, format!("x/prefer: 10.0.0.200\nx/require:  {no_ipv6}\nx/single:  {no_ipv6}"));
     // The second family is added without a change of the first.
-    cluster
-        .inventory
-        .allowed
-        .push((String::new(), AddressRange::parse("fd00::8/125").expect("a range")));
+    cluster.inventory.allowed.extend(kube_vip_config::parse_pools("fd00::8/125").expect("a range"));
     cluster.step();
     assert!(cluster.plan.addresses.contains_key(&ip("10.0.0.200")));
     assert_eq!(
@@ -263,7 +264,7 @@ fn a_namespace_can_have_a_range_of_its_own() {
     cluster.inventory.pools = serde_json::from_str(pools).expect("a ConfigMap");
     assert_eq!(cluster.settle(), "x/a: 10.0.0.200\ny/a: 10.0.0.64\nz/a: 10.0.0.0");
     assert_eq!(
-        cluster.inventory.pools.ranges_outside(&[cluster.inventory.allowed[0].1]),
+        cluster.inventory.pools.ranges_outside(&[cluster.inventory.allowed[0].range]),
         ["range-global: 10.0.0.200-10.0.1.9", "range-z: 10.9.0.0/24"]
     );
 }
@@ -470,4 +471,26 @@ fn a_service_with_sticky_clients_is_served_by_one_node() {
     let sticky = format!(r#"{local}, "sessionAffinity": "ClientIP""#);
     let count_ports = |spec| service("x/a", spec, "", &[]).spread_ports().count();
     assert_eq!([local, &sticky].map(count_ports), [1, 0]);
+}
+
+#[test]
+fn beside_another_load_balancer_only_its_own_class_is_served() {
+    let ours = r#""loadBalancerClass": "mine""#;
+    let mut cluster =
+        TestCluster::new("10.0.0.200-10.0.0.209", &[("x/new", "", ""), ("x/ours", ours, "")]);
+    cluster.inventory.classes = ServiceClasses::parse("mine").expect("a class");
+    cluster.set("x/theirs", "", "", &["10.0.0.200"]);
+
+    assert_eq!(cluster.settle(), "x/new: \nx/ours: 10.0.0.201\nx/theirs: 10.0.0.200");
+    assert!(cluster.plan.addresses.keys().eq([&ip("10.0.0.201")]));
+}
+
+#[test]
+fn an_owner_is_told_if_the_vip_does_not_follow_the_pods() {
+    let local = r#""externalTrafficPolicy": "Local""#;
+    let mut cluster = TestCluster::new("10.0.0.200", &[("x/a", local, "")]);
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.200");
+
+    cluster.inventory.has_one_holder = true;
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.200 ([HolderIgnoresPods])");
 }

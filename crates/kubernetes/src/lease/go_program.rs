@@ -6,24 +6,14 @@
 //! Go program respects that. The nodes bootstrap their cluster only after that, so no address ever has
 //! split brain. Pure.
 
-use crate::api::{ApiError, ApiResponse};
-use crate::lease::thread::LeaseObject;
 use crate::lease::{FoundLease, LeaseRecord};
 use kube_vip_sys::clock::Instant;
-use serde::Deserialize;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The Leases of the Go program: for the control plane's address, and for those of Services. This
-/// program uses the first too, and with `election: lease` the second.
-pub const LEASE_NAMES: [&str; 2] = ["plndr-cp-lock", "plndr-svcs-lock"];
 /// The holder of a Lease that no program needs any more.
 pub const CLOSED_BY: &str = "nodes-decide";
 /// Ten years. Versions before 0.6.1 (2023) don't respect it.
 const CLOSED_DURATION: Duration = Duration::from_secs(10 * 365 * 86400);
-/// A running Pod takes a free Lease within this time: it looks every 2.4 s at most. Another Pod may
-/// need a moment to remove its VIPs after it has released the Lease.
-const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// What a Lease says about the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,77 +41,13 @@ impl LeaseObserver {
             return LeaseState::Closed;
         }
         // The Pods also count from when they have seen the last change.
-        let lasts = if record.holder.is_some() { record.duration } else { Duration::ZERO };
+        let wait = record.time_until_abandoned();
         let since = match &self.seen {
             Some((known, since)) if *known == found => *since,
             _ => now,
         };
         self.seen = Some((found, since));
-        if now < since + lasts + FAILOVER_TIME { LeaseState::Taken } else { LeaseState::Abandoned }
-    }
-}
-
-/// Watches the Go program's Leases if it uses other ones than [`LEASE_NAMES`]. These can't be
-/// closed: with `svc_election`, each new Service gets a new one.
-#[derive(Debug)]
-pub struct GoProgramLeases {
-    /// The Leases of this Pod's addresses, as `name` or `namespace/name`.
-    names: Vec<String>,
-    /// The Pod serves Services, which may have a Lease each.
-    has_services: bool,
-    /// By `namespace/name`.
-    observers: BTreeMap<String, LeaseObserver>,
-}
-
-#[derive(Deserialize)]
-struct LeaseList {
-    items: Vec<LeaseObject>,
-}
-
-/// Why it isn't certain that the Go program is gone.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MayBeRunning {
-    /// With the message of the API server.
-    #[error("can't see if the Go program is still running: {0}")]
-    NoList(String),
-    #[error("the Go program may still use the Lease {0}")]
-    UsesLease(String),
-}
-
-impl GoProgramLeases {
-    pub fn new(names: Vec<String>, has_services: bool) -> Self {
-        Self { names, has_services, observers: BTreeMap::new() }
-    }
-
-    /// Checks that no Pod of the Go program is running any more. `response`: the Leases of all
-    /// namespaces.
-    ///
-    /// # Errors
-    /// Why that isn't certain yet.
-    pub fn check_abandoned(
-        &mut self,
-        now: Instant,
-        response: &ApiResponse,
-    ) -> Result<(), MayBeRunning> {
-        let list: LeaseList = serde_json::from_slice(&response.body)
-            .map_err(|_| MayBeRunning::NoList(ApiError::from_response(response).to_string()))?;
-        let mut result = Ok(());
-        for lease in list.items {
-            let name = &lease.metadata.name;
-            let key = format!("{}/{name}", lease.metadata.namespace);
-            let is_named = self.has_services && name.starts_with("kubevip-")
-                || self.names.iter().any(|known| [name, &key].contains(&known));
-            // Only this program has an underscore in its identity. Names of nodes have none.
-            let is_foreign = |(_, record): &(_, LeaseRecord)| {
-                is_named && !record.holder.as_ref().is_some_and(|holder| holder.contains('_'))
-            };
-            let Some(found) = lease.into_record().filter(is_foreign) else { continue };
-            let observer = self.observers.entry(key.clone()).or_default();
-            if observer.observe(now, Some(found)) == LeaseState::Taken {
-                result = Err(MayBeRunning::UsesLease(key));
-            }
-        }
-        result
+        if now < since + wait { LeaseState::Taken } else { LeaseState::Abandoned }
     }
 }
 
@@ -170,31 +96,6 @@ mod tests {
             let now = Instant::from_nanos((1000 + second) * 1_000_000_000);
             assert_eq!(lease.observe(now, found), state, "after {second} s");
         }
-    }
-
-    #[test]
-    fn leases_of_the_go_program_are_recognised_in_all_namespaces() {
-        let check = |status, name: &str, holder: &str| {
-            let body = format!(
-                r#"{{"items": [{{"metadata": {{"name": "{name}", "namespace": "x", "resourceVersion": "1"}},
-                    "spec": {{"holderIdentity": "{holder}", "leaseDurationSeconds": 5}}}}]}}"#
-            );
-            let body = if status == 200 { body } else { "{}".into() };
-            let response = ApiResponse { status, retry_after: Duration::ZERO, body: body.into() };
-            let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()], true);
-            [1, 10, 11].map(|second: u64| {
-                leases
-                    .check_abandoned(Instant::from_nanos(second * 1_000_000_000), &response)
-                    .is_ok()
-            })
-        };
-        for name in ["kubevip-web", "mine", "exact"] {
-            assert_eq!(check(200, name, "n1"), [false, false, true], "{name}");
-        }
-        assert_eq!(check(200, "plndr-cp-lock", "n1"), [true; 3]);
-        assert_eq!(check(200, "mine", "n1_7f"), [true; 3]);
-        assert_eq!(check(200, "mine", CLOSED_BY), [true; 3]);
-        assert_eq!(check(403, "", ""), [false; 3]);
     }
 
     /// A Pod of the Go program. It looks at the Lease every 2 s, and holds the VIP as the leader.

@@ -2,7 +2,7 @@
 //!
 //! The file names users, programs and paths. Whoever can change it could act as root.
 
-use crate::{Config, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT};
+use kube_vip_config::{Config, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::unistd::{Gid, Uid};

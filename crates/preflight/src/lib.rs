@@ -1,28 +1,49 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
+#![warn(unreachable_pub)]
 
 mod dns_server; // whether it needs `redirect`
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for a VIP it doesn't hold
-mod privileges;
-mod requirements; // everything that can be judged from `MachineFacts` alone // who may own the file and the directories
-
-pub use files::find_replaceable_program;
-pub use privileges::{UntrustedFile, check_file_owner, make_directories};
+mod privileges; // who may own the file and the directories
+mod probe; // finds other hosts with a VIP
+mod requirements; // everything that can be judged from `MachineFacts` alone
+mod router; // finds the router of a pair
+mod this_node; // finds this machine in a file
 
 pub use dns_server::dns_server_redirects;
+pub use files::find_replaceable_program;
+pub use privileges::{UntrustedFile, check_file_owner, make_directories};
+pub use probe::{OwnerProbe, describe_conflict, is_address_present};
+pub use router::{list_default_routers, locate_router, try_router};
+pub use this_node::{awaits_node_address, environment, load, resolve_here};
 
-use crate::{
+use kube_vip_common::secret::{self, ClusterSecret, ClusterSecrets};
+use kube_vip_config::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, ResolvedConfig, SECRET_MARKER,
     VipConfig,
 };
-use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host::{self, HostInterface};
 use nix::unistd::{getegid, geteuid};
 use std::sync::OnceLock;
 
-/// Checks whether this machine can run the configuration. Adds warnings and the cluster's secrets to
-/// the result.
+/// A configuration that this machine can run.
+#[derive(Clone, Debug)]
+pub struct Runnable {
+    pub config: Config,
+    /// Those of `secretFile` or its default places. Nodes that find each other have none there.
+    pub secrets: Vec<ClusterSecret>,
+    pub warnings: Vec<ConfigWarning>,
+}
+
+/// What a node runs with before a reload.
+#[derive(Clone, Copy, Debug)]
+pub struct Running<'a> {
+    pub config: &'a Config,
+    pub has_secret: bool,
+}
+
+/// Checks whether this machine can run the configuration, and reads the cluster's secrets.
 ///
 /// `check`, `start` and `reload` all use this, so that none accepts what another one refuses. Parts
 /// that can't work now are only warnings: they are off, and the others work. But if the
@@ -32,20 +53,28 @@ use std::sync::OnceLock;
 /// All problems. [`ConfigError::lacks_only_privileges`] determines the exit code.
 pub fn check_machine(
     mut resolved: ResolvedConfig,
-    running: Option<&Config>,
-) -> Result<ResolvedConfig, ConfigError> {
-    let mut diagnostics = Diagnostics::new(resolved.places.clone());
+    running: Option<Running>,
+) -> Result<Runnable, ConfigError> {
+    let mut diagnostics = resolved.diagnostics();
     let facts = gather_facts(&resolved, running, &mut diagnostics);
     let named = with_expected_interfaces(&resolved);
-    requirements::check_requirements(&named, &facts, running, &mut diagnostics);
+    requirements::check_requirements(
+        &named,
+        &facts,
+        running.map(|running| running.config),
+        &mut diagnostics,
+    );
     resolved.warnings.extend(diagnostics.finish(&resolved.config.file)?);
-    resolved.config.secrets = facts.secrets.all;
-    Ok(resolved)
+    Ok(Runnable {
+        config: resolved.config,
+        secrets: facts.secrets.all,
+        warnings: resolved.warnings,
+    })
 }
 
 /// Returns a warning for each VIP that other machines in the network can't reach.
 pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
-    let mut diagnostics = Diagnostics::new(resolved.places.clone());
+    let mut diagnostics = resolved.diagnostics();
     lan::warn_unreachable_vips(
         &with_expected_interfaces(resolved),
         &host::list_interfaces().unwrap_or_default(),
@@ -116,7 +145,7 @@ struct MachineFacts {
 /// Collects what the checks need to know, and reports problems that it notices on the way.
 fn gather_facts(
     resolved: &ResolvedConfig,
-    running: Option<&Config>,
+    running: Option<Running>,
     diagnostics: &mut Diagnostics,
 ) -> MachineFacts {
     let config = &resolved.config;
@@ -155,25 +184,20 @@ fn gather_facts(
 /// # Errors
 /// They can't be read. Or this node had a secret and finds none now: without it, the node would
 /// trust any program that uses the address of another node.
-fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecrets, String> {
-    if config.holder_choice == HolderChoice::SingleNode {
+fn find_secrets(config: &Config, running: Option<Running>) -> Result<ClusterSecrets, String> {
+    if config.holder_choice != HolderChoice::ListedNodes {
         return Ok(ClusterSecrets::default());
-    }
-    if config.voter_names().is_some() {
-        // The secrets come from the Kubernetes cluster.
-        let all = config.secrets.clone();
-        return Ok(ClusterSecrets { all, world_readable_file: None });
     }
 
     let secrets = secret::read_secrets(config.secret_file.as_deref()).map_err(|e| e.to_string())?;
-    if !secrets.all.is_empty() || config.holder_choice == HolderChoice::Lease {
+    if !secrets.all.is_empty() {
         return Ok(secrets);
     }
 
     // The daemon's user can create the marker, so it must never cause more than this refusal.
     let marker = config.state_dir.join(SECRET_MARKER);
     let had_secret = match running {
-        Some(running) => !running.secrets.is_empty(),
+        Some(running) => running.has_secret,
         None => marker.symlink_metadata().is_ok(),
     };
     if had_secret {

@@ -2,7 +2,7 @@
 //!
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
-use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
+use kube_vip_config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::errno::Errno;

@@ -2,10 +2,9 @@
 //! [`MachineFacts`].
 
 use super::{MachineFacts, lan};
-use crate::diagnostics::key_path;
-use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_common::text::join_first;
+use kube_vip_config::{Config, Diagnostics, HolderChoice, ResolvedConfig, VipConfig};
 use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::host::HostInterface;
 use std::collections::BTreeSet;
@@ -22,9 +21,11 @@ pub(super) fn check_requirements(
     diagnostics: &mut Diagnostics,
 ) {
     check_interfaces(resolved, facts.interfaces.as_deref(), running, diagnostics);
-    check_node_address(resolved, facts, diagnostics);
     check_privileges(&resolved.config, facts, diagnostics);
-    check_secrets(resolved, facts, diagnostics);
+    if resolved.config.holder_choice == HolderChoice::ListedNodes {
+        check_node_address(resolved, facts, diagnostics);
+        check_secrets(facts, diagnostics);
+    }
     lan::check_networks(resolved, facts.interfaces.as_deref().unwrap_or_default(), diagnostics);
 }
 
@@ -94,8 +95,7 @@ fn check_node_address(
     facts: &MachineFacts,
     diagnostics: &mut Diagnostics,
 ) {
-    let Some(interfaces) = facts.interfaces.as_ref().filter(|_| resolved.config.has_cluster())
-    else {
+    let Some(interfaces) = facts.interfaces.as_ref() else {
         return;
     };
     let node_addresses: Vec<IpAddr> =
@@ -106,7 +106,7 @@ fn check_node_address(
         let text = format!(
             "{wanted} is not an address of this machine. Unless it still waits for DHCP, write the one that the other nodes can reach: {addresses}"
         );
-        diagnostics.add_problem(&key_path(&resolved.local_path, "address"), text);
+        diagnostics.add_problem(&resolved.local_key("address"), text);
     }
 }
 
@@ -165,11 +165,9 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
 }
 
 /// Warns if others could pretend to be one of the nodes.
-fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &mut Diagnostics) {
+fn check_secrets(facts: &MachineFacts, diagnostics: &mut Diagnostics) {
     let ClusterSecrets { all, world_readable_file: exposed } = &facts.secrets;
-    if !resolved.config.has_cluster() || resolved.config.voter_names().is_some() {
-        // This node doesn't talk to other nodes, or finds their secret.
-    } else if let Some(file) = exposed {
+    if let Some(file) = exposed {
         let file = file.display();
         let text = format!(
             "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `sudo chmod 640 {file}`"
@@ -188,9 +186,9 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ConfigOverrides;
     use kube_vip_common::ip_network::IpNet;
     use kube_vip_common::secret::ClusterSecret;
+    use kube_vip_config::ConfigOverrides;
     use kube_vip_sys::host::HostInterface;
     use std::path::Path;
 
@@ -205,7 +203,7 @@ loadBalancers:
 ";
 
     fn resolve(text: &str, overrides: ConfigOverrides) -> ResolvedConfig {
-        let checked = crate::check_text(Path::new("f"), text, &overrides)
+        let checked = kube_vip_config::check_text(Path::new("f"), text, &overrides)
             .expect("the configuration is valid");
         checked.resolve(&[], None).expect("it has a local node")
     }
@@ -229,7 +227,7 @@ loadBalancers:
     }
 
     fn check(resolved: &ResolvedConfig, facts: &MachineFacts) -> Diagnostics {
-        let mut diagnostics = Diagnostics::new(resolved.places.clone());
+        let mut diagnostics = resolved.diagnostics();
         check_requirements(resolved, facts, None, &mut diagnostics);
         diagnostics
     }
@@ -298,7 +296,7 @@ loadBalancers:
         let mut facts = MachineFacts { secrets: ClusterSecrets::default(), ..suitable_machine() };
         assert!(messages(&facts)[0].contains("`sudo kube-vip sample secret /etc/kube-vip/secret`"));
         let mut alone = resolve(FILE, ConfigOverrides::default());
-        alone.config.holder_choice = crate::HolderChoice::SingleNode;
+        alone.config.holder_choice = HolderChoice::SingleNode;
         assert_eq!(check(&alone, &facts).warnings, []);
         facts.secrets.world_readable_file = Some("/s".into());
         assert!(messages(&facts)[0].ends_with("`sudo chmod 640 /s`"));

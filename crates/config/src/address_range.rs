@@ -1,11 +1,10 @@
 //! Ranges of IP addresses.
 
-use kube_vip_common::ip_network::{IpNet, is_single_address};
-use kube_vip_sys::host;
+use kube_vip_common::ip_network::IpNet;
 use std::net::IpAddr;
 
 /// In `services`, for addresses that Services only get if they request them.
-const REQUESTED_ONLY: &str = "requested";
+pub(crate) const REQUESTED_ONLY: &str = "requested";
 
 /// All addresses from `first` to `last`, including both. They are of the same family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,6 +13,14 @@ pub struct AddressRange {
     pub last: IpAddr,
     /// True if a Service only gets an address of this range if it requests it.
     pub requested_only: bool,
+}
+
+/// A range in `services`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pool {
+    /// Empty if it has none. Several ranges can have the same name.
+    pub name: String,
+    pub range: AddressRange,
 }
 
 /// A text that is no [`AddressRange`].
@@ -44,7 +51,8 @@ impl AddressRange {
         Some(Self::of_network(network))
     }
 
-    fn of_network(network: IpNet) -> Self {
+    /// Returns all addresses of a network.
+    pub fn of_network(network: IpNet) -> Self {
         Self { first: network.network(), last: network.broadcast(), requested_only: false }
     }
 
@@ -52,8 +60,8 @@ impl AddressRange {
     ///
     /// # Errors
     /// The same.
-    pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
-        Ok(parse_pools(text)?.into_iter().map(|(_, range)| range).collect())
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
+        Ok(parse_pools(text)?.into_iter().map(|pool| pool.range).collect())
     }
 
     fn address_at(&self, number: u128) -> IpAddr {
@@ -70,7 +78,7 @@ impl AddressRange {
     }
 
     /// Returns the addresses that are in both ranges.
-    pub(crate) fn intersect(&self, other: &Self) -> Option<Self> {
+    pub fn intersect(&self, other: &Self) -> Option<Self> {
         let (first, last) = (self.first.max(other.first), self.last.min(other.last));
         (self.first.is_ipv4() == other.first.is_ipv4() && first <= last).then_some(Self {
             first,
@@ -89,65 +97,28 @@ impl AddressRange {
     }
 }
 
-/// Returns the networks that this machine's interfaces are in, except loopback.
-fn local_networks() -> Vec<AddressRange> {
-    let networks = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-    let shared = networks.filter(|n| !is_single_address(*n) && !n.addr().is_loopback());
-    let ranges = shared.map(AddressRange::of_network);
-    ranges.map(|range| AddressRange { requested_only: true, ..range }).collect()
-}
-
-/// Returns the first and the last address of this machine's networks. They are for the whole network
-/// (RFC 919; RFC 4291, section 2.6.1).
-pub(crate) fn reserved_addresses() -> Vec<IpAddr> {
-    let is_large = |range: &AddressRange| to_number(range.last) - to_number(range.first) > 1;
-    local_networks()
-        .into_iter()
-        .filter(is_large)
-        .flat_map(|range| [range.first, range.last])
-        .collect()
-}
-
-/// Parses a list of ranges, separated by commas. Returns each with the name of its pool, which may be
-/// empty: `10.0.0.200-10.0.0.250, public=203.0.113.8/29 requested`. `requested` alone stands for all
-/// networks of this machine.
+/// Parses ranges that are separated by commas: `10.0.0.200-10.0.0.250, public=203.0.113.8/29 requested`.
 ///
 /// # Errors
 /// The first invalid part.
-pub fn parse_pools(text: &str) -> Result<Vec<(String, AddressRange)>, InvalidRange> {
-    if text.trim() == REQUESTED_ONLY {
-        return Ok(local_networks().into_iter().map(|range| (String::new(), range)).collect());
-    }
-    let parse = |part: &str| {
-        let (name, text) = part.split_once('=').unwrap_or(("", part));
-        let requested = text.strip_suffix(REQUESTED_ONLY);
-        let range = AddressRange::parse(requested.unwrap_or(text).trim());
-        let range = range.ok_or_else(|| InvalidRange(part.into()))?;
-        Ok((name.trim().to_owned(), AddressRange { requested_only: requested.is_some(), ..range }))
-    };
-    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse).collect()
+pub fn parse_pools(text: &str) -> Result<Vec<Pool>, InvalidRange> {
+    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse_pool).collect()
 }
 
-/// Parses the ranges in a configuration that has already been checked.
-pub fn parse_ranges(text: Option<&str>) -> Vec<AddressRange> {
-    AddressRange::parse_list(text.unwrap_or_default()).unwrap_or_default()
+fn parse_pool(part: &str) -> Result<Pool, InvalidRange> {
+    let (name, text) = part.split_once('=').unwrap_or(("", part));
+    let requested = text.strip_suffix(REQUESTED_ONLY);
+    let Some(mut range) = AddressRange::parse(requested.unwrap_or(text).trim()) else {
+        return Err(InvalidRange(part.into()));
+    };
+
+    range.requested_only = requested.is_some();
+    Ok(Pool { name: name.trim().to_owned(), range })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn requested_addresses_can_be_in_any_network_of_this_machine() {
-        let own = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-        let own: Vec<_> = own.filter(|n| !is_single_address(*n)).collect();
-        let ranges = AddressRange::parse_list("requested").expect("a known word");
-        for network in own {
-            let is_allowed = ranges.iter().any(|range| range.contains(network.addr()));
-            assert_eq!(is_allowed, !network.addr().is_loopback(), "{network}");
-        }
-        assert_eq!(ranges.iter().copied().flat_map(AddressRange::addresses).next(), None);
-    }
 
     #[test]
     fn ranges_have_three_forms() {

@@ -1,9 +1,9 @@
 //! Checks whether other machines can reach the VIPs, and whether this machine might
 //! answer for them by proxy ARP without holding them.
 
-use crate::{Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_common::text::join_first;
+use kube_vip_config::{Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
 
@@ -91,8 +91,8 @@ fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ConfigOverrides, check_text};
     use kube_vip_common::ip_network::IpNet;
+    use kube_vip_config::{ConfigOverrides, check_text};
 
     fn interface(name: &str, own: [u8; 4]) -> HostInterface {
         let networks = vec![IpNet::new_assert(own.into(), 24)];

@@ -1,0 +1,116 @@
+//! The door through which nodes, VIPs and holds come that aren't in the file.
+//!
+//! Kubernetes is the only [`Extension`]. A node without one has only its file.
+
+use crate::context::Context;
+use crate::core::Input;
+use crate::core::fitness::Obstacle;
+use crate::daemon::Daemon;
+use crate::error::{HandoverError, NodeError};
+use crate::inventory::{Inventory, Vip};
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_config::Config;
+use kube_vip_holds::{HoldEvent, HoldInput, NodeId};
+use kube_vip_keeper::HoldSource;
+use kube_vip_status::LeaseStatus;
+use kube_vip_sys::runtime::LocalFuture;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+
+/// All that a node asks of Kubernetes.
+pub trait Extension {
+    /// Adds the nodes and VIPs that are known now to those of the file.
+    fn extend(&self, config: &Config, inventory: &mut Inventory);
+
+    /// For the keeper: reads the VIPs that the daemon has written down, as far as `config` allows them.
+    /// Blocks.
+    fn read_vips(&self, config: &Config, list: VipList) -> Vec<Vip>;
+
+    /// Starts its threads and tasks, before any task of the node has run.
+    ///
+    /// # Errors
+    /// The node can't run.
+    fn start(self: Rc<Self>, daemon: &Rc<Daemon>) -> Result<(), NodeError>;
+
+    /// Does its part of a step of the daemon, which waits for that.
+    fn take_part(self: Rc<Self>, daemon: Rc<Daemon>, step: Step) -> LocalFuture<()>;
+
+    /// Takes news about a VIP whose source is a Lease. It answers by [`Context::on_hold_event`].
+    fn handle(&self, source: HoldSource, input: HoldInput);
+
+    /// Moves such a VIP to another node, and returns that.
+    fn hand_over(
+        self: Rc<Self>,
+        node: Rc<Context>,
+        address: IpAddr,
+    ) -> LocalFuture<Result<NodeId, HandoverError>>;
+
+    /// Returns the VIPs that other nodes should have, each with the reason.
+    fn obstacles(&self) -> Vec<(IpAddr, Obstacle)>;
+
+    /// Returns what `status` shows about its Leases.
+    fn report(&self, node: &Context) -> LeaseReport;
+}
+
+/// A list of VIPs that the daemon writes.
+#[derive(Clone, Copy, Debug)]
+pub enum VipList {
+    /// The VIPs that it wants now.
+    Current,
+    /// Those of its last run. This list survives a reboot.
+    Saved,
+}
+
+/// A moment in the life of the daemon.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    /// Its state directory was deleted, and it writes all files again.
+    RestoringFiles,
+    /// It stops in order, and still votes.
+    Stopping,
+    /// It stops, and no VIP is left on this machine.
+    Released,
+    /// It has stopped in order, and votes no more.
+    Stopped,
+}
+
+/// The state of the Leases that a node uses. The default: it has none.
+#[derive(Debug, Default)]
+pub struct LeaseReport {
+    pub sources: BTreeMap<HoldSource, LeaseStatus>,
+    /// The node that has the Lease of the first VIP.
+    pub first_holder: Option<NodeId>,
+    /// This node is one of two, and could get the Lease that is their tiebreaker.
+    pub could_break_ties: bool,
+    /// The only node of the control plane. Without it, nobody gets a Lease.
+    pub only_api_server: Option<String>,
+}
+
+impl Inventory {
+    /// Returns what the file says, with what the `extension` knows now.
+    pub fn new(
+        config: &Config,
+        secrets: Vec<ClusterSecret>,
+        extension: Option<&dyn Extension>,
+    ) -> Self {
+        let mut inventory = Self::from_file(config, secrets);
+        if let Some(extension) = extension {
+            extension.extend(config, &mut inventory);
+        }
+        inventory
+    }
+}
+
+/// The inputs that only an extension has for the core.
+impl Context {
+    /// Passes on a decision of a Lease.
+    pub fn on_hold_event(&self, source: HoldSource, event: HoldEvent) {
+        self.handle(Input::Lease(source, event));
+    }
+
+    /// Sets or removes the obstacle for all VIPs whose holder this source elects.
+    pub fn set_source_obstacle(&self, source: HoldSource, obstacle: Option<Obstacle>) {
+        self.handle(Input::SourceObstacle(source, obstacle));
+    }
+}

@@ -1,0 +1,125 @@
+//! What a node works with: its peers, their secrets, and its VIPs.
+//!
+//! The file makes an [`Inventory`], and an [`Extension`](crate::Extension) may add to it. Features read the
+//! result, so they needn't know where a node or a VIP has come from.
+
+use kube_vip_cluster::consensus::VoterChoice;
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_config::{ClusterNode, Config, HolderChoice, VipConfig};
+use kube_vip_keeper::HoldSource;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// No peer waits for the end of a single node's hold, so it can be long. That saves wake-ups.
+const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
+
+/// The nodes and VIPs at one moment. Each change makes a new one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inventory {
+    /// This node. Its IP address may be unspecified if it has no peers.
+    pub local: ClusterNode,
+    pub peers: Vec<ClusterNode>,
+    pub voters: Voters,
+    /// By these, the nodes recognize each other. Empty if they have none.
+    pub secrets: Vec<ClusterSecret>,
+    /// Without duplicates. Those of the file come first.
+    pub vips: Vec<Vip>,
+    /// The lease of the holds that end first.
+    pub shortest_lease: Duration,
+    /// The lease of the holds that may last longest.
+    pub longest_lease: Duration,
+}
+
+/// Who grants the VIPs whose source is [`HoldSource::Sessions`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Voters {
+    /// All nodes, as an administrator has listed them.
+    Listed,
+    /// Some of the nodes, which the Raft leader chooses.
+    Chosen(VoterChoice),
+    /// This node, which opens no port for others.
+    OnlyThisNode,
+    /// There are no such VIPs.
+    Nobody,
+}
+
+/// A VIP that the nodes should hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vip {
+    pub config: VipConfig,
+    pub origin: Origin,
+    /// Who elects its holder.
+    pub source: HoldSource,
+}
+
+/// Who has asked for a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    File,
+    /// A Kubernetes Service. There can be thousands, and they have no hooks, checks or load balancers.
+    Service,
+}
+
+impl Vip {
+    pub fn address(&self) -> IpAddr {
+        self.config.address
+    }
+}
+
+impl Inventory {
+    /// Returns what the file says.
+    pub fn from_file(config: &Config, secrets: Vec<ClusterSecret>) -> Self {
+        let (voters, source, lease) = match config.holder_choice {
+            HolderChoice::ListedNodes => (Voters::Listed, HoldSource::Sessions, config.lease),
+            HolderChoice::SingleNode => {
+                (Voters::OnlyThisNode, HoldSource::Sessions, SINGLE_NODE_LEASE)
+            }
+            HolderChoice::FoundNodes => {
+                (Voters::Chosen(VoterChoice::default()), HoldSource::Lease, config.lease)
+            }
+            HolderChoice::Lease => (Voters::Nobody, HoldSource::Lease, config.kubernetes_lease),
+        };
+
+        let vips =
+            config.vips.iter().map(|vip| Vip { config: vip.clone(), origin: Origin::File, source });
+        Self {
+            local: config.local.clone(),
+            peers: config.remotes.clone(),
+            voters,
+            secrets,
+            vips: vips.collect(),
+            shortest_lease: lease,
+            longest_lease: lease,
+        }
+    }
+
+    /// Returns all nodes, starting with this one.
+    pub fn nodes(&self) -> impl Iterator<Item = &ClusterNode> {
+        std::iter::once(&self.local).chain(&self.peers)
+    }
+
+    pub(crate) fn vip(&self, address: IpAddr) -> Option<&Vip> {
+        self.vips.iter().find(|vip| vip.address() == address)
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.vips.iter().map(Vip::address)
+    }
+
+    /// Returns true if this node talks to other nodes, even if it has none at the moment.
+    pub(crate) fn has_cluster(&self) -> bool {
+        matches!(self.voters, Voters::Listed | Voters::Chosen(_))
+    }
+
+    pub(crate) fn voter_choice(&self) -> Option<&VoterChoice> {
+        match &self.voters {
+            Voters::Chosen(choice) => Some(choice),
+            Voters::Listed | Voters::OnlyThisNode | Voters::Nobody => None,
+        }
+    }
+
+    /// Identifies the Raft log of nodes that can bootstrap their cluster again.
+    pub(crate) fn bootstrap(&self) -> Option<u64> {
+        self.voter_choice()?.bootstrap
+    }
+}

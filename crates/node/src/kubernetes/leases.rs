@@ -1,0 +1,426 @@
+//! Holds that are based on Leases of a Kubernetes cluster. The rules are in `kubernetes::lease`;
+//! threads send their requests to the API server and return its answers.
+
+use super::{StartError, listed_vips, new_api_client};
+use crate::context::Context;
+use crate::core::address::AddressInput;
+use crate::core::fitness::Obstacle;
+use crate::core::{FenceState, Input};
+use crate::daemon::Daemon;
+use crate::error::HandoverError;
+use crate::extension::LeaseReport;
+use kube_vip_common::text::join_all;
+use kube_vip_config::{Config, LeaseName, LeaseNames};
+use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId};
+use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
+use kube_vip_kubernetes::api::find_node_address;
+use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
+use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
+use kube_vip_kubernetes::lease::{CLOSED_BY, LeaseHolds, LeaseRequest, LeaseSettings};
+use kube_vip_status::LeaseStatus;
+use kube_vip_sys::clock;
+use kube_vip_sys::ipc::Queue;
+use kube_vip_sys::runtime::{self, Notify, now};
+use log::warn;
+use smol::future::FutureExt;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long a node that stops waits until its Leases are released. If it doesn't, the other nodes
+/// wait until they expire.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the other nodes may take to acquire a Lease that this node hands over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The tiebreaker of two nodes that have found each other.
+const TIEBREAKER_NAME: &str = "kube-vip-tiebreaker";
+/// How long a node may rely on that Lease after it has last needed it.
+const TIEBREAKER_SPAN: Duration = Duration::from_secs(3);
+
+/// The Lease for the VIPs of the configuration, and the one for those of Services. Each is
+/// missing if these holders are chosen in another way.
+#[derive(Default)]
+pub(super) struct Leases {
+    sources: OnceCell<Vec<Rc<Lease>>>,
+    /// Only after the nodes have been a pair.
+    tiebreaker: OnceCell<Rc<Lease>>,
+}
+
+struct Lease {
+    source: HoldSource,
+    name: LeaseName,
+    holds: RefCell<LeaseHolds>,
+    /// To the thread that talks to the API server.
+    outbox: Queue<LeaseRequest>,
+    changed: Notify,
+}
+
+/// What keeps this node from taking a Lease.
+struct Conditions {
+    awaits_go_program: bool,
+    /// Why this machine's API server can't serve the VIPs of the control plane.
+    api_obstacle: Option<Obstacle>,
+    /// The holder of this Lease chooses the VIPs of Services, so it is needed before there are any.
+    allocates_services: bool,
+}
+
+/// What the core and `status` were last told about a Lease.
+#[derive(PartialEq)]
+struct Published {
+    is_mine: bool,
+    other_holder: Option<NodeId>,
+    problem: Option<String>,
+}
+
+impl Leases {
+    /// Starts the threads that talk to the API server. `services_source` elects the holder of Services.
+    pub(super) fn start(
+        &self,
+        daemon: &Rc<Daemon>,
+        services_source: HoldSource,
+    ) -> Result<(), StartError> {
+        let config = daemon.config();
+        let services_source = config.services.is_some().then_some(services_source);
+
+        let mut names = BTreeMap::from([(HoldSource::Lease, config.vip_lease.clone())]);
+        if let Some(source @ (HoldSource::Lease | HoldSource::ServicesLease)) = services_source {
+            names
+                .entry(source)
+                .and_modify(|shared| shared.awaited.extend(config.services_lease.awaited.clone()))
+                .or_insert(config.services_lease.clone());
+        }
+
+        let mut leases = Vec::new();
+        for (source, names) in names {
+            let allocates_services = services_source == Some(source);
+            let lease = Lease::start(&daemon.node.context, source, names, allocates_services)?;
+            runtime::spawn(lease.clone().drive(daemon.clone()));
+            leases.push(lease);
+        }
+        self.sources.get_or_init(|| leases);
+        Ok(())
+    }
+
+    /// Takes the Lease that breaks ties whenever this node is one of two, and misses the other. It is
+    /// free otherwise, so that the loss of either node costs only one request.
+    ///
+    /// # Errors
+    /// Its thread can't be started.
+    pub(super) async fn break_ties(&self, node: &Rc<Context>) -> Result<(), StartError> {
+        node.wait_for(|| is_pair(node).then_some(())).await;
+        let names = LeaseNames { own: LeaseName::new(TIEBREAKER_NAME), awaited: Vec::new() };
+        let lease = Lease::start(node, HoldSource::Sessions, names, false)?;
+        let lease = self.tiebreaker.get_or_init(|| lease);
+
+        let mut needed_until = Instant::default();
+        let mut was_mine = false;
+        loop {
+            let is_stopping = node.core().has_obstacle(Obstacle::Stopping);
+            if is_pair(node) && !node.core().can_acquire() && !is_stopping {
+                needed_until = now() + TIEBREAKER_SPAN;
+            }
+            let is_unused = is_stopping && node.core().is_idle();
+            let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_ADDRESS_LIFETIME;
+            let (mut next, until) = lease.want(is_wanted);
+            node.handle(Input::Tiebreaker(CandidateInput::Lease(until.min(needed_until))));
+            let is_mine = lease.holds.borrow().is_mine();
+            if std::mem::replace(&mut was_mine, is_mine) != is_mine {
+                node.notify_change();
+            }
+            if is_wanted {
+                next = next.min(now() + TIEBREAKER_SPAN / 3);
+            }
+            runtime::sleep_until(next).or(lease.changed.wait()).or(node.next_change()).await;
+        }
+    }
+
+    /// Returns true if this node is one of two, and could get the Lease that is their tiebreaker.
+    pub(super) fn could_break_ties(&self, node: &Context) -> bool {
+        let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
+        self.tiebreaker.get().is_some_and(has_api_server) && is_pair(node)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
+        self.sources.get().into_iter().flatten()
+    }
+
+    fn find(&self, source: HoldSource) -> Option<&Rc<Lease>> {
+        self.all().find(|lease| lease.source == source)
+    }
+
+    pub(super) fn handle(&self, source: HoldSource, input: HoldInput) {
+        if let Some(lease) = self.find(source) {
+            lease.update(|holds| holds.handle(input, now()));
+        }
+    }
+
+    pub(super) fn report(&self, node: &Context) -> LeaseReport {
+        LeaseReport {
+            sources: self.all().map(|lease| (lease.source, lease.status())).collect(),
+            first_holder: self.all().find_map(|lease| lease.holder()),
+            could_break_ties: self.could_break_ties(node),
+            only_api_server: None,
+        }
+    }
+
+    /// Returns true if a Lease is this source, and this node has it.
+    pub(super) fn is_mine(&self, source: HoldSource) -> bool {
+        self.find(source).is_some_and(|lease| lease.holds.borrow().is_mine())
+    }
+
+    /// Hands over a VIP, with all others of its Lease, to the first node that acquires the
+    /// Lease. Returns that node.
+    pub(super) async fn hand_over(
+        &self,
+        node: &Context,
+        address: IpAddr,
+    ) -> Result<NodeId, HandoverError> {
+        let source = node.core().address(address).map(|it| it.settings.source);
+        let lease = source.and_then(|source| self.find(source));
+        let (lease, holder) =
+            lease.zip(lease.and_then(|it| it.holder())).ok_or(HandoverError::NoHolder(address))?;
+        if holder != node.me {
+            return Err(HandoverError::NotHere(holder, address));
+        }
+        lease.update(|holds| holds.step_aside(now() + HANDOVER_TIMEOUT));
+        let new_holder = node.wait_for(|| lease.holder().filter(|id| *id != node.me));
+        let new_holder = runtime::timeout(HANDOVER_TIMEOUT, new_holder).await;
+        new_holder.map_err(|_| HandoverError::NotTaken(address, HANDOVER_TIMEOUT))
+    }
+
+    /// Waits until the Leases are released, so that the other nodes don't have to wait until they
+    /// expire.
+    pub(super) async fn wait_for_release(&self, node: &Context) {
+        self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
+        let all = || self.all().chain(self.tiebreaker.get());
+        let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
+        let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
+    }
+}
+
+fn is_pair(node: &Context) -> bool {
+    node.cluster().is_some_and(|it| it.consensus.members().is_pair())
+}
+
+impl Lease {
+    fn start(
+        node: &Rc<Context>,
+        source: HoldSource,
+        names: LeaseNames,
+        allocates_services: bool,
+    ) -> Result<Rc<Self>, StartError> {
+        let config = node.config();
+        let own_server =
+            if source == HoldSource::Lease { find_own_api_server(&config) } else { None };
+        let conditions = Conditions {
+            awaits_go_program: !names.awaited.is_empty(),
+            api_obstacle: own_server.is_some().then_some(Obstacle::Worker),
+            allocates_services,
+        };
+
+        let name = names.own.clone();
+        let client = new_api_client(&config)?;
+        let (outbox, inbox) =
+            start_lease_thread(LeaseThreadSettings { client, names, own_server })?;
+
+        let settings = LeaseSettings {
+            holder_identity: format!("{}_{:x}", node.me, node.run.0[1]),
+            lease: config.kubernetes_lease,
+            kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
+            wall_clock: clock::wall_time,
+        };
+        let holds = RefCell::new(LeaseHolds::new(settings, now()));
+        let lease = Rc::new(Self { source, name, holds, outbox, changed: Notify::default() });
+
+        // The tiebreaker has no VIPs of its own.
+        if source != HoldSource::Sessions {
+            lease.apply(node, &conditions);
+        }
+        runtime::spawn(lease.clone().receive_events(node.clone(), inbox, conditions));
+        Ok(lease)
+    }
+
+    fn apply(&self, node: &Context, conditions: &Conditions) {
+        let obstacle = if conditions.awaits_go_program {
+            Some(Obstacle::GoProgram)
+        } else {
+            conditions.api_obstacle
+        };
+        node.set_source_obstacle(self.source, obstacle);
+
+        let is_able = obstacle.is_none() && !node.core().has_obstacle(Obstacle::Stopping);
+        self.update(|holds| holds.is_always_wanted = conditions.allocates_services && is_able);
+    }
+
+    fn status(&self) -> LeaseStatus {
+        if self.holds.borrow().has_api_server(now()) {
+            LeaseStatus::Watched
+        } else {
+            LeaseStatus::NoApiServer
+        }
+    }
+
+    /// For a Lease without addresses: takes, keeps or releases it. Returns when that is due again, and
+    /// until when this node has it. It never counts on a kernel fence.
+    fn want(&self, is_wanted: bool) -> (Instant, Instant) {
+        let mut holds = self.holds.borrow_mut();
+        holds.is_always_wanted = is_wanted;
+        let next = holds.tick(now());
+        while holds.poll_event().is_some() {}
+        self.send_requests(&mut holds);
+        (next, holds.hold_end(now()))
+    }
+
+    fn send_requests(&self, holds: &mut LeaseHolds) {
+        for request in holds.take_requests() {
+            self.outbox.push(request);
+        }
+    }
+
+    fn update(&self, change: impl FnOnce(&mut LeaseHolds)) {
+        change(&mut self.holds.borrow_mut());
+        self.changed.notify();
+    }
+
+    fn holder(&self) -> Option<NodeId> {
+        let holds = self.holds.borrow();
+        holds.holder_node(now()).filter(|_| holds.holder() != Some(CLOSED_BY))
+    }
+
+    /// Passes the decisions of this Lease to the core, and its requests to its thread. Returns when
+    /// that is due again.
+    fn pass_on(&self, node: &Context) -> Instant {
+        let mut holds = self.holds.borrow_mut();
+        holds.set_fenced(node.core().fence == FenceState::Armed);
+        if self.source == HoldSource::Lease {
+            holds.set_listed_vips(listed_vips(&node.config()));
+        }
+
+        let deadline = holds.tick(now());
+        while let Some(event) = holds.poll_event() {
+            node.on_hold_event(self.source, event);
+        }
+        self.send_requests(&mut holds);
+        deadline
+    }
+
+    async fn drive(self: Rc<Self>, daemon: Rc<Daemon>) {
+        let node = &daemon.node;
+        let mut inventory = node.inventory();
+        let mut published = Published { is_mine: false, other_holder: None, problem: None };
+        loop {
+            let deadline = self.pass_on(node);
+            let state = Published {
+                is_mine: self.holds.borrow().is_mine(),
+                other_holder: self.holder().filter(|id| *id != node.me),
+                problem: self.find_problem(),
+            };
+
+            if state.problem != published.problem {
+                self.report_problem(&daemon, state.problem.clone());
+            }
+            // This runs after each change of any VIP, and there may be thousands.
+            if state != published || !Rc::ptr_eq(&inventory, &node.inventory()) {
+                self.set_holder(node, state.other_holder.as_ref());
+                node.notify_change();
+                inventory = node.inventory();
+                published = state;
+            }
+
+            runtime::sleep_until(deadline).or(self.changed.wait()).or(node.next_change()).await;
+        }
+    }
+
+    /// Returns what to do if this Lease will give some VIPs to no node.
+    fn find_problem(&self) -> Option<String> {
+        let holds = self.holds.borrow();
+        let LeaseName { namespace, name } = &self.name;
+        if holds.holder() == Some(CLOSED_BY) {
+            return Some(format!(
+                "this node takes no VIP of a Service, because the nodes agreed to decide without a Lease. \
+                 Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n {namespace} delete \
+                 lease {name}`, and start it again"
+            ));
+        }
+
+        let holder = self.holder()?;
+        let orphans = holds.vips_unknown_to_holder();
+        if orphans.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "{holder} has the Lease {}, but its configuration lacks {}. If there are two installations, give \
+             each its own `leaseName` (`vip_leasename` in the Go program's manifest)",
+            self.name,
+            join_all(orphans)
+        ))
+    }
+
+    fn report_problem(&self, daemon: &Daemon, problem: Option<String>) {
+        if let Some(text) = &problem {
+            warn!("{text}");
+        }
+        let part = if self.source == HoldSource::Lease { "`vip`" } else { "`election: lease`" };
+        daemon.set_problem(part, problem);
+    }
+
+    fn set_holder(&self, node: &Context, holder: Option<&NodeId>) {
+        let orphans = self.holds.borrow().vips_unknown_to_holder();
+        for vip in node.inventory().vips.iter().filter(|vip| vip.source == self.source) {
+            let address = vip.address();
+            let holder = if orphans.contains(&address) { None } else { holder.cloned() };
+            let is_news =
+                node.core().address(address).is_some_and(|local| local.holder.0 != holder);
+            if is_news {
+                node.handle_address(address, AddressInput::Holder(holder));
+            }
+        }
+    }
+
+    async fn receive_events(
+        self: Rc<Self>,
+        node: Rc<Context>,
+        inbox: ThreadInbox<LeaseEvent>,
+        mut conditions: Conditions,
+    ) {
+        let mut had_server = false;
+        loop {
+            for event in inbox.receive().await {
+                match event {
+                    LeaseEvent::Response(response) => {
+                        self.update(|holds| holds.handle_response(now(), response));
+                        continue;
+                    }
+                    LeaseEvent::GoProgramEnded => conditions.awaits_go_program = false,
+                    LeaseEvent::OwnServer(true) => {
+                        had_server = true;
+                        conditions.api_obstacle = None;
+                    }
+                    LeaseEvent::OwnServer(false) if had_server || is_control_plane(&node) => {
+                        conditions.api_obstacle = Some(Obstacle::NoApiServer);
+                    }
+                    LeaseEvent::OwnServer(false) => {
+                        conditions.api_obstacle = Some(Obstacle::Worker)
+                    }
+                }
+                self.apply(&node, &conditions);
+            }
+        }
+    }
+}
+
+/// Returns this machine's API server, if it is the health check of the VIPs. It is at the machine's
+/// node address, because workers may have a proxy at 127.0.0.1.
+fn find_own_api_server(config: &Config) -> Option<SocketAddr> {
+    let port = config.api_server_port?;
+    let address = find_node_address(&listed_vips(config)).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    Some(SocketAddr::new(address, port))
+}
+
+fn is_control_plane(node: &Context) -> bool {
+    node.inventory().voter_choice().is_some_and(|choice| choice.preferred.contains(&node.me))
+}

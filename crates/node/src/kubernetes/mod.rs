@@ -1,0 +1,206 @@
+//! All that a node does in a Kubernetes cluster. The other modules only know it as an [`Extension`].
+//!
+//! | the file has | its VIPs are elected by | those of Services by |
+//! |---|---|---|
+//! | `nodes` | these nodes | these nodes |
+//! | no `nodes` | a Lease | nodes that find each other |
+//! | no `nodes`, and `election: lease` | a Lease | a second Lease |
+
+mod found_nodes; // nodes that find each other through a Secret
+mod leases; // holds that are based on Leases
+mod service_list; // the files with the VIPs of Services
+mod services; // follows Services, and tells their owners what goes wrong
+
+use crate::context::Context;
+use crate::core::fitness::Obstacle;
+use crate::daemon::Daemon;
+use crate::error::{HandoverError, NodeError};
+use crate::extension::{Extension, LeaseReport, Step, VipList};
+use crate::inventory::{Inventory, Vip};
+use found_nodes::Registration;
+use kube_vip_config::{Config, HolderChoice};
+use kube_vip_holds::{HoldInput, NodeId};
+use kube_vip_keeper::HoldSource;
+use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
+use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, NoApiAccess};
+use kube_vip_kubernetes::lease::MAX_DURATION;
+use kube_vip_kubernetes::services::ServiceAddresses;
+use kube_vip_sys::runtime::{self, LocalFuture};
+use leases::Leases;
+use services::ServiceFollower;
+use smol::future::FutureExt;
+use std::cell::RefCell;
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Returns `None` if the file needs no Kubernetes. Reads the nodes that an earlier run has found, and
+/// starts nothing. Blocks.
+pub fn load(config: &Config) -> Option<Rc<dyn Extension>> {
+    if !config.has_lease() && config.services.is_none() {
+        return None;
+    }
+
+    let finds_nodes = config.holder_choice == HolderChoice::FoundNodes;
+    Some(Rc::new(Kubernetes {
+        registration: finds_nodes.then(|| Rc::new(Registration::load(config))),
+        leases: Leases::default(),
+        services_source: services_source(config),
+        service_addresses: RefCell::default(),
+    }))
+}
+
+/// Returns who elects the holders of Services.
+fn services_source(config: &Config) -> HoldSource {
+    if config.holder_choice != HolderChoice::Lease {
+        HoldSource::Sessions
+    } else if config.services_lease.own == config.vip_lease.own {
+        HoldSource::Lease
+    } else {
+        HoldSource::ServicesLease
+    }
+}
+
+struct Kubernetes {
+    /// `None` unless the nodes find each other.
+    registration: Option<Rc<Registration>>,
+    leases: Leases,
+    services_source: HoldSource,
+    /// The VIPs of Services that the keeper knows.
+    service_addresses: RefCell<ServiceAddresses>,
+}
+
+/// Why a part of this module can't start.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error(transparent)]
+    NoApiAccess(#[from] NoApiAccess),
+    #[error("can't start a thread for the Kubernetes API: {0}")]
+    Thread(#[from] io::Error),
+    #[error(
+        "this machine has no address for the other nodes: none in the network of the VIPs, and no default route"
+    )]
+    NoNodeAddress,
+}
+
+impl From<StartError> for NodeError {
+    fn from(error: StartError) -> Self {
+        Self::Extension(error.into())
+    }
+}
+
+impl Extension for Kubernetes {
+    fn extend(&self, config: &Config, inventory: &mut Inventory) {
+        if let Some(registration) = &self.registration {
+            registration.extend(inventory);
+        }
+        if config.has_lease() {
+            // A Lease grows while writes are slow.
+            inventory.longest_lease = inventory.longest_lease.max(MAX_DURATION);
+        }
+        let addresses = self.service_addresses.borrow();
+        inventory.vips.extend(service_list::to_vips(config, &addresses, self.services_source));
+    }
+
+    fn read_vips(&self, config: &Config, list: VipList) -> Vec<Vip> {
+        service_list::to_vips(config, &service_list::read(config, list), self.services_source)
+    }
+
+    fn start(self: Rc<Self>, daemon: &Rc<Daemon>) -> Result<(), NodeError> {
+        if let Some(registration) = &self.registration {
+            registration.start(daemon)?;
+            runtime::spawn(self.clone().break_ties(daemon.clone()));
+        }
+        if daemon.config().has_lease() {
+            self.leases.start(daemon, self.services_source)?;
+        }
+        if let Some(ranges) = daemon.config().services.clone() {
+            runtime::spawn(ServiceFollower::new(self, daemon).follow(ranges));
+        }
+        Ok(())
+    }
+
+    fn take_part(self: Rc<Self>, daemon: Rc<Daemon>, step: Step) -> LocalFuture<()> {
+        Box::pin(async move {
+            match (step, &self.registration) {
+                (Step::RestoringFiles, registration) => {
+                    if let Some(registration) = registration {
+                        registration.save_again(&daemon.node);
+                    }
+                    ServiceFollower::new(self, &daemon).save_again().await;
+                }
+                (Step::Released, _) => self.leases.wait_for_release(&daemon.node).await,
+                (Step::Stopping, Some(_)) => found_nodes::pass_on_only_vote(&daemon.node).await,
+                (Step::Stopped, Some(registration)) => registration.leave().await,
+                (Step::Stopping | Step::Stopped, None) => {}
+            }
+        })
+    }
+
+    fn handle(&self, source: HoldSource, input: HoldInput) {
+        self.leases.handle(source, input);
+    }
+
+    fn hand_over(
+        self: Rc<Self>,
+        node: Rc<Context>,
+        address: IpAddr,
+    ) -> LocalFuture<Result<NodeId, HandoverError>> {
+        Box::pin(async move { self.leases.hand_over(&node, address).await })
+    }
+
+    fn obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
+        // With a Lease, one node holds all VIPs.
+        if self.services_source != HoldSource::Sessions {
+            return Vec::new();
+        }
+        service_list::list_obstacles(&self.service_addresses.borrow())
+    }
+
+    fn report(&self, node: &Context) -> LeaseReport {
+        let only_api_server = self.registration.as_deref().and_then(Registration::only_api_server);
+        LeaseReport { only_api_server, ..self.leases.report(node) }
+    }
+}
+
+impl Kubernetes {
+    async fn break_ties(self: Rc<Self>, daemon: Rc<Daemon>) {
+        if let Err(why) = self.leases.break_ties(&daemon.node.context).await {
+            log::warn!("{why}. Two nodes need each other");
+        }
+    }
+}
+
+/// Returns a client for the API server that `config` names, or else for that of this Pod.
+fn new_api_client(config: &Config) -> Result<ApiClient, NoApiAccess> {
+    let source = ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?;
+    Ok(ApiClient::new(source, listed_vips(config)))
+}
+
+fn listed_vips(config: &Config) -> Vec<IpAddr> {
+    config.vips.iter().map(|vip| vip.address).collect()
+}
+
+/// Returns the inventory with all that this module knows now.
+fn next_inventory(node: &Context) -> Inventory {
+    Inventory::new(
+        &node.config(),
+        node.inventory().secrets.clone(),
+        node.parts.extension.as_deref(),
+    )
+}
+
+/// How long to wait before what a thread has reported is applied again. An error may not last: the
+/// disk was full, or the keeper was busy.
+const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Waits for the messages of a thread. If none comes for a while, returns `failed` once more.
+async fn receive_or_retry<T>(inbox: &ThreadInbox<T>, failed: Option<T>) -> Vec<T> {
+    let Some(failed) = failed else { return inbox.receive().await };
+    let retry = async {
+        runtime::sleep(APPLY_RETRY_INTERVAL).await;
+        vec![failed]
+    };
+    inbox.receive().or(retry).await
+}

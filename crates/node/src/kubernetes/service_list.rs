@@ -1,0 +1,142 @@
+//! The files with the VIPs of Services.
+//!
+//! The daemon writes them. The keeper trusts the daemon only so far: it accepts addresses from these files
+//! if they lie in the `services` ranges of the configuration.
+
+use crate::core::fitness::Obstacle;
+use crate::extension::VipList;
+use crate::inventory::{Origin, Vip};
+use kube_vip_config::{Config, Hooks, PreferredNodes, VipConfig};
+use kube_vip_keeper::{HoldSource, MAX_NODE_ADDRESSES};
+use kube_vip_kubernetes::services::{
+    MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses, ServiceObstacle, allowed_pools,
+};
+use kube_vip_preflight::expected_interface;
+use kube_vip_spread::{MAX_SPREAD_PORTS, SpreadPort};
+use kube_vip_sys::host;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+/// Each obstacle of a Service, the same for the core, and its word in the files below.
+const OBSTACLES: [(ServiceObstacle, Obstacle, &str); 4] = [
+    (ServiceObstacle::NodeExcluded, Obstacle::NodeExcluded, "excluded"),
+    (ServiceObstacle::NodeNotReady, Obstacle::NodeNotReady, "not-ready"),
+    (ServiceObstacle::EndingPod, Obstacle::EndingPod, "ending-pod"),
+    (ServiceObstacle::NoPod, Obstacle::NoPod, "no-pod"),
+];
+
+pub(super) fn path(config: &Config, list: VipList) -> PathBuf {
+    match list {
+        VipList::Current => config.control_socket.with_extension("services"),
+        VipList::Saved => config.state_dir.join("services"),
+    }
+}
+
+/// Returns the content of these files. A line has the VIP, this node's obstacle or `fit`, and the
+/// ports that all nodes serve: `10.0.0.9 fit 80 53/udp`.
+pub(super) fn format(addresses: &ServiceAddresses) -> String {
+    let mut text = String::new();
+    for (address, ServiceAddress { obstacle, spread }) in addresses {
+        let known = OBSTACLES.iter().find(|(it, ..)| Some(*it) == *obstacle);
+        text += &format!("{address} {}", known.map_or("fit", |(.., word)| word));
+        for port in spread {
+            text += &format!(" {port}");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Reads the addresses that the configuration allows. A missing file has none. Blocks.
+pub(super) fn read(config: &Config, list: VipList) -> ServiceAddresses {
+    let Some(ranges) = &config.services else { return ServiceAddresses::new() };
+    let allowed = allowed_pools(ranges);
+
+    let text = std::fs::read_to_string(path(config, list)).unwrap_or_default();
+    let mut addresses = parse(&text);
+    addresses.retain(|address, _| allowed.iter().any(|pool| pool.range.contains(*address)));
+    addresses
+}
+
+fn parse(text: &str) -> ServiceAddresses {
+    let parse_line = |line: &str| {
+        let mut words = line.split(' ');
+        let (address, word) = (words.next()?.parse().ok()?, words.next()?);
+        let obstacle = OBSTACLES.iter().find(|(.., it)| *it == word).map(|(it, ..)| *it);
+        let spread = words.filter_map(SpreadPort::parse).collect();
+        Some((address, ServiceAddress { obstacle, spread }))
+    };
+    text.lines().filter_map(parse_line).collect()
+}
+
+/// Returns how many addresses of Services a node uses. Without peers, it holds all of them.
+pub(super) fn max_length(config: &Config) -> usize {
+    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_NODE_ADDRESSES }
+}
+
+/// Returns a VIP for each address that isn't in the file.
+pub(super) fn to_vips(
+    config: &Config,
+    addresses: &ServiceAddresses,
+    source: HoldSource,
+) -> Vec<Vip> {
+    if addresses.is_empty() {
+        return Vec::new();
+    }
+
+    let listed = super::listed_vips(config);
+    let interfaces = host::list_interfaces().unwrap_or_default();
+    // An address that is in none of the machine's networks gets the interface of the first `vip`.
+    let far_interface = match config.vips.first() {
+        Some(first) if config.interface.is_empty() => expected_interface(config, first),
+        _ => config.interface.clone(),
+    };
+
+    let mut vips = Vec::new();
+    let unlisted = addresses.iter().filter(|(address, _)| !listed.contains(address));
+    for (&address, service) in unlisted.take(max_length(config)) {
+        let is_near = interfaces.iter().any(|interface| interface.is_in_network_of(address));
+        let can_spread = service.spread.len() <= MAX_SPREAD_PORTS && config.has_cluster();
+        let config = VipConfig {
+            address,
+            prefix_len: None,
+            interface: if is_near { config.interface.clone() } else { far_interface.clone() },
+            prefer: PreferredNodes::default(),
+            group: None,
+            health_check: None,
+            hooks: Hooks::default(),
+            spread: if can_spread { service.spread.clone() } else { Vec::new() },
+            redirect: Vec::new(),
+        };
+        vips.push(Vip { config, origin: Origin::Service, source });
+    }
+    vips
+}
+
+pub(super) fn list_obstacles(addresses: &ServiceAddresses) -> Vec<(IpAddr, Obstacle)> {
+    let find = |(address, service): (&IpAddr, &ServiceAddress)| {
+        let (_, obstacle, _) =
+            OBSTACLES.iter().find(|(known, ..)| Some(*known) == service.obstacle)?;
+        Some((*address, *obstacle))
+    };
+    addresses.iter().filter_map(find).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_services_is_compatible() {
+        use ServiceObstacle as It;
+        let obstacles =
+            compatibility::all![It::NodeExcluded, It::NodeNotReady, It::EndingPod, It::NoPod];
+        let spread = [false, true].map(|is_udp| SpreadPort { port: 53, is_udp }).to_vec();
+        let lists = obstacles.map(Some).into_iter().chain([None]).map(|obstacle| {
+            let address = ServiceAddress { obstacle, spread: spread.clone() };
+            ServiceAddresses::from([(IpAddr::from([10, 0, 0, 9]), address)])
+        });
+        let read = |text: &str| Some(parse(text));
+        compatibility::check_text("state-services", lists, format, read);
+    }
+}

@@ -1,0 +1,66 @@
+//! Finds out which node of a file this machine is.
+
+use kube_vip_config::{
+    CheckedFile, Config, ConfigError, ConfigOverrides, ResolvedConfig, check_file,
+};
+use kube_vip_sys::host;
+use std::path::Path;
+
+/// Returns what the surroundings of this process add to any file. It has no flags.
+pub fn environment() -> ConfigOverrides {
+    ConfigOverrides {
+        is_pod: host::is_pod(),
+        node_name: host::node_name(),
+        ..ConfigOverrides::default()
+    }
+}
+
+/// Reads and checks the file at `path`, and finds out which of its nodes this machine is.
+///
+/// # Errors
+/// All problems of the file, or that none or several of its nodes are this machine.
+pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, ConfigError> {
+    resolve_here(&check_file(path, overrides)?)
+}
+
+/// Returns the configuration of this machine.
+///
+/// # Errors
+/// None or several of the file's nodes are this machine.
+pub fn resolve_here(file: &CheckedFile) -> Result<ResolvedConfig, ConfigError> {
+    let mut resolved = file.resolve(&host::list_addresses(), host::state_directory().as_deref())?;
+    if resolved.config.witness {
+        use_home_directory(&mut resolved.config, file);
+    }
+    Ok(resolved)
+}
+
+/// Any user may run a witness. If this one can't write to the usual directories, the files go
+/// into their home directory.
+fn use_home_directory(config: &mut Config, file: &CheckedFile) {
+    let Some(home) = host::user_state_directory() else { return };
+    let directory = home.join(&config.local.id);
+
+    if !host::can_write(&config.control_socket) {
+        config.control_socket = directory.join("control.sock");
+    }
+    if !file.has_state_dir() && !host::can_write(&config.state_dir) {
+        config.state_dir = directory;
+    }
+}
+
+/// Returns true if this machine has run as one of the listed nodes before, but has none of their
+/// addresses now. Usually DHCP hasn't answered yet.
+pub fn awaits_node_address(file: &CheckedFile) -> bool {
+    let own_addresses = host::list_addresses();
+    let listed = file.node_addresses();
+    if listed.iter().any(|address| address.is_loopback() || own_addresses.contains(address)) {
+        return false;
+    }
+
+    let state_directory = host::state_directory();
+    listed.into_iter().any(|address| {
+        let resolved = file.resolve(&[address], state_directory.as_deref());
+        resolved.is_ok_and(|resolved| resolved.config.state_dir.is_dir())
+    })
+}
