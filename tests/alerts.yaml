@@ -5,12 +5,12 @@ tests:
 - name: a calm hour, with one hand-over
   interval: 30s
   input_series:
-  - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '1x60 0x60'}
-  - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
-  - {series: 'kube_vip_address_fence_armed{address="10.0.0.100",instance="pi1"}', values: '1x120'}
-  - {series: 'kube_vip_address_fence_armed{address="10.0.0.100",instance="pi2"}', values: '1x120'}
-  - {series: 'kube_vip_address_gains_total{address="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
-  - {series: 'kube_vip_address_conflicts_total{address="10.0.0.100",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_vip_held{vip="10.0.0.100",instance="pi1"}', values: '1x60 0x60'}
+  - {series: 'kube_vip_vip_held{vip="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
+  - {series: 'kube_vip_vip_fence_armed{vip="10.0.0.100",instance="pi1"}', values: '1x120'}
+  - {series: 'kube_vip_vip_fence_armed{vip="10.0.0.100",instance="pi2"}', values: '1x120'}
+  - {series: 'kube_vip_vip_gains_total{vip="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
+  - {series: 'kube_vip_vip_conflicts_total{vip="10.0.0.100",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi1",instance="pi2"}', values: '1x120'}
   - {series: 'kube_vip_survives_failure{instance="pi1"}', values: '1x60 0x4 1x56'}
   alert_rule_test:
@@ -23,11 +23,11 @@ tests:
 - name: all that can be wrong
   interval: 30s
   input_series:
-  - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '0x120'}
-  - {series: 'kube_vip_address_held{address="10.0.0.101",instance="pi1"}', values: '1x120'}
-  - {series: 'kube_vip_address_fence_armed{address="10.0.0.101",instance="pi1"}', values: '0x120'}
-  - {series: 'kube_vip_address_gains_total{address="10.0.0.101",instance="pi1"}', values: '0x20 1x20 2x20 3x20 4x40'}
-  - {series: 'kube_vip_address_conflicts_total{address="10.0.0.101",instance="pi1"}', values: '0x110 1x10'}
+  - {series: 'kube_vip_vip_held{vip="10.0.0.100",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_vip_held{vip="10.0.0.101",instance="pi1"}', values: '1x120'}
+  - {series: 'kube_vip_vip_fence_armed{vip="10.0.0.101",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_vip_gains_total{vip="10.0.0.101",instance="pi1"}', values: '0x20 1x20 2x20 3x20 4x40'}
+  - {series: 'kube_vip_vip_conflicts_total{vip="10.0.0.101",instance="pi1"}', values: '0x110 1x10'}
   - {series: 'kube_vip_peer_up{peer="pi3",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi3",instance="pi2"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi2",instance="pi1"}', values: '0x120'}
@@ -51,8 +51,8 @@ tests:
 - name: a holder whose service is dead
   interval: 30s
   input_series:
-  - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '1x60'}
-  - {series: 'kube_vip_address_served{address="10.0.0.100",instance="pi1"}', values: '1x9 0x50'}
+  - {series: 'kube_vip_vip_held{vip="10.0.0.100",instance="pi1"}', values: '1x60'}
+  - {series: 'kube_vip_vip_served{vip="10.0.0.100",instance="pi1"}', values: '1x9 0x50'}
   - {series: 'kube_vip_healthy{instance="pi1"}', values: '1x9 0x50'}
   promql_expr_test:
   - {eval_time: 4m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: []}

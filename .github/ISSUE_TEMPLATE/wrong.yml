@@ -1,5 +1,5 @@
 name: Something is wrong
-description: An address is where it should not be, nobody answers, or a command says something strange
+description: A VIP is where it should not be, nobody answers, or a command says something strange
 body:
 - type: textarea
   id: what
@@ -16,7 +16,8 @@ body:
 - type: textarea
   id: log
   attributes:
-    label: "`journalctl -u kube-vip --since '10 minutes ago'`, from each machine"
+    label: "`journalctl -u kube-vip -o short-iso-precise --since '10 minutes ago'`, from each machine"
+    description: If you can make it happen again, first switch on the debug log (`--log debug`), as docs/troubleshooting.md shows. It has no secrets.
     render: text
 - type: input
   id: machine

@@ -180,7 +180,7 @@ show() { on "$1" systemctl show -P "$2" kube-vip; }
 is() { [[ $(show "$1" "$2") == "$3" ]]; }
 keeper() { show "$1" MainPID; }
 daemon() { on "$1" cat "/proc/$(keeper "$1")/task/$(keeper "$1")/children" | tr -d ' '; }
-status_says() { [[ $(on "$1" kube-vip status 2>&1) == *"$2"* ]]; }
+status_says() { [[ $(on "$1" kube-vip status 2>&1 | tr -s ' \n' ' ') == *"$2"* ]]; }
 check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
 install_again() { typed "$1" 'kube-vip install'; }
 has_printed() { grep -qF -- "$2" "$box_home/typed.$1" || fail "$1 hasn't printed '$2', but: $(<"$box_home/typed.$1")"; }
@@ -256,7 +256,7 @@ reconfigured() {
     local at
     append pi1 'drainTimeout: 40s'
     typed pi1 'systemctl reload kube-vip'
-    status_says pi2 'the files of pi1 and pi2 differ in drainTimeout' || fail "status doesn't name the other file"
+    status_says pi2 'the files differ in drainTimeout' || fail "status doesn't name the other file"
     each add_ssh_user
     on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
     for at in 2 3; do
@@ -424,7 +424,7 @@ secret_replaced() {
     typed pi1 'kube-vip sample secret /etc/kube-vip/secret'
     on pi2 cat /etc/kube-vip/secret | on pi1 tee -a /etc/kube-vip/secret >/dev/null
     each add_ssh_user
-    for at in $(on pi1 kube-vip node list | grep -oE '192\.168\.0\.(2|3|13)\b'); do
+    for at in $(on pi1 kube-vip status | grep ' votes ' | grep -oE '192\.168\.0\.(2|3|13)\b'); do
         typed pi1 "cat /etc/kube-vip/secret | ssh pi@$at sudo install -g kube-vip -m 640 /dev/stdin /etc/kube-vip/secret"
     done
     each reload
@@ -445,7 +445,7 @@ programs_as_root() {
     move_to pi2
     wait_for 'the hook has run as root' 10 on pi2 grep -qsx 0 /run/gained
     on pi2 systemctl reload kube-vip
-    on pi2 runuser -u kube-vip kube-vip node list >/dev/null || fail 'after a reload, only root can use the control socket'
+    on pi2 runuser -u kube-vip -- kube-vip status --ready >/dev/null || fail 'after a reload, only root can use the control socket'
     each on sed -i '/^user: /d; /^hooks: /d' "$config"
     each install_again
     is pi1 User kube-vip || fail 'the service still starts as root'

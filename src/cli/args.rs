@@ -3,6 +3,7 @@
 use super::compat::with_environment;
 use argh::FromArgs;
 use kube_vip_config::{ConfigOverrides, KeyOverride, parse_node_id};
+use kube_vip_holds::NodeId;
 use log::LevelFilter;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -213,7 +214,7 @@ command_with_keys! {
         /// never hold a VIP, only run the load balancers
         #[argh(switch, hidden_help)]
         pub never_hold: bool,
-        /// how much to log: error, warn, info, debug or trace. Default: info
+        /// how much to log: error, warn, info, debug or trace. Default: $KUBE_VIP_LOG, or else info
         #[argh(option, arg_name = "level", from_str_fn(parse_log_level))]
         pub log: Option<LevelFilter>,
     }
@@ -231,7 +232,7 @@ impl StartArgs {
 }
 
 /// The numbers are those of logrus, which the Go program uses.
-fn parse_log_level(text: &str) -> Result<LevelFilter, String> {
+pub(crate) fn parse_log_level(text: &str) -> Result<LevelFilter, String> {
     match text.parse::<u8>() {
         Ok(0..=2) => Ok(LevelFilter::Error),
         Ok(number) => LevelFilter::iter().nth(usize::from(number) - 1).ok_or(()),
@@ -265,7 +266,7 @@ control_command! {
     HandoverArgs {
         /// id of the node that gets it. Default: the best other node
         #[argh(option, arg_name = "id", from_str_fn(parse_node_id))]
-        pub to: Option<String>,
+        pub to: Option<NodeId>,
         /// the VIP. Not needed if there is only one
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,
@@ -296,7 +297,7 @@ control_command! {
         pub force: bool,
         /// id of the node. Default: this node
         #[argh(positional, from_str_fn(parse_node_id))]
-        pub node: Option<String>,
+        pub node: Option<NodeId>,
     }
 }
 
@@ -306,11 +307,11 @@ control_command! {
     UncordonArgs {
         /// id of the node. Default: this node
         #[argh(positional, from_str_fn(parse_node_id))]
-        pub node: Option<String>,
+        pub node: Option<NodeId>,
     }
 }
 
-/// list the nodes, and repair, drain or clean up this one
+/// repair, drain or clean up this node
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "node")]
 pub(crate) struct NodeArgs {
@@ -321,16 +322,9 @@ pub(crate) struct NodeArgs {
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
 pub(crate) enum NodeCommand {
-    List(ListArgs),
     Recover(RecoverArgs),
     Drain(DrainArgs),
     Cleanup(CleanupArgs),
-}
-
-control_command! {
-    /// list the nodes, and which of them vote
-    #[argh(subcommand, name = "list")]
-    ListArgs {}
 }
 
 control_command! {

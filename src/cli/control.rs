@@ -3,19 +3,19 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
 use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
+use kube_vip_common::text::join_all;
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use kube_vip_control::protocol::{
-    ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
-};
-use kube_vip_control::socket;
+use kube_vip_control::protocol::{ControlCommand, ControlRequest, OutputFormat, Reply};
+use kube_vip_control::socket::{self, ControlError};
 use kube_vip_preflight as preflight;
-use kube_vip_status::table;
 use kube_vip_sys::host;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+/// The exit code of `status --holder` if another node has the VIP.
+const EXIT_HELD_ELSEWHERE: u8 = 1;
 /// The column "Flags" of a listening socket in /proc/net/unix.
 const LISTENING_FLAGS: &str = " 00010000 ";
 
@@ -113,60 +113,62 @@ pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Ou
 /// `node recover`: asks for the administrator's promise, if the node needs one.
 pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
     let socket = find_socket(args.config.as_deref())?;
-    let send = |is_promised| socket::send_command(&socket, ControlCommand::Recover { is_promised });
-    match send(args.yes) {
-        Err(question) if question.to_string().ends_with(PROMISE_QUESTION) => {
-            match setup::ask(&format!("kube-vip: {question} Type yes:")).as_str() {
-                "yes" => Ok(print(&send(true)?)),
-                _ => Err("nothing was changed. In a script, add --yes".into()),
-            }
+    let request = ControlRequest::Command(ControlCommand::Recover { is_promised: args.yes });
+    let unreachable = match socket::send_request(&socket, &request)? {
+        Reply::Done(text) => return Ok(print(&text)),
+        Reply::NeedsPromise(nodes) => join_all(nodes),
+        _ => return Err(ControlError::Unexpected.into()),
+    };
+
+    let answer = setup::ask(&format!(
+        "kube-vip: there is no connection to {unreachable}. If that is only cut off, going on is split brain. Do you promise that each is off, and will reach this node when it starts? Type yes:"
+    ));
+    if answer != "yes" {
+        return Err("nothing was changed. In a script, add --yes".into());
+    }
+    Ok(print(&socket::send_command(&socket, ControlCommand::Recover { is_promised: true })?))
+}
+
+/// `status`: prints what the running node knows.
+pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
+    let request = if args.ready {
+        ControlRequest::Ready
+    } else if args.holder || args.address.is_some() {
+        ControlRequest::Holder(args.address)
+    } else {
+        ControlRequest::Status(choose_format(args))
+    };
+
+    match socket::send_request(&find_socket(args.config.as_deref())?, &request)? {
+        Reply::Status(status) => Ok(print_with_code(&status.text, status.health.exit_code())),
+        Reply::Holder { node, is_this_node: true } => Ok(print(&node)),
+        Reply::Holder { node, is_this_node: false } => {
+            Ok(print_with_code(&node, EXIT_HELD_ELSEWHERE))
         }
-        result => Ok(print(&result?)),
+        // Standard output stays empty for scripts that expect the name of a node.
+        Reply::NoHolder(why) => Err(ExitError(ProgramExit::NoAnswer, why).into()),
+        Reply::Ready => Ok(print("ready")),
+        _ => Err(ControlError::Unexpected.into()),
     }
 }
 
-/// `status`: prints what the running node knows. Exits with the code that the node returns.
-pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
-    let socket = find_socket(args.config.as_deref())?;
-    let only_holder = args.holder || args.address.is_some();
-    let query = match (args.ready, only_holder) {
-        (true, _) => StatusQuery::Ready,
-        (false, true) => StatusQuery::Holder(args.address),
-        (false, false) => StatusQuery::Everything,
-    };
-    let format = if args.json { OutputFormat::Json } else { OutputFormat::Table };
-    let (text, code) = socket::query_status(&socket, query, format)?;
-    if only_holder && code == EXIT_NO_ANSWER {
-        // Standard output stays empty for scripts that expect the name of a node.
-        return Err(ExitError(ProgramExit::NoAnswer, text).into());
+/// A terminal gets colours, unless NO_COLOR is set (no-color.org).
+fn choose_format(args: &StatusArgs) -> OutputFormat {
+    let allows_color = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    if args.json {
+        OutputFormat::Json
+    } else if allows_color && std::io::stdout().is_terminal() {
+        OutputFormat::ColoredTable
+    } else {
+        OutputFormat::Table
     }
-    Ok(match print(&format_for_terminal(&text)) {
+}
+
+fn print_with_code(text: &str, code: u8) -> ProgramExit {
+    match print(text) {
         ProgramExit::Success => ProgramExit::from_code(code),
         exit => exit,
-    })
-}
-
-/// On a terminal, breaks long lines, and colours problems red unless NO_COLOR is set
-/// (no-color.org). Scripts get whole lines.
-fn format_for_terminal(text: &str) -> String {
-    if !std::io::stdout().is_terminal() {
-        return text.to_owned();
     }
-    let text = table::wrap_text(text);
-    if std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) {
-        return text;
-    }
-    let mut is_problem = false;
-    let highlight_line = |line: &str| {
-        let starts_problem =
-            ["NOBODY HOLDS", "NO ANSWER", " refuses this node", "ERROR: ", "WARNING: "]
-                .iter()
-                .any(|mark| line.contains(mark));
-        // The rest of a wrapped line is indented.
-        is_problem = starts_problem || (is_problem && line.starts_with("          "));
-        if is_problem { format!("\x1b[31m{line}\x1b[0m") } else { line.to_owned() }
-    };
-    text.lines().map(highlight_line).collect::<Vec<_>>().join("\n")
 }
 
 /// `reload`: checks the file, then has this node use it.

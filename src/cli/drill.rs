@@ -7,6 +7,7 @@ use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
 use kube_vip_control::protocol::{ControlCommand, DrillPlan};
 use kube_vip_control::socket::{query_drill_plans, send_command};
+use kube_vip_holds::NodeId;
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_preflight::OwnerProbe;
 use kube_vip_preflight::expected_interface;
@@ -57,7 +58,7 @@ struct AddressDrill {
     socket: PathBuf,
     address: IpAddr,
     /// The holder, followed by the nodes that it moves to.
-    nodes: Vec<String>,
+    nodes: Vec<NodeId>,
     /// The port that the user has chosen.
     port: Option<u16>,
     /// The first of its ports.
@@ -205,10 +206,10 @@ impl AddressDrill {
     }
 
     /// Moves the VIP, unless the plan has changed and it isn't safe any more.
-    fn move_to(&self, to: &str, moves: &mut u32) -> Result<(), Failure> {
+    fn move_to(&self, to: &NodeId, moves: &mut u32) -> Result<(), Failure> {
         let moved = retry_step(|| {
             let plans = query_drill_plans(&self.socket, Some(self.address))?;
-            if plans.iter().any(|plan| plan.holder == to) {
+            if plans.iter().any(|plan| plan.holder == *to) {
                 return Ok(None);
             }
             let command =

@@ -133,29 +133,41 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
         Some((for_lease, _)) if !has("services") && !has("spread") => for_lease,
         _ => RBAC,
     };
-    let permissions = allow_lease(permissions, DEFAULT_LEASE_NAME, find_lease(values, "leaseName"));
-    let permissions = allow_lease(
+    let permissions =
+        allow_leases(permissions, DEFAULT_LEASE_NAME, find_leases(values, "leaseName"));
+    let permissions = allow_leases(
         &permissions,
         DEFAULT_SERVICES_LEASE_NAME,
-        find_lease(values, "servicesLeaseName"),
+        find_leases(values, "servicesLeaseName"),
     );
     format!("{permissions}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
 }
 
-/// Returns the Lease that a flag sets for this key.
-fn find_lease(values: &[KeyOverride], key: &str) -> Option<LeaseName> {
+/// Returns the Leases that a flag sets for this key.
+fn find_leases(values: &[KeyOverride], key: &str) -> Option<LeaseNames> {
     let flag = values.iter().rfind(|flag| flag.sets(key))?;
-    Some(LeaseNames::parse(flag.value.trim_matches(['[', ']'])).ok()?.own)
+    LeaseNames::parse(flag.value.trim_matches(['[', ']'])).ok()
 }
 
-/// Returns `permissions` for this Lease instead of the `default` one.
-fn allow_lease(permissions: &str, default: &str, lease: Option<LeaseName>) -> String {
-    let Some(LeaseName { namespace, name }) = lease else { return permissions.to_owned() };
-    let quoted_name = config::quote_yaml(&name);
-    let mut permissions = permissions.replace(default, &quoted_name);
-    if namespace == DEFAULT_NAMESPACE {
-        return permissions;
+/// Returns `permissions` for these Leases instead of the `default` one.
+fn allow_leases(permissions: &str, default: &str, leases: Option<LeaseNames>) -> String {
+    let Some(LeaseNames { own, awaited }) = leases else { return permissions.to_owned() };
+
+    let mut permissions = permissions.replace(default, &config::quote_yaml(&own.name));
+    if own.namespace != DEFAULT_NAMESPACE {
+        permissions += &render_lease_role(&own);
     }
+    for lease in awaited {
+        if let config::GoLease::Named(name) = lease {
+            permissions += &render_lease_role(&name);
+        }
+    }
+    permissions
+}
+
+fn render_lease_role(LeaseName { namespace, name }: &LeaseName) -> String {
+    let quoted_name = config::quote_yaml(name);
+    let mut permissions = String::new();
 
     // After the account come the Role and the RoleBinding for one Lease.
     let metadata = format!("metadata: {{name: kube-vip-{name}, namespace: {namespace}}}");
@@ -172,12 +184,17 @@ fn allow_lease(permissions: &str, default: &str, lease: Option<LeaseName>) -> St
 /// Gives an installation with a Lease of its own also its own objects and directories, so that it can run
 /// beside another one.
 fn name_after_lease(mut manifest: String, values: &[KeyOverride]) -> String {
-    let Some(lease) = find_lease(values, "leaseName") else { return manifest };
-    if lease.name == DEFAULT_LEASE_NAME {
+    let defaults = [DEFAULT_LEASE_NAME, DEFAULT_SERVICES_LEASE_NAME].map(LeaseName::new);
+    let mut leases =
+        ["leaseName", "servicesLeaseName"].into_iter().filter_map(|key| find_leases(values, key));
+    let Some(LeaseNames { own: lease, .. }) = leases.find(|names| !defaults.contains(&names.own))
+    else {
         return manifest;
-    }
+    };
 
-    let own = format!("kube-vip-{}", lease.name.replace('.', "-"));
+    let has_default_name = defaults.iter().any(|default| default.name == lease.name);
+    let distinction = if has_default_name { lease.namespace } else { lease.name };
+    let own = format!("kube-vip-{}", distinction.replace('.', "-"));
     for place in [
         "name: kube-vip-services",
         "name: kube-vip\n",

@@ -134,7 +134,6 @@ fn run_command(command: CliCommand) -> Outcome {
 
 fn run_node_command(command: NodeCommand) -> Outcome {
     match command {
-        NodeCommand::List(args) => send_command(args.config, ControlCommand::ListNodes),
         NodeCommand::Recover(args) => control::recover(&args),
         NodeCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
         NodeCommand::Cleanup(args) => start::clean_up(&args),

@@ -93,12 +93,24 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
     let setup = Setup::new(config, secrets);
 
-    logger::start(args.log.unwrap_or(log::LevelFilter::Info));
+    logger::start(choose_log_level(args)?);
     log_summary(&setup);
     for warning in warnings {
         log::warn!("{warning}");
     }
     Ok(setup)
+}
+
+/// The variable lets a drop-in of the unit choose the level, without repeating the command line.
+fn choose_log_level(args: &StartArgs) -> Result<log::LevelFilter, String> {
+    if let Some(level) = args.log {
+        return Ok(level);
+    }
+    match std::env::var("KUBE_VIP_LOG") {
+        Ok(text) => super::args::parse_log_level(&text)
+            .map_err(|advice| format!("KUBE_VIP_LOG={text}: {advice}")),
+        Err(_) => Ok(log::LevelFilter::Info),
+    }
 }
 
 /// Returns the file once this machine has its node address. It is read again and again, because the
@@ -151,7 +163,9 @@ fn log_summary(Setup { config, inventory, .. }: &Setup) {
         .collect();
     let leases = [
         config.has_lease().then(|| {
-            format!("Lease {} of {} s", config.vip_lease.own, config.kubernetes_lease.as_secs())
+            let names =
+                if config.vips.is_empty() { &config.services_lease } else { &config.vip_lease };
+            format!("Lease {} of {} s", names.own, config.kubernetes_lease.as_secs())
         }),
         (inventory.voters != Voters::Nobody).then(|| format!("lease {:?}", config.lease)),
     ];
@@ -289,6 +303,7 @@ fn run_daemon(
         run: secret.run(),
         service_manager,
         is_memory_locked: locked.is_ok(),
+        revision: option_env!("KUBE_VIP_REVISION").filter(|commit| !commit.is_empty()),
     };
     Ok(if node::run_daemon(config, inventory, parts) {
         ProgramExit::Success

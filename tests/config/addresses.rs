@@ -25,7 +25,11 @@ fn vips(more: &str) -> Vec<String> {
             "{} {} {}",
             vip.address,
             vip.interface,
-            if vip.prefer.0.is_empty() { "-".to_owned() } else { vip.prefer.0.join(" ") }
+            if vip.prefer.0.is_empty() {
+                "-".to_owned()
+            } else {
+                Vec::from_iter(vip.prefer.0.iter().map(|node| node.as_str())).join(" ")
+            }
         )
     };
     config.vips.iter().map(word).collect()

@@ -166,7 +166,7 @@ fn running_out_of_local_ports_is_not_the_backends_fault() {
     log::set_logger(&WARNINGS).expect("no logger yet");
     log::set_max_level(log::LevelFilter::Info);
     let rig = Rig::new(&[backend(echo), backend(echo)]);
-    let first: SocketAddr = rig.counters().backends[0].address.parse().expect("an address");
+    let first: SocketAddr = rig.counters().backends[0].address.expect("an address");
     lab::sh("echo '20000 20003' > /proc/sys/net/ipv4/ip_local_port_range");
     let direct: Vec<_> = (0..4)
         .map(|_| with_timeouts(TcpStream::connect(first).expect("one of four ports")))

@@ -57,7 +57,7 @@ fn a_reload_keeps_sockets_and_connections() {
     let states: Vec<_> = s[1]
         .backends
         .iter()
-        .map(|b| (b.address.parse().expect("address"), b.state.name(), b.open))
+        .map(|b| (b.address.expect("address"), b.state.name(), b.open))
         .collect();
     assert_eq!(states, [(new, "up", 0), (old, "draining", 1)]);
     assert_eq!(inode(rig.ports[0]), before, "the very same socket");
@@ -155,10 +155,9 @@ fn host_names_add_and_remove_backends() {
     let other: SocketAddr = ([127, 0, 0, 99], server.port()).into();
     rig.ask(move |c| c.engine().on_name_resolved("app.example", Ok(vec![other.ip()])));
     let s = rig.counters();
-    let listed: Vec<_> =
-        s.backends.iter().map(|b| (b.address.clone(), b.host.clone(), b.open)).collect();
+    let listed: Vec<_> = s.backends.iter().map(|b| (b.address, b.host.clone(), b.open)).collect();
     let host = Some("app.example".to_string());
-    assert_eq!(listed, [(other.to_string(), host.clone(), 0), (server.to_string(), host, 1)]);
+    assert_eq!(listed, [(Some(other), host.clone(), 0), (Some(server), host, 1)]);
     echoes(&mut c);
 }
 
@@ -211,8 +210,10 @@ fn a_name_that_can_not_be_looked_up_is_a_backend_that_is_down() {
     web.backends[0].target = BackendTarget::Name { host: "nas.invalid".into(), port: 80 };
     let rig = Rig::with(spec(vec![web]));
     let shown = rig.counters().backends.remove(0);
-    assert_eq!((&*shown.address, shown.state.name()), ("nas.invalid:80", "down"));
+    assert_eq!((&*shown.to_string(), shown.state.name()), ("nas.invalid:80", "down"));
     assert!(shown.why.is_some_and(|why| why.starts_with("can't look up its name: ")));
     rig.ask(|f| f.engine().on_name_resolved("nas.invalid", Ok(vec![VIP])));
-    assert!(rig.counters().backends.iter().all(|backend| backend.address == "127.0.0.1:80"));
+    assert!(
+        rig.counters().backends.iter().all(|backend| backend.address == Some((VIP, 80).into()))
+    );
 }

@@ -87,8 +87,12 @@ pub fn counters(forwarder: &Rc<Forwarder>) -> Vec<BalancerStatus> {
 /// Lets all backends that wait for their first check pass it.
 pub fn pass_first_checks(forwarder: &Rc<Forwarder>) {
     for balancer in counters(forwarder) {
-        for backend in balancer.backends.iter().filter(|it| it.state.name().is_empty()) {
-            let id = member(&balancer.name, backend.address.parse().expect("an address"));
+        for backend in balancer
+            .backends
+            .iter()
+            .filter(|backend| backend.state == kube_vip_status::BackendState::Unknown)
+        {
+            let id = member(&balancer.name, backend.address.expect("an address"));
             forwarder.engine().on_health_result(&id, true, "");
         }
     }

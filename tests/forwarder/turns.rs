@@ -92,16 +92,17 @@ fn a_port_in_use_is_reported_with_a_solution_and_opened_later() {
     let backend = backend(echo);
     let both = vec![balancer(port, true, &[backend]), balancer(0, false, &[backend])];
     let control = balancer::start_forwarder(spec(both)).expect("the other one works");
-    let watch =
-        |known| reactor::block_on(control.watch_failing_services(known)).expect("epoll works");
-    let failing = watch(Vec::new());
-    let reasons: Vec<_> = failing.iter().filter_map(|service| service.reason.as_deref()).collect();
-    let [reason] = reasons[..] else { panic!("{failing:?}") };
+    let watch = |known| reactor::block_on(control.watch_health(known)).expect("epoll works");
+    let mut health = watch(balancer::HealthSummary::default());
+    let [service] = &health.failing[..] else { panic!("{health:?}") };
+    let balancer::CheckResult::Fails { reason, .. } = &service.result else { panic!("{health:?}") };
     // glibc and musl have different texts for this error
     let in_use = std::io::Error::from_raw_os_error(libc::EADDRINUSE);
     let expected = format!("balancer b{port}: can't listen on 127.0.0.1:{port}: {in_use}");
     assert!(reason.starts_with(&expected) && reason.contains("ss -ltnp"), "{reason}");
     drop(taken);
-    assert_eq!(watch(failing), []);
+    while !health.failing.is_empty() {
+        health = watch(health);
+    }
     TcpStream::connect(("127.0.0.1", port)).expect("it listens now");
 }

@@ -37,6 +37,8 @@ pub enum Check {
     Status,
     /// If `status` says that the cluster survives the loss of any machine, it does.
     Promise,
+    /// The history has the moves and outages that the client has seen, and no others.
+    History,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -46,9 +48,9 @@ pub struct Finding {
 }
 
 impl Check {
-    const ALL: [Check; 9] = {
+    const ALL: [Check; 10] = {
         use Check::*;
-        [OneHolder, StaysOut, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise]
+        [OneHolder, StaysOut, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise, History]
     };
 
     pub fn fails(self, text: impl Into<String>) -> Finding {
@@ -179,10 +181,7 @@ pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
 }
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
-const WARNINGS: &str = "stuck cordoned lostAddress failedComponents copy problem quiet \
-    refuses foreign fenceProblem linkDown draining";
-/// The same for keys that a witness may use to say that it is one.
-const OBSTACLES: &str = "obstacle obstacles serviceProblem spreadProblem";
+const WARNINGS: &str = "stuck cordoned problem quiet draining lastConflict";
 
 /// Complains about all that is worrying or untrue in the output of `status --json`.
 pub fn status_complaints(
@@ -202,10 +201,11 @@ pub fn status_complaints(
     voters.sort_by_key(Value::to_string);
     expect("voters", voters.into(), nodes.into());
     expect("redundancy.isSafe", status["redundancy"]["isSafe"].clone(), true.into());
+    expect("health", status["health"].clone(), "healthy".into());
     expect("diskOk", status["diskOk"].clone(), true.into());
     expect("the number of addresses", list("vips").len().into(), holders.len().into());
     for (ip, holder) in holders {
-        let entry = list("vips").into_iter().find(|entry| entry["address"] == ip.to_string());
+        let entry = list("vips").into_iter().find(|entry| entry["vip"] == ip.to_string());
         let said = entry.unwrap_or_default()["holder"].clone();
         expect(&format!("the holder of {ip}"), said, holder.as_str().into());
     }
@@ -221,8 +221,7 @@ fn find_warnings(value: &Value, witness: Option<&str>, of_witness: bool, found: 
     for (key, inner) in value.as_object().into_iter().flatten() {
         let is_among = |keys: &str| keys.split(' ').any(|known| known == key);
         let is_empty = ["null", "false", "[]", "{}"].contains(&inner.to_string().as_str());
-        let is_warning =
-            is_among(WARNINGS) || is_among(OBSTACLES) && !of_witness || key == "lastConflict";
+        let is_warning = is_among(WARNINGS) || key == "obstacles" && !of_witness;
         if is_warning && !is_empty {
             found.push(format!("{key} is {inner}"));
         }
@@ -298,8 +297,8 @@ mod tests {
     fn a_status_must_be_content_and_true() {
         let good = json!({
             "id": "n1", "voters": ["n2", "n1", "n3"], "redundancy": {"isSafe": true}, "diskOk": true,
-            "vips": [{"address": IP, "holder": "n2", "obstacle": null}],
-            "peers": [{"id": "n2", "problem": null}, {"id": "n3", "obstacles": {"all": "a witness"}}],
+            "vips": [{"vip": IP, "holder": "n2"}], "health": "healthy",
+            "peers": [{"id": "n2", "problem": null, "obstacles": {}}, {"id": "n3", "obstacles": {"all": "a witness"}}],
         });
         let holders = Holders::from([(IP, "n2".into())]);
         let judge = |status| status_complaints(&status, &holders, &names("n1 n2 n3"), Some("n3"));
@@ -308,9 +307,10 @@ mod tests {
             ("/voters", json!(["n1", "n2"])),
             ("/redundancy", json!(null)),
             ("/diskOk", json!(false)),
-            ("/vips", json!([good["vips"][0], {"address": "10.99.0.110"}])),
+            ("/vips", json!([good["vips"][0], {"vip": "10.99.0.110"}])),
             ("/vips/0/holder", json!("n1")),
-            ("/vips/0/obstacle", json!("no link")),
+            ("/health", json!("degraded")),
+            ("/peers/0/obstacles", json!({"all": "no link"})),
             ("/peers/0/problem", json!("refused")),
         ] {
             let mut status = good.clone();

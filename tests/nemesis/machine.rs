@@ -6,6 +6,7 @@
 
 use crate::nemesis::plan::Whom;
 use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
+use kube_vip_status::table::unwrap_lines;
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Backend, Host, Kind, LAB_DIR, Process, ms, patient, secs, sh, wait_until};
@@ -112,7 +113,7 @@ impl Machine {
 
     pub fn status(&self) -> Status {
         let out = self.run(&["status"]);
-        let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+        let text = unwrap_lines(&String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
         Status { is_healthy: out.status.success(), text }
     }
 
@@ -122,7 +123,7 @@ impl Machine {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         // The exit code of `status` describes the cluster.
         if out.status.success() || words[0] == "status" && !out.stdout.is_empty() {
-            return Ok(text(&out.stdout));
+            return Ok(unwrap_lines(&text(&out.stdout)));
         }
         Err(format!("{}: {} {}", out.status, text(&out.stderr), text(&out.stdout)))
     }

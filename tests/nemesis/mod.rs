@@ -11,6 +11,7 @@
 //! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
 
 mod faults;
+mod history;
 mod judge;
 mod life;
 mod machine;

@@ -1,11 +1,12 @@
 //! A running cluster with its clients and observers. It plays the rounds of a plan, and gives the
 //! judge what was seen.
 
-use crate::nemesis::faults;
 use crate::nemesis::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::nemesis::machine::Machine;
 use crate::nemesis::plan::{Plan, Step};
 use crate::nemesis::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
+use crate::nemesis::{faults, history};
+use kube_vip_status::NodeStatus;
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -15,7 +16,7 @@ use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// How often the observers ask who has a VIP.
 const QUESTIONS: Duration = ms(20);
@@ -299,7 +300,7 @@ impl World {
         }
     }
 
-    /// Waits until clients are served and `status` reports each pair of files that differ.
+    /// Waits until clients are served and `status` says whether files differ.
     fn expect_service_with_different_files(&self) {
         self.wait(self.plan.patience, || {
             self.repair_log();
@@ -308,12 +309,16 @@ impl World {
             complaints.extend(self.unserved_client().map(|text| Check::Heals.fails(text)));
             for here in &members {
                 let status = here.command(&["status"]).unwrap_or_else(|text| text);
-                for other in &members {
-                    let differs = !setup::is_same(&here.read_file(), &other.read_file());
-                    let words = format!("the files of {} and {} differ", other.id, here.id);
-                    if status.contains(&words) != differs {
-                        complaints.push(Check::Status.fails(format!("`{words}` is {differs}")));
-                    }
+                let differ = members
+                    .iter()
+                    .any(|other| !setup::is_same(&here.read_file(), &other.read_file()));
+                if status.contains("the files differ in") != differ {
+                    complaints.push(
+                        Check::Status.fails(format!(
+                            "that files differ is {differ}, but not for {}",
+                            here.id
+                        )),
+                    );
                 }
             }
             complaints
@@ -398,6 +403,7 @@ impl World {
 
     /// Judges what must never happen.
     fn judge_since(&self, begin: Duration) {
+        let entries = self.history_since(begin);
         for (&ip, watch) in &self.watches {
             let periods = self.periods(watch, begin);
             self.say(&format!("  {ip}: {}", story(&periods)));
@@ -411,6 +417,9 @@ impl World {
                     &troubles,
                     self.plan.nodes.max(3),
                 ));
+                if let Some(entries) = &entries {
+                    self.report(history::compare(ip, entries, &periods, &troubles));
+                }
             }
         }
         self.look_for_crashes();
@@ -419,6 +428,26 @@ impl World {
             let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
             self.report(judge::panic_in(&machine.id, &log));
         }
+    }
+
+    /// Returns what `status` tells of this round. `None` if the cluster hasn't healed.
+    fn history_since(&self, begin: Duration) -> Option<Vec<history::Entry>> {
+        if self.has_failed() {
+            return None;
+        }
+        let json = self.members()[0].command(&["status", "--json"]).expect("it has healed");
+        let status: NodeStatus = serde_json::from_str(&json).expect("a status");
+        let start = UNIX_EPOCH.elapsed().expect("it is after 1970") - self.now();
+
+        let mut entries = Vec::new();
+        for entry in status.history {
+            let at = Duration::from_millis(entry.change.order).saturating_sub(start);
+            if at >= begin {
+                self.say(&format!("  history: {:.2} {}", at.as_secs_f64(), entry.text));
+                entries.push(history::Entry { at, change: entry.change });
+            }
+        }
+        Some(entries)
     }
 
     /// Returns who answered since `begin`. Split brain are also returned if they were earlier, so

@@ -2,6 +2,7 @@
 //! an administrator's own command.
 
 use kube_vip_keeper::frames::{self, FrameKind};
+use kube_vip_status::Problem;
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
 use lab::{Cluster, Host, Lab, Node, NodeConfig, ms, secs, wait_until};
@@ -185,7 +186,7 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
     });
     remove(&copy, node.config.address);
     wait_until("status forgets it", secs(60), || {
-        node.status().is_some_and(|s| s.machine.problems.iter().all(|it| it.topic != "copy"))
+        !node.has_problem(|problem| matches!(problem, Problem::NodeAddressClaimed { .. }))
     });
     assert_eq!(node.log().matches("has the same address").count(), 1, "{}", node.log());
     assert_eq!(cluster.nodes[before].wait_status().vips[0].gains, 1, "the address stayed");

@@ -48,7 +48,7 @@ fn state_of(node: &Node, backend: impl Display) -> Option<BackendStatus> {
         .balancers
         .into_iter()
         .flat_map(|b| b.backends)
-        .find(|b| b.address == wanted)
+        .find(|backend| backend.address.is_some_and(|address| address.to_string() == wanted))
 }
 
 /// Waits until the status shows this state for a backend.
@@ -109,7 +109,7 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
     );
 
     let (_, table, _) = node.run_command(&["status"]);
-    assert!(table.contains("down [connect: Connection refused]"), "{table}");
+    assert!(table.contains("is down: connect: Connection refused"), "{table}");
 
     backends.push(Backend::start(&hosts[1], 80, Kind::Name));
     wait_state(&node, address, BackendState::Up);

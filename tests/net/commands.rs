@@ -153,11 +153,11 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
         .expect("the lab's directory is writable");
     let (done, _, warned) = odd.run_command(&["reload"]);
     assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
-    node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
+    node.wait_status_says("the files differ in vip");
     for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
         let (done, _, why) = node.run_command(words);
         assert!(
-            !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
+            !done && why.contains(odd.id()) && why.contains("its configuration lacks"),
             "{words:?}: {why}"
         );
     }

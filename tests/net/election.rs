@@ -26,7 +26,7 @@ fn three_nodes_elect_one_holder() {
         let status = node.wait_status();
         assert_eq!(
             status.raft_role,
-            if node.id() == leader { RaftRole::Leader } else { RaftRole::Follower },
+            if leader == node.id() { RaftRole::Leader } else { RaftRole::Follower },
             "{}",
             node.id()
         );

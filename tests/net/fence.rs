@@ -1,5 +1,6 @@
 //! The kernel fence in whole nodes: one that is frozen or killed stops answering on time.
 
+use kube_vip_status::Obstacle;
 use lab::fence::lifetime;
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, secs, wait_until};
@@ -66,15 +67,13 @@ fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
     cluster.nodes[first].stop(Signal::SIGTERM);
     for node in others {
         wait_until("the node gives its keeper up", secs(30), || {
-            let obstacle = node.wait_status().vips[0].obstacle.clone();
-            obstacle.is_some_and(|why| why.contains("keeper process doesn't respond"))
+            let obstacle = node.obstacle();
+            obstacle.is_some_and(|cause| cause.obstacle == Obstacle::FrozenKeeper)
         });
     }
     others.iter().for_each(|node| node.signal(Signal::SIGCONT));
     cluster.wait_holder_other_than(first);
     for node in others {
-        wait_until("each of them is fit", secs(10), || {
-            node.wait_status().vips[0].obstacle.is_none()
-        });
+        wait_until("each of them is fit", secs(10), || node.obstacle().is_none());
     }
 }

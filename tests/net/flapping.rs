@@ -20,10 +20,9 @@ fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
     preferred.unplug();
     for node in &cluster.nodes[1..] {
         wait_until("status says until when it stays away, and why", secs(40), || {
-            node.wait_status().vips[0].return_delay.as_ref().is_some_and(|delay| {
-                delay.contains("returns to n1 when that has worked for 20 s, in ")
-                    && delay.contains("failed 2 times in a row")
-            })
+            let (_, text) = node.status_text();
+            text.contains("returns to n1 when that has worked for 20 s, in ")
+                && text.contains("failed 2 times in a row")
         });
     }
     let plugged = Instant::now();

@@ -120,7 +120,7 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
         |n: usize| Backend::start_on(&cluster.nodes[n].host, everywhere, 8080, Kind::Name);
     let mut servers = [0, 1].map(|n| Some(start_server(n)));
     let has_all = |n: usize| group.iter().all(|address| cluster.nodes[n].host.has(*address));
-    let works = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.is_none();
+    let works = |n: usize| cluster.nodes[n].service_problem().is_none();
     wait_until("both services work", secs(30), || works(0) && works(1));
     let first = cluster.wait_settled();
     wait_until("one node has the group", secs(30), || has_all(first));

@@ -1,5 +1,6 @@
 //! No machine fails, but something pauses. That must move nothing, and no silence may stay a secret.
 
+use kube_vip_status::history::{OutageCause, Silence};
 use kube_vip_status::metrics::render_metrics;
 use lab::net::VIP4;
 use lab::{Cluster, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
@@ -34,12 +35,15 @@ fn timed_a_stall_of_a_second_costs_no_packet() {
 }
 
 /// Waits until the log, the history and a metric report a silence. Returns its length in ms.
-fn wait_silence(node: &Node, cause: &str, words: &str) -> u64 {
-    let reported = || node.wait_status().vips[0].silent_ms.get(cause).copied();
+fn wait_silence(node: &Node, silence: Silence) -> u64 {
+    let reported = || node.wait_status().vips[0].silent_ms.get(&silence).copied();
     let ms = wait_for("the silence is counted", secs(20), reported);
-    node.wait_for_log(&format!("ms without a move: {words}"), secs(5));
-    node.wait_status_says(&format!("silent ({words}"));
-    let series = format!("silent_seconds_total{{address=\"{VIP4}\",cause=\"{cause}\"}}");
+    let words = format!(" on {} ({})", node.id(), OutageCause::Silence(silence));
+    node.wait_for_log(&words, secs(5));
+    node.wait_status_says(&words);
+
+    let cause = silence.label();
+    let series = format!("silent_seconds_total{{vip=\"{VIP4}\",cause=\"{cause}\"}}");
     assert!(render_metrics(&node.wait_status()).contains(&series));
     ms
 }
@@ -59,16 +63,16 @@ fn timed_each_silence_without_a_move_is_reported() {
     let pings = Prober::start(&cluster.client, VIP4);
     pings.wait_answer(secs(10));
     stall(node, secs(3));
-    let reported = wait_silence(node, "stall", "kube-vip or its machine was paused");
+    let reported = wait_silence(node, Silence::Stall);
     pings.wait_answer(secs(10));
     let seen = pings.longest_outage().as_millis() as u64;
     assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, clients saw {seen} ms");
 
     node.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
-    wait_silence(node, "removed", "another program");
+    wait_silence(node, Silence::Removed);
 
     node.host.detach();
     wait_until("it gives up the address", secs(10), || !node.has_vip());
     node.host.attach();
-    wait_silence(node, "no_quorum", "no quorum");
+    wait_silence(node, Silence::NoQuorum);
 }

@@ -65,7 +65,7 @@ fn wait_safe(nodes: &[Node]) {
     // Some addresses get no answer on purpose: a printer has one, or no API server runs.
     let is_safe = |node: &Node| {
         let s = node.status()?;
-        let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.quiet);
+        let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.is_quiet());
         let redundancy = s.redundancy?;
         Some(redundancy.is_safe || votes && redundancy.text.starts_with("clients of "))
     };
@@ -304,6 +304,31 @@ fn two_installations_have_two_vips_and_a_server_may_change_its_address() {
     wait_until("the VIP is gone", MOVE, || !first.has_vip());
     let _server = lab::kubernetes::serve(&first.host);
     wait_until("it is back", secs(90), || first.has_vip());
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_second_installation_for_services_is_told_what_it_shares() {
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    cluster.join(lab.host("n2"));
+    let start = |host: &Host, keys: &str| {
+        let yaml = format!("services: {WEB}\n{keys}");
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+    };
+
+    let first = start(&cluster.hosts[0], "election: lease");
+    wait_until("the first has the Lease", MOVE, || first.wait_status().leader.is_some());
+    let second = start(&cluster.hosts[1], "election: lease\nloadBalancerClass: x.io/two");
+    second.wait_status_says("give each its own `servicesLeaseName`");
+    second.stop(Signal::SIGTERM);
+    first.stop(Signal::SIGTERM);
+
+    let first = [start(&cluster.hosts[0], "")];
+    wait_voters(&first, &["n1"]);
+    let second = start(&cluster.hosts[1], "leaseName: second");
+    second.wait_status_says("the list of nodes belongs to the installation");
+    assert_eq!(first[0].wait_status().peers, []);
 }
 
 /// At most five nodes vote. The others hold addresses, too.
@@ -601,7 +626,7 @@ fn all_api_servers_and_all_nodes_with_a_pod_serve() {
 fn wait_servers(nodes: &[Node], address: Ipv4Addr, expected: &[&str]) {
     let servers = |node: &Node| {
         let mut addresses = node.status()?.vips.into_iter();
-        let servers = addresses.find(|a| a.address == address.to_string())?.servers.into_iter();
+        let servers = addresses.find(|a| a.address == address)?.servers.into_iter();
         Some(servers.filter(|s| s.percent > 0).map(|s| s.node).collect::<Vec<_>>())
     };
     wait_until(&format!("{expected:?} serve {address}"), secs(60), || {

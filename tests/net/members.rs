@@ -135,7 +135,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
     assert!(cluster.nodes[3].stop(Signal::SIGTERM).success());
     cluster.nodes[3].restart();
     cluster.nodes[3].wait_status_says("refuses this node: \"n4\" at");
-    assert!(!cluster.nodes[here].run_command(&["node", "list"]).1.contains("n4"));
+    assert!(cluster.nodes[here].wait_status().find_machine("n4").is_none());
     assert_eq!(
         cluster.nodes[holder].wait_status().vips[0].gains,
         1,
@@ -278,10 +278,10 @@ fn the_leader_leaves_when_the_others_have_dropped_it() {
     let cluster = Cluster::start(&Lab::new(), 3);
     cluster.wait_settled();
     let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
-    let others: Vec<&Node> = cluster.nodes.iter().filter(|it| it.id() != leader).collect();
+    let others: Vec<&Node> = cluster.nodes.iter().filter(|node| leader != node.id()).collect();
     assert!(others[0].run_command(&["cordon", &leader]).0);
     wait_until("another node has the VIP", CHANGE, || {
-        cluster.nodes[cluster.wait_settled()].id() != leader
+        leader != cluster.nodes[cluster.wait_settled()].id()
     });
     edit_all(others.iter().copied(), |text| without_node(text, &leader));
     wait_until("it has no vote", CHANGE, || {

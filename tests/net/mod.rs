@@ -26,6 +26,7 @@ mod neighbours; // routers and other hosts follow the address
 mod new_router; // all machines get addresses of another network
 mod node_address; // the holder's address next to the VIP
 mod other_interfaces; // the VIP on other interfaces of the nodes
+mod outages;
 mod own_file; // each machine owns its configuration file
 mod packet_size; // paths that drop long packets
 mod pair; // two machines, and their tiebreaker

@@ -99,7 +99,7 @@ fn the_addresses_of_a_router_move_together() {
         hand_over("192.0.2.101");
     }
     let text = run_ok(&cluster.nodes[0], &["status"]);
-    assert!(text.contains("and moves together with 10.99.0.100\n"), "{text}");
+    assert!(text.contains(" moves together with 10.99.0.100.\n"), "{text}");
 
     // The outside cable of the holder is cut.
     let probers = [INSIDE, OUTSIDE, SINGLE].map(|to| Prober::start(&cluster.client, to));
@@ -115,9 +115,8 @@ fn the_addresses_of_a_router_move_together() {
 
     let lost = &cluster.nodes[next];
     let left = &cluster.nodes[wait_router(&cluster, INSIDE)];
-    lost.wait_for_log("moves together with 192.0.2.100, and eth1 has no link", MOVE);
-    let why =
-        "last choice for 10.99.0.100: it moves together with 192.0.2.100, and eth1 has no link";
+    lost.wait_for_log("of the group: 192.0.2.100 (eth1 has no link)", MOVE);
+    let why = &format!("on {}: eth1 has no link", lost.id());
     let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
     wait_until("the others know why, and where the VIPs are", MOVE, || {
         let (is_ok, text, _) = left.run_command(&["status"]);
@@ -214,7 +213,10 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
         });
         let text = run_ok(node, &["status"]);
         assert!(
-            text.lines().nth(1).is_some_and(|line| line.starts_with("10.99.0.102 has been on ")),
+            text.lines()
+                .nth(2)
+                .is_some_and(|line| line
+                    .starts_with(&format!("10.99.0.102  {}", cluster.nodes[after[1]].id()))),
             "{text}"
         );
     }

@@ -89,7 +89,9 @@ fn a_pair_moves_to_another_router() {
     let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
     let wait_for_vote = |router: String| {
         let votes = |status: NodeStatus| {
-            status.tiebreaker.is_some_and(|it| it.router.as_ref() == Some(&router))
+            status
+                .tiebreaker
+                .is_some_and(|vote| vote.router == Some(router.parse().expect("an address")))
         };
         wait_until(&format!("{router} votes"), PATIENCE, || {
             cluster.nodes.iter().all(|node| node.status().is_some_and(votes))

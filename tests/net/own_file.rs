@@ -34,13 +34,11 @@ fn a_reload_changes_one_node_and_names_the_others() {
 
     let files = [read(&nodes[1]), read(&nodes[2])];
     let said = nodes[0].reload_with(add_address).expect("applied");
-    for other in ["n2", "n3"] {
-        assert!(said.contains(&format!("the files of {other} and n1 differ in vip")), "{said}");
-    }
+    let difference = "the files differ in vip: one is on n1 and another on n2, n3.";
+    assert!(said.contains(difference), "{said}");
     wait_until("only n1 has the second address", secs(20), || nodes[0].host.has(SECOND));
     let (code, text) = nodes[1].status_text();
-    assert!(code == 3 && text.contains("the files of n1 and n2 differ in vip"), "{text}");
-    assert!(!text.contains("the files of n3"), "{text}");
+    assert!(code == 3 && text.contains(difference), "{text}");
     assert_eq!([read(&nodes[1]), read(&nodes[2])], files);
 
     std::fs::write(nodes[1].file(), add_address(read(&nodes[1]))).expect("writable");
@@ -65,7 +63,7 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
     assert!(said.contains("n2 doesn't answer"), "{said}");
 
     nodes[1..].iter().for_each(Node::restart);
-    nodes[2].wait_status_says("the files of n1 and n3 differ in lease, prefer, vip");
+    nodes[2].wait_status_says("the files differ in lease, prefer, vip");
     wait_until("n1 has the VIP", secs(60), || cluster.settled() == Some(0));
     nodes[0].host.power_off();
     wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));

@@ -3,8 +3,7 @@
 use crate::net::forward::{connect, read_text};
 use crate::net::secrets::keygen;
 use kube_vip_keeper::frames::{FrameKind, build_frame};
-use kube_vip_status::cluster_status::Exclusion;
-use kube_vip_status::{NodeStatus, TiebreakerStatus};
+use kube_vip_status::{NodeStatus, Problem, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
 use lab::node::{LONG_LEASE, SECRET_FILE, write_config};
@@ -456,8 +455,13 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
 fn status_does_not_count_on_a_router_that_the_file_no_longer_allows() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     let node = pair.node(holder);
-    let counts_on_router =
-        || node.wait_status().machine.votes.is_some_and(|votes| votes.has_router);
+    let counts_on_router = || {
+        node.wait_status()
+            .machine
+            .facts
+            .and_then(|facts| facts.votes.clone())
+            .is_some_and(|votes| votes.has_router)
+    };
     wait_until("it counts on the router", PATIENCE, counts_on_router);
 
     pair.power_off(standby);
@@ -540,9 +544,9 @@ fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
 #[needs(Namespaces, NfTables)]
 fn the_file_can_name_another_host() {
     let lab = Lab::new();
-    let printer = lab.host("printer").ip4().to_string();
+    let printer = lab.host("printer").ip4();
     let (pair, ..) = Pair::with_router(&lab, false, &format!("tiebreaker: {printer}"));
-    pair.wait_vote(|vote| vote.router.as_ref() == Some(&printer));
+    pair.wait_vote(|vote| vote.router == Some(printer.into()));
 }
 
 #[test]
@@ -827,7 +831,7 @@ fn new_nodes_that_have_met_an_old_one_wait_for_it_or_for_recover() {
     let any_has_vip = || new.iter().any(Node::has_vip);
     never_within("a second cluster", A_WHILE * 2, || any_has_vip().then_some(()));
     let status = new[0].wait_status();
-    assert_eq!(status.machine.exclusion, Some(Exclusion::AwaitsLogOf("n1".into())));
+    assert!(matches!(status.machine.exclusion(), Some(Problem::AwaitsLogOf(node)) if node == "n1"));
 
     assert!(run(&new[0], &RECOVER).contains("going on without n1"));
     wait_until("both vote", PATIENCE, || new[1].wait_status().voters.len() == 2);

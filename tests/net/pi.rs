@@ -196,7 +196,7 @@ fn flaps_move_nothing(count: usize) {
         assert_echoes(&connection);
     }
     home.assert_never_moved();
-    home.nodes[0].wait_status_says("silent (its interface had no link");
+    home.nodes[0].wait_status_says("on n1 (its interface had no link)");
     home.watch.assert_one_holder();
 }
 
@@ -227,9 +227,7 @@ fn timed_a_switch_that_reboots_moves_nothing() {
         sh(&format!("ip -batch - <<END\n{}END", lines.collect::<String>()));
     };
     set_ports("down");
-    wait_until("it has given up", PATIENCE, || {
-        home.nodes[0].wait_status().vips[0].obstacle.is_some()
-    });
+    wait_until("it has given up", PATIENCE, || home.nodes[0].obstacle().is_some());
     set_ports("up");
 
     home.wait_until_safe();
@@ -305,7 +303,7 @@ fn the_port_of_a_link_local_vip_can_be_checked() {
     config.vip = "fe80::53".parse().expect("an address");
     config.extra.push(format!("healthCheck: {{tcp: {ECHO_PORT}, interval: 200ms}}"));
     let node = Node::start(&host, &config);
-    let fails = || node.wait_status().vips[0].service_problem.is_some();
+    let fails = || node.service_problem().is_some();
     wait_until("the holder misses its service", PATIENCE, || node.held() && fails());
 
     Backend::start_on(&host, Ipv6Addr::UNSPECIFIED.into(), ECHO_PORT, Kind::Echo);

@@ -1,5 +1,6 @@
 //! Any node can report where a VIP is, also if no node has it, and why.
 
+use kube_vip_status::table::unwrap_lines;
 use kube_vip_status::{MoveStatus, NodeStatus};
 
 use lab::node::kube_vip;
@@ -12,12 +13,7 @@ const LONG: std::time::Duration = secs(60);
 /// Runs a command on the node's host and returns its exit code and output.
 fn output_of(node: &Node, words: &[&str]) -> (i32, String) {
     let out = node.host.run(kube_vip().args(words).arg("-c").arg(node.file()));
-    (out.status.code().unwrap_or(-1), String::from_utf8_lossy(&out.stdout).trim_end().to_owned())
-}
-
-/// Returns the first line of the status.
-fn first_line(node: &Node) -> String {
-    output_of(node, &["status"]).1.lines().next().unwrap_or_default().to_owned()
+    (out.status.code().unwrap_or(-1), unwrap_lines(String::from_utf8_lossy(&out.stdout).trim_end()))
 }
 
 #[test]
@@ -28,7 +24,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     let id = cluster.nodes[holder].id();
     for (i, node) in cluster.nodes.iter().enumerate() {
         wait_until("it knows the holder", LONG, || {
-            first_line(node).starts_with(&format!("10.99.0.100 has been on {id} for "))
+            output_of(node, &["status"]).1.contains(&format!("\n10.99.0.100  {id} "))
         });
         assert_eq!(
             output_of(node, &["status", "--holder"]),
@@ -56,7 +52,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         let missing =
             format!("{} and {} don't answer: start one of them", lost[0].id(), lost[1].id());
         let why = format!(". 1 of 3 nodes is available, but 2 are needed. {missing}");
-        code == 2 && text.starts_with("10.99.0.100: this node has no quorum") && text.contains(&why)
+        code == 2 && text.contains("10.99.0.100: this node has no quorum") && text.contains(&why)
     });
     let mut s = left.wait_status();
     let address = s.vips.remove(0);
@@ -172,7 +168,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
         let mut s = cluster.nodes[cluster.settled()?].status()?;
         s.vips[0].moves.pop().filter(|last| *last != moved)
     });
-    assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no quorum", None));
+    assert_eq!((&*last.reason, last.outage_ms), ("restart", None));
 }
 
 #[test]
@@ -191,11 +187,13 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
         cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[holder].id()).collect();
     standbys[0].host.block_frames_from(&standbys[1].host);
     let holder = cluster.nodes[holder].id();
-    all_say(&format!(
-        "WARNING: if {holder} fails, nobody has 10.99.0.100: {} and {} can't reach each other on port 10000. Check their firewalls",
+    let broken_link = format!(
+        "{} and {} can't reach each other on port 10000",
         standbys[0].id(),
         standbys[1].id()
-    ));
+    );
+    wait_until_all_say(&cluster, 3, &broken_link);
+    wait_until_all_say(&cluster, 3, &format!("WARNING: if {holder} fails, nobody has 10.99.0.100"));
     standbys[0].host.unblock_frames();
     all_say("This cluster survives the loss of any one machine");
 }
@@ -220,7 +218,7 @@ fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
         wait_for("it has lost it", LONG, || node.status().filter(|s| s.vips[0].holder.is_none()));
     assert!(s.vips[0].nobody_since >= Some(pulled), "{:?}, pulled at {pulled}", s.vips[0]);
     let text = output_of(node, &["status"]).1;
-    assert!(text.contains("eth0 has no link here") && !text.contains("  connected"), "{text}");
+    assert!(text.contains("no link on eth0") && text.matches("ERROR").count() == 1, "{text}");
 
     let third = cluster.wait_holder_other_than(second);
     let others: Vec<&Node> = cluster.nodes.iter().filter(|other| other.id() != node.id()).collect();
@@ -250,7 +248,7 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
     });
     let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
     let services = cluster.nodes[..2].iter().map(|node| listen(node).expect("free")).collect();
-    wait_until_all_say(&cluster, 0, "10.99.0.100 has been on n1");
+    wait_until_all_say(&cluster, 0, "10.99.0.100  n1");
     (cluster, services)
 }
 
@@ -259,11 +257,12 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
     let (cluster, mut services) = start_with_service();
     services.pop();
-    let reason = "(tcp: connect: Connection refused";
-    let warning = "WARNING: if n1 fails, clients of 10.99.0.100 get no answer: it fails on n2";
-    wait_until_all_say(&cluster, 3, &format!("{warning} {reason}"));
+    let reason = "its health check fails: tcp: connect: Connection refused";
+    wait_until_all_say(&cluster, 3, &format!("on n2: {reason}"));
+    wait_until_all_say(&cluster, 3, "WARNING: if n1 fails, clients of 10.99.0.100 get no answer");
+
     services.pop();
-    wait_until_all_say(&cluster, 2, &format!("CLIENTS GET NO ANSWER: it fails on n1 {reason}"));
+    wait_until_all_say(&cluster, 2, &format!("on n1, n2: {reason}"));
 }
 
 #[test]
@@ -339,13 +338,16 @@ fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
 fn history_tells_a_lost_quorum_from_a_lost_holder() {
     let cluster = Cluster::start(&Lab::new(), 3);
     let holder = &cluster.nodes[cluster.wait_settled()];
-    let before = holder.wait_status().vips[0].moves.len();
+    let before = holder.wait_status().history.len();
     let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
     others().for_each(Node::kill_both);
     holder.wait_for_log("doesn't know the holder", LONG);
     others().for_each(Node::restart);
     let moved = wait_for("the outage is in the history", LONG, || {
-        holder.status()?.vips[0].moves.get(before).cloned()
+        holder.status()?.history.get(before).cloned()
     });
-    assert!(moved.why.contains("no quorum") && moved.outage_ms > Some(4000), "{moved:?}");
+    assert!(
+        moved.text.contains("no quorum") && moved.change.event.outage_ms() > Some(4000),
+        "{moved:?}"
+    );
 }

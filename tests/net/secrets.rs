@@ -27,7 +27,7 @@ pub fn keygen(host: &Host, name: &str) -> PathBuf {
 }
 
 fn problem(node: &Node, peer: &str) -> Option<String> {
-    node.wait_status().peers.into_iter().find(|p| p.id == peer).and_then(|p| p.problem)
+    Some(node.wait_status().find_machine(peer)?.problem.clone()?.error)
 }
 
 /// Sends a hello message with this follower's identity to another node, from the follower's own
@@ -70,16 +70,14 @@ fn only_nodes_with_the_secret_are_accepted() {
             problem(node, peer).is_some_and(|why| why.starts_with(words))
         });
     }
+    odd.wait_status_says("n1, n2 refuse");
     let (_, text, _) = odd.run_command(&["status"]);
-    let first = " refuses this node: it has a different secret";
-    assert!(
-        text.lines().next().is_some_and(|line| line.contains(first)) && !text.contains("ERROR"),
-        "{text}"
-    );
+    let refusal = " refuse this node: it has a different secret";
+    assert!(text.contains(refusal) && text.matches("ERROR").count() == 1, "{text}");
     let address = odd.wait_status().vips.remove(0);
     assert_eq!(
-        (address.last_conflict, address.nobody_since),
-        (None, None),
+        (address.last_conflict, address.state),
+        (None, kube_vip_status::VipState::Unknown),
         "it can't know, and raises no alarm"
     );
     let told =
@@ -209,7 +207,10 @@ fn any_user_may_run_a_witness() {
     wait_until("all are connected", secs(20), || nodes.iter().all(heard));
     let status = hosts[2].run(&without_privileges(&["status", "-c", &file]));
     let status = String::from_utf8_lossy(&status.stdout).into_owned();
-    assert!(status.contains("n3 doesn't take 10.99.0.100: it only votes"), "{status}");
+    assert!(
+        status.lines().any(|line| line.starts_with("n3") && line.contains(" witness ")),
+        "{status}"
+    );
 
     let pid = witness.pid();
     let caps = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");

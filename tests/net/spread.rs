@@ -419,7 +419,7 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     hand_over(&cluster, 0);
     filter_shared_addresses("p2");
     wait_shares(&cluster, &[50, 0, 50]);
-    assert!(run(&nodes[2], &["status"]).contains("the holder can't pass any on to n2"));
+    assert!(run(&nodes[2], &["status"]).contains("n2: the holder can't pass any clients on"));
     services[2].stop();
     wait_shares(&cluster, &[100, 0, 0]);
     open_sessions(&cluster.client, 1);
@@ -436,7 +436,7 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     reload("id: n3,", "id: n3, weight: 3,");
     wait_shares(&cluster, &[20, 20, 60]);
     let metrics = render_metrics(&nodes[1].wait_status());
-    let line = format!("kube_vip_server_share_percent{{address=\"{VIP4}\",server=\"n3\"}} 60");
+    let line = format!("kube_vip_server_share_percent{{vip=\"{VIP4}\",server=\"n3\"}} 60");
     assert!(metrics.contains(&line), "{metrics}");
 
     reload("spread:", "#");
@@ -580,7 +580,7 @@ fn in_a_user_namespace_all_clients_are_served() {
     let is_refused = wait_for("the kernel has answered", secs(30), || {
         let status = node.status()?;
         let address = &status.vips[0];
-        let is_refused = status.machine.problems.iter().any(|it| it.text.contains("refuses"));
+        let is_refused = status.problems.iter().any(|it| it.text.contains("refuses"));
         (is_refused || !address.servers.is_empty()).then_some(is_refused)
     });
 

@@ -92,7 +92,7 @@ fn a_node_without_an_interface_votes(
         |node: &Node| node.host.sh("ip address show dev eth1 || true").contains(SECOND_VIP);
     cluster.wait_settled();
     wait_until("the other node has the second address", secs(20), || has_second_vip(first));
-    let expected = format!("ERROR: {} can't have {SECOND_VIP}: {reason}", second.id());
+    let expected = format!("ERROR     {SECOND_VIP} on {}: {reason}", second.id());
     wait_until("status shows the reason", secs(10), || {
         second.run_command(&["status"]).1.contains(&expected)
     });
@@ -135,7 +135,7 @@ fn a_node_whose_interface_is_turned_off_votes_and_uses_it_later() {
 fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
     a_node_without_an_interface_votes(
         SECOND_VIP,
-        "no interface there",
+        "it has no interface",
         "ip link del eth1",
         add_eth1,
     );
@@ -153,7 +153,7 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
     let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
     let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();
     let cluster = start(&lab, &nodes);
-    let fails = |n: usize| cluster.nodes[n].wait_status().vips[0].service_problem.clone();
+    let fails = |n: usize| cluster.nodes[n].service_problem();
     wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
     let reason = fails(0).expect("its load balancer can't listen");
     assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");

@@ -1,6 +1,7 @@
 //! What an operator sees: the status table, clear errors and a useful log. Also the privileges of
 //! the processes.
 
+use kube_vip_status::Problem;
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
 use lab::process::{emulated, proc_status, threads};
@@ -34,7 +35,7 @@ fn status_shows_leader_holder_and_traffic() {
         let json = node.wait_status();
         assert_eq!((json.id.as_str(), &json.leader), (node.id(), &leader));
         let vip = &json.vips[0];
-        assert_eq!((vip.address.as_str(), vip.interface.as_str()), ("10.99.0.100", "eth0"));
+        assert_eq!((vip.address, vip.interface.as_str()), (VIP4.into(), "eth0"));
         assert_eq!(
             json.machine.balancers[0].serving,
             i == holder,
@@ -43,10 +44,11 @@ fn status_shows_leader_holder_and_traffic() {
         assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
 
         assert!(
-            vip.fence_armed != json.machine.problems.iter().any(|it| it.topic == "fence"),
+            vip.fence_armed
+                != node.has_problem(|problem| matches!(problem, Problem::NoFence { .. })),
             "fenced, or the reason why not: {json:?}"
         );
-        assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");
+        assert!(json.peers.iter().all(|p| p.can_hold(vip.address)), "{json:?}");
         assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
         let (ok, table, error) = status_text(node);
         assert!(ok, "{error}");
@@ -254,6 +256,9 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
     let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
     assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
     let (_, table, _) = node.run_command(&["status"]);
-    assert!(table.contains("claims  ERROR") && table.contains(&mac_text(mac)), "{table}");
+    assert!(
+        table.contains("ERROR     n1: another machine") && table.contains(&mac_text(mac)),
+        "{table}"
+    );
     assert!(node.has_vip(), "a stranger alone takes nothing away");
 }

@@ -3,6 +3,7 @@
 //!
 //! `KUBE_VIP_SCREENSHOT=FILE` saves a screenshot of it; see scripts/pictures.
 
+use kube_vip_status::Problem;
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
 use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
@@ -56,9 +57,7 @@ fn the_page_shows_the_status_and_nothing_else() {
     );
     wait_until("the address is held", LONG, || node.has_vip() && node.held());
     wait_until("Prometheus is told", LONG, || {
-        get(&desk, &node, "/metrics")
-            .1
-            .contains("kube_vip_address_held{address=\"10.99.0.100\"} 1\n")
+        get(&desk, &node, "/metrics").1.contains("kube_vip_vip_held{vip=\"10.99.0.100\"} 1\n")
     });
     let json = get(&desk, &node, "/status.json").1;
     assert!(json.contains("\"holder\": \"n1\""), "{json}");
@@ -87,12 +86,12 @@ fn a_taken_port_turns_off_only_the_page() {
     wait_until("the address is held", LONG, || node.has_vip() && node.held());
     let status = node.run_command(&["status"]).1;
     assert!(
-        status.contains("ERROR: the status page is off: `statusPage` can't listen"),
+        status.contains("ERROR     n1: the status page is off: `statusPage` can't listen"),
         "{status}"
     );
     drop(other);
     wait_until("the page is off no more", LONG, || {
-        node.wait_status().machine.problems.iter().all(|it| it.topic != "off")
+        !node.has_problem(|problem| matches!(problem, Problem::PartIsOff { .. }))
     });
     assert_eq!(get(&desk, &node, "/healthz").0, "200");
 }
@@ -226,17 +225,20 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
     assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
 
     drop(standby_service);
-    expect_page(&browser, &["needs attention", "If pi1 fails", "Connection refused"]);
+    expect_page(
+        &browser,
+        &["needs attention", "if pi1 fails", "on pi2: its health check fails: tcp"],
+    );
     if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
         browser.screenshot(900, Path::new(&file));
     }
-    assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
+    assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("Fails"));
 
     let _standby_service = listen(second);
     first.kill_both();
     expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
     second.kill_both();
-    expect_page(&browser, &["nobody holds it", "don't answer: start one of them"]);
+    expect_page(&browser, &["holder unknown", "don't answer: start one of them"]);
     watched.stop(nix::sys::signal::Signal::SIGKILL);
     expect_page(&browser, &["pi3 doesn't answer"]);
     assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");

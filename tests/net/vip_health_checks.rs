@@ -51,7 +51,7 @@ fn start_pair(follow: &str, more: &str) -> (Cluster, Vec<Option<Process>>) {
 }
 
 fn problem(cluster: &Cluster, node: usize) -> Option<String> {
-    cluster.nodes[node].wait_status().vips[0].service_problem.clone()
+    cluster.nodes[node].service_problem()
 }
 
 #[track_caller]
@@ -88,7 +88,10 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
     });
     let (_, table, _) = cluster.nodes[other].run_command(&["status"]);
     let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(words.contains("CLIENTS GET NO ANSWER: it fails on "), "{table}");
+    assert!(
+        words.contains("NO ANSWER") && words.contains("its health check fails: dns"),
+        "{table}"
+    );
 
     // A service that hangs is no better. The first one that answers gets the VIP.
     servers[other] = Some(dnsmasq(&cluster.nodes[other].host));
@@ -162,9 +165,7 @@ fn a_check_command_runs_without_privileges() {
     config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
     let node = Node::start(&host, &config);
     let checked = |why: &String| why != "command: not checked yet";
-    let why = wait_for("it has ended", MOVE, || {
-        node.wait_status().vips[0].service_problem.clone().filter(checked)
-    });
+    let why = wait_for("it has ended", MOVE, || node.service_problem().filter(checked));
     let inherited =
         // inherited from the process that started the test
         host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");

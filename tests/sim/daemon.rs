@@ -75,8 +75,8 @@ impl Daemon {
     pub fn status(&self) -> Option<NodeStatus> {
         let _inside = runtime::enter_env(self.env.clone());
         let node = self.inside.node.get()?;
-        let mut status = report::node_status(node, None);
-        report::add_moves(node, &mut status);
+        let mut status = report::node_status(node);
+        report::add_history(node, &mut status);
         Some(status)
     }
 
@@ -146,6 +146,7 @@ async fn live(
         keeper: Some(inside.pipe.clone()),
         balancer: ForwarderHandle::disabled(),
         run_program,
+        revision: None,
         extension: None,
         run,
         is_memory_locked: true,

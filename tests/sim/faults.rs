@@ -10,10 +10,11 @@ use super::phases::{Phase, id};
 use super::rng::Rng;
 use super::setup::{Plan, Setup, address_of};
 use super::world::World;
-use kube_vip_balancer::FailingService;
+use kube_vip_balancer::{CheckResult, FailingService, HealthSummary};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
 use kube_vip_node::{Node, commands};
+use kube_vip_status::Obstacle;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -458,12 +459,18 @@ impl World {
     }
 
     pub fn fail_service(&mut self, node: usize, vip: usize, lasts: Time) {
-        let failing = [FailingService {
-            address: address_of(vip),
-            strict: false,
-            reason: Some("refused".to_owned()),
-        }];
-        self.command(node, async move |node| node.set_failing_services(&failing));
+        self.command(node, async move |node| {
+            let result = CheckResult::Fails {
+                reason: "refused".to_owned(),
+                since: kube_vip_sys::runtime::now(),
+            };
+            let service = FailingService {
+                address: address_of(vip),
+                obstacle: Obstacle::HealthCheck,
+                result,
+            };
+            node.set_health(HealthSummary { failing: vec![service], ..HealthSummary::default() });
+        });
         self.begin(ActiveFault::Service { node }, lasts);
     }
 
@@ -526,7 +533,7 @@ impl World {
             }
             ActiveFault::Disk { node } => self.hosts[node].disk.disk_state = DiskState::Good,
             ActiveFault::Service { node } => {
-                self.command(node, async |node| node.set_failing_services(&[]))
+                self.command(node, async |node| node.set_health(HealthSummary::default()))
             }
         }
     }

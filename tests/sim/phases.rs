@@ -330,7 +330,9 @@ impl World {
         for (vip, address) in status.vips.iter().enumerate() {
             let answering =
                 self.check.tracks[vip].answering.first().map(|node| format!("server{}", node + 1));
-            if address.wanted_on != answering || address.holder != answering {
+            if address.wanted_on.as_deref() != answering.as_deref()
+                || address.holder != address.wanted_on
+            {
                 let (wanted, holder) = (&address.wanted_on, &address.holder);
                 return Some(format!(
                     "address {vip} is on {holder:?} and shall be on {wanted:?}; it is on {answering:?}"

@@ -1,5 +1,6 @@
 //! The forwarder's event loop: handles events, accepts clients, and gives connections their turns.
 
+use super::PoolState;
 use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
 use super::forwarder_handle::AddressHoldChange;
 use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
@@ -16,6 +17,7 @@ use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{MAX_EVENTS_PER_WAIT, ReadyEvent};
 use kube_vip_sys::process;
 use kube_vip_sys::reactor::{self, Reactor};
+use std::collections::BTreeMap;
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -203,6 +205,11 @@ impl ForwardingEngine {
     pub(super) fn apply_hold_changes(&mut self) {
         while let Ok(AddressHoldChange { address, held }) = self.hold_changes.try_recv() {
             if held {
+                if self.held_vips.is_empty() {
+                    for listener in &mut self.listeners {
+                        listener.pool.forget_failed_connects();
+                    }
+                }
                 self.held_vips.insert(address);
             } else if self.held_vips.remove(&address) && !self.serve_vip_always {
                 self.reset_vip_clients(address);
@@ -281,6 +288,34 @@ impl ForwardingEngine {
         self.listener_order.iter().map(status).collect()
     }
 
+    pub(crate) fn pool_states(&self) -> BTreeMap<String, PoolState> {
+        let mut states = BTreeMap::new();
+        for (&index, status) in self.listener_order.iter().zip(self.counters()) {
+            let passes_checks = self.listeners[index].pool.has_usable_backend();
+            states.insert(status.name, PoolState::new(&status.backends, passes_checks));
+        }
+        states
+    }
+
+    /// See [`HealthSummary::refused_until`](crate::HealthSummary::refused_until).
+    pub(crate) fn refused_until(&self) -> BTreeMap<String, Instant> {
+        let listeners = self.listener_order.iter().map(|&index| &self.listeners[index]);
+        listeners
+            .filter_map(|listener| {
+                Some((listener.config.name.clone(), listener.pool.refused_until()?))
+            })
+            .collect()
+    }
+
+    /// Returns true if the state of a backend may have changed since the last call.
+    pub(crate) fn take_pool_changes(&mut self) -> bool {
+        let mut has_changed = false;
+        for listener in &mut self.listeners {
+            has_changed |= std::mem::take(&mut listener.pool.has_changed);
+        }
+        has_changed
+    }
+
     /// Returns the status of a backend whose host name has no addresses.
     fn unresolved_status(&self, backend: &BackendConfig) -> Option<BackendStatus> {
         let reason = match self.host_addresses.get(backend.target.host()?) {
@@ -288,7 +323,7 @@ impl ForwardingEngine {
             None => "no answer yet".to_owned(),
         };
         Some(BackendStatus {
-            address: backend.target.to_string(),
+            host: Some(backend.target.to_string()),
             state: BackendState::Down,
             why: Some(format!("can't look up its name: {reason}")),
             weight: backend.weight,
@@ -300,7 +335,8 @@ impl ForwardingEngine {
 
 fn backend_status(backend: &PoolBackend) -> BackendStatus {
     BackendStatus {
-        address: backend.address.to_string(),
+        address: Some(backend.address),
+        is_local: false,
         host: backend.target.host().map(str::to_string),
         state: backend.state(),
         why: backend.down_reason.clone(),

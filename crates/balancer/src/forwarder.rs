@@ -11,11 +11,14 @@ use super::health::{CheckSubject, HealthChecker, HealthFinding};
 use super::resolve::{self, Resolver};
 use super::service_monitor::{FailingService, FailingServices, ServiceMonitor};
 use super::task_spawner::TaskSpawner;
+use super::{CheckResult, HealthSummary};
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
 use crate::forwarder_handle::{AddressHoldChange, ForwarderTask};
+use event_listener::Event;
 use futures_channel::mpsc::UnboundedReceiver;
 use kube_vip_config::BalancerConfig;
-use kube_vip_sys::clock::now;
+use kube_vip_status::Obstacle;
+use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::process;
 use kube_vip_sys::reactor::sleep;
 use smol::stream::StreamExt;
@@ -61,7 +64,7 @@ pub(super) fn run_forwarder(
         }
     };
     let reactor = forwarder.engine().reactor.clone();
-    if let Err(e) = reactor.run(executor.run(start_tasks), || forwarder.engine().run_turn()) {
+    if let Err(e) = reactor.run(executor.run(start_tasks), || forwarder.run_turn()) {
         // epoll only fails for an invalid descriptor, which is a bug. After the abort, the keeper
         // removes the VIPs, and systemd restarts both processes.
         log::error!("the forwarder's event loop failed: {e}; aborting");
@@ -76,6 +79,8 @@ pub struct Forwarder {
     health_checker: Rc<HealthChecker>,
     resolver: Resolver,
     pub(super) service_monitor: ServiceMonitor,
+    /// The [`HealthSummary`] may have changed.
+    changed: Rc<Event>,
     spawner: TaskSpawner,
     /// Host names of the configured backends.
     host_names: RefCell<BTreeSet<String>>,
@@ -91,17 +96,20 @@ impl Forwarder {
             let CheckSubject::Backend(backend) = subject else { return };
             let (is_up, reason) = match finding {
                 HealthFinding::Up => (true, ""),
-                HealthFinding::Down(reason) => (false, reason),
+                HealthFinding::Down { reason, .. } => (false, reason),
                 HealthFinding::InDoubt(_) => return, // only matters for the checks of a VIP
             };
             checked_engine.borrow_mut().on_health_result(backend, is_up, reason);
         };
         let health_checker = Rc::new(HealthChecker::new(spawner.clone(), Box::new(on_finding)));
         let (resolved_engine, checker) = (engine.clone(), health_checker.clone());
+        let changed = Rc::new(Event::new());
+        let on_change = changed.clone();
         let on_resolved = move |host: &str, addresses| {
             resolved_engine.borrow_mut().on_name_resolved(host, addresses);
             let backends = resolved_engine.borrow().backends_to_check();
             checker.check_backends(backends);
+            on_change.notify(usize::MAX);
         };
         let resolver = Resolver::new(
             spawner.clone(),
@@ -113,11 +121,38 @@ impl Forwarder {
             engine,
             health_checker,
             resolver,
-            service_monitor: ServiceMonitor::new(spawner.clone()),
+            service_monitor: ServiceMonitor::new(spawner.clone(), changed.clone()),
+            changed,
             spawner,
             host_names: RefCell::default(),
             listen_retry: RefCell::default(),
         })
+    }
+
+    /// A turn may sleep, so what tasks or the last turn have changed is announced first.
+    fn run_turn(&self) -> std::io::Result<()> {
+        if self.engine().take_pool_changes() {
+            self.changed.notify(usize::MAX);
+        }
+        self.engine().run_turn()
+    }
+
+    /// Waits until the summary differs from `known`, and returns it.
+    pub(super) async fn wait_for_change(&self, known: &HealthSummary) -> HealthSummary {
+        loop {
+            let changed = self.changed.listen();
+            let pools = self.engine().pool_states();
+            let refused_until = self.engine().refused_until();
+            let summary = HealthSummary {
+                failing: self.service_monitor.list_failing(),
+                pools,
+                refused_until,
+            };
+            if summary != *known {
+                return summary;
+            }
+            changed.await;
+        }
     }
 
     pub fn engine(&self) -> RefMut<'_, ForwardingEngine> {
@@ -174,7 +209,8 @@ impl Forwarder {
     fn retry_closed_sockets(self: &Rc<Self>, config: ForwarderConfig) {
         let this = self.clone();
         let retry = async move {
-            while this.report_closed_sockets(&config.vips) {
+            let since = now();
+            while this.report_closed_sockets(&config.vips, since) {
                 sleep(LISTEN_RETRY_INTERVAL).await;
                 // An error changes nothing, and the next attempt may succeed.
                 let _ = this.engine().apply_config(config.clone());
@@ -184,15 +220,15 @@ impl Forwarder {
     }
 
     /// Returns false if all balancers listen.
-    fn report_closed_sockets(&self, vips: &[IpAddr]) -> bool {
+    fn report_closed_sockets(&self, vips: &[IpAddr], since: Instant) -> bool {
         let closed = self.engine().closed_sockets.clone().unwrap_or_default();
         let mut failing = FailingServices::new();
         for socket in &closed {
             let addresses = vips.iter().filter(|vip| socket.vip.is_none_or(|own| own == **vip));
             failing.extend(addresses.map(|address| FailingService {
                 address: *address,
-                strict: false,
-                reason: Some(socket.reason.clone()),
+                obstacle: Obstacle::NoListener,
+                result: CheckResult::Fails { reason: socket.reason.clone(), since },
             }));
         }
         self.service_monitor.update_balancers(failing);

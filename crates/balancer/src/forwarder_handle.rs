@@ -1,7 +1,8 @@
 //! The daemon's interface to the forwarder's thread, which it never has to wait for.
 
+use super::HealthSummary;
 use crate::forwarder::{Forwarder, run_forwarder};
-use crate::{FailingServices, ForwarderConfig, ForwarderOptions, ListenError};
+use crate::{ForwarderConfig, ForwarderOptions, ListenError};
 use futures_channel::mpsc::{self, UnboundedSender};
 use futures_channel::oneshot;
 use kube_vip_status::BalancerStatus;
@@ -115,10 +116,10 @@ impl ForwarderHandle {
         self.call(async |forwarder| forwarder.engine().counters()).await.unwrap_or_default()
     }
 
-    /// Waits until the failing services differ from `known`, and returns them.
-    pub async fn watch_failing_services(&self, known: FailingServices) -> FailingServices {
-        match self.call(async move |it| it.service_monitor.wait_for_change(&known).await).await {
-            Some(services) => services,
+    /// Waits until the summary differs from `known`, and returns it.
+    pub async fn watch_health(&self, known: HealthSummary) -> HealthSummary {
+        match self.call(async move |forwarder| forwarder.wait_for_change(&known).await).await {
+            Some(summary) => summary,
             None => pending().await, // no forwarder, so nothing will ever change
         }
     }

@@ -32,6 +32,7 @@ mod reload;
 pub mod resolve;
 mod service_monitor;
 mod slab;
+mod summary; // what the daemon decides from
 mod task_spawner;
 mod transfer;
 mod udp;
@@ -41,7 +42,8 @@ pub use engine::ForwardingEngine;
 pub use forwarder::Forwarder;
 pub use forwarder_handle::{ForwarderHandle, start_forwarder};
 pub use listener::ListenError;
-pub use service_monitor::{FailingService, FailingServices};
+pub use service_monitor::{CheckResult, FailingService, FailingServices};
+pub use summary::{HealthSummary, PoolState};
 
 use kube_vip_config::{
     BackendTarget, BalancerConfig, Config, HealthCheck, ProxyVersion, VipHealthCheck,

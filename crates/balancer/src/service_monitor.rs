@@ -5,6 +5,7 @@ use super::health::{self, CheckSubject, HealthChecker, HealthFinding};
 use super::task_spawner::TaskSpawner;
 use event_listener::Event;
 use kube_vip_config::VipHealthCheck;
+use kube_vip_status::Obstacle;
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::host;
 use log::{Level, info, log};
@@ -12,10 +13,6 @@ use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
-
-/// After a start, a service counts as failing until its first check succeeds, so that no address
-/// comes to a node whose services may not work.
-const NOT_CHECKED_YET: &str = "not checked yet";
 
 /// Shortest and longest time for which a failure at the VIP counts after that has left. A
 /// standby can't check it, and each try is a move. It is four times as long each time.
@@ -27,11 +24,19 @@ pub type FailingServices = Vec<FailingService>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailingService {
     pub address: IpAddr,
-    /// No node should have the address unless its service works there.
-    pub strict: bool,
-    /// For example `dns: SERVFAIL`, or why a load balancer can't listen. None if the last checks are
-    /// inconclusive: this node may keep the address, but shouldn't get it.
-    pub reason: Option<String>,
+    pub obstacle: Obstacle,
+    pub result: CheckResult,
+}
+
+/// Why a service doesn't count as working.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckResult {
+    /// The node has just started. No VIP should come to it before its services are known to work.
+    Pending,
+    /// The last checks are inconclusive: this node may keep the VIP, but shouldn't get it.
+    InDoubt,
+    /// `reason` is for example `dns: SERVFAIL`, or why a load balancer can't listen.
+    Fails { reason: String, since: Instant },
 }
 
 /// One health check of a VIP.
@@ -41,7 +46,9 @@ struct CheckedService {
     key: &'static str,
     strict: bool,
     /// Why the service fails, or None if it works.
-    failure: Option<String>,
+    failure: Option<CheckResult>,
+    /// That failure wouldn't show in a standby's check.
+    fails_only_at_vip: bool,
     in_doubt: bool,
     /// How often in a row it has failed at the VIP only, and until when that counts.
     holder_failures: u32,
@@ -61,8 +68,7 @@ pub(crate) struct ServiceMonitor {
 }
 
 impl ServiceMonitor {
-    pub(crate) fn new(spawner: TaskSpawner) -> Self {
-        let changed = Rc::new(Event::new());
+    pub(crate) fn new(spawner: TaskSpawner, changed: Rc<Event>) -> Self {
         let services = Rc::<RefCell<Vec<CheckedService>>>::default();
         let (checked_services, on_change) = (services.clone(), changed.clone());
         let on_finding = move |subject: &CheckSubject, finding: HealthFinding<'_>| {
@@ -73,17 +79,20 @@ impl ServiceMonitor {
                 match finding {
                     HealthFinding::InDoubt(in_doubt) => service.in_doubt = in_doubt,
                     HealthFinding::Up if service.must_wait() => {}
-                    HealthFinding::Up if service.record_result(None) => {
+                    HealthFinding::Up if service.failure.is_some() => {
+                        service.failure = None;
                         info!("{address}: the health check passes on this node: {key}")
                     }
-                    HealthFinding::Down(reason) if service.record_result(Some(reason)) => {
+                    HealthFinding::Down { reason, since, is_only_at_vip }
+                        if service.record_failure(reason, since, is_only_at_vip) =>
+                    {
                         // With `strict`, that is the normal state of a standby.
                         log!(
                             if service.strict { Level::Info } else { Level::Warn },
                             "{address}: the health check fails on this node: {key}: {reason}"
                         )
                     }
-                    HealthFinding::Up | HealthFinding::Down(_) => {}
+                    HealthFinding::Up | HealthFinding::Down { .. } => {}
                 }
             }
             on_change.notify(usize::MAX);
@@ -97,16 +106,11 @@ impl ServiceMonitor {
         }
     }
 
-    /// Waits until the failing services differ from `known`, and returns them.
-    pub(crate) async fn wait_for_change(&self, known: &FailingServices) -> FailingServices {
-        loop {
-            let mut failing = failing_services(&self.services.borrow());
-            failing.extend_from_slice(&self.balancers.borrow());
-            if failing != *known {
-                return failing;
-            }
-            self.changed.listen().await;
-        }
+    pub(crate) fn list_failing(&self) -> FailingServices {
+        let mut failing: FailingServices =
+            self.services.borrow().iter().filter_map(CheckedService::to_failing).collect();
+        failing.extend_from_slice(&self.balancers.borrow());
+        failing
     }
 
     /// Replaces the load balancers that can't listen.
@@ -138,13 +142,14 @@ impl ServiceMonitor {
                 let service = match known {
                     Some(index) => CheckedService { strict, ..old_services.swap_remove(index) },
                     None => {
-                        let failure = (!is_reload).then(|| NOT_CHECKED_YET.to_owned());
+                        let failure = (!is_reload).then_some(CheckResult::Pending);
                         CheckedService {
                             address,
                             key,
                             strict,
                             failure,
                             in_doubt: false,
+                            fails_only_at_vip: false,
                             holder_failures: 0,
                             retry_at: None,
                         }
@@ -179,29 +184,28 @@ impl CheckedService {
             return false;
         }
         let pause = RETRY_PAUSE[0] * 4_u32.pow(self.holder_failures.min(4) - 1);
-        self.failure.as_ref().is_some_and(|it| it.starts_with(health::ONLY_AT_NODE_ADDRESS))
+        self.failure.is_some()
+            && self.fails_only_at_vip
             && now() < *self.retry_at.get_or_insert(now() + pause.min(RETRY_PAUSE[1]))
     }
 
-    /// Records the result of a check. Returns true if it should be logged: the first result, and
-    /// each change between working and failing.
-    fn record_result(&mut self, failure: Option<&str>) -> bool {
-        if failure.is_some_and(|it| it.starts_with(health::ONLY_AT_NODE_ADDRESS)) {
-            (self.holder_failures, self.retry_at) = (self.holder_failures.saturating_add(1), None);
+    /// Returns true if the service wasn't known to fail.
+    fn record_failure(&mut self, reason: &str, since: Instant, is_only_at_vip: bool) -> bool {
+        self.fails_only_at_vip = is_only_at_vip;
+        if is_only_at_vip {
+            self.holder_failures = self.holder_failures.saturating_add(1);
+            self.retry_at = None;
         }
-        let before = std::mem::replace(&mut self.failure, failure.map(str::to_owned));
-        before.is_some() != failure.is_some()
-            || before.is_some_and(|reason| reason == NOT_CHECKED_YET)
-    }
-}
 
-fn failing_services(services: &[CheckedService]) -> FailingServices {
-    let mut failing = Vec::new();
-    for CheckedService { address, key, strict, failure, in_doubt, .. } in services {
-        let reason = failure.as_ref().map(|failure| format!("{key}: {failure}"));
-        if reason.is_some() || *in_doubt {
-            failing.push(FailingService { address: *address, strict: *strict, reason });
-        }
+        let is_news = !matches!(self.failure, Some(CheckResult::Fails { .. }));
+        self.failure =
+            Some(CheckResult::Fails { reason: format!("{}: {reason}", self.key), since });
+        is_news
     }
-    failing
+
+    fn to_failing(&self) -> Option<FailingService> {
+        let result = self.failure.clone().or(self.in_doubt.then_some(CheckResult::InDoubt))?;
+        let obstacle = if self.strict { Obstacle::StrictCheck } else { Obstacle::HealthCheck };
+        Some(FailingService { address: self.address, obstacle, result })
+    }
 }

@@ -1,6 +1,7 @@
 //! Formats and small decisions that several parts of kube-vip share.
 #![warn(unreachable_pub)]
 
+pub mod digest; // compares the files of two nodes
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
 pub mod exit_notice; // proves that a daemon has ended and its addresses are gone
 pub mod ip_network; // networks in CIDR notation

@@ -5,6 +5,8 @@
 //! have one in common. So a secret can be replaced without an interruption.
 
 use crate::os_error::OsError;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -87,6 +89,19 @@ impl ClusterSecret {
         let byte = |n: usize| u8::from_str_radix(&text[2 * n..][..2], 16).unwrap_or_default();
         is_valid.then(|| Self(std::array::from_fn(byte)))
     }
+}
+
+/// Returns a number by which nodes see whether they have the same secrets, in any order. It is a part of a
+/// SHA-256 hash, so it reveals nothing about them.
+pub fn fingerprint(secrets: &[ClusterSecret]) -> u32 {
+    let sorted: BTreeSet<&[u8; 32]> = secrets.iter().map(ClusterSecret::bytes).collect();
+    let mut hasher = Sha256::new_with_prefix("kube-vip: fingerprint of secrets");
+    for secret in sorted {
+        hasher.update(secret);
+    }
+
+    let hash = hasher.finalize();
+    u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]])
 }
 
 /// Hides the secret, so that it can't get into a log.

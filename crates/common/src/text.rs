@@ -58,8 +58,15 @@ pub fn wrap_line(line: &str, max_width: usize, indent: usize) -> String {
             wrapped.push(' ');
             width += 1;
         }
-        wrapped += word;
-        width += word_width;
+
+        for character in word.chars() {
+            if width == max_width {
+                wrapped += &format!("\n{:indent$}", "");
+                width = indent;
+            }
+            wrapped.push(character);
+            width += 1;
+        }
     }
     wrapped
 }

@@ -5,7 +5,7 @@ use super::checks::{nodes, vips};
 use super::diagnostics::{
     ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path, key_path,
 };
-use super::diff::SettingsDigest;
+use super::diff::make_digest;
 use super::schema::keys::FileKeys;
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
@@ -64,7 +64,7 @@ pub fn check_text(
         disable_vip: overrides.disable_vip,
         ..checked
     };
-    common.digest = SettingsDigest::new(&common, &keys.nodes);
+    common.digest = make_digest(&common, &keys.nodes);
     let places = std::mem::take(&mut diagnostics.places);
     let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
     Ok(CheckedFile { warnings, fingerprint, keys, places, common })
@@ -204,7 +204,7 @@ impl CheckedFile {
         }
         let others = self.keys.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
         config.remotes = others.map(|(_, node)| node.into()).collect();
-        let id = &config.local.id;
+        let id = config.local.id.as_str();
         config.state_dir = match (&self.keys.state_dir, state_directory) {
             (Some(dir), _) => dir.clone(),
             (None, Some(dir)) if dir.ends_with(id) => dir.to_owned(),

@@ -3,20 +3,9 @@
 use super::file::text_fingerprint;
 use super::schema::keys::NodeKeys;
 use super::types::{Config, VipConfig};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use kube_vip_common::digest::SettingsDigest;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
-
-/// A hash for each key that should have the same value on all nodes.
-///
-/// It is made from the checked values, so spelling and order don't matter. Keys that describe one
-/// machine, such as `interface` and `stateDir`, are left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SettingsDigest {
-    /// Another version of kube-vip may hash the same value differently.
-    version: String,
-    keys: BTreeMap<String, u64>,
-}
 
 /// A running node can't apply a change of these keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,50 +14,40 @@ pub struct SettingsDigest {
 )]
 pub struct NeedsRestart(pub String);
 
-impl SettingsDigest {
-    pub(crate) fn new(config: &Config, nodes: &[NodeKeys]) -> Self {
-        let of_nodes = |value: fn(&NodeKeys) -> u64| {
-            let values = nodes.iter().map(|node| (&node.id, value(node)));
-            hash_set(values.filter(|(_, value)| *value != 0))
-        };
-        let vips = || config.vips.iter();
-        let balancers = config.balancers.iter().cloned().map(|mut balancer| {
-            // With `addPeersAsBackends`, their order depends on `localPeer`.
-            balancer.backends.sort_by(|a, b| a.target.cmp(&b.target));
-            balancer
-        });
-        let mut keys = vec![
-            ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
-            ("weight", of_nodes(|node| u64::from(node.weight).saturating_sub(1))),
-            ("vip", hash_set(vips().map(|vip| (vip.address, vip.prefix_len, vip.group)))),
-            ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
-            ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
-            ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
-            ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
-            ("tiebreaker", hash_set([config.tiebreaker])),
-            ("lockAddress", hash_set(config.lock_address)),
-            ("spread", hash_per_vip(config, |vip| &vip.spread)),
-            ("loadBalancers", hash_set(balancers)),
-            ("lease", hash_set([config.lease])),
-            ("statusPage", hash_set(config.status_page.map(|page| page.port()))),
-            ("drainTimeout", hash_set([config.drain_timeout])),
-            ("services", hash_set(&config.services)),
-            ("loadBalancerClass", hash_set([&config.service_classes])),
-            ("leaseName", hash_set([&config.vip_lease.own])),
-        ];
-        // A file with `localPeer` doesn't say which of the other nodes are witnesses.
-        keys.extend(config.is_shared.then(|| ("witness", of_nodes(|node| node.witness.into()))));
-        let keys = keys.into_iter().map(|(key, hash)| (key.to_owned(), hash)).collect();
-        Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
-    }
-
-    /// Returns the keys that are known to have other values in `other`, sorted.
-    pub fn differences(&self, other: &Self) -> Vec<&str> {
-        let differs = |(key, hash): &(&String, &u64)| {
-            self.version == other.version && other.keys.get(*key).is_some_and(|it| it != *hash)
-        };
-        self.keys.iter().filter(differs).map(|(key, _)| key.as_str()).collect()
-    }
+pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest {
+    let of_nodes = |value: fn(&NodeKeys) -> u64| {
+        let values = nodes.iter().map(|node| (&node.id, value(node)));
+        hash_set(values.filter(|(_, value)| *value != 0))
+    };
+    let vips = || config.vips.iter();
+    let balancers = config.balancers.iter().cloned().map(|mut balancer| {
+        // With `addPeersAsBackends`, their order depends on `localPeer`.
+        balancer.backends.sort_by(|a, b| a.target.cmp(&b.target));
+        balancer
+    });
+    let mut keys = vec![
+        ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
+        ("weight", of_nodes(|node| u64::from(node.weight).saturating_sub(1))),
+        ("vip", hash_set(vips().map(|vip| (vip.address, vip.prefix_len, vip.group)))),
+        ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
+        ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
+        ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
+        ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
+        ("tiebreaker", hash_set([config.tiebreaker])),
+        ("lockAddress", hash_set(config.lock_address)),
+        ("spread", hash_per_vip(config, |vip| &vip.spread)),
+        ("loadBalancers", hash_set(balancers)),
+        ("lease", hash_set([config.lease])),
+        ("statusPage", hash_set(config.status_page.map(|page| page.port()))),
+        ("drainTimeout", hash_set([config.drain_timeout])),
+        ("services", hash_set(&config.services)),
+        ("loadBalancerClass", hash_set([&config.service_classes])),
+        ("leaseName", hash_set([&config.vip_lease.own])),
+    ];
+    // A file with `localPeer` doesn't say which of the other nodes are witnesses.
+    keys.extend(config.is_shared.then(|| ("witness", of_nodes(|node| node.witness.into()))));
+    let keys = keys.into_iter().map(|(key, hash)| (key.to_owned(), hash)).collect();
+    SettingsDigest::new(keys)
 }
 
 /// Returns the same hash for any order of the values, and on any architecture.

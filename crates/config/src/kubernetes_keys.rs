@@ -78,6 +78,12 @@ impl ServiceClasses {
     }
 }
 
+impl fmt::Display for ServiceClasses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join(","))
+    }
+}
+
 /// Names a Lease. Written as `NAMESPACE/NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseName {

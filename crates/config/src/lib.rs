@@ -68,8 +68,8 @@ pub fn check_file(path: &Path, overrides: &ConfigOverrides) -> Result<CheckedFil
 }
 
 /// Checks the id of a node. An error message continues a sentence that starts with the id.
-pub fn parse_node_id(text: &str) -> Result<String, String> {
-    NodeId::new(text).map(|_| text.to_owned()).map_err(|reason| reason.to_string())
+pub fn parse_node_id(text: &str) -> Result<NodeId, String> {
+    NodeId::new(text).map_err(|reason| reason.to_string())
 }
 
 /// True in the program for Kubernetes, which also has https checks.

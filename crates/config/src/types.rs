@@ -1,8 +1,9 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
-use crate::diff::SettingsDigest;
 use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::schema::keys::Hooks;
+use kube_vip_common::digest::SettingsDigest;
+use kube_vip_holds::NodeId;
 use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::fmt;
@@ -31,7 +32,7 @@ pub struct ConfigOverrides {
     /// The program runs in a Pod, so the file needs neither `nodes` nor `kubeconfig`.
     pub is_pod: bool,
     /// The id of this node if the file lists none.
-    pub node_name: String,
+    pub node_name: Option<String>,
 }
 
 /// A value for a key, and the flag or variable it comes from, e.g. `--vip` or `vip_address`.
@@ -165,7 +166,7 @@ impl TiebreakerChoice {
 
 /// Ids of nodes, the best one first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PreferredNodes(pub Vec<String>);
+pub struct PreferredNodes(pub Vec<NodeId>);
 
 /// A program in the configuration, and the section that names it.
 #[derive(Clone, Copy, Debug)]
@@ -272,7 +273,7 @@ impl Config {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNode {
     /// Unique name of the node in the cluster, 1–64 bytes.
-    pub id: String,
+    pub id: NodeId,
     pub address: SocketAddr,
     /// True if the node only votes and never holds a VIP. Only known for this node, and if the
     /// file is shared.
@@ -281,7 +282,7 @@ pub struct ClusterNode {
 
 impl Default for ClusterNode {
     fn default() -> Self {
-        Self { id: String::new(), address: SocketAddr::from(([0; 4], 0)), witness: false }
+        Self { id: NodeId::default(), address: SocketAddr::from(([0; 4], 0)), witness: false }
     }
 }
 

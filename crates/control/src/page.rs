@@ -5,7 +5,7 @@
 //! moment, so that thousands of clients are no more work for the daemon than one. It supports
 //! HTTP/1.1 with one request per connection.
 
-use super::protocol::{OutputFormat, StatusQuery};
+use super::protocol::{OutputFormat, RenderedStatus};
 use super::socket::{ControlError, query_status, with_timeout};
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::reactor::{self, AsyncFd};
@@ -22,8 +22,8 @@ use std::time::Duration;
 const PAGE_HTML: &str = include_str!("page.html");
 /// Allows the page to run only its own script, which has this SHA-256 hash, and to load data only
 /// from this server.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-evfYP56owTbaZqkqUYXQBZt8esrcOUB3UlvonIL9Q6I='; \
-    style-src 'sha256-M/mWuRbbJqjpmYSUQvkx23zjsLiQxN8jaaSzVIDznQs='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-hxrJScCQyMNhEFveUXuw51KosfcvzKQUyGW5TpG5Yrw='; \
+    style-src 'sha256-VOUZ6iDelmkv2gN/pKm+h8vHCOYz4X1HepoLC9pFuQE='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// Maximum number of open connections. A further one closes the oldest.
 const MAX_PAGE_CONNECTIONS: usize = 64;
 /// Maximum size of a request. Browsers include the cookies of all servers on this machine, whatever
@@ -77,7 +77,7 @@ impl Drop for Page {
     }
 }
 
-type Response = Result<(String, u8), ControlError>;
+type Response = Result<RenderedStatus, ControlError>;
 
 struct PageServer {
     /// The daemon's control socket.
@@ -151,12 +151,12 @@ impl PageServer {
         cache.retain(|(_, at, _)| now() < *at + PAGE_CACHE_DURATION);
         let known = cache.iter().position(|(of, ..)| *of == format);
         let index = known.unwrap_or_else(|| {
-            let response = query_status(&self.socket, StatusQuery::Everything, format);
+            let response = query_status(&self.socket, format);
             cache.push((format, now(), response));
             cache.len() - 1
         });
         match &cache[index].2 {
-            Ok((text, _)) => ("200 OK", content_type, text.clone()),
+            Ok(status) => ("200 OK", content_type, status.text.clone()),
             Err(reason) => ("503 Service Unavailable", "text/plain", format!("{reason}\n")),
         }
     }

@@ -1,6 +1,8 @@
 //! Messages on the control socket.
 
 use kube_vip_common::encoding;
+use kube_vip_holds::NodeId;
+use kube_vip_status::Health;
 pub use kube_vip_status::explanation::DrillPlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -10,40 +12,58 @@ use std::net::IpAddr;
 /// Maximum size of a request: a command and two names.
 pub(crate) const MAX_CONTROL_REQUEST_BYTES: u64 = 2048;
 
-/// The end of the refusal with which `node recover` asks for a promise.
-pub const PROMISE_QUESTION: &str =
-    "Do you promise that each is off, and will reach this node when it starts?";
-
+/// Each request gets one [`Reply`]: the one that is named here, or `Refused`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlRequest {
-    Query(StatusQuery, OutputFormat),
-    /// The response follows when the command is finished.
-    Command(ControlCommand),
-    /// Asks for a [`DrillPlan`] for this VIP, or for each one. The response is a [`PlanResult`].
+    /// Gets `Status`.
+    Status(OutputFormat),
+    /// Asks for the holder of this VIP, or of the only one. Gets `Holder` or `NoHolder`.
+    Holder(Option<IpAddr>),
+    /// Gets `Ready` if this node does its part, so that another one may stop.
+    Ready,
+    /// Gets `DrillPlans`: for this VIP, or for each one.
     PlanDrill(Option<IpAddr>),
+    /// Asks whether the node could apply its file. Gets `Ready` or `NeedsRestart`.
+    PlanReload,
+    /// Gets `Done` when the command has finished, or `NeedsPromise`.
+    Command(ControlCommand),
 }
 
-/// The plans, or why no VIP should be moved now.
-pub type PlanResult = Result<Vec<DrillPlan>, Refusal>;
-
-/// What to show.
+/// The daemon's answer. Only people read the texts in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StatusQuery {
-    /// Everything, from a [`NodeStatus`](kube_vip_status::NodeStatus).
-    Everything,
-    /// The holder of this VIP, or of the only one.
-    Holder(Option<IpAddr>),
-    /// Where the VIPs are, and what happens if a machine fails, in one line. The exit code is
-    /// 0 if each VIP has a holder and survives the loss of any one machine.
-    Summary,
-    /// If this node does its part, so that another one may stop. An error says why not.
+pub enum Reply {
+    Status(RenderedStatus),
+    Holder {
+        node: NodeId,
+        is_this_node: bool,
+    },
+    /// With the reason.
+    NoHolder(String),
     Ready,
+    DrillPlans(Vec<DrillPlan>),
+    /// With the changed keys that a reload can't apply.
+    NeedsRestart(String),
+    /// With what the command has done.
+    Done(String),
+    /// `node recover` only goes on if the administrator promises that these nodes are off.
+    NeedsPromise(Vec<NodeId>),
+    Refused(Refusal),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenderedStatus {
+    pub text: String,
+    pub health: Health,
 }
 
 /// Format of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputFormat {
     Table,
+    /// For a terminal.
+    ColoredTable,
+    /// Where the VIPs are, and what happens if a machine fails, in one line.
+    Summary,
     Json,
     /// For Prometheus.
     Metrics,
@@ -57,17 +77,17 @@ pub enum ControlCommand {
         /// `None`: the only VIP.
         address: Option<IpAddr>,
         /// `None`: the best other node.
-        to: Option<String>,
+        to: Option<NodeId>,
     },
     /// Move all VIPs away from a node, and keep them away even after a restart.
     Cordon {
         /// `None`: this node.
-        node: Option<String>,
+        node: Option<NodeId>,
         /// Also if no other node can have its VIPs.
         force: bool,
     },
     Uncordon {
-        node: Option<String>,
+        node: Option<NodeId>,
     },
     /// Apply this node's configuration file.
     Reload {
@@ -75,10 +95,9 @@ pub enum ControlCommand {
         /// that the user's command has checked.
         fingerprint: Option<u64>,
     },
-    ListNodes,
     /// Repair the cluster if the nodes can't agree on changes any more, or go on without a quorum.
     Recover {
-        /// The answer to [`PROMISE_QUESTION`].
+        /// The answer to [`Reply::NeedsPromise`].
         is_promised: bool,
     },
     /// Take no new clients of ports that all nodes serve, and wait for open connections.
@@ -88,8 +107,6 @@ pub enum ControlCommand {
         address: IpAddr,
         port: Option<u16>,
     },
-    /// Name the changed keys of the file that a reload can't apply. The answer is empty if there are none.
-    ListRestartKeys,
 }
 
 /// Why the daemon hasn't done what was asked, and what to do. Only people read it.
@@ -103,18 +120,11 @@ impl Refusal {
     }
 }
 
-/// The text to print and the exit code; or an error message.
-pub type QueryResult = Result<(String, u8), Refusal>;
-
-/// Exit code: another node has the VIP.
-pub(crate) const EXIT_HELD_ELSEWHERE: u8 = 1;
-/// Exit code: nobody has the VIP, or its clients get no answer.
-pub const EXIT_NO_ANSWER: u8 = 2;
-/// Exit code: clients get answers, but something needs an administrator.
-pub(crate) const EXIT_WEAK: u8 = 3;
-
-/// What the command has done; or an error message that says what to do.
-pub type CommandResult = Result<String, Refusal>;
+impl Reply {
+    pub fn refused(reason: impl Display) -> Self {
+        Self::Refused(Refusal::new(reason))
+    }
+}
 
 /// Encodes a message. The end of the stream marks its end.
 pub(crate) fn encode_message(message: &impl Serialize) -> Vec<u8> {
@@ -130,7 +140,7 @@ pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 impl ControlCommand {
     /// Describes the command in one line, for the log.
     pub fn describe(&self) -> String {
-        let words = match self {
+        match self {
             Self::Handover { address, to } => {
                 format!("handover{}{}", optional_word(" ", address), optional_word(" to ", to))
             }
@@ -143,13 +153,10 @@ impl ControlCommand {
             }
             Self::Uncordon { node } => format!("uncordon{}", optional_word(" ", node)),
             Self::Reload { .. } => "reload".to_owned(),
-            Self::ListNodes => "node list".to_owned(),
-            Self::ListRestartKeys => "install".to_owned(),
             Self::Recover { .. } => "node recover".to_owned(),
             Self::Drain => "node drain".to_owned(),
             Self::AskAsClient { .. } => "drill".to_owned(),
-        };
-        words.replace(char::is_control, " ")
+        }
     }
 }
 
@@ -164,17 +171,14 @@ mod tests {
 
     #[test]
     fn only_complete_messages_can_be_decoded() {
-        let long = "ä".repeat(150);
+        let long = NodeId::new(&"a".repeat(64)).expect("the longest name");
         let question =
             ControlRequest::Command(ControlCommand::Handover { address: None, to: Some(long) });
         let bytes = encode_message(&question);
         assert!(bytes.len() as u64 <= MAX_CONTROL_REQUEST_BYTES);
         assert_eq!(decode_message(&bytes), Some(question));
-        assert_eq!(
-            ControlCommand::Uncordon { node: Some("a\nINFO".to_owned()) }.describe(),
-            "uncordon a INFO"
-        );
-        let answer: CommandResult = Err(Refusal::new("no\nway"));
+
+        let answer = Reply::refused("no\nway");
         assert_eq!(decode_message(&encode_message(&answer)), Some(answer));
         for bad in [&bytes[..bytes.len() - 1], &[&bytes[..], b"x"].concat(), b"status json\n", b""]
         {
@@ -186,7 +190,6 @@ mod tests {
     #[test]
     fn messages_are_compatible() {
         compatibility::check_type::<ControlRequest>("control-requests");
-        compatibility::check_type::<QueryResult>("control-answers");
-        compatibility::check_type::<PlanResult>("control-drill-plans");
+        compatibility::check_type::<Reply>("control-answers");
     }
 }

@@ -1,20 +1,18 @@
 //! The control socket: a Unix socket for `kube-vip status` and other commands.
 //!
-//! Each connection has one request and one response. The response is a text that the command prints
-//! as it is.
+//! Each connection has one request and one reply.
 
 use super::protocol::{
-    self, CommandResult, ControlCommand, ControlRequest, DrillPlan, EXIT_HELD_ELSEWHERE,
-    EXIT_NO_ANSWER, EXIT_WEAK, MAX_CONTROL_REQUEST_BYTES, OutputFormat, PlanResult, QueryResult,
-    Refusal, StatusQuery,
+    self, ControlCommand, ControlRequest, DrillPlan, MAX_CONTROL_REQUEST_BYTES, OutputFormat,
+    Refusal, RenderedStatus, Reply,
 };
 use kube_vip_common::os_error::OsError;
+use kube_vip_common::text::{join_first, to_printable};
 use kube_vip_config::{MAX_LEASE, STATE_ROOT};
 use kube_vip_spread::MAX_DRAIN_TIMEOUT;
-use kube_vip_status::cluster_status::Health;
+use kube_vip_status::table::Style;
 use kube_vip_status::{NodeStatus, VipStatus, explanation, metrics, table};
 use kube_vip_sys::reactor::{self, AsyncFd};
-use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::io::{self, Read, Write};
@@ -46,8 +44,10 @@ const MAX_CONTROL_CLIENTS: usize = 4;
 /// Handles requests from the control socket.
 pub trait ControlHandler {
     fn node_status(&self) -> impl Future<Output = NodeStatus>;
+    /// Answers [`ControlRequest::PlanReload`].
+    fn plan_reload(&self) -> impl Future<Output = Reply>;
     /// Runs a command and returns its result, within [`command_timeout`].
-    fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
+    fn run_command(&self, command: ControlCommand) -> impl Future<Output = Reply>;
 }
 
 /// Returns how long a command may take: a move of a VIP, and if that fails an election.
@@ -188,81 +188,77 @@ async fn answer_client(
     if stream.is_hung_up() {
         return Ok(());
     }
-    let response = match protocol::decode_message(&request) {
-        Some(ControlRequest::PlanDrill(address)) => {
-            protocol::encode_message(&plan_drill(&handler.node_status().await, address))
-        }
-        Some(ControlRequest::Query(query, format)) => {
-            protocol::encode_message(&render_query(&handler.node_status().await, &query, format))
-        }
-        Some(ControlRequest::Command(command)) => {
-            protocol::encode_message(&handler.run_command(command).await.map(|text| (text, 0u8)))
-        }
-        None => protocol::encode_message(&QueryResult::Err(Refusal::new(
-            "the running kube-vip doesn't know this command. Restart it",
-        ))),
+
+    let reply = match protocol::decode_message(&request) {
+        Some(request) => answer(request, handler).await.unwrap_or_else(Reply::Refused),
+        None => Reply::refused("the running kube-vip doesn't know this command. Restart it"),
     };
-    with_timeout((&stream).write_all(&response)).await
+    with_timeout((&stream).write_all(&protocol::encode_message(&reply))).await
 }
 
-fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
-    let exit_code = match status.health {
-        Health::Healthy => 0,
-        Health::Degraded => EXIT_WEAK,
-        Health::Down => EXIT_NO_ANSWER,
-    };
-    match (query, format) {
-        (StatusQuery::Everything, OutputFormat::Json) => {
-            Ok((serde_json::to_string_pretty(status).map_err(Refusal::new)?, exit_code))
+async fn answer(request: ControlRequest, handler: &impl ControlHandler) -> Result<Reply, Refusal> {
+    match request {
+        ControlRequest::Status(format) => {
+            render(&handler.node_status().await, format).map(Reply::Status)
         }
-        (StatusQuery::Everything, OutputFormat::Metrics) => {
-            Ok((metrics::render_metrics(status), exit_code))
-        }
-        (StatusQuery::Everything, OutputFormat::Table) => {
-            Ok((table::render_table(status), exit_code))
-        }
-        (StatusQuery::Holder(address), _) => find_holder(status, *address),
-        (StatusQuery::Summary, _) => {
-            let is_safe = status.redundancy.as_ref().is_some_and(|redundancy| redundancy.is_safe);
-            let text = explanation::summarize_addresses(status);
-            let redundancy = status
-                .redundancy
-                .iter()
-                .map(|redundancy| format!(". {}", redundancy.to_sentence()));
-            Ok((text + &redundancy.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
-        }
-        (StatusQuery::Ready, _) => match explanation::explain_not_ready(status) {
+        ControlRequest::Holder(vip) => find_holder(&handler.node_status().await, vip),
+        ControlRequest::Ready => match explanation::explain_not_ready(&handler.node_status().await)
+        {
             Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
-            None => Ok(("ready".to_owned(), 0)),
+            None => Ok(Reply::Ready),
         },
+        ControlRequest::PlanDrill(vip) => {
+            plan_drill(&handler.node_status().await, vip).map(Reply::DrillPlans)
+        }
+        ControlRequest::PlanReload => Ok(handler.plan_reload().await),
+        ControlRequest::Command(command) => Ok(handler.run_command(command).await),
     }
 }
 
-fn plan_drill(s: &NodeStatus, which: Option<IpAddr>) -> PlanResult {
-    let chosen = which.map(|_| find_address(s, which)).transpose()?;
-    let addresses = chosen.map_or(&s.vips[..], std::slice::from_ref);
-    addresses.iter().map(|a| explanation::plan_drill(s, a).map_err(Refusal)).collect()
+fn render(status: &NodeStatus, format: OutputFormat) -> Result<RenderedStatus, Refusal> {
+    let text = match format {
+        OutputFormat::Table => table::render_table(status, Style::Plain),
+        OutputFormat::ColoredTable => table::render_table(status, Style::Colored),
+        OutputFormat::Json => serde_json::to_string_pretty(status).map_err(Refusal::new)?,
+        OutputFormat::Metrics => metrics::render_metrics(status),
+        OutputFormat::Summary => {
+            let mut text = explanation::summarize_vips(status);
+            if let Some(redundancy) = &status.redundancy {
+                text += &format!(". {}", redundancy.to_sentence());
+            }
+            to_printable(&text)
+        }
+    };
+    Ok(RenderedStatus { text, health: status.health })
 }
 
-/// Returns the holder's id, or why there is none.
-fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
-    let a = find_address(s, which)?;
-    Ok(match &a.holder {
-        Some(holder) => (holder.clone(), if *holder == s.id { 0 } else { EXIT_HELD_ELSEWHERE }),
-        None => (explanation::describe_address(s, a), EXIT_NO_ANSWER),
+fn plan_drill(status: &NodeStatus, which: Option<IpAddr>) -> Result<Vec<DrillPlan>, Refusal> {
+    let vips = match which {
+        Some(_) => std::slice::from_ref(find_vip(status, which)?),
+        None => &status.vips,
+    };
+    vips.iter().map(|vip| explanation::plan_drill(status, vip).map_err(Refusal)).collect()
+}
+
+fn find_holder(status: &NodeStatus, which: Option<IpAddr>) -> Result<Reply, Refusal> {
+    let vip = find_vip(status, which)?;
+    Ok(match &vip.holder {
+        Some(node) => Reply::Holder { node: node.clone(), is_this_node: *node == status.id },
+        None => Reply::NoHolder(to_printable(&explanation::describe_no_holder(status, vip))),
     })
 }
 
 /// Finds a VIP. Without `which`, there must be only one.
-fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&VipStatus, Refusal> {
-    let wanted = which.map(|address| address.to_string());
-    let mut found =
-        s.vips.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
-    if let (Some(a), None) = (found.next(), found.next()) {
-        return Ok(a);
-    }
-    let names: Vec<&str> = s.vips.iter().map(|a| a.address.as_str()).collect();
-    Err(Refusal(format!("choose one of these addresses: {}", names.join(", "))))
+fn find_vip(status: &NodeStatus, which: Option<IpAddr>) -> Result<&VipStatus, Refusal> {
+    let found = match (which, &status.vips[..]) {
+        (Some(wanted), vips) => vips.iter().find(|vip| vip.address == wanted),
+        (None, [only]) => Some(only),
+        (None, _) => None,
+    };
+    found.ok_or_else(|| {
+        let all: Vec<IpAddr> = status.vips.iter().map(|vip| vip.address).collect();
+        Refusal(format!("choose one of these addresses: {}", join_first(&all, ", ")))
+    })
 }
 
 /// Returns an error if `work` takes longer than [`CONTROL_CLIENT_TIMEOUT`], so that a slow client
@@ -298,21 +294,22 @@ pub enum ControlError {
         "can't read the answer on {0}: it is incomplete. The command may have worked; the log shows that"
     )]
     Incomplete(PathBuf),
+    #[error("the running kube-vip has answered something else. Restart it")]
+    Unexpected,
 }
 
 /// Gets the status from the running daemon. Blocks; only for the command line.
-pub fn query_status(
-    path: &Path,
-    what: StatusQuery,
-    form: OutputFormat,
-) -> Result<(String, u8), ControlError> {
-    send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
+pub fn query_status(path: &Path, format: OutputFormat) -> Result<RenderedStatus, ControlError> {
+    match send_request(path, &ControlRequest::Status(format))? {
+        Reply::Status(status) => Ok(status),
+        _ => Err(ControlError::Unexpected),
+    }
 }
 
 /// Like [`query_status`], for a program that decides from the status.
 pub fn query_node_status(path: &Path) -> Result<NodeStatus, ControlError> {
-    let (text, _) = query_status(path, StatusQuery::Everything, OutputFormat::Json)?;
-    serde_json::from_str(&text).map_err(|_| ControlError::Incomplete(path.to_owned()))
+    serde_json::from_str(&query_status(path, OutputFormat::Json)?.text)
+        .map_err(|_| ControlError::Unexpected)
 }
 
 /// Gets the plans for a drill of this VIP, or of all. Blocks; only for the command line.
@@ -320,36 +317,50 @@ pub fn query_drill_plans(
     path: &Path,
     address: Option<IpAddr>,
 ) -> Result<Vec<DrillPlan>, ControlError> {
-    send_request(path, &ControlRequest::PlanDrill(address), QUERY_TIMEOUT)
+    match send_request(path, &ControlRequest::PlanDrill(address))? {
+        Reply::DrillPlans(plans) => Ok(plans),
+        _ => Err(ControlError::Unexpected),
+    }
 }
 
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
 /// Blocks; only for the command line.
 pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, ControlError> {
-    // The daemon has the real limits: its lease, and those for clients and hooks.
-    let may_wait = matches!(
-        command,
-        ControlCommand::Handover { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain
-    );
-    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * 2 * may_wait.into();
-    send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
-        .map(|(text, _): (String, u8)| text)
+    match send_request(path, &ControlRequest::Command(command))? {
+        Reply::Done(text) => Ok(text),
+        _ => Err(ControlError::Unexpected),
+    }
 }
 
-fn decode_answer<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, ControlError> {
-    match protocol::decode_message::<Result<T, Refusal>>(bytes) {
-        Some(result) => Ok(result?),
+/// Sends a request to the running daemon. Blocks; only for the command line.
+///
+/// # Errors
+/// There is no reply, or it is [`Reply::Refused`].
+pub fn send_request(path: &Path, request: &ControlRequest) -> Result<Reply, ControlError> {
+    let bytes = exchange(path, request, reply_timeout(request))?;
+    match protocol::decode_message(&bytes) {
+        Some(Reply::Refused(refusal)) => Err(refusal.into()),
+        Some(reply) => Ok(reply),
         None if bytes.is_empty() => Err(ControlError::Stopped),
         None => Err(ControlError::Incomplete(path.to_owned())),
     }
 }
 
-fn send_request<T: DeserializeOwned>(
-    path: &Path,
-    request: &ControlRequest,
-    timeout: Duration,
-) -> Result<T, ControlError> {
-    decode_answer(path, &exchange(path, request, timeout)?)
+fn reply_timeout(request: &ControlRequest) -> Duration {
+    let command = match request {
+        ControlRequest::Command(command) => command,
+        ControlRequest::PlanReload => &ControlCommand::Reload { fingerprint: None },
+        _ => return QUERY_TIMEOUT,
+    };
+
+    // The daemon has the real limits: its lease, and those for clients and hooks.
+    let waiting_time = match command {
+        ControlCommand::Handover { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain => {
+            MAX_DRAIN_TIMEOUT * 2
+        }
+        _ => Duration::ZERO,
+    };
+    command_timeout(command, MAX_LEASE) + waiting_time + CONTROL_CLIENT_TIMEOUT * 2
 }
 
 fn exchange(
@@ -397,24 +408,31 @@ mod tests {
     use smol::channel::{Receiver, Sender, bounded};
     use std::rc::Rc;
 
+    fn status_of_node_1() -> NodeStatus {
+        let mut status = NodeStatus { id: 1.into(), ..NodeStatus::default() };
+        status.machine.id = 1.into();
+        status
+    }
+
     /// A handler whose commands only end when the test wants it.
     struct Slow {
         begun: Sender<ControlCommand>,
-        end: Receiver<CommandResult>,
+        end: Receiver<Reply>,
     }
 
     impl ControlHandler for Slow {
-        fn node_status(&self) -> impl Future<Output = NodeStatus> {
-            let mut status =
-                NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() };
-            status.machine.id = "a".into();
-            Box::pin(async { status })
+        async fn node_status(&self) -> NodeStatus {
+            status_of_node_1()
         }
 
-        fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
+        async fn plan_reload(&self) -> Reply {
+            Reply::Ready
+        }
+
+        fn run_command(&self, command: ControlCommand) -> impl Future<Output = Reply> {
             Box::pin(async move {
                 let _ = self.begun.send(command).await;
-                self.end.recv().await.unwrap_or(Err(Refusal::new("the test is over")))
+                self.end.recv().await.unwrap_or(Reply::refused("the test is over"))
             })
         }
     }
@@ -435,21 +453,16 @@ mod tests {
         let talk = executor.run(async {
             let silent = UnixStream::connect(&path).expect("it listens");
             let other = path.clone();
-            let move_it = ControlCommand::Handover { address: None, to: Some("n2".to_string()) };
+            let move_it = ControlCommand::Handover { address: None, to: Some(2.into()) };
             let result = smol::unblock(move || send_command(&other, move_it));
             assert_eq!(
                 begins.recv().await,
-                Ok(ControlCommand::Handover { address: None, to: Some("n2".to_string()) })
+                Ok(ControlCommand::Handover { address: None, to: Some(2.into()) })
             );
             let other = path.clone();
-            let shown = smol::unblock(move || {
-                query_status(&other, StatusQuery::Everything, OutputFormat::Table)
-            })
-            .await;
-            assert!(shown.is_ok_and(|(text, code)| text.contains("node      a") && code == 0));
-            ends.send(Err(Refusal::new("no node is ready")))
-                .await
-                .expect("the command waits for it");
+            let shown = smol::unblock(move || query_status(&other, OutputFormat::Table)).await;
+            assert!(shown.is_ok_and(|status| status.text.contains("1 (here)")));
+            ends.send(Reply::refused("no node is ready")).await.expect("the command waits for it");
             assert_eq!(result.await, Err(Refusal::new("no node is ready").into()));
             let other = path.clone();
             let cordoned = smol::unblock(move || {
@@ -459,7 +472,7 @@ mod tests {
                 begins.recv().await,
                 Ok(ControlCommand::Cordon { node: None, force: false })
             );
-            ends.send(Ok("cordoned".to_string())).await.expect("the command waits for it");
+            ends.send(Reply::Done("cordoned".to_string())).await.expect("the command waits for it");
             assert_eq!(cordoned.await, Ok("cordoned".to_string()));
             drop(silent);
         });
@@ -484,49 +497,39 @@ mod tests {
 
     #[test]
     fn json_contains_the_whole_status() {
-        let all = NodeStatus { id: "n1".to_string(), ..NodeStatus::default() };
-        let (json, _) =
-            render_query(&all, &StatusQuery::Everything, OutputFormat::Json).expect("it is there");
+        let all = status_of_node_1();
+        let json = render(&all, OutputFormat::Json).expect("it is there").text;
         assert_eq!(serde_json::from_str::<NodeStatus>(&json).expect("JSON"), all);
     }
 
     #[test]
-    fn the_exit_code_shows_who_has_the_address() {
-        let address = |address: &str, holder: Option<&str>| {
-            let holder = holder.map(str::to_owned);
-            VipStatus { address: address.to_owned(), holder, ..VipStatus::default() }
+    fn the_reply_says_who_has_the_vip() {
+        let vip = |n: u8, holder: Option<u64>| VipStatus {
+            holder: holder.map(Into::into),
+            ..VipStatus::new([10, 0, 0, n].into())
         };
-        let addresses = vec![
-            address("10.0.0.1", Some("n1")),
-            address("10.0.0.2", Some("n2")),
-            address("fd00::3", None),
-        ];
-        let s = NodeStatus {
-            id: "n1".to_owned(),
-            quorum: true,
-            vips: addresses,
-            ..NodeStatus::default()
+        let status = NodeStatus {
+            vips: vec![vip(1, Some(1)), vip(2, Some(2)), vip(3, None)],
+            ..status_of_node_1()
         };
-        let handler = |which: &str| find_holder(&s, Some(which.parse().expect("an address")));
-        assert_eq!(handler("10.0.0.1"), Ok(("n1".to_owned(), 0)));
-        assert_eq!(handler("10.0.0.2"), Ok(("n2".to_owned(), EXIT_HELD_ELSEWHERE)));
-        assert!(handler("fd00::3").is_ok_and(
-            |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_ANSWER
-        ));
-        let which = Err(Refusal::new("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3"));
-        assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
-        for format in [OutputFormat::Table, OutputFormat::Json] {
-            let result = render_query(&s, &StatusQuery::Everything, format);
-            assert_eq!(result.map(|(_, code)| code), Ok(EXIT_NO_ANSWER), "{format:?}");
-        }
+        let ask = |n: u8| find_holder(&status, Some([10, 0, 0, n].into()));
+
+        assert_eq!(ask(1), Ok(Reply::Holder { node: 1.into(), is_this_node: true }));
+        assert_eq!(ask(2), Ok(Reply::Holder { node: 2.into(), is_this_node: false }));
+        assert!(matches!(ask(3), Ok(Reply::NoHolder(_))));
+
+        let which =
+            Err(Refusal::new("choose one of these addresses: 10.0.0.1, 10.0.0.2, 10.0.0.3"));
+        assert_eq!(ask(4), which);
+        assert_eq!(find_holder(&status, None), which);
     }
 
     #[test]
     fn the_status_of_ten_thousand_addresses_arrives_whole() {
-        let addresses = vec![VipStatus::default(); 10_000];
+        let addresses = vec![VipStatus::new([10, 0, 0, 9].into()); 10_000];
         let status = NodeStatus { vips: addresses, ..NodeStatus::default() };
-        let answer = render_query(&status, &StatusQuery::Everything, OutputFormat::Json);
-        let bytes = protocol::encode_message(&answer);
+        let answer = render(&status, OutputFormat::Json).expect("JSON");
+        let bytes = protocol::encode_message(&Reply::Status(answer.clone()));
         let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));
         let socket = bind(&path).expect("a socket in the temporary directory");
         std::thread::spawn(move || {
@@ -534,16 +537,15 @@ mod tests {
             stream.read_to_end(&mut Vec::new())?;
             stream.write_all(&bytes)
         });
-        let received = query_status(&path, StatusQuery::Everything, OutputFormat::Json);
+        let received = query_status(&path, OutputFormat::Json);
         remove(&path);
-        let length = |(text, _): (String, u8)| text.len();
-        assert_eq!(received.map(length), Ok(answer.map(length).expect("JSON")));
+        assert!(received == Ok(answer));
     }
 
     #[test]
     fn the_timeout_depends_on_the_lease() {
         assert_eq!(
-            command_timeout(&ControlCommand::ListNodes, Duration::from_secs(3)),
+            command_timeout(&ControlCommand::Drain, Duration::from_secs(3)),
             Duration::from_secs(19)
         );
     }

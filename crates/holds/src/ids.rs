@@ -3,14 +3,15 @@
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
-use std::rc::Rc;
+use std::ops::Deref;
+use std::sync::Arc;
 
 /// A node's name, as configured. Cheap to clone.
 ///
 /// The default is an empty name, which no node has.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
-pub struct NodeId(Rc<str>);
+pub struct NodeId(Arc<str>);
 
 /// A random number that identifies one process of a node.
 #[derive(
@@ -83,6 +84,32 @@ pub fn fingerprint(bytes: impl Iterator<Item = u8>) -> u64 {
 impl From<u64> for NodeId {
     fn from(number: u64) -> Self {
         Self(number.to_string().into())
+    }
+}
+
+impl Deref for NodeId {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl AsRef<str> for NodeId {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl PartialEq<str> for NodeId {
+    fn eq(&self, name: &str) -> bool {
+        self.as_str() == name
+    }
+}
+
+impl PartialEq<&str> for NodeId {
+    fn eq(&self, name: &&str) -> bool {
+        self.as_str() == *name
     }
 }
 

@@ -276,7 +276,7 @@ impl fmt::Display for RemovalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Released => "requested by the daemon",
-            Self::Deadline => "the permission to have it expired",
+            Self::Deadline => "its lease had ended",
             Self::InterfaceRemoved => "the interface was removed",
             Self::Foreign => "another program on this host took it over",
             Self::Refused => "it could not be added",

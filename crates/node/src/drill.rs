@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::error::CommandError;
 use kube_vip_balancer::health::{ClientPort, visit_balancer};
-use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_common::text::to_printable;
 use kube_vip_config::BalancerConfig;
 use kube_vip_control::socket::DRILL_TIMEOUT;
@@ -31,10 +31,10 @@ pub(crate) async fn ask_from_outside(
         let bidders: Vec<NodeId> =
             node.core().bidders(address).iter().map(|it| it.node.clone()).collect();
         let peer = bidders.into_iter().find(|id| *id != node.me).ok_or(CommandError::NoAsker)?;
-        let request = ConsensusRequest::AskAsClient(address, chosen);
-        match cluster.network.send_request(&peer, request, DRILL_TIMEOUT).await {
-            Ok(ConsensusResponse::Done) => (peer, Ok(())),
-            Ok(ConsensusResponse::Refused(why)) => (peer, Err(why)),
+        let request = PeerRequest::AskAsClient(address, chosen);
+        match cluster.network.ask(&peer, request, DRILL_TIMEOUT).await {
+            Ok(PeerResponse::Done) => (peer, Ok(())),
+            Ok(PeerResponse::NoAnswerAt(why)) => (peer, Err(why)),
             _ => return Err(CommandError::NoAsker),
         }
     } else {
@@ -89,7 +89,7 @@ pub(crate) async fn ask_as_client(
 async fn find_backend_failure(node: &Context, address: IpAddr, name: &str) -> Option<String> {
     let (holder, _) = node.core().address(address)?.known_holder(&node.me)?;
     let report = node.cluster()?.ask_for_report(&holder).await?;
-    let balancer = report.machine.balancers.iter().find(|balancer| balancer.name == name)?;
+    let balancer = report.balancers.iter().find(|balancer| balancer.name == name)?;
 
     if balancer.backends.iter().any(BackendStatus::takes_clients) {
         return None;

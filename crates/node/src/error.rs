@@ -7,7 +7,6 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::ConfigError;
 use kube_vip_config::diff::NeedsRestart;
-use kube_vip_control::protocol::PROMISE_QUESTION;
 use kube_vip_control::socket::BindError;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
@@ -51,14 +50,16 @@ pub enum CommandError {
         "{0} answers on another machine ({1}), so that one isn't off. Repair the connection between the nodes instead"
     )]
     AnswersElsewhere(IpAddr, String),
-    #[error(
-        "there is no connection to {0}. If that is only cut off, going on is split brain. {PROMISE_QUESTION}"
-    )]
-    NoPromise(String),
+    #[error("there is no connection to {}, and no promise that this is off", join_all(.0))]
+    NoPromise(Vec<NodeId>),
     #[error("{0} gets no answer at {1}")]
     NoAnswer(NodeId, String),
     #[error("another command is running: try again when it has finished")]
     Busy,
+    #[error(
+        "{0} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
+    )]
+    StillDraining(NodeId),
     #[error("{0} is stopping")]
     Stopping(NodeId),
     #[error("not finished within {} s: see `kube-vip status`", .0.as_secs())]
@@ -180,9 +181,9 @@ pub enum ReloadError {
 #[derive(Debug, Error)]
 pub enum NodeChangeError {
     #[error("{0} still runs at {1}: stop it before its address changes")]
-    Running(String, SocketAddr),
+    Running(NodeId, SocketAddr),
     #[error("{0} serves {1}: run `sudo kube-vip cordon {0}` before you remove it")]
-    Serving(String, String),
+    Serving(NodeId, IpAddr),
     /// With the explanation of `status`.
     #[error("a change of `nodes` needs a quorum: {0}")]
     NoQuorum(String),

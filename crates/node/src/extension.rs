@@ -4,7 +4,6 @@
 
 use crate::context::Context;
 use crate::core::Input;
-use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::error::{HandoverError, NodeError};
 use crate::inventory::{Inventory, Vip};
@@ -13,6 +12,7 @@ use kube_vip_config::Config;
 use kube_vip_holds::{HoldEvent, HoldInput, NodeId};
 use kube_vip_keeper::HoldSource;
 use kube_vip_status::LeaseStatus;
+use kube_vip_status::Obstacle;
 use kube_vip_sys::runtime::LocalFuture;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ pub struct LeaseReport {
     /// This node is one of two, and could get the Lease that is their tiebreaker.
     pub could_break_ties: bool,
     /// The only node of the control plane. Without it, nobody gets a Lease.
-    pub only_api_server: Option<String>,
+    pub only_api_server: Option<NodeId>,
 }
 
 impl Inventory {

@@ -1,19 +1,21 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
 use crate::context::Context;
-use crate::core::address::{AddressInput, Hold, Silence};
+use crate::core::address::{AddressInput, Hold};
 use crate::core::{Input, Placement};
 use crate::inventory::{Origin, Vip};
 use crate::{settings, stored};
-use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
 use kube_vip_holds::{NodeId, Reason};
-use kube_vip_status::{ChangeStatus, explanation};
+use kube_vip_status::history::{
+    Arrival, Change, Event, History, OutageCause, Silence, collect, to_outage_ms,
+};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
-use log::{Level, log};
-use std::cell::RefCell;
+use log::{info, warn};
+use smol::lock::Mutex;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,21 +24,28 @@ use std::time::Duration;
 
 const FILE_NAME: &str = "history";
 
-/// How long arrivals are collected, so that VIPs that move together are one change. Thousands
-/// of Services take longer than the VIPs of the configuration.
-const COLLECTING_TIME: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+/// How long events are collected, so that VIPs that move together are one change. Thousands of Services
+/// take longer than the VIPs of the file.
+fn collecting_time(origin: Origin) -> Duration {
+    match origin {
+        Origin::File => Duration::from_millis(20),
+        Origin::Service => Duration::from_secs(1),
+    }
+}
+
+/// The pause after an outage was written to the file. A backend that flaps must not wear out an SD card.
+const SAVE_PAUSE: Duration = Duration::from_secs(10);
 
 /// A failover that a node learns of later than this is no warning any more.
 const NEWS_TIME: Duration = Duration::from_secs(60);
 
-/// VIPs that have come for the same reason.
-type Arrived = (Vec<IpAddr>, Arrival);
-
 pub(crate) struct SharedHistory {
     pub log: RefCell<History>,
-    /// VIPs that have arrived, but aren't recorded yet: of the configuration, and of Services.
-    arrivals: [RefCell<Vec<Arrived>>; 2],
-    unsaved: Notify,
+    /// The events that aren't recorded yet.
+    pending: RefCell<BTreeMap<Origin, Vec<Event>>>,
+    is_saved: Cell<bool>,
+    must_save: Notify,
+    file_lock: Mutex<()>,
 }
 
 impl SharedHistory {
@@ -45,31 +54,54 @@ impl SharedHistory {
         let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
         Self {
             log: RefCell::new(history),
-            arrivals: Default::default(),
-            unsaved: Notify::default(),
+            pending: RefCell::default(),
+            is_saved: Cell::new(true),
+            must_save: Notify::default(),
+            file_lock: Mutex::new(()),
         }
     }
 
     /// Writes the file whenever the history has changed. If that fails, only the history is lost.
     pub(crate) async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
-        let path = node.config().state_dir.join(FILE_NAME);
         loop {
-            self.unsaved.wait().await;
-            let history = self.log.borrow().clone();
-            let _ = stored::write(&path, &history).await;
+            self.must_save.wait().await;
+            self.save(&node).await;
+
+            let was_outage = self
+                .log
+                .borrow()
+                .changes()
+                .last()
+                .is_some_and(|last| matches!(last.event, Event::Outage { .. }));
+            if was_outage {
+                runtime::sleep(SAVE_PAUSE).await;
+            }
         }
     }
 
-    /// Has the file written in a moment, although the history hasn't changed.
+    /// Writes the file if it is outdated.
+    pub(crate) async fn save(&self, node: &Context) {
+        let _lock = self.file_lock.lock().await;
+        if self.is_saved.get() {
+            return;
+        }
+
+        self.is_saved.set(true);
+        let history = self.log.borrow().clone();
+        let _ = stored::write(&node.config().state_dir.join(FILE_NAME), &history).await;
+    }
+
+    /// Has the file written in a moment.
     pub(crate) fn save_again(&self) {
-        self.unsaved.notify();
+        self.is_saved.set(false);
+        self.must_save.notify();
     }
 
     /// Returns how a VIP has come to this node.
     pub(crate) fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
         let Some((from, reason, left_at)) = hold.previous.clone() else {
             let from = self.log.borrow().last_holder(address).cloned();
-            return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
+            return Arrival { from, ..Arrival::default() };
         };
         let anchor =
             node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
@@ -79,11 +111,12 @@ impl SharedHistory {
         // A failover needs one lease.
         let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
         Arrival {
-            from: Some((from, reason)),
+            from: Some(from),
+            reason: Some(reason),
             ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
             cause: None,
             lacked_quorum: node.core().quorum_since > failover_end,
-            outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
+            outage_ms: Some(to_outage_ms(outage)),
         }
     }
 
@@ -98,7 +131,10 @@ impl SharedHistory {
     ) {
         match silence.filter(|_| hold.previous.as_ref().is_none_or(|(id, ..)| *id == node.me)) {
             Some((time, why)) => self.record_silence(node, address, time, why),
-            None => self.collect_arrival(node, address, self.describe_arrival(node, address, hold)),
+            None => {
+                let arrival = self.describe_arrival(node, address, hold);
+                self.record_soon(node, address, Event::Moved { vips: vec![address], arrival });
+            }
         }
     }
 
@@ -115,39 +151,34 @@ impl SharedHistory {
         let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
         let why = if has_stalled { Silence::Stall } else { why };
         node.handle_address(address, AddressInput::Silent(time, why));
-        let arrival = Arrival {
-            from: Some((node.me.clone(), Reason::Lost)),
-            cause: Some(why.names().1.to_owned()),
-            outage_ms: Some(u32::try_from(time.as_millis()).unwrap_or(u32::MAX)),
-            ..Arrival::default()
+
+        let outage = Event::Outage {
+            vips: vec![address],
+            cause: OutageCause::Silence(why),
+            outage_ms: to_outage_ms(time),
         };
-        self.collect_arrival(node, address, arrival);
+        self.record_soon(node, address, outage);
     }
 
-    fn collect_arrival(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, arrival: Arrival) {
-        let kind =
-            usize::from(node.core().address(address).is_some_and(|it| it.settings.is_service));
-        let mut arrivals = self.arrivals[kind].borrow_mut();
-        if arrivals.is_empty() {
-            runtime::spawn(self.clone().record_arrivals(node.clone(), kind));
+    fn record_soon(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, event: Event) {
+        let is_service = node.core().address(address).is_some_and(|vip| vip.settings.is_service);
+        let origin = if is_service { Origin::Service } else { Origin::File };
+
+        let mut pending = self.pending.borrow_mut();
+        if !pending.contains_key(&origin) {
+            runtime::spawn(self.clone().record_pending(node.clone(), origin));
         }
-        let is_alike = |known: &Arrival| known.describe(&node.me) == arrival.describe(&node.me);
-        match arrivals.iter_mut().find(|(_, known)| is_alike(known)) {
-            Some((addresses, known)) => {
-                addresses.push(address);
-                known.outage_ms = known.outage_ms.max(arrival.outage_ms);
+        collect(pending.entry(origin).or_default(), event);
+    }
+
+    async fn record_pending(self: Rc<Self>, node: Rc<Context>, origin: Origin) {
+        runtime::sleep(collecting_time(origin)).await;
+        let events = self.pending.borrow_mut().remove(&origin);
+        for mut event in events.into_iter().flatten() {
+            if let Event::Moved { vips, arrival } = &mut event {
+                add_cause(&node, vips, arrival).await;
             }
-            None => arrivals.push((vec![address], arrival)),
-        }
-    }
-
-    async fn record_arrivals(self: Rc<Self>, node: Rc<Context>, kind: usize) {
-        runtime::sleep(COLLECTING_TIME[kind]).await;
-        for (mut addresses, mut arrival) in self.arrivals[kind].take() {
-            addresses.sort_unstable();
-            addresses.dedup();
-            add_cause(&node, addresses[0], &mut arrival).await;
-            self.record(&node, Event::Moved(addresses, arrival));
+            self.record(&node, event);
         }
     }
 
@@ -176,27 +207,28 @@ impl SharedHistory {
         for peer in node.peers().iter().filter(|peer| peer.id != *from) {
             node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
         }
-        news.iter().for_each(|change| self.log_move(node, change));
-        self.unsaved.notify();
+        for change in &news {
+            self.log_change(change);
+        }
+        self.save_again();
         self.update_placements(node);
     }
 
-    /// Logs a move, unless it is outdated. The holder has logged its own silences already.
-    fn log_move(&self, node: &Context, change: &Change) {
-        let Event::Moved(addresses, arrival) = &change.event else { return };
+    /// Logs a move or an outage, unless a later one has concerned the same VIP.
+    fn log_change(&self, change: &Change) {
+        let Some(vip) = change.event.vips().first() else { return };
         let history = self.log.borrow();
-        let last = addresses.first().and_then(|address| history.moves(*address).next_back());
-        let is_own_silence =
-            change.node == node.me && arrival.from.as_ref().is_some_and(|(id, _)| *id == node.me);
-        if last.is_some_and(|(last, _)| last == change) && !is_own_silence {
-            let status = change_status(change);
-            let is_alarm = status.is_failure
-                && wall_time() < Duration::from_secs(change.unix_secs).saturating_add(NEWS_TIME);
-            log!(
-                if is_alarm { Level::Warn } else { Level::Info },
-                "{}",
-                to_printable(&status.text)
-            );
+        let newest = history.changes().iter().rfind(|other| other.event.vips().contains(vip));
+        if newest != Some(change) {
+            return;
+        }
+
+        let is_news = wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
+        let text = to_printable(&change.to_string());
+        match (is_news, change.is_failure()) {
+            (true, true) => warn!("{text}"),
+            (true, false) => info!("{text}"),
+            (false, _) => info!("{text} (some time ago)"),
         }
     }
 
@@ -221,48 +253,23 @@ impl SharedHistory {
 
 /// Asks the last holder what was broken there. If that was a service, clients have waited since its
 /// first failed check.
-async fn add_cause(node: &Context, address: IpAddr, arrival: &mut Arrival) -> Option<()> {
-    let Some((from, Reason::Unable | Reason::Fitter)) = &arrival.from else { return None };
-    let added_at = node.core().address(address)?.hold.added_at?;
-    let mut report = node.cluster()?.ask_for_report(from).await?;
-    let obstacle = report.machine.obstacles.remove(&address.to_string())?;
-    let waited = obstacle
-        .failing_ms
-        .unwrap_or_default()
-        .saturating_sub((now() - added_at).as_millis() as u64);
-    arrival.outage_ms = arrival.outage_ms.max(Some(u32::try_from(waited).unwrap_or(u32::MAX)));
-    arrival.cause = Some(to_printable(&obstacle.reason));
-    Some(())
-}
-
-pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
-    let text = match event {
-        Event::Moved(addresses, arrival) => {
-            let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();
-            let others = match addresses.len() {
-                0 | 1 => String::new(),
-                count => format!(" and {} more", count - 1),
-            };
-            let change = match &arrival.from {
-                None => format!("on {node}"),
-                Some((from, _)) if from == node => format!("back on {node}"),
-                Some((from, it)) if it.is_failure() => format!("failover from {from} to {node}"),
-                Some((from, _)) => format!("handover from {from} to {node}"),
-            };
-            let outage = arrival.outage_ms.map_or(String::new(), |ms| {
-                format!("; no answer for {}", explanation::format_outage(ms.into()))
-            });
-            let why = arrival.from.as_ref().map(|_| format!(": {}", arrival.describe(node)));
-            let (code, why) = (arrival.code(), why.unwrap_or_default());
-            format!("{first}{others}: {change} ({code}){why}{outage}")
-        }
-        Event::CordonSet { node: id, is_cordoned } => {
-            format!(
-                "{id} was {}cordoned with a command on {node}",
-                if *is_cordoned { "" } else { "un" }
-            )
-        }
+async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
+    let Arrival { from: Some(from), reason: Some(Reason::Unable | Reason::Fitter), .. } = &arrival
+    else {
+        return;
     };
-    let is_failure = matches!(event, Event::Moved(_, Arrival { from: Some((_, reason)), .. }) if reason.is_failure());
-    ChangeStatus { at: *unix_secs, text, is_failure }
+    let Some(cluster) = node.cluster() else { return };
+    let Some(report) = cluster.ask_for_report(from).await else { return };
+
+    let causes = vips.iter().filter_map(|vip| report.facts.obstacles.get(vip));
+    arrival.cause = causes.min_by_key(|cause| cause.obstacle).cloned();
+    for vip in vips {
+        let Some(failing_ms) = report.failing_ms.get(vip) else { continue };
+        let Some(added_at) = node.core().address(*vip).and_then(|local| local.hold.added_at) else {
+            continue;
+        };
+
+        let waited = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
+        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(waited)));
+    }
 }

@@ -5,7 +5,7 @@
 
 use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_common::secret::ClusterSecret;
-use kube_vip_config::{ClusterNode, Config, HolderChoice, VipConfig};
+use kube_vip_config::{BalancerConfig, ClusterNode, Config, HolderChoice, VipConfig};
 use kube_vip_keeper::HoldSource;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub struct Vip {
 }
 
 /// Who has asked for a VIP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     File,
     /// A Kubernetes Service. There can be thousands, and they have no hooks, checks or load balancers.
@@ -63,6 +63,10 @@ pub enum Origin {
 impl Vip {
     pub fn address(&self) -> IpAddr {
         self.config.address
+    }
+
+    pub(crate) fn is_served_by(&self, balancer: &BalancerConfig) -> bool {
+        self.origin == Origin::File && balancer.bind.includes(self.address())
     }
 }
 

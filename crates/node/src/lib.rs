@@ -20,7 +20,6 @@
 //! | `core` | all decisions about VIPs. Pure |
 #![warn(unreachable_pub)]
 
-mod components; // restarts components that have failed
 mod context;
 mod core;
 mod daemon;
@@ -28,15 +27,16 @@ mod drill; // tries the ports of a VIP for `kube-vip drill`
 mod driver;
 pub mod error; // why a node, a command or a reload has failed
 mod extension; // all that the other modules know of Kubernetes
+mod health; // results of health checks, and the state of the backends
 mod history; // records moves, and passes them on
 mod hooks; // runs programs when a VIP comes or goes
 mod inventory; // the nodes and VIPs that this node works with
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes; // Leases, Services, and nodes that find each other
 mod node;
+mod outages; // notices when what runs behind a held VIP fails
 mod pair; // the tiebreaker of two nodes
 pub mod report;
-mod services; // results of health checks
 mod settings;
 mod spread; // which nodes serve a VIP together
 mod stored; // small files in the state directory

@@ -1,18 +1,20 @@
 //! A node is its [`Context`] and its features.
 
-use crate::components::FailedComponents;
 use crate::context::Context;
 use crate::error::NodeError;
+use crate::health::Health;
 use crate::history::SharedHistory;
 use crate::hooks::HookQueues;
+use crate::outages::Outages;
 use crate::pair::Pair;
-use crate::services::Services;
 use crate::spread::{Spread, SpreadWork};
 use kube_vip_keeper::KeeperReloadError;
+use kube_vip_status::NodeFacts;
 use smol::lock::Mutex;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// A running node. Only the reports, the driver and the daemon see all of it.
 pub struct Node {
@@ -21,8 +23,10 @@ pub struct Node {
     pub(crate) pair: Pair,
     pub(crate) hooks: Rc<HookQueues>,
     pub(crate) spread: Rc<SpreadWork>,
-    pub(crate) services: Services,
-    pub(crate) failed_components: FailedComponents,
+    pub(crate) health: RefCell<Health>,
+    pub(crate) outages: RefCell<Outages>,
+    /// What the peers were last told.
+    pub(crate) published: RefCell<Option<Arc<NodeFacts>>>,
     /// The keeper's reply after it has read the configuration file again.
     pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
     /// Held while waiting for that reply: two requests at once would get only one.

@@ -6,7 +6,7 @@ use crate::inventory::{Inventory, Origin, Vip, Voters};
 use kube_vip_cluster::consensus::ConfiguredNodes;
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_config::{ClusterNode, Config, TiebreakerChoice, VipConfig};
-use kube_vip_holds::{NodeId, RunId, Timing};
+use kube_vip_holds::{RunId, Timing};
 use kube_vip_keeper::{InterfaceAddress, KeeperConfig, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
 use kube_vip_spread::SpreadPorts;
 use std::time::Duration;
@@ -15,24 +15,18 @@ const HEARTBEATS_PER_LEASE: u32 = 5;
 /// How long after its deadline the kernel fence may still let a VIP answer.
 const REMOVAL_TIME: Duration = Duration::from_millis(10);
 
-/// Returns the id for a name in the configuration, which was checked.
-pub(crate) fn node_id(name: &str) -> NodeId {
-    NodeId::new(name).unwrap_or_default()
-}
-
 /// Returns the nodes that should belong to the cluster.
 pub(crate) fn configured_nodes(inventory: &Inventory) -> ConfiguredNodes {
     ConfiguredNodes {
-        ids: inventory.nodes().map(|node| node_id(&node.id)).collect(),
+        ids: inventory.nodes().map(|node| node.id.clone()).collect(),
         voter_choice: inventory.voter_choice().cloned(),
     }
 }
 
 pub(crate) fn peer_network_settings(inventory: &Inventory, run: RunId) -> PeerNetworkSettings {
-    let member =
-        |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
+    let member = |node: &ClusterNode| MemberAddress { id: node.id.clone(), address: node.address };
     PeerNetworkSettings {
-        me: node_id(&inventory.local.id),
+        me: inventory.local.id.clone(),
         run,
         members: inventory.nodes().map(member).collect(),
         are_members_listed: inventory.voters == Voters::Listed,

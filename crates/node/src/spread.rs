@@ -3,11 +3,10 @@
 
 use crate::context::Context;
 use crate::context::cluster::Cluster;
-use crate::core::fitness::{Obstacle, Scope};
+use crate::core::Scope;
 use crate::inventory::{Inventory, Vip};
-use kube_vip_cluster::consensus::{
-    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, WriteError,
-};
+use kube_vip_cluster::consensus::{ClusterCommand, WriteError};
+use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_config::VipConfig;
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
@@ -15,7 +14,8 @@ use kube_vip_keeper::{SpreadOrders, SpreadReport};
 use kube_vip_spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
-use kube_vip_status::cluster_status::DrainStatus;
+use kube_vip_status::DrainStatus;
+use kube_vip_status::Obstacle;
 use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::runtime::{self, now};
@@ -234,8 +234,8 @@ impl Spread {
     /// For the leader: waits until these peers and this node know a version, and writes that to the log.
     async fn confirm_with_all(self, version: u64, peers: Vec<NodeId>) {
         let ask = |id| {
-            let request = ConsensusRequest::AwaitSlots(version);
-            runtime::spawn(self.cluster.network.send_request(id, request, CONFIRM_TIMEOUT))
+            let request = PeerRequest::AwaitSlots(version);
+            runtime::spawn(self.cluster.network.ask(id, request, CONFIRM_TIMEOUT))
         };
         let answers: Vec<_> = peers.iter().map(ask).collect();
         self.confirm_slots(version).await;
@@ -246,13 +246,13 @@ impl Spread {
     }
 
     /// Waits until the kernel has this version of the slots, or a newer one.
-    pub(crate) async fn confirm_slots(&self, version: u64) -> ConsensusResponse {
+    pub(crate) async fn confirm_slots(&self, version: u64) -> PeerResponse {
         let is_known = || {
             let report = self.work.report.borrow();
             (report.version >= version || report.addresses.is_empty()).then_some(())
         };
         let _ = runtime::timeout(CONFIRM_TIMEOUT, self.node.wait_for(is_known)).await;
-        ConsensusResponse::Done
+        PeerResponse::Done
     }
 
     /// Returns true if a node has clients, or may get some, that others could serve.
@@ -292,6 +292,20 @@ impl Spread {
         let counts = report.addresses.iter().filter_map(|it| it.busy).map(|it| it.connections);
         let left = self.node.config().drain_timeout.saturating_sub(now() - since);
         Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
+    }
+
+    /// Returns true if the node gets new clients of the VIP, whether or not it holds that.
+    pub(crate) fn has_share(&self, address: IpAddr, node: &NodeId) -> bool {
+        self.any_table(&|table| {
+            table.address == address && table.server(node).is_some_and(|server| server.owned != 0)
+        })
+    }
+
+    /// Returns true if some node is ready for the clients that the holder of the VIP passes on.
+    pub(crate) fn has_open_server(&self, address: IpAddr) -> bool {
+        self.any_table(&|table| {
+            table.address == address && table.servers.iter().any(Server::is_open)
+        })
     }
 
     pub(crate) fn servers(&self, address: IpAddr) -> Vec<ServerStatus> {
@@ -337,7 +351,7 @@ fn list_spread_addresses(inventory: &Inventory) -> Vec<IpAddr> {
 
 fn server_status(table: &SlotTable) -> Vec<ServerStatus> {
     let to_status = |server: &Server| ServerStatus {
-        node: server.node.to_string(),
+        node: server.node.clone(),
         percent: (server.owned.count_ones() * 100 + SLOT_COUNT / 2) / SLOT_COUNT,
         draining: server.weight == 0,
         reachable: server.is_reachable,

@@ -25,7 +25,7 @@ mod tests {
     #[test]
     fn all_files_of_the_state_directory_are_compatible() {
         compatibility::check_type::<std::time::Duration>("state-longest-lease");
-        compatibility::check_type::<kube_vip_cluster::history::History>("state-history");
+        compatibility::check_type::<kube_vip_status::history::History>("state-history");
         compatibility::check_type::<kube_vip_holds::Agreement>("state-pair");
         for name in kube_vip_config::STATE_FILES {
             assert!(

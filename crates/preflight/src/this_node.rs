@@ -10,7 +10,7 @@ use std::path::Path;
 pub fn environment() -> ConfigOverrides {
     ConfigOverrides {
         is_pod: host::is_pod(),
-        node_name: host::node_name(),
+        node_name: Some(host::node_name()),
         ..ConfigOverrides::default()
     }
 }
@@ -39,7 +39,7 @@ pub fn resolve_here(file: &CheckedFile) -> Result<ResolvedConfig, ConfigError> {
 /// into their home directory.
 fn use_home_directory(config: &mut Config, file: &CheckedFile) {
     let Some(home) = host::user_state_directory() else { return };
-    let directory = home.join(&config.local.id);
+    let directory = home.join(config.local.id.as_str());
 
     if !host::can_write(&config.control_socket) {
         config.control_socket = directory.join("control.sock");

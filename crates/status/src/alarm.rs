@@ -1,11 +1,12 @@
 //! Decides when the log reports that a VIP has no holder, or is at risk. Pure.
 
-use crate::NodeStatus;
-use crate::explanation::{SETTLING_SECS, STUCK_ADVICE, describe_address, format_elapsed};
+use crate::explanation::{SETTLING_SECS, describe_no_holder, explain_exclusion, format_elapsed};
 use crate::redundancy::Redundancy;
+use crate::{NodeStatus, Problem, VipState, VipStatus};
 use kube_vip_common::text::to_printable;
 use log::Level;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// The log reports that the loss of a machine would be an outage after this many seconds. A restart
 /// of another node is shorter.
@@ -18,8 +19,7 @@ const MAX_ALARM_LINES: usize = 20;
 /// can't agree on changes. Each is logged once.
 #[derive(Debug, Default)]
 pub struct HolderAlarm {
-    /// VIPs that were reported without a holder, and since when they had none.
-    without_holder: BTreeMap<String, u64>,
+    without_holder: BTreeMap<IpAddr, Vacancy>,
     stuck: bool,
     /// What would happen if a machine failed, and since when that is so.
     redundancy: Option<(Redundancy, u64)>,
@@ -27,39 +27,29 @@ pub struct HolderAlarm {
     logged_redundancy: Option<Redundancy>,
 }
 
+/// A time in which this node knows no holder of a VIP. Times are in seconds since 1970.
+#[derive(Debug)]
+struct Vacancy {
+    since: u64,
+    state: VipState,
+    state_since: u64,
+    logged_state: Option<VipState>,
+}
+
 impl HolderAlarm {
     /// Returns the new messages for the log.
-    pub fn update(&mut self, s: &NodeStatus) -> Vec<(Level, String)> {
+    pub fn update(&mut self, status: &NodeStatus) -> Vec<(Level, String)> {
         let mut messages = Vec::new();
-        if s.stuck && !self.stuck {
-            messages.push((Level::Warn, STUCK_ADVICE.to_owned()));
+        if status.stuck && !self.stuck {
+            messages.push((
+                Level::Warn,
+                format!("{}: {}", status.id, Problem::NoLeader.describe(&status.id)),
+            ));
         }
-        self.stuck = s.stuck;
-        messages.extend(self.update_redundancy(s));
-        for a in &s.vips {
-            match (&a.holder, a.nobody_since) {
-                (Some(holder), _) => {
-                    if let Some(since) = self.without_holder.remove(&a.address) {
-                        let duration = format_elapsed(s.at.saturating_sub(since) * 1000);
-                        // Other nodes may have known the holder the whole time.
-                        messages.push((
-                            Level::Info,
-                            format!(
-                                "{} is on {holder}. For {duration}, this node didn't know who had it",
-                                a.address
-                            ),
-                        ));
-                    }
-                }
-                (None, Some(since))
-                    if s.at >= since + SETTLING_SECS
-                        && !self.without_holder.contains_key(&a.address) =>
-                {
-                    self.without_holder.insert(a.address.clone(), since);
-                    messages.push((Level::Warn, to_printable(&describe_address(s, a))));
-                }
-                _ => {}
-            }
+        self.stuck = status.stuck;
+        messages.extend(self.update_redundancy(status));
+        for vip in &status.vips {
+            messages.extend(self.update_vip(status, vip));
         }
         if messages.len() > MAX_ALARM_LINES {
             let more = messages.len() - MAX_ALARM_LINES;
@@ -70,16 +60,58 @@ impl HolderAlarm {
         messages
     }
 
+    /// Each state has to last by itself. A node that has just got its quorum back may not have heard of the
+    /// holder yet.
+    fn update_vip(&mut self, status: &NodeStatus, vip: &VipStatus) -> Option<(Level, String)> {
+        if let Some(holder) = &vip.holder {
+            let vacancy = self
+                .without_holder
+                .remove(&vip.address)
+                .filter(|vacancy| vacancy.logged_state.is_some())?;
+            let duration = format_elapsed(status.at.saturating_sub(vacancy.since) * 1000);
+            // Other nodes may have known the holder the whole time.
+            let text = format!(
+                "{} is on {holder}. For {duration}, this node didn't know who had it",
+                vip.address
+            );
+            return Some((Level::Info, text));
+        }
+        // Each reason for that has its own line in the log.
+        if vip.lease.is_none() && explain_exclusion(status).is_some() {
+            return None;
+        }
+
+        let new = Vacancy {
+            since: status.at,
+            state: vip.state,
+            state_since: status.at,
+            logged_state: None,
+        };
+        let vacancy = self.without_holder.entry(vip.address).or_insert(new);
+        if vacancy.state != vip.state {
+            vacancy.state = vip.state;
+            vacancy.state_since = status.at;
+        }
+        let since =
+            vip.nobody_since.map_or(vacancy.state_since, |since| since.max(vacancy.state_since));
+        if status.at < since + SETTLING_SECS || vacancy.logged_state == Some(vip.state) {
+            return None;
+        }
+
+        vacancy.logged_state = Some(vip.state);
+        Some((Level::Warn, to_printable(&describe_no_holder(status, vip))))
+    }
+
     /// Returns the redundancy if it has changed for good. A node that restarts is no news.
-    fn update_redundancy(&mut self, s: &NodeStatus) -> Option<(Level, String)> {
-        let redundancy = s.redundancy.as_ref()?;
+    fn update_redundancy(&mut self, status: &NodeStatus) -> Option<(Level, String)> {
+        let redundancy = status.redundancy.as_ref()?;
         let since = match &self.redundancy {
             Some((known, since)) if known == redundancy => *since,
-            _ => s.at,
+            _ => status.at,
         };
         self.redundancy = Some((redundancy.clone(), since));
         let was_safe = self.logged_redundancy.as_ref().is_none_or(|logged| logged.is_safe);
-        if s.at < since + OUTLOOK_DELAY_SECS
+        if status.at < since + OUTLOOK_DELAY_SECS
             || self.logged_redundancy.as_ref() == Some(redundancy)
             || was_safe && redundancy.is_safe
         {
@@ -94,7 +126,7 @@ impl HolderAlarm {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_status::tests::{healthy, judged};
+    use crate::tests::{healthy, judged, without_holder};
 
     #[test]
     fn a_weakness_is_logged_once_it_lasts_and_so_is_its_end() {
@@ -102,8 +134,8 @@ mod tests {
         let mut update = |at, is_safe| {
             let text = if is_safe { "survives" } else { "if pi1 fails" };
             let redundancy = Some(Redundancy { is_safe, text: text.into() });
-            let s = NodeStatus { at, redundancy, ..healthy("a") };
-            alarm.update(&s).into_iter().map(|(_, text)| text).collect::<String>()
+            let status = NodeStatus { at, redundancy, ..healthy("a") };
+            alarm.update(&status).into_iter().map(|(_, text)| text).collect::<String>()
         };
         let expected = [
             (0, true, ""),
@@ -124,34 +156,26 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_holder_is_logged_once_and_so_is_its_end() {
-        let mut alarm = HolderAlarm::default();
+    fn a_missing_holder_is_logged_once_it_lasts_and_so_is_its_end() {
         let held = healthy("abc");
-        let mut lost = judged(&held);
-        (lost.vips[0].holder, lost.vips[0].nobody_since) = (None, Some(1000));
-        lost.at = 1004;
-        assert_eq!(
-            (alarm.update(&held), alarm.update(&lost)),
-            (vec![], vec![]),
-            "this may be a start or a failover"
-        );
-        lost.at = 1005;
-        let messages = alarm.update(&lost);
-        assert!(
-            messages.len() == 1
-                && messages[0].0 == Level::Warn
-                && messages[0].1.contains("NOBODY HOLDS IT for 5 s"),
-            "{messages:?}"
-        );
-        lost.at = 2000;
-        assert_eq!(alarm.update(&lost), []);
-        assert_eq!(
-            alarm.update(&held),
-            [(
-                Level::Info,
-                "10.0.0.100 is on a. For 20 s, this node didn't know who had it".to_owned()
-            )]
-        );
-        assert_eq!(alarm.update(&held), []);
+        let cut_off = without_holder("abc", "bc");
+        let vacant = without_holder("abc", "");
+
+        let mut alarm = HolderAlarm::default();
+        for (at, status, expected) in [
+            (0, &cut_off, ""),
+            (4, &cut_off, ""),
+            (5, &cut_off, "10.0.0.100: this node has no quorum, so it doesn't know the holder"),
+            (12, &cut_off, ""),
+            (13, &vacant, ""), // its cable is back
+            (18, &vacant, "10.0.0.100: NOBODY HOLDS IT"),
+            (19, &vacant, ""),
+            (20, &held, "10.0.0.100 is on a"),
+            (21, &held, ""),
+        ] {
+            let lines = alarm.update(&NodeStatus { at: 1000 + at, ..judged(status) });
+            let text: String = lines.into_iter().map(|(_, text)| text).collect();
+            assert_eq!(text.split(". ").next(), Some(expected), "at {at}");
+        }
     }
 }

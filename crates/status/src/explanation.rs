@@ -1,172 +1,231 @@
 //! Describes in one sentence where a VIP is, or why nobody has it and what to do. `status`,
 //! the log and the service manager all show the same text.
 
-use crate::cluster_status::MachineStatus;
-use crate::redundancy::list_obstacles;
-use crate::{LeaseStatus, NodeStatus, RaftRole, ServerStatus, VipStatus};
-use kube_vip_common::text::{join_all, join_first, join_with};
+use crate::redundancy::{Redundancy, list_obstacles};
+use crate::{
+    Health, LeaseStatus, MachineStatus, NoConnectionKind, NodeStatus, Problem, RaftRole,
+    ReturnDelay, ServerStatus, Severity, VipState, VipStatus,
+};
+use kube_vip_common::text::{join_all, join_with};
+use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
+use std::fmt::Display;
 use std::net::IpAddr;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A start and a failover are shorter than this many seconds.
 pub(crate) const SETTLING_SECS: u64 = 5;
 
-/// What to do if the nodes can't agree on changes any more.
-pub const STUCK_ADVICE: &str = "most nodes are connected, but this one hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` \
-                         on this node";
-
-/// Returns e.g. `10.0.0.100 has been on pi1 for 3 d 4 h`.
-pub fn describe_address(s: &NodeStatus, a: &VipStatus) -> String {
-    let duration_since = |since: Option<u64>| {
-        since.map(|since| format!(" for {}", format_elapsed(s.at.saturating_sub(since) * 1000)))
-    };
-    let group = match &a.moves_with {
-        Some(first) => format!(", and moves together with {first}"),
-        None => String::new(),
-    };
-    match a.holder.as_ref().filter(|_| s.lost_address.is_none()) {
-        Some(holder) => {
-            let place = match duration_since(a.held_since) {
-                Some(duration) => format!("{} has been on {holder}{duration}{group}", a.address),
-                None => format!("{} is on {holder}{group}", a.address),
-            };
-            match &a.problem {
-                Some(problem) => format!("{place}. CLIENTS GET NO ANSWER: {problem}"),
-                None => place,
-            }
+/// Returns the first three items, and how many more there are.
+pub(crate) fn join_few(items: &[impl Display]) -> String {
+    match items.split_at_checked(3) {
+        Some((first, others)) if others.len() > 1 => {
+            format!("{} and {} more", join_all(first), others.len())
         }
-        None if a.lease.is_none() && explain_isolation(s).is_some() => {
-            format!("{}: {}", a.address, explain_no_holder(s, a))
-        }
-        None => {
-            format!(
-                "{}: NOBODY HOLDS IT{}. {}",
-                a.address,
-                duration_since(a.nobody_since).unwrap_or_default(),
-                explain_no_holder(s, a)
-            )
-        }
+        _ => join_all(items),
     }
+}
+
+/// Returns the last line of `status`. It is a warning unless the exit code is 0.
+pub(crate) fn conclude(status: &NodeStatus) -> String {
+    let unserved = list_vips(status, &[VipState::NoHolder, VipState::Failing]);
+    if !unserved.is_empty() {
+        return format!("WARNING: clients of {} get no answer", join_few(&unserved));
+    }
+    let unknown = list_vips(status, &[VipState::Unknown]);
+    if !unknown.is_empty() {
+        return format!(
+            "WARNING: this node doesn't know who has {}. If no other node knows that either, this is an outage",
+            join_few(&unknown)
+        );
+    }
+
+    let redundancy = status.redundancy.as_ref();
+    if status.health == Health::Healthy || redundancy.is_some_and(|redundancy| !redundancy.is_safe)
+    {
+        return redundancy.map_or("Nothing needs attention".to_owned(), Redundancy::to_sentence);
+    }
+    match status.problems.iter().filter(|problem| problem.severity > Severity::Note).count() {
+        1 => "WARNING: clients get answers, but 1 problem needs attention".to_owned(),
+        count => format!("WARNING: clients get answers, but {count} problems need attention"),
+    }
+}
+
+pub(crate) fn list_vips(status: &NodeStatus, states: &[VipState]) -> Vec<IpAddr> {
+    status.vips.iter().filter(|vip| states.contains(&vip.state)).map(|vip| vip.address).collect()
 }
 
 /// Describes all VIPs without times, so that the text only changes if something happens.
-pub fn summarize_addresses(s: &NodeStatus) -> String {
-    let (held, lost): (Vec<_>, Vec<_>) = s.vips.iter().partition(|a| a.holder.is_some());
-    let describe_lost = |a: &&VipStatus| match explain_isolation(s).filter(|_| a.lease.is_none()) {
-        Some(reason) => format!("{}: {reason}", join_addresses(&lost)),
-        None => format!("NOBODY HOLDS {}. {}", join_addresses(&lost), explain_no_holder(s, a)),
-    };
-    let mut parts: Vec<String> = lost.iter().take(1).map(describe_lost).collect();
-    parts.extend(held.iter().take(20).map(|a| {
-        let fails = if a.problem.is_some() { ", but FAILS" } else { "" };
-        format!("{} is on {}{fails}", a.address, a.holder.as_deref().unwrap_or_default())
-    }));
-    parts.extend(s.cordoned.then(|| format!("{} is cordoned", s.id)));
+pub fn summarize_vips(status: &NodeStatus) -> String {
+    const MAX_NAMED: usize = 20;
+
+    let mut parts = Vec::new();
+    for state in [VipState::NoHolder, VipState::Unknown] {
+        if let Some(first) = status.vips.iter().find(|vip| vip.state == state) {
+            let vips = join_few(&list_vips(status, &[state]));
+            parts.push(format!("{vips}: {}", explain_no_holder(status, first)));
+        }
+    }
+    for vip in status.vips.iter().take(MAX_NAMED) {
+        if let Some(holder) = &vip.holder {
+            let fails = if vip.state == VipState::Failing { ", but FAILS" } else { "" };
+            parts.push(format!("{} is on {holder}{fails}", vip.address));
+        }
+    }
+    if status.cordoned {
+        parts.push(format!("{} is cordoned", status.id));
+    }
     parts.join("; ")
 }
 
-fn join_addresses(addresses: &[&VipStatus]) -> String {
-    join_first(&addresses.iter().map(|a| &a.address).collect::<Vec<_>>(), ", ")
+/// Returns a sentence about a VIP without a known holder.
+pub fn describe_no_holder(status: &NodeStatus, vip: &VipStatus) -> String {
+    format!("{}: {}", vip.address, explain_no_holder(status, vip))
 }
 
-/// Returns why clients of the VIP get no answer, and what to do. `None`: they do.
-pub(crate) fn explain_no_answer(s: &NodeStatus, a: &VipStatus) -> Option<String> {
-    let Some(holder) = a.holder.as_ref().filter(|_| s.lost_address.is_none()) else {
-        return Some(explain_no_holder(s, a));
-    };
-    let find_fault = |id: &str| s.find_machine(id)?.fault(&a.address);
-    let servers = || a.servers.iter().filter(|server| server.percent > 0);
-    if servers().next().is_none() {
-        return Some(format!("it fails on {holder} ({})", find_fault(holder)?));
+/// Returns why no holder of the VIP is known, and what to do.
+pub(crate) fn explain_no_holder(status: &NodeStatus, vip: &VipStatus) -> String {
+    explain_ignorance(status, vip)
+        .unwrap_or_else(|| format!("NOBODY HOLDS IT. {}", explain_vacancy(status, vip)))
+}
+
+/// If the VIP may have a holder of which this node knows nothing, returns why, and what to do.
+pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<String> {
+    const UNKNOWN: &str = "so it doesn't know the holder";
+
+    match vip.lease {
+        Some(LeaseStatus::Watched) => return None,
+        Some(LeaseStatus::NoApiServer) => {
+            return Some(format!(
+                "this node can't read the Lease, {UNKNOWN}. Check the API servers; the log has their last error"
+            ));
+        }
+        None => {}
     }
-    let describe = |ServerStatus { node, percent, .. }: &ServerStatus| {
-        Some(format!("on {node} ({}), which gets {percent} % of them", find_fault(node)?))
-    };
-    let faults: Vec<String> = servers().filter_map(describe).collect();
-    (!faults.is_empty()).then(|| format!("it fails {}", join_first(&faults, "; ")))
-}
 
-/// If this node can't know who has a VIP, although other nodes may know it, returns the reason
-/// and what to do.
-fn explain_isolation(s: &NodeStatus) -> Option<String> {
-    let explain_no_quorum = || {
-        let why = s.vips.iter().find(|a| a.link_down).map(explain_no_link);
-        let why = why.unwrap_or_else(|| explain_no_quorum(s));
-        format!("this node has no quorum, so it doesn't know the holder. {why}")
+    // The other nodes still count as connected for a moment after the cable was pulled.
+    if status.lacks_link(vip) && !status.peers.is_empty() {
+        return Some(format!(
+            "this node has no link on {}, {UNKNOWN}. Check its cable, and `ip link`",
+            vip.interface
+        ));
+    }
+    if !status.quorum {
+        return Some(format!("this node has no quorum, {UNKNOWN}. {}", explain_no_quorum(status)));
+    }
+    if let Some(reason) = explain_exclusion(status) {
+        return Some(reason);
+    }
+    if let Some(holder) = status.reported_holders(vip.address).next() {
+        return Some(format!("this node hasn't heard from {holder}, which may have it"));
+    }
+
+    // A quorum can only say that there is no holder if each of its nodes says so.
+    let is_heard = |id: &&NodeId| {
+        let has_facts = status
+            .find_machine(id)
+            .is_some_and(|machine| machine.is_running && machine.facts.is_some());
+        // A broken connection is noticed later than missing acknowledgements.
+        let acknowledges = status.machine.votes().is_none_or(|votes| votes.voters.contains(*id));
+        has_facts && acknowledges
     };
-    explain_exclusion(s).or_else(|| (!s.quorum && !s.peers.is_empty()).then(explain_no_quorum))
+    let heard = status.voters.iter().filter(is_heard).count();
+    let lacks_answers = !status.voters.is_empty() && heard * 2 <= status.voters.len();
+    lacks_answers.then(|| format!("this node has too few answers from the others, {UNKNOWN}"))
 }
 
 /// Returns why this node can't take part although the others may run, and what to do.
-pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
-    if let Some(address) = s.lost_address.as_ref().filter(|_| !s.quorum) {
-        // Network managers remove the addresses of an interface without a link.
-        if let Some(a) = s.vips.iter().find(|a| a.link_down && !a.interface_missing) {
-            return Some(format!("{}. Another node may have the VIP", explain_no_link(a)));
-        }
-        return Some(format!(
-            "this machine has lost its node address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
-        ));
+pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<String> {
+    let mut problems = status.machine.problems().iter();
+    if let Some(lost) = problems.find(|problem| matches!(problem, Problem::LostNodeAddress { .. }))
+    {
+        return Some(lost.describe(&status.id));
     }
-    let is_left_out = !s.quorum || s.raft_role == RaftRole::Joining;
-    if let Some(peer) = s.peers.iter().find(|it| is_left_out && !it.is_reachable && it.refuses) {
-        return Some(format!(
-            "{} refuses this node: {}",
-            peer.id,
-            peer.problem.as_deref().unwrap_or_default()
-        ));
+
+    let is_joining = status.raft_role == RaftRole::Joining;
+    let mut unreachable = status.peers.iter().filter(|peer| !peer.is_reachable);
+    if (is_joining || !status.quorum)
+        && let Some(refusal) = unreachable.find_map(|peer| explain_refusal(status, peer))
+    {
+        return Some(refusal);
     }
-    if let Some(exclusion) = &s.machine.exclusion {
-        return Some(exclusion.describe(&s.id));
+    if let Some(exclusion) = status.machine.exclusion() {
+        return Some(exclusion.describe(&status.id));
     }
-    (s.raft_role == RaftRole::Joining && s.peers.iter().any(|peer| peer.is_reachable)).then(|| {
+
+    (is_joining && status.peers.iter().any(|peer| peer.is_reachable)).then(|| {
         "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
             .to_owned()
     })
 }
 
+/// Returns why a peer refuses this node. It also names all others that give the same reason.
+pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Option<String> {
+    let refusal = peer.refusal()?;
+    let alike: Vec<&NodeId> = status
+        .peers
+        .iter()
+        .filter(|other| other.refusal() == Some(refusal))
+        .map(|other| &other.id)
+        .collect();
+    let verb = if alike.len() == 1 { "refuses" } else { "refuse" };
+    let mut text = format!("{} {verb} this node: {}", join_few(&alike), refusal.error);
+
+    // Without a common secret, each node can only tell its own time.
+    let changed_at = status.machine.facts.as_ref().and_then(|facts| facts.files.changed_at.secrets);
+    if let Some(changed_at) = changed_at
+        && refusal.kind == NoConnectionKind::OtherSecret
+    {
+        let time = humantime::format_rfc3339_seconds(
+            UNIX_EPOCH + Duration::from_secs(changed_at.min(status.at)),
+        );
+        text += &format!(". The secret on {} was last changed at {time}", status.id);
+    }
+    Some(text)
+}
+
+/// Describes until when and why a VIP doesn't return to a preferred node.
+pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> String {
+    let ReturnDelay { node, failures, probation_secs, left_secs } = delay;
+    let earliest = match left_secs {
+        0 => String::new(),
+        _ => format!(", in {} at the earliest", format_elapsed(left_secs * 1000)),
+    };
+    format!(
+        "{vip} returns to {node} when that has worked for {}{earliest}, because it failed {failures} times in a row. `kube-vip handover {vip} --to {node}` moves it at once",
+        format_elapsed(probation_secs * 1000),
+    )
+}
+
 /// Returns why another node shouldn't stop yet, as far as that depends on this one. `None`: it is ready.
-pub fn explain_not_ready(s: &NodeStatus) -> Option<String> {
-    if s.vips.iter().any(|a| a.lease == Some(LeaseStatus::NoApiServer)) {
+pub fn explain_not_ready(status: &NodeStatus) -> Option<String> {
+    if status.vips.iter().any(|vip| vip.lease == Some(LeaseStatus::NoApiServer)) {
         return Some("it can't read the Lease".to_owned());
     }
-    match s.raft_role {
+    match status.raft_role {
         RaftRole::Quiet | RaftRole::Joining => Some("it has just started".to_owned()),
         // Without that port, the role only says who has the Lease.
         RaftRole::Single | RaftRole::Leader | RaftRole::Follower
-            if !s.quorum && s.voters.is_empty() =>
+            if !status.quorum && status.voters.is_empty() =>
         {
             Some("it has no port for other nodes".to_owned())
         }
         // A cluster that replaces a Lease is only bootstrapped when the last old Pod has ended.
-        _ if !s.quorum && !s.voters.is_empty() => Some(explain_no_quorum(s)),
+        _ if !status.quorum && !status.voters.is_empty() => Some(explain_no_quorum(status)),
         _ => None,
     }
 }
 
-/// Returns why no holder of the VIP is known, and what to do.
-fn explain_no_holder(s: &NodeStatus, a: &VipStatus) -> String {
-    if let Some(reason) = explain_isolation(s).filter(|_| a.lease.is_none()) {
-        return reason;
-    }
-    // The other nodes still count as connected for a moment after the cable was pulled, so check
-    // this first.
-    if a.link_down {
-        return format!("{}. Another node may have the VIP", explain_no_link(a));
-    }
-    if a.lease == Some(LeaseStatus::NoApiServer) {
-        return "This node can't read its Lease. Check the API servers; the log has their last error".to_owned();
-    }
-    if a.lease.is_none() && !s.quorum {
-        return explain_no_quorum(s);
-    }
-    if let Some(mac) = &a.last_conflict {
+/// Returns why a VIP has no holder, and what to do.
+fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> String {
+    if let Some(mac) = &vip.last_conflict {
         return format!(
             "Another machine ({mac}) uses it, so no node takes it. Give that machine another address, or choose one for kube-vip that your router doesn't assign to anybody"
         );
     }
-    if a.lease.is_some() {
-        return match &a.obstacle {
+
+    if vip.lease.is_some() {
+        return match status.machine.obstacle(vip.address).filter(|obstacle| obstacle.keeps_away()) {
             Some(obstacle) => {
                 format!("No node has its Lease, and this one can't have it: {obstacle}")
             }
@@ -175,43 +234,27 @@ fn explain_no_holder(s: &NodeStatus, a: &VipStatus) -> String {
             }
         };
     }
-    match &a.wanted_on {
-        _ if s.raft_role == RaftRole::Quiet => {
-            "The nodes have just started. They wait for a few seconds, because another node may still have it from before".to_owned()
-        }
-        _ if !s.machines().any(|machine| machine.can_hold(&a.address)) => {
-// Nodes that have just started, or just got this VIP, can't have it yet.
-            if a.nobody_since.is_some_and(|since| s.at < since + SETTLING_SECS) {
-                return "A node takes it in a few seconds".to_owned();
-            }
-            if let (true, Some(obstacle)) = (s.peers.is_empty(), &a.obstacle) {
-                return format!("This node can't have it: {obstacle}");
-            }
-            format!("None of the connected nodes can have it: {}", list_obstacles(a, s.machines()))
-        }
-        Some(node) => format!("{node} is about to take it"),
-        None => "A node is about to take it".to_owned(),
+    if status.raft_role == RaftRole::Quiet {
+        return "The nodes have just started. They wait for a few seconds, because another node may still have it from before".to_owned();
     }
-}
+    if status.machines().any(|machine| machine.can_hold(vip.address)) {
+        return format!("{} is about to take it", vip.wanted_on.as_deref().unwrap_or("A node"));
+    }
 
-/// Returns why this node can't have a VIP whose interface doesn't work.
-fn explain_no_link(a: &VipStatus) -> String {
-    match &a.interface[..] {
-        name if a.interface_missing => format!(
-            "There is no {name} here. If it was renamed, correct `interface`, and restart kube-vip"
-        ),
-        "" => "No interface here is in its network".to_owned(),
-        name => format!("{name} has no link here. Check its cable, and `ip link`"),
+    // Nodes that have just started, or just got this VIP, can't have it yet.
+    if vip.nobody_since.is_some_and(|since| status.at < since + SETTLING_SECS) {
+        return "A node takes it in a few seconds".to_owned();
     }
+    format!("None of the connected nodes can have it: {}", list_obstacles(vip, status.machines()))
 }
 
 /// Through which nodes a drill moves a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillPlan {
     pub address: IpAddr,
-    pub holder: String,
+    pub holder: NodeId,
     /// The other nodes that could serve it.
-    pub others: Vec<String>,
+    pub others: Vec<NodeId>,
     /// Why the remaining ones couldn't, although they should.
     pub faults: Vec<String>,
 }
@@ -220,24 +263,25 @@ pub struct DrillPlan {
 ///
 /// # Errors
 /// Why it isn't a good time to move it.
-pub fn plan_drill(s: &NodeStatus, a: &VipStatus) -> Result<DrillPlan, String> {
-    let (Some(holder), Ok(address)) = (a.holder.clone(), a.address.parse()) else {
-        return Err(describe_address(s, a));
-    };
-    if a.lease.is_some() {
+pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, String> {
+    let address = vip.address;
+    let Some(holder) = vip.holder.clone() else { return Err(describe_no_holder(status, vip)) };
+    if vip.lease.is_some() {
         return Err(format!(
             "a Lease chooses who gets {address}. Try `kube-vip handover` on {holder}"
         ));
     }
-    if let Some(lost) = s.peers.iter().find(|peer| !peer.is_running) {
+    if let Some(lost) = status.peers.iter().find(|peer| !peer.is_running) {
         return Err(format!("{} doesn't answer. Wait until all nodes are connected", lost.id));
     }
-    let describe_fault = |it: &MachineStatus| {
-        Some(format!("{} can't serve {address}: {}", it.id, it.fault(&a.address)?))
+    let describe_fault = |machine: &MachineStatus| {
+        Some(format!("{} can't serve {address}: {}", machine.id, machine.fault(vip)?))
     };
-    let faults: Vec<String> = s.machines().filter_map(describe_fault).collect();
-    let is_ready = |it: &&MachineStatus| it.id != holder && !it.obstacles.contains_key(&a.address);
-    let others: Vec<String> = s.machines().filter(is_ready).map(|it| it.id.clone()).collect();
+    let faults: Vec<String> = status.machines().filter_map(describe_fault).collect();
+    let is_ready =
+        |machine: &&MachineStatus| machine.id != holder && machine.obstacle(address).is_none();
+    let others: Vec<NodeId> =
+        status.machines().filter(is_ready).map(|machine| machine.id.clone()).collect();
     if others.is_empty() && faults.is_empty() {
         return Err(format!("no other node can have {address} at the moment"));
     }
@@ -246,21 +290,24 @@ pub fn plan_drill(s: &NodeStatus, a: &VipStatus) -> Result<DrillPlan, String> {
 
 /// Returns e.g. `1 of 3 nodes is available, but 2 are needed. pi1 and pi3 don't answer: start one
 /// of them`.
-pub fn explain_no_quorum(s: &NodeStatus) -> String {
-    if let Some(reason) = explain_exclusion(s) {
+pub fn explain_no_quorum(status: &NodeStatus) -> String {
+    if let Some(reason) = explain_exclusion(status) {
         return reason;
     }
     // Until the nodes have agreed on the members, the configured ones count.
     let configured: Vec<&str> =
-        s.peers.iter().map(|peer| &peer.id[..]).chain([&s.id[..]]).collect();
-    let voters: Vec<&str> = s.voters.iter().map(String::as_str).collect();
+        status.peers.iter().map(|peer| &peer.id[..]).chain([&status.id[..]]).collect();
+    let voters: Vec<&str> = status.voters.iter().map(NodeId::as_str).collect();
     let members = if voters.is_empty() { &configured } else { &voters };
-    let is_available =
-        |id: &str| id == s.id || s.peers.iter().any(|peer| peer.id == id && peer.is_reachable);
+    let is_available = |id: &str| {
+        status.id == id || status.peers.iter().any(|peer| peer.id == id && peer.is_reachable)
+    };
     let silent: Vec<&str> = members.iter().copied().filter(|id| !is_available(id)).collect();
     let (available, needed) = (members.len() - silent.len(), members.len() / 2 + 1);
     let advice = match &silent[..] {
-        [] if s.peers.is_empty() => return "This node hasn't found its cluster yet".to_owned(),
+        [] if status.peers.is_empty() => {
+            return "This node hasn't found its cluster yet".to_owned();
+        }
         [] => return "The nodes have just connected to each other".to_owned(),
         [id] => format!("{id} doesn't answer: start it"),
         silent => {
@@ -279,9 +326,11 @@ pub fn explain_no_quorum(s: &NodeStatus) -> String {
             join_with(removed, "and")
         ),
     };
-    let port = s.machine.address.rsplit(':').next().unwrap_or_default();
-    let recover = match s.are_nodes_listed {
-        true => ". To go on without nodes that are off, run `sudo kube-vip node recover`",
+    let port = status.machine.address.port();
+    let recover = match status.are_nodes_listed {
+        true => {
+            ". Only if you are sure that the missing nodes are off, go on without them: run `sudo kube-vip node recover`"
+        }
         false => "",
     };
     format!(
@@ -293,10 +342,10 @@ pub fn explain_no_quorum(s: &NodeStatus) -> String {
 
 /// Formats a duration, e.g. `3 d 4 h`.
 pub fn format_elapsed(ms: u64) -> String {
-    let s = ms / 1000;
-    match (s / 86400, s / 3600 % 24, s / 60 % 60, s % 60) {
-        (0, 0, 0, s) => format!("{s} s"),
-        (0, 0, m, s) => format!("{m} min {s} s"),
+    let secs = ms / 1000;
+    match (secs / 86400, secs / 3600 % 24, secs / 60 % 60, secs % 60) {
+        (0, 0, 0, secs) => format!("{secs} s"),
+        (0, 0, m, secs) => format!("{m} min {secs} s"),
         (0, h, m, _) => format!("{h} h {m} min"),
         (d, h, _, _) => format!("{d} d {h} h"),
     }
@@ -304,7 +353,11 @@ pub fn format_elapsed(ms: u64) -> String {
 
 /// Formats the length of an outage, e.g. `243 ms` or `3 h 2 min`.
 pub fn format_outage(ms: u64) -> String {
-    if ms < 10_000 { format!("{ms} ms") } else { format_elapsed(ms) }
+    match ms {
+        0 => "less than 1 ms".to_owned(),
+        1..10_000 => format!("{ms} ms"),
+        _ => format_elapsed(ms),
+    }
 }
 
 /// What to check if the holder can't reach a node that wants to serve.
@@ -324,6 +377,3 @@ pub fn describe_servers(servers: &[ServerStatus]) -> String {
     };
     join_all(servers.iter().map(describe))
 }
-
-#[cfg(test)]
-mod tests;

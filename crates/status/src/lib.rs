@@ -1,40 +1,60 @@
 //! The status of a running node and its cluster as one value, [`NodeStatus`], and all views of it:
 //! text, JSON and metrics. Pure.
+//!
+//! ```text
+//! NodeFacts and NodeReport of each node ─▶ NodeStatus ─ judge ─▶ table, JSON, metrics, alarm
+//! ```
 #![warn(unreachable_pub)]
 
 pub mod alarm; // what the log says when VIPs get no answer, or are at risk
-pub mod cluster_status; // for each VIP and machine: could it serve now?
 pub mod explanation; // describes in one sentence where a VIP is, or why nobody has it
+mod facts; // what a node tells the others about itself
+pub mod findings; // each problem of the cluster, once
+pub mod history; // the last moves and outages
+mod judge; // draws all conclusions
+mod machine; // one machine in the status
 pub mod metrics; // for Prometheus
+mod obstacle; // why a node can't serve a VIP
 pub mod pair; // what is different with two nodes
+mod problem; // what else can be wrong with a node
 pub mod redundancy; // what happens to the VIPs if a machine fails now
 pub mod table; // the output of `kube-vip status`
 
-use cluster_status::{Health, MachineStatus};
+pub use facts::{ChangeTimes, DrainStatus, FileFacts, NodeFacts, NodeReport, UsableVotes};
+pub use findings::{Finding, Severity};
+pub use judge::judge;
+pub use machine::{MachineStatus, NoConnection, NoConnectionKind};
+pub use obstacle::{Cause, Obstacle};
+pub use problem::{Part, Problem};
+
+use history::{Change, Silence};
+use kube_vip_holds::NodeId;
 use redundancy::Redundancy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 
 /// Everything that a node knows about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     pub version: String,
-    pub id: String,
+    pub id: NodeId,
     /// Time of this snapshot, in seconds since 1970.
     pub at: u64,
     pub raft_role: RaftRole,
     /// Current raft term; 0 on a single node.
     pub term: u64,
     /// The leader of the Raft log. `None` without a quorum.
-    pub leader: Option<String>,
+    pub leader: Option<NodeId>,
     /// True if more than half of the nodes are connected, including this one.
     pub quorum: bool,
     /// True if this node hasn't had a leader for a minute despite a quorum. `kube-vip node recover`
     /// fixes that.
     pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
-    pub voters: Vec<String>,
+    pub voters: Vec<NodeId>,
     /// False if the nodes find each other through Kubernetes.
     pub are_nodes_listed: bool,
     /// `None` unless two nodes are listed.
@@ -42,19 +62,21 @@ pub struct NodeStatus {
     /// A Lease in Kubernetes is the tiebreaker of the two voters.
     pub lease_votes: bool,
     /// The only node of the Kubernetes control plane. Without it, nobody gets a Lease.
-    pub only_api_server: Option<String>,
+    pub only_api_server: Option<NodeId>,
     pub health: Health,
+    /// The same in a sentence.
+    pub verdict: String,
+    /// Each problem once, the worst first.
+    pub problems: Vec<Finding>,
     /// What happens to the VIPs if a machine fails now. `None` if this node can't know that.
     pub redundancy: Option<Redundancy>,
     pub vips: Vec<VipStatus>,
-    /// The last changes that the members agreed on, the newest at the end.
+    /// The last moves and outages, the newest at the end.
     pub history: Vec<ChangeStatus>,
     /// True after `kube-vip cordon`: the node votes, but doesn't hold VIPs.
     pub cordoned: bool,
     /// True if its configuration makes it a witness: it votes, but never holds VIPs.
     pub witness: bool,
-    /// This node's own IP address, if the machine doesn't have it any more.
-    pub lost_address: Option<String>,
     /// How late the daemon reacted to a deadline at most in the last minute, in ms.
     pub loop_delay_ms: u64,
     /// Milliseconds since the daemon started.
@@ -65,6 +87,56 @@ pub struct NodeStatus {
     pub machine: MachineStatus,
     /// The other machines, sorted by name.
     pub peers: Vec<MachineStatus>,
+}
+
+impl NodeStatus {
+    /// Returns all machines, sorted by name.
+    pub fn machines(&self) -> impl Iterator<Item = &MachineStatus> + Clone {
+        let (before, after) =
+            self.peers.split_at(self.peers.partition_point(|peer| peer.id < self.id));
+        before.iter().chain([&self.machine]).chain(after)
+    }
+
+    pub fn find_machine(&self, id: &str) -> Option<&MachineStatus> {
+        self.machines().find(|machine| machine.id == id)
+    }
+
+    /// Returns the other nodes that peers take for the holder of a VIP.
+    pub(crate) fn reported_holders(&self, vip: IpAddr) -> impl Iterator<Item = &NodeId> {
+        let reachable = self.peers.iter().filter(|peer| peer.is_reachable);
+        let holders =
+            reachable.filter_map(move |peer| peer.facts.as_ref()?.holders.get(&vip)?.as_ref());
+        holders.filter(|holder| **holder != self.id)
+    }
+
+    /// Returns true if the VIP's interface has no link on this node.
+    pub(crate) fn lacks_link(&self, vip: &VipStatus) -> bool {
+        self.machine.obstacle(vip.address) == Some(Obstacle::NoLink)
+    }
+}
+
+/// The whole cluster in one word, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Health {
+    /// Clients get answers, and nothing is wrong.
+    Healthy,
+    /// Clients get answers, but something needs an administrator.
+    Degraded,
+    /// Clients of a VIP get no answer, or this node can't know.
+    #[default]
+    Down,
+}
+
+impl Health {
+    /// Returns the exit code of `kube-vip status`.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Self::Healthy => 0,
+            Self::Down => 2,
+            Self::Degraded => 3,
+        }
+    }
 }
 
 /// The part that a node has in the cluster's decisions. With a Lease, the holder is the leader.
@@ -85,30 +157,30 @@ pub enum RaftRole {
 }
 
 /// A VIP, as this node knows it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VipStatus {
-    pub address: String,
+    #[serde(rename = "vip")]
+    pub address: IpAddr,
+    /// Set by [`judge()`].
+    pub state: VipState,
     pub interface: String,
     /// The node that has it. `None`: nobody, as far as this node knows.
-    pub holder: Option<String>,
+    pub holder: Option<NodeId>,
     /// Since when the holder has it, in seconds since 1970.
     pub held_since: Option<u64>,
-    /// Since when this node has known of no holder. `None` if the others don't let it take part.
+    /// Since when this node has known of no holder, but not before it last regained its quorum.
     pub nobody_since: Option<u64>,
-    /// Why its clients get no answer, and what to do.
-    pub problem: Option<String>,
     /// The names of the load balancers that serve its clients.
     pub balancers: Vec<String>,
     /// Its last moves, the newest at the end.
     pub moves: Vec<MoveStatus>,
-    /// Until when and why it doesn't return to the node that `prefer` names. Only set if that node
-    /// failed repeatedly.
-    pub return_delay: Option<String>,
+    /// Only set if a node that `prefer` names has failed repeatedly.
+    pub return_delay: Option<ReturnDelay>,
     /// The first VIP of its group, if that is another one. Both are always on the same node.
-    pub moves_with: Option<String>,
+    pub moves_with: Option<IpAddr>,
     /// The node that should have it, according to the members.
-    pub wanted_on: Option<String>,
+    pub wanted_on: Option<NodeId>,
     /// True if this node has it, according to the keeper.
     pub held: bool,
     /// How long this node may keep it without another acknowledged heartbeat, in ms.
@@ -116,15 +188,7 @@ pub struct VipStatus {
     /// How often this node has got it since the start.
     pub gains: u64,
     /// For how many ms it was silent on this node without a move, by cause.
-    pub silent_ms: BTreeMap<String, u64>,
-    /// Why this node can't have it.
-    pub obstacle: Option<String>,
-    /// True if its interface has no link on this node, or is missing.
-    pub link_down: bool,
-    /// True if there is no interface with this name any more.
-    pub interface_missing: bool,
-    /// Why its clients get no answer from this node, or would get none.
-    pub service_problem: Option<String>,
+    pub silent_ms: BTreeMap<Silence, u64>,
     /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
     /// more.
     pub fence_armed: bool,
@@ -139,6 +203,70 @@ pub struct VipStatus {
     pub servers: Vec<ServerStatus>,
     /// `None` unless a Lease in Kubernetes chooses its holder.
     pub lease: Option<LeaseStatus>,
+}
+
+impl VipStatus {
+    /// Returns the status of a VIP about which nothing is known.
+    pub fn new(address: IpAddr) -> Self {
+        Self {
+            address,
+            state: VipState::Unknown,
+            interface: String::new(),
+            holder: None,
+            held_since: None,
+            nobody_since: None,
+            balancers: Vec::new(),
+            moves: Vec::new(),
+            return_delay: None,
+            moves_with: None,
+            wanted_on: None,
+            held: false,
+            hold_left_ms: None,
+            gains: 0,
+            silent_ms: BTreeMap::new(),
+            fence_armed: false,
+            conflicts: 0,
+            last_conflict: None,
+            hook_failures: 0,
+            servers: Vec::new(),
+            lease: None,
+        }
+    }
+
+    /// Returns true if new clients arrive at this node.
+    pub(crate) fn has_clients_on(&self, node: &NodeId) -> bool {
+        let mut servers = self.servers.iter().filter(|server| server.percent > 0).peekable();
+        match servers.peek() {
+            Some(_) => servers.any(|server| server.node == *node),
+            None => self.holder.as_ref() == Some(node),
+        }
+    }
+}
+
+/// What the clients of a VIP get, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VipState {
+    /// This node would know of a holder, and there is none.
+    NoHolder,
+    /// It has a holder, but at least some clients get no answer.
+    Failing,
+    /// This node doesn't know the holder. There may well be one.
+    Unknown,
+    Served,
+}
+
+/// Why a VIP doesn't return to a preferred node yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReturnDelay {
+    pub node: NodeId,
+    /// How often in a row that node has failed.
+    pub failures: u32,
+    /// For how long it has to work.
+    pub probation_secs: u64,
+    /// The least time that is left of that.
+    pub left_secs: u64,
 }
 
 /// What a node knows about the Lease of a VIP.
@@ -157,7 +285,7 @@ pub struct TiebreakerStatus {
     /// Until both nodes have agreed on the router, or on having none, the VIPs need both.
     pub is_agreed: bool,
     /// The address of the router that votes.
-    pub router: Option<String>,
+    pub router: Option<IpAddr>,
     /// Why the last test has failed. A router that is only silent keeps its vote.
     pub problem: Option<String>,
 }
@@ -166,7 +294,7 @@ pub struct TiebreakerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
-    pub node: String,
+    pub node: NodeId,
     /// Its share of the new clients, rounded.
     pub percent: u32,
     /// It wants no new clients, but may still have connections.
@@ -188,8 +316,8 @@ impl ServerStatus {
 pub struct MoveStatus {
     /// Seconds since 1970, on the clock of the node that recorded it.
     pub at: u64,
-    pub from: Option<String>,
-    pub to: String,
+    pub from: Option<NodeId>,
+    pub to: NodeId,
     /// A fixed code, such as `lease-expired`.
     pub reason: String,
     /// The same for people.
@@ -198,15 +326,21 @@ pub struct MoveStatus {
     pub outage_ms: Option<u32>,
 }
 
-/// A change that the members agreed on.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// An entry of the history, with its sentence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ChangeStatus {
-    /// Seconds since 1970, on the clock of the node that recorded it.
-    pub at: u64,
+    #[serde(flatten)]
+    pub change: Change,
     pub text: String,
     /// False if it was planned.
     pub is_failure: bool,
+}
+
+impl From<&Change> for ChangeStatus {
+    fn from(change: &Change) -> Self {
+        Self { change: change.clone(), text: change.to_string(), is_failure: change.is_failure() }
+    }
 }
 
 /// A load balancer and its counters.
@@ -234,7 +368,10 @@ pub struct BalancerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackendStatus {
-    pub address: String,
+    /// `None` if its host name has no address.
+    pub address: Option<SocketAddr>,
+    /// It runs on the same machine as the load balancer.
+    pub is_local: bool,
     /// The host name in the configuration, if it isn't an IP address.
     pub host: Option<String>,
     pub state: BackendState,
@@ -259,8 +396,8 @@ pub enum BackendState {
     Down,
     /// Removed from the configuration. Open connections continue.
     Draining,
+    /// Neither a check nor a client has tried it.
     #[default]
-    #[serde(other, rename = "")]
     Unknown,
 }
 
@@ -270,7 +407,7 @@ impl BackendState {
             Self::Up => "up",
             Self::Down => "down",
             Self::Draining => "draining",
-            Self::Unknown => "",
+            Self::Unknown => "not checked",
         }
     }
 }
@@ -282,15 +419,16 @@ impl BackendStatus {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Generated samples of a report only have a name that no state has.
-    #[test]
-    fn the_names_of_states_are_compatible() {
-        use BackendState as State;
-        let states = compatibility::all![State::Up, State::Down, State::Draining, State::Unknown];
-        compatibility::check_values("backend-states", states);
+/// Its address and its host name, as far as it has them.
+impl fmt::Display for BackendStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.address, &self.host) {
+            (Some(address), Some(host)) => write!(f, "{address} ({host})"),
+            (Some(address), None) => address.fmt(f),
+            (None, host) => f.write_str(host.as_deref().unwrap_or("?")),
+        }
     }
 }
+
+#[cfg(test)]
+mod tests;

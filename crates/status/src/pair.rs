@@ -1,23 +1,22 @@
 //! Describes the tiebreaker of a pair, and which failures the pair would survive. Pure.
 
-use crate::cluster_status::MachineStatus;
-use crate::{NodeStatus, TiebreakerStatus, VipStatus};
+use crate::{MachineStatus, NodeStatus, TiebreakerStatus, VipStatus};
 
 /// Part of the redundancy of a new pair, until the result is known.
 const TESTING: &str = "the nodes are testing whether their router can be the tiebreaker";
 
 /// Returns the other node of a pair.
-pub fn partner(s: &NodeStatus) -> Option<&MachineStatus> {
-    s.peers.iter().find(|peer| s.tiebreaker.is_some() && s.voters.contains(&peer.id))
+pub fn partner(status: &NodeStatus) -> Option<&MachineStatus> {
+    status.peers.iter().find(|peer| status.tiebreaker.is_some() && status.voters.contains(&peer.id))
 }
 
 /// Returns why the machine that is left after a failure couldn't go on alone.
-pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
+pub(crate) fn explain_missing_vote(status: &NodeStatus) -> Option<String> {
     let (peer, TiebreakerStatus { is_agreed, router, problem }) =
-        (partner(s)?, s.tiebreaker.as_ref()?);
+        (partner(status)?, status.tiebreaker.as_ref()?);
     let missing = format!("{} is already missing", peer.id);
-    let explain = |a: &VipStatus| {
-        let holder = a.holder.clone()?;
+    let explain = |vip: &VipStatus| {
+        let holder = vip.holder.as_ref()?.to_string();
         let (failing, reason) = match (router, problem) {
             (Some(_), _) if !peer.is_running => (holder + " or the router", missing.clone()),
             _ if !peer.is_running => (holder, missing.clone()),
@@ -28,17 +27,17 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
             (Some(_), Some(why)) => ("either machine".to_owned(), why.clone()),
             (Some(router), None) => {
                 let lacks_router = |machine: &&MachineStatus| {
-                    machine.votes.as_ref().is_some_and(|votes| !votes.has_router)
+                    machine.votes().is_some_and(|votes| !votes.has_router)
                 };
-                let machine = s.machines().find(lacks_router)?;
-                let other = if machine.id == s.id { &peer.id } else { &s.id };
+                let machine = status.machines().find(lacks_router)?;
+                let other = if machine.id == status.id { &peer.id } else { &status.id };
                 (
-                    other.clone(),
+                    other.to_string(),
                     format!("{} can't use the vote of the router {router} now", machine.id),
                 )
             }
         };
-        Some(format!("if {failing} fails, nobody has {}: {reason}", a.address))
+        Some(format!("if {failing} fails, nobody has {}: {reason}", vip.address))
     };
-    s.vips.iter().find_map(explain)
+    status.vips.iter().find_map(explain)
 }

@@ -1,326 +1,396 @@
-//! Renders the status as a table for people.
+//! Renders the status for people: VIPs, nodes, load balancers, problems, events and the verdict.
+//!
+//! `snapshots/` has examples.
 
-use crate::cluster_status::{DrainStatus, Health, Impact, MachineStatus, ObstacleStatus, Severity};
-use crate::explanation::{self, format_elapsed};
-use crate::{BackendState, BackendStatus, BalancerStatus, NodeStatus, VipStatus, redundancy};
-use kube_vip_common::text::{join_first, to_printable, wrap_line};
-use std::fmt::{Display, Write};
+use crate::explanation::{describe_servers, format_elapsed, join_few};
+use crate::{
+    BackendState, BackendStatus, BalancerStatus, Finding, Health, MachineStatus, NodeStatus,
+    Obstacle, Severity, VipState, VipStatus,
+};
+use kube_vip_common::text::{to_printable, wrap_line};
+use kube_vip_holds::NodeId;
+use std::collections::BTreeMap;
 
 /// Width of the smallest common terminal.
-const TABLE_WIDTH: usize = 80;
-/// Width of the first column, which has labels like `node`.
-const TABLE_INDENT: usize = 10;
-/// Connected peers send something every second. After this many milliseconds without contact, a
-/// peer may be lost.
-const SILENT_PEER_MS: u64 = 1500;
-/// Number of different obstacles to show for each machine.
-const MAX_OBSTACLES_SHOWN: usize = 20;
-/// Number of recent changes to show.
-const MAX_CHANGES_SHOWN: usize = 3;
+const WIDTH: usize = 80;
+/// Width of labels like `ERROR`. A line that continues another one is indented by this.
+const INDENT: usize = 10;
+/// Beyond this number, VIPs, backends and problems are only counted. The JSON has all.
+const MAX_ROWS: usize = 12;
+const MAX_EVENTS: usize = 5;
 
-/// Renders the most important parts of the status. Its JSON form has more.
-pub fn render_table(s: &NodeStatus) -> String {
-    let mut out = TableText::default();
-    s.vips.iter().for_each(|a| out.add_sentence(explanation::describe_address(s, a)));
-    out.add_machine(s, &s.machine);
-    s.peers.iter().for_each(|peer| out.add_machine(s, peer));
-    s.vips.iter().for_each(|a| out.add_address_details(a));
-    if let Some(router) = s.tiebreaker.as_ref().and_then(|it| it.router.as_ref()) {
-        out.add_line("votes", format!("the router {router} is the tiebreaker"));
-    }
-    let is_explained = |link: &String| {
-        s.redundancy.iter().any(|redundancy| redundancy.text.ends_with(link.as_str()))
+/// Whether the text has escape sequences for a terminal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Style {
+    Plain,
+    Colored,
+}
+
+/// Renders the status. No line is wider than 80 columns.
+pub fn render_table(status: &NodeStatus, style: Style) -> String {
+    let mut page = Page { style, text: String::new() };
+    page.add_vips(status);
+    page.add_nodes(status);
+    page.add_balancers(status);
+    page.add_problems(&status.problems);
+    page.add_events(status);
+
+    let tone = match status.health {
+        Health::Healthy => Tone::Good,
+        Health::Degraded => Tone::Weak,
+        Health::Down => Tone::Bad,
     };
-    for link in redundancy::broken_links(s).iter().filter(|link| !is_explained(link)) {
-        out.add_line("link", link);
-    }
-    for change in s.history.iter().rev().take(MAX_CHANGES_SHOWN) {
-        out.add_line(
-            "change",
-            format!(
-                "{} ago: {}",
-                format_elapsed(s.at.saturating_sub(change.at) * 1000),
-                change.text
-            ),
-        );
-    }
-    out.add_balancers(s);
-    out.add_sentence(conclude(s));
-    out.text
+    page.add_line(tone, &status.verdict);
+    page.text
 }
 
-/// Returns the last line. It is a warning unless the exit code is 0.
-fn conclude(s: &NodeStatus) -> String {
-    match (&s.redundancy, s.health) {
-        (Some(redundancy), health) if !redundancy.is_safe || health == Health::Healthy => {
-            redundancy.to_sentence()
-        }
-        (_, Health::Healthy) => "Nothing needs attention".to_owned(),
-        (_, Health::Degraded) => {
-            "WARNING: each VIP has a holder, but something above needs attention".to_owned()
-        }
-        (_, Health::Down) => {
-            "WARNING: clients get no answer, or this node can't know. See above".to_owned()
-        }
-    }
+/// Joins each line of a rendered status with those that continue it.
+pub fn unwrap_lines(text: &str) -> String {
+    text.replace(&format!("\n{:INDENT$}", ""), " ")
 }
 
-/// Breaks long lines between words, to the width of a terminal.
-pub fn wrap_text(text: &str) -> String {
-    text.lines().map(|line| wrap_line(line, TABLE_WIDTH, TABLE_INDENT) + "\n").collect()
+/// The parameters of "select graphic rendition" (ECMA-48, section 8.3.117).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tone {
+    Plain = 0,
+    Heading = 1,
+    Bad = 31,
+    Good = 32,
+    Weak = 33,
 }
 
-/// Returns each obstacle of a machine once, with the VIPs that have it.
-fn group_obstacles(machine: &MachineStatus) -> Vec<(&ObstacleStatus, String)> {
-    let mut groups: Vec<(&ObstacleStatus, Vec<&String>)> = Vec::new();
-    for (address, obstacle) in &machine.obstacles {
-        match groups.iter().position(|(known, _)| known.reason == obstacle.reason) {
-            Some(index) => groups[index].1.push(address),
-            None if groups.len() < MAX_OBSTACLES_SHOWN => groups.push((obstacle, vec![address])),
-            None => {}
-        }
-    }
-    groups.into_iter().map(|(obstacle, all)| (obstacle, join_first(&all, ", "))).collect()
+struct Row {
+    tone: Tone,
+    cells: Vec<String>,
 }
 
-/// If an interface has no link, the peer may already be lost, so its last contact is shown.
-fn describe_contact(s: &NodeStatus, peer: &MachineStatus) -> String {
-    let is_doubtful = !peer.is_running || s.vips.iter().any(|a| a.link_down);
-    let contact = match peer.last_contact_ms {
-        Some(ms) if !peer.is_reachable => format!("not seen for {}", format_elapsed(ms)),
-        Some(ms) if is_doubtful || ms > SILENT_PEER_MS || peer.problem.is_some() => {
-            format!("last seen {} ago", format_elapsed(ms))
-        }
-        Some(_) => "connected".to_owned(),
-        None => "never seen".to_owned(),
-    };
-    let problem = peer.problem.as_ref().map(|reason| format!(" [{reason}]")).unwrap_or_default();
-    format!("{}  {contact}{problem}", peer.id)
-}
-
-#[derive(Default)]
-struct TableText {
+struct Page {
+    style: Style,
     text: String,
 }
 
-impl TableText {
-    fn add_line(&mut self, label: &str, text: impl Display) {
-        self.add_sentence(format!("{label:<9} {text}"));
-    }
-
-    fn add_sentence(&mut self, text: String) {
-        self.text.push_str(&to_printable(&text));
-        self.text.push('\n');
-    }
-
-    fn add_machine(&mut self, s: &NodeStatus, machine: &MachineStatus) {
-        let id = &machine.id;
-        match *id == s.id {
-            true => self.add_line("node", id),
-            false => self.add_line("peer", describe_contact(s, machine)),
-        }
-        for (ObstacleStatus { impact, reason, .. }, addresses) in group_obstacles(machine) {
-            let text = match impact {
-                Impact::Excluded => format!("{id} doesn't take {addresses}"),
-                Impact::Waiting => format!("{id} takes {addresses} when its check passes"),
-                Impact::Unable => format!("ERROR: {id} can't have {addresses}"),
-                Impact::Failing => format!("ERROR: {addresses} fails on {id}"),
-                Impact::LastChoice => format!("{id} is the last choice for {addresses}"),
-            };
-            self.add_line("  address", format!("{text}: {reason}"));
-        }
-        for problem in &machine.problems {
-            let severity = match problem.severity {
-                Severity::Note => "",
-                Severity::Warning => "WARNING: ",
-                Severity::Error => "ERROR: ",
-            };
-            let place = if *id == s.id { String::new() } else { format!("on {id}: ") };
-            self.add_line(
-                &format!("  {}", problem.topic),
-                format!("{severity}{place}{}", problem.text),
-            );
-        }
-        if let Some(DrainStatus { open, left_secs }) = machine.drain {
-            let open = open.map_or("its".to_owned(), |count| count.to_string());
-            let left = format_elapsed(left_secs.saturating_mul(1000));
-            self.add_line("  drain", format!("{id} finishes {open} connections, {left} left"));
-        }
-    }
-
-    fn add_address_details(&mut self, a: &VipStatus) {
-        if !a.servers.is_empty() {
-            let servers = explanation::describe_servers(&a.servers);
-            self.add_line("clients", format!("{} is served by {servers}", a.address));
-        }
-        for server in a.servers.iter().filter(|server| server.is_cut_off()) {
-            let (node, reason) = (&server.node, explanation::UNREACHABLE_SERVER);
-            self.add_line(
-                "clients",
-                format!("WARNING: the holder can't pass any on to {node}: {reason}"),
-            );
-        }
-        if let Some(delay) = &a.return_delay {
-            self.add_line("prefer", delay);
-        }
-    }
-
-    /// Adds each load balancer once: as it runs here if it has clients here, or else on the holder.
-    fn add_balancers(&mut self, s: &NodeStatus) {
-        let machines = || [&s.machine].into_iter().chain(&s.peers);
-        let all = || machines().flat_map(|it| it.balancers.iter().map(|b| (&it.id, b)));
-        let configured = machines().map(|it| &it.balancers).find(|all| !all.is_empty());
-        for own in configured.into_iter().flatten() {
-            match all().find(|(_, it)| it.name == own.name && it.serving) {
-                Some((id, serving)) => self.add_balancer(serving, &format!(" on {id}")),
-                None => self.add_balancer(own, ", waiting for the VIP: no holder runs it"),
+impl Page {
+    /// All text passes here. Parts of it come from other machines.
+    fn add_line(&mut self, tone: Tone, text: &str) {
+        for line in wrap_line(&to_printable(text.trim_end()), WIDTH, INDENT).lines() {
+            if self.style == Style::Colored && tone != Tone::Plain {
+                self.text += &format!("\x1b[{}m{line}\x1b[0m\n", tone as u8);
+            } else {
+                self.text += &format!("{line}\n");
             }
         }
     }
 
-    fn add_balancer(&mut self, b: &BalancerStatus, serving: &str) {
-        let lost = if b.no_backend > 0 {
-            format!(", {} without a backend", b.no_backend)
-        } else {
-            String::new()
-        };
-        self.add_line(
-            "balancer",
-            format!(
-                "{}  {}  {} open, {} accepted{lost}{serving}",
-                b.name, b.listen, b.open, b.accepted
-            ),
-        );
-        b.backends.iter().for_each(|backend| self.add_backend(backend));
+    fn end_section(&mut self) {
+        self.text.push('\n');
     }
 
-    /// Adds a backend. Leaves out defaults, like weight 1.
-    fn add_backend(&mut self, b: &BackendStatus) {
-        let mut text = b.address.clone();
-        // Writing to a String can't fail.
-        let _ = b.host.iter().try_for_each(|host| write!(text, " ({host})"));
-        text.push_str("  ");
-        if b.state != BackendState::Unknown {
-            let reason = b.why.as_ref().map(|reason| format!(" [{reason}]")).unwrap_or_default();
-            let weight =
-                if b.weight == 1 { String::new() } else { format!(", weight {}", b.weight) };
-            let backup = if b.backup { ", backup" } else { "" };
-            let _ = write!(text, "{}{reason}{weight}{backup}: ", b.state.name());
+    /// Aligns the columns, unless that makes the table too wide.
+    fn add_table(&mut self, headings: &[&str], mut rows: Vec<Row>) {
+        rows.insert(
+            0,
+            Row { tone: Tone::Heading, cells: headings.iter().map(ToString::to_string).collect() },
+        );
+
+        let mut widths = vec![0; headings.len()];
+        for row in &rows {
+            for (width, cell) in widths.iter_mut().zip(&row.cells) {
+                *width = cell.chars().count().max(*width);
+            }
         }
-        let _ = write!(text, "{} open, {} connected, {} failed", b.open, b.connected, b.failed);
-        self.add_line("  backend", text);
+        if widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > WIDTH {
+            widths.fill(0);
+        }
+
+        for row in rows {
+            let cells: Vec<String> = row
+                .cells
+                .iter()
+                .zip(&widths)
+                .map(|(cell, &width)| format!("{cell:width$}"))
+                .collect();
+            self.add_line(row.tone, &cells.join("  "));
+        }
+    }
+
+    fn add_rest(&mut self, total: usize) {
+        if total > MAX_ROWS {
+            self.add_line(
+                Tone::Plain,
+                &format!("and {} more: see `kube-vip status --json`", total - MAX_ROWS),
+            );
+        }
+    }
+
+    fn add_vips(&mut self, status: &NodeStatus) {
+        let mut vips: Vec<&VipStatus> = status.vips.iter().collect();
+        vips.sort_by_key(|vip| vip.state);
+        let (shown, others) = vips.split_at(vips.len().min(MAX_ROWS));
+        let mut rows: Vec<Row> = shown.iter().map(|vip| vip_row(status, vip)).collect();
+
+        let mut counts = BTreeMap::new();
+        for vip in others {
+            *counts.entry((vip.state, vip.holder.as_ref())).or_insert(0) += 1;
+        }
+        for ((state, holder), count) in counts {
+            rows.push(row_of_vips(format!("{count} more"), state, holder, String::new()));
+        }
+        self.add_table(&["VIP", "HOLDER", "FOR", "STATE"], rows);
+
+        for vip in shown {
+            if let Some(first) = vip.moves_with {
+                self.add_line(
+                    Tone::Plain,
+                    &format!("{} moves together with {first}.", vip.address),
+                );
+            }
+            if !vip.servers.is_empty() {
+                self.add_line(
+                    Tone::Plain,
+                    &format!("{} is served by {}.", vip.address, describe_servers(&vip.servers)),
+                );
+            }
+        }
+        self.end_section();
+    }
+
+    fn add_nodes(&mut self, status: &NodeStatus) {
+        let mut rows: Vec<Row> =
+            status.machines().map(|machine| node_row(status, machine)).collect();
+        for voter in status.voters.iter().filter(|voter| status.find_machine(voter).is_none()) {
+            let cells = [voter, "-", "not in `nodes`", "votes", "-"].map(str::to_owned).to_vec();
+            rows.push(Row { tone: Tone::Weak, cells });
+        }
+        self.add_table(&["NODE", "ADDRESS", "STATE", "VOTE", "VERSION"], rows);
+
+        if let Some(router) = status.tiebreaker.as_ref().and_then(|tiebreaker| tiebreaker.router) {
+            self.add_line(Tone::Plain, &format!("The router {router} is the tiebreaker."));
+        }
+        self.end_section();
+    }
+
+    /// Adds each load balancer once, with the sums of all nodes' counters.
+    fn add_balancers(&mut self, status: &NodeStatus) {
+        let mut by_name: BTreeMap<&str, Vec<Instance>> = BTreeMap::new();
+        for machine in status.machines() {
+            for balancer in &machine.balancers {
+                by_name
+                    .entry(&balancer.name)
+                    .or_default()
+                    .push(Instance { node: &machine.id, balancer });
+            }
+        }
+        for instances in by_name.values() {
+            self.add_balancer(instances);
+        }
+    }
+
+    fn add_balancer(&mut self, instances: &[Instance]) {
+        let all = instances.iter().map(|instance| instance.balancer);
+        let Some(shown) = all.clone().max_by_key(|balancer| balancer.serving) else { return };
+
+        let open = add_up(all.clone().map(|balancer| balancer.open));
+        let accepted = add_up(all.clone().map(|balancer| balancer.accepted));
+        let mut title = format!(
+            "Load balancer {} at {}: {open} open, {accepted} accepted",
+            shown.name, shown.listen
+        );
+        let lost = add_up(all.map(|balancer| balancer.no_backend));
+        if lost > 0 {
+            title += &format!(", {lost} without a backend");
+        }
+        if !shown.serving {
+            title += ", waiting for the VIP";
+        }
+        self.add_line(Tone::Plain, &title);
+
+        let mut rows: Vec<Row> =
+            shown.backends.iter().map(|backend| backend_row(instances, backend)).collect();
+        if rows.len() > MAX_ROWS {
+            rows.sort_by_key(|row| row.tone == Tone::Plain);
+            rows.truncate(MAX_ROWS);
+        }
+        self.add_table(&["BACKEND", "STATE", "OPEN", "CONNECTED", "FAILED"], rows);
+        self.add_rest(shown.backends.len());
+        self.end_section();
+    }
+
+    fn add_problems(&mut self, problems: &[Finding]) {
+        if problems.is_empty() {
+            return;
+        }
+
+        for Finding { severity, nodes, vips, text } in problems.iter().take(MAX_ROWS) {
+            let (label, tone) = match severity {
+                Severity::Error => ("ERROR", Tone::Bad),
+                Severity::Warning => ("WARNING", Tone::Weak),
+                Severity::Note => ("NOTE", Tone::Plain),
+            };
+            let subject = match (&vips[..], &nodes[..]) {
+                ([], []) => String::new(),
+                ([], _) => format!("{}: ", join_few(nodes)),
+                (_, []) => format!("{}: ", join_few(vips)),
+                _ => format!("{} on {}: ", join_few(vips), join_few(nodes)),
+            };
+            self.add_line(tone, &format!("{label:INDENT$}{subject}{text}"));
+        }
+        self.add_rest(problems.len());
+        self.end_section();
+    }
+
+    fn add_events(&mut self, status: &NodeStatus) {
+        if status.history.is_empty() {
+            return;
+        }
+
+        self.add_line(Tone::Heading, &format!("{:INDENT$}EVENT", "AGO"));
+        for entry in status.history.iter().rev().take(MAX_EVENTS) {
+            let ago = format_age(status.at.saturating_sub(entry.change.at));
+            self.add_line(Tone::Plain, &format!("{ago:INDENT$}{}", entry.text));
+        }
+        self.end_section();
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ChangeStatus;
-    use crate::cluster_status::Problem;
-    use crate::cluster_status::tests::{healthy, judged, obstruct, row, stop};
+/// A load balancer as it runs on one node.
+struct Instance<'a> {
+    node: &'a NodeId,
+    balancer: &'a BalancerStatus,
+}
 
-    fn backend(address: &str) -> BackendStatus {
-        BackendStatus {
-            address: address.into(),
-            state: BackendState::Up,
-            weight: 1,
-            open: 2,
-            ..Default::default()
+fn vip_row(status: &NodeStatus, vip: &VipStatus) -> Row {
+    let since = if vip.holder.is_some() { vip.held_since } else { vip.nobody_since };
+    let duration = since
+        .map_or("-".to_owned(), |since| format_elapsed(status.at.saturating_sub(since) * 1000));
+    row_of_vips(vip.address.to_string(), vip.state, vip.holder.as_ref(), duration)
+}
+
+fn row_of_vips(name: String, state: VipState, holder: Option<&NodeId>, duration: String) -> Row {
+    let (tone, word) = match state {
+        VipState::Served => (Tone::Good, "served"),
+        VipState::Failing | VipState::NoHolder => (Tone::Bad, "NO ANSWER"),
+        VipState::Unknown => (Tone::Weak, "unknown"),
+    };
+    let holder = match holder {
+        Some(holder) => holder,
+        None if state == VipState::Unknown => "unknown",
+        None => "nobody",
+    };
+    Row { tone, cells: vec![name, holder.to_owned(), duration, word.to_owned()] }
+}
+
+fn node_row(status: &NodeStatus, machine: &MachineStatus) -> Row {
+    let name = if machine.id == status.id {
+        format!("{} (here)", machine.id)
+    } else {
+        machine.id.to_string()
+    };
+    let ip = machine.address.ip();
+    let address = if ip.is_unspecified() { "-".to_owned() } else { ip.to_string() };
+    let vote = if status.voters.contains(&machine.id) { "votes" } else { "none" };
+    let version = machine.facts.as_ref().map_or("-", |facts| &facts.version);
+
+    let has_fault = status.vips.iter().any(|vip| machine.fault(vip).is_some());
+    let state = match describe_absence(machine) {
+        Some(absence) => absence,
+        None if has_fault => format!("{}, failing", describe_role(status, machine)),
+        None => describe_role(status, machine).to_owned(),
+    };
+
+    let tone = if has_fault || !machine.is_running { Tone::Bad } else { Tone::Plain };
+    Row { tone, cells: vec![name, address, state, vote.to_owned(), version.to_owned()] }
+}
+
+/// Returns `None` if the machine talks to this node.
+fn describe_absence(machine: &MachineStatus) -> Option<String> {
+    if machine.is_running && machine.facts.is_some() {
+        return None;
+    }
+    Some(match machine.last_contact_ms {
+        _ if machine.refusal().is_some() => "refused".to_owned(),
+        _ if machine.is_running => "only seen by others".to_owned(),
+        Some(ms) => format!("not seen for {}", format_age(ms / 1000)),
+        None => "not seen yet".to_owned(),
+    })
+}
+
+fn describe_role(status: &NodeStatus, machine: &MachineStatus) -> &'static str {
+    let has =
+        |obstacle| status.vips.iter().any(|vip| machine.obstacle(vip.address) == Some(obstacle));
+    if has(Obstacle::Stopping) {
+        "stopping"
+    } else if has(Obstacle::Cordoned) {
+        "cordoned"
+    } else if has(Obstacle::Witness) || has(Obstacle::NoKeeper) {
+        "witness"
+    } else if status.vips.iter().any(|vip| machine.holds(vip)) {
+        "holder"
+    } else if machine.is_quiet() {
+        "starting"
+    } else if has(Obstacle::Worker) {
+        "worker"
+    } else {
+        "standby"
+    }
+}
+
+/// Each node checks a backend by itself, and has its own connections to it.
+fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
+    let mut views = Vec::new();
+    let mut down_on = Vec::new();
+    for Instance { node, balancer } in instances {
+        let same = balancer
+            .backends
+            .iter()
+            .find(|other| other.address == backend.address && other.host == backend.host);
+        let Some(view) = same else { continue };
+        if view.state == BackendState::Down {
+            down_on.push(node);
         }
+        views.push(view);
     }
 
-    fn render(s: &NodeStatus) -> String {
-        wrap_text(&render_table(&judged(s)))
+    let is_up_somewhere = views.iter().any(|view| view.state == BackendState::Up);
+    let mut state = match &down_on[..] {
+        [] => backend.state.name().to_owned(),
+        nodes if is_up_somewhere => format!("down from {}", join_few(nodes)),
+        _ => BackendState::Down.name().to_owned(),
+    };
+    if backend.weight != 1 {
+        state += &format!(", weight {}", backend.weight);
+    }
+    if backend.backup {
+        state += ", backup";
     }
 
-    #[test]
-    fn renders_a_cluster() {
-        let mut s = healthy("abc");
-        let failing = BackendStatus {
-            state: BackendState::Down,
-            why: Some("status 500".into()),
-            host: Some("b.lan".into()),
-            weight: 3,
-            ..backend("10.0.0.8:80")
-        };
-        let web = BalancerStatus {
-            name: "web".into(),
-            listen: "10.0.0.100:80".into(),
-            backends: vec![backend("10.0.0.9:80"), failing],
-            ..Default::default()
-        };
-        s.vips[0].holder = Some("b".into());
-        s.machine.balancers = vec![web.clone()];
-        row(&mut s, "b").balancers =
-            vec![BalancerStatus { serving: true, open: 2, accepted: 9, ..web }];
-        s.history =
-            vec![ChangeStatus { at: 1000, text: "10.0.0.100: a → b".into(), is_failure: false }];
-        let expected = "\
-10.0.0.100 has been on b for 20 s
-node      a
-peer      b  connected
-peer      c  connected
-change    20 s ago: 10.0.0.100: a → b
-balancer  web  10.0.0.100:80  2 open, 9 accepted on b
-  backend 10.0.0.9:80  up: 2 open, 0 connected, 0 failed
-  backend 10.0.0.8:80 (b.lan)  down [status 500], weight 3: 2 open, 0 connected,
-          0 failed
-WARNING: each VIP has a holder, but something above needs attention
-";
-        assert_eq!(render(&s), expected);
-    }
+    let cells = vec![
+        backend.to_string(),
+        state,
+        add_up(views.iter().map(|view| view.open)).to_string(),
+        add_up(views.iter().map(|view| view.connected)).to_string(),
+        add_up(views.iter().map(|view| view.failed)).to_string(),
+    ];
+    Row { tone: if down_on.is_empty() { Tone::Plain } else { Tone::Bad }, cells }
+}
 
-    #[test]
-    fn shows_what_is_wrong_on_each_machine() {
-        let mut s = healthy("abc");
-        obstruct(&mut s, "b", Impact::Failing, "dns: SERVFAIL");
-        obstruct(&mut s, "c", Impact::Excluded, "it only votes");
-        let text = "it is full\nThis cluster survives\x1b[0m".into();
-        row(&mut s, "c").problems =
-            vec![Problem { severity: Severity::Error, topic: "disk".into(), text }];
-        s.machine.drain = Some(DrainStatus { open: Some(7), left_secs: 70 });
-        let expected = "\
-10.0.0.100 has been on a for 20 s
-node      a
-  drain   a finishes 7 connections, 1 min 10 s left
-peer      b  connected
-  address ERROR: 10.0.0.100 fails on b: dns: SERVFAIL
-peer      c  connected
-  address c doesn't take 10.0.0.100: it only votes
-  disk    ERROR: on c: it is fullThis cluster survives[0m
-WARNING: if a fails, clients of 10.0.0.100 get no answer: it fails on b (dns:
-          SERVFAIL)
-";
-        assert_eq!(render(&s), expected);
-    }
+/// Peers send these numbers, so they may be any.
+fn add_up(counters: impl Iterator<Item = u64>) -> u64 {
+    counters.fold(0, u64::saturating_add)
+}
 
-    #[test]
-    fn peers_that_may_be_lost_are_not_shown_as_connected() {
-        let shown = |last_contact_ms, problem: Option<&str>| {
-            let mut s = healthy("abc");
-            (s.peers[0].last_contact_ms, s.peers[0].problem) =
-                (Some(last_contact_ms), problem.map(Into::into));
-            s.peers[0].is_reachable = last_contact_ms < 3000;
-            render(&s).lines().nth(2).map(str::to_owned).unwrap_or_default()
-        };
-        assert_eq!(shown(1400, None), "peer      b  connected");
-        assert_eq!(shown(1600, None), "peer      b  last seen 1 s ago");
-        assert_eq!(shown(20, Some("refused")), "peer      b  last seen 0 s ago [refused]");
-        assert_eq!(shown(3000, None), "peer      b  not seen for 3 s");
-    }
+/// Formats a time in one unit, e.g. `90 min`.
+fn format_age(secs: u64) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
 
-    #[test]
-    fn no_line_is_wider_than_a_terminal() {
-        let mut s = healthy("abc");
-        (s.quorum, s.vips[0].holder) = (false, None);
-        ["b", "c"].into_iter().for_each(|id| stop(&mut s, id));
-        obstruct(&mut s, "a", Impact::Failing, &"a long word ".repeat(20));
-        let text = render(&s);
-        assert!(text.lines().all(|line| line.chars().count() <= TABLE_WIDTH), "{text}");
-        assert!(
-            text.starts_with(
-                "10.0.0.100: this node has no quorum, so it doesn't know the holder. 1 of 3 nodes\n          is available,"
-            )
-        );
+    if secs < 2 * MINUTE {
+        format!("{secs} s")
+    } else if secs < 2 * HOUR {
+        format!("{} min", secs / MINUTE)
+    } else if secs < 2 * DAY {
+        format!("{} h", secs / HOUR)
+    } else {
+        format!("{} d", secs / DAY)
     }
 }

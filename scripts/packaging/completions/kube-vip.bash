@@ -14,11 +14,10 @@ _kube_vip() {
     'drill '*) words='--config --port --help' ;;
     'cordon '*) words='--config --force --help' ;;
     'uncordon '*) words='--config --help' ;;
-    'node list '*) words='--config --help' ;;
     'node recover '*) words='--config --yes --help' ;;
     'node drain '*) words='--config --help' ;;
     'node cleanup '*) words='--config --help' ;;
-    'node '*) words='list recover drain cleanup' ;;
+    'node '*) words='recover drain cleanup' ;;
     'sample config '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'sample manifest '*) words='--image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'sample secret '*) words='--help' ;;

@@ -27,8 +27,6 @@ function __kube_vip
             set words --config --force --help
         case 'uncordon *'
             set words --config --help
-        case 'node list *'
-            set words --config --help
         case 'node recover *'
             set words --config --yes --help
         case 'node drain *'
@@ -36,7 +34,7 @@ function __kube_vip
         case 'node cleanup *'
             set words --config --help
         case 'node *'
-            set words list recover drain cleanup
+            set words recover drain cleanup
         case 'sample config *'
             set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample manifest *'

@@ -160,8 +160,7 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
         for_vip.truncate(1);
     }
 
-    let name = get(values, "svc_leasename").unwrap_or(DEFAULT_SERVICES_LEASE_NAME);
-    let mut for_services = vec![qualify(name, namespace)];
+    let mut for_services = vec![qualify(&name_services_lease(values), namespace)];
     let elects_per_service =
         is_true(values, "svc_election") || is_true(values, "per_service_election_on_demand");
     if elects_per_service && surroundings.is_switching {
@@ -176,6 +175,20 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
         flags.push(format_flag("servicesLeaseName", &for_services.join(",")));
     }
     flags
+}
+
+/// With `svc_election`, the Go program doesn't use this Lease. So two installations for different classes
+/// may both have left the default name in their manifests.
+fn name_services_lease(values: &GoValues) -> String {
+    let name = get(values, "svc_leasename").unwrap_or(DEFAULT_SERVICES_LEASE_NAME);
+    let class = get(values, "lb_class_name").unwrap_or(DEFAULT_CLASS);
+    if !is_true(values, "svc_election")
+        || name != DEFAULT_SERVICES_LEASE_NAME
+        || class == DEFAULT_CLASS
+    {
+        return name.to_owned();
+    }
+    format!("{name}-{}", class.to_ascii_lowercase().replace(['/', '_', '.'], "-"))
 }
 
 /// Returns the name of a Lease as this program's keys need it.
@@ -333,6 +346,15 @@ mod tests {
             let flags = translate_leases(&values, surroundings).join(" ");
             assert_eq!(flags.replace("--set=", ""), expected, "{namespace}: {variables}");
         }
+    }
+
+    #[test]
+    fn each_class_has_its_own_lease_if_the_go_program_had_one_per_service() {
+        let mut values = GoValues::from([("lb_class_name", "x.io/Two".into())]);
+        assert_eq!(name_services_lease(&values), "plndr-svcs-lock");
+
+        values.insert("svc_election", "true".into());
+        assert_eq!(name_services_lease(&values), "plndr-svcs-lock-x-io-two");
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_config::{self as config, CheckedFile, Config};
-use kube_vip_control::protocol::ControlCommand;
+use kube_vip_control::protocol::{ControlCommand, ControlRequest, Reply};
 use kube_vip_control::socket::{self, ControlError};
 use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
@@ -276,12 +276,12 @@ fn share_files(config: &Config, new_config: Option<&StagedFile>) -> Result<(), O
 
 /// Returns false if the running service needs a restart to use the configuration, or doesn't answer.
 fn can_reload(config: &Config) -> bool {
-    match socket::send_command(&config.control_socket, ControlCommand::ListRestartKeys) {
-        Ok(keys) if keys.is_empty() => true,
-        Ok(keys) => {
+    match socket::send_request(&config.control_socket, &ControlRequest::PlanReload) {
+        Ok(Reply::NeedsRestart(keys)) => {
             print(&format!("A change of {} needs a restart.", to_printable(&keys)));
             false
         }
+        Ok(_) => true,
         Err(error) => matches!(error, ControlError::Refused(_)),
     }
 }

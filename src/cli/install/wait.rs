@@ -2,7 +2,7 @@
 
 use crate::cli::{Outcome, print};
 use kube_vip_common::text::{join_with, to_printable};
-use kube_vip_control::protocol::{OutputFormat, StatusQuery};
+use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket;
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::clock::now;
@@ -86,6 +86,5 @@ pub(super) fn wait_for_cluster(socket: &Path) {
 
 /// Prints where the VIPs are, and whether they survive the loss of a machine.
 pub(super) fn print_summary(socket: &Path) -> Outcome {
-    let (text, _) = socket::query_status(socket, StatusQuery::Summary, OutputFormat::Table)?;
-    Ok(print(&text))
+    Ok(print(&socket::query_status(socket, OutputFormat::Summary)?.text))
 }

@@ -60,7 +60,7 @@ impl Ours {
                 .iter()
                 .all(|p| p.problem.is_none() && p.last_contact_ms.is_some_and(|ms| ms < 1500))
         };
-        let index = self.nodes.iter().position(|n| n.id() == holder)?;
+        let index = self.nodes.iter().position(|node| holder == node.id())?;
         (views.iter().all(|v| agree(v) && heard(v) && v.raft_role != RaftRole::Quiet)
             && scene.holders() == [index])
         .then_some(index)

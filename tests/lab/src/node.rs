@@ -3,9 +3,10 @@
 use super::net::{VIP4, VIP6};
 use super::process::{alive, built_program, children};
 use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, sh, wait_for, wait_until};
-use kube_vip_control::protocol::{OutputFormat, StatusQuery};
+use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket::query_status;
-use kube_vip_status::{NodeStatus, RaftRole};
+use kube_vip_status::table::unwrap_lines;
+use kube_vip_status::{Cause, NodeStatus, Problem, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
@@ -246,9 +247,10 @@ impl Node {
         if is_applied { Ok(out) } else { Err(error) }
     }
 
-    /// Returns the exit code and the output of `kube-vip status`.
+    /// Returns the exit code and the output of `kube-vip status`, with each paragraph in one line.
     pub fn status_text(&self) -> (i32, String) {
-        self.query_status(OutputFormat::Table)
+        let (exit_code, text) = self.query_status(OutputFormat::Table);
+        (exit_code, unwrap_lines(&text))
     }
 
     /// Tests poll the status, and starting the program each time would take most of their processor
@@ -256,8 +258,8 @@ impl Node {
     fn query_status(&self, format: OutputFormat) -> (i32, String) {
         let socket = PathBuf::from(format!("/run/kube-vip/{}.sock", self.id()));
         if socket.exists() && *self.program.borrow() == binary() {
-            return match query_status(&socket, StatusQuery::Everything, format) {
-                Ok((text, exit_code)) => (exit_code.into(), text),
+            return match query_status(&socket, format) {
+                Ok(status) => (status.health.exit_code().into(), status.text),
                 Err(_) => (-1, String::new()),
             };
         }
@@ -269,6 +271,22 @@ impl Node {
         }
         let out = self.host.run(&command);
         (out.status.code().unwrap_or(-1), String::from_utf8_lossy(&out.stdout).into_owned())
+    }
+
+    /// Returns why this node can't serve its first VIP, or not well.
+    pub fn obstacle(&self) -> Option<Cause> {
+        let status = self.wait_status();
+        status.machine.cause(status.vips[0].address)
+    }
+
+    /// Returns the error of a service behind its first VIP.
+    pub fn service_problem(&self) -> Option<String> {
+        self.obstacle().filter(|cause| cause.obstacle.is_service())?.detail
+    }
+
+    /// Returns true if this node has such a problem.
+    pub fn has_problem(&self, is_meant: impl Fn(&Problem) -> bool) -> bool {
+        self.wait_status().machine.problems().iter().any(is_meant)
     }
 
     /// Waits until `kube-vip status` prints these words.
@@ -386,7 +404,9 @@ impl Node {
         let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
         let has_shown =
             words[0] == "status" && !words.contains(&"--holder") && !out.stdout.is_empty();
-        (out.status.success() || has_shown, text(&out.stdout), text(&out.stderr))
+        let is_table = words == ["status"];
+        let output = if is_table { unwrap_lines(&text(&out.stdout)) } else { text(&out.stdout) };
+        (out.status.success() || has_shown, output, text(&out.stderr))
     }
 
     /// Returns what `kube-vip status --json` prints, or `None` if the node doesn't respond.
@@ -531,7 +551,7 @@ impl Cluster {
         let takes_part = |v: &NodeStatus| {
             v.leader.is_some() && v.raft_role != RaftRole::Quiet && v.raft_role != RaftRole::Joining
         };
-        let index = self.nodes.iter().position(|node| node.id() == holder)?;
+        let index = self.nodes.iter().position(|node| holder == node.id())?;
         let heard =
             views.iter().all(|v| v.peers.iter().all(|p| p.problem.is_none() || !self.runs(&p.id)));
         (heard && views.iter().all(|v| agree(v) && takes_part(v)) && self.holders() == [index])

@@ -525,7 +525,7 @@ impl Player {
             let mut machines = self.record.intrusions.iter().map(|intrusion| &intrusion.machine);
             machines.any(|name| line.contains(&mac_text(self.site.machine(name).host.mac())))
         };
-        let is_problem = |line: &&str| line.contains(" ERROR: ") || line.contains(" WARNING: ");
+        let is_problem = |line: &&str| line.starts_with("ERROR ") || line.starts_with("WARNING ");
 
         let problems: Vec<&str> = status.text.lines().filter(is_problem).collect();
         status.is_healthy || !problems.is_empty() && problems.iter().all(names_intruder)
@@ -557,7 +557,7 @@ impl Player {
 
         self.site.holders().iter().find_map(|(ip, holder)| {
             let is_true =
-                |vip: &Value| vip["address"] == ip.to_string() && vip["holder"] == node_of(holder);
+                |vip: &Value| vip["vip"] == ip.to_string() && vip["holder"] == node_of(holder);
             (!list("vips").any(is_true))
                 .then(|| format!("{member} doesn't say that {holder} has {ip}"))
         })

@@ -38,7 +38,13 @@ pub enum HealthFinding<'a> {
     /// connections may have marked it as down meanwhile.
     Up,
     /// The service doesn't work, for this reason. Reported again when the reason changes.
-    Down(&'a str),
+    Down {
+        reason: &'a str,
+        /// When the first of the checks in a row has failed.
+        since: Instant,
+        /// It would pass as a standby's check.
+        is_only_at_vip: bool,
+    },
     /// `true` while the service is unreliable: its VIP may stay on this node,
     /// but none should move here. Reported after each check.
     InDoubt(bool),
@@ -102,6 +108,8 @@ struct HealthCheckTask {
     extra_rise: u32,
     /// The last reported reason, while the service is down.
     down_reason: Option<String>,
+    /// When the first of the last checks in a row has failed.
+    failing_since: Option<Instant>,
 }
 
 impl HealthChecker {
@@ -165,6 +173,7 @@ impl HealthChecker {
                     strict_counter: counter,
                     extra_rise,
                     down_reason: None,
+                    failing_since: None,
                 };
                 self.context.spawner.spawn(check.run(self.context.clone(), now() + delay))
             };
@@ -233,9 +242,12 @@ impl HealthCheckTask {
 
     fn record_outcome(&mut self, outcome: ProbeOutcome, context: &CheckerContext) {
         let HealthCheck { rise, fall, .. } = self.probes[0].check;
+        let is_only_at_vip = matches!(outcome, ProbeOutcome::BadAtVip(_));
         let failure = match outcome {
             ProbeOutcome::Good => None,
-            ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason) => Some(reason),
+            ProbeOutcome::Bad(reason)
+            | ProbeOutcome::BadAtVip(reason)
+            | ProbeOutcome::Refused(reason) => Some(reason),
             ProbeOutcome::Inconclusive(reason) => {
                 if context.shortage_log.should_log(now(), ()) {
                     log::warn!(
@@ -245,7 +257,19 @@ impl HealthCheckTask {
                 return;
             }
         };
-        log::trace!("check of {}: {}", self.probes[0].to, failure.as_deref().unwrap_or("good"));
+        let since = self.failing_since.unwrap_or_else(now);
+        let target = self.probes[0].to;
+        match (&failure, self.failing_since) {
+            (Some(reason), None) => log::debug!(
+                "health check of {target} has failed, and counts after {fall} in a row: {reason}"
+            ),
+            (None, Some(_)) => {
+                log::debug!("health check of {target} has passed, and counts after {rise} in a row")
+            }
+            _ => {}
+        }
+        self.failing_since = failure.is_some().then_some(since);
+
         let is_good = failure.is_none();
         let (counter, strict_counter) = (&mut self.counter, &mut self.strict_counter);
         counter.record_result(is_good, rise, fall);
@@ -261,7 +285,7 @@ impl HealthCheckTask {
             }
             (Some(reason), Some(false)) if self.down_reason != failure => {
                 self.down_reason.clone_from(&failure);
-                report(HealthFinding::Down(reason));
+                report(HealthFinding::Down { reason, since, is_only_at_vip });
             }
             _ => {}
         }

@@ -26,7 +26,6 @@ pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };
 pub use client::{ClientPort, visit_balancer};
-pub(crate) use probe::ONLY_AT_NODE_ADDRESS;
 pub use protocol::judge_response;
 pub(crate) use vip::build_vip_checks;
 pub use vip::probe_services_once;

@@ -18,9 +18,6 @@ use std::time::Duration;
 /// Within this time, this machine or one of its containers refuses a datagram to a closed port.
 const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
 
-/// Begins the reason if a service works on the holder, but not where its clients arrive.
-pub(crate) const ONLY_AT_NODE_ADDRESS: &str = "it runs, but doesn't answer at the VIP";
-
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HealthProbe {
@@ -38,6 +35,8 @@ pub(super) enum ProbeOutcome {
     Good,
     /// The service doesn't work, for this reason.
     Bad(String),
+    /// The service works on the holder, but not where its clients arrive.
+    BadAtVip(String),
     /// The same, and the reason is that the machine answers, but nothing listens at the port.
     Refused(String),
     /// The check couldn't run, because this machine lacks descriptors, memory or ports. That says
@@ -109,7 +108,9 @@ impl HealthProbe {
             standby.check.is_redirected = true;
             standby.check.timeout = self.check.timeout.min(Duration::from_secs(1));
             if standby.run_once().await == ProbeOutcome::Good {
-                return ProbeOutcome::Bad(format!("{ONLY_AT_NODE_ADDRESS} ({reason})"));
+                return ProbeOutcome::BadAtVip(format!(
+                    "it runs, but doesn't answer at the VIP ({reason})"
+                ));
             }
         }
         outcome

@@ -80,7 +80,7 @@ fn with_filtered_reports<F: Future<Output = ()>>(
             let CheckSubject::Backend(backend) = subject else { unreachable!("only backends") };
             let (is_up, reason) = match finding {
                 HealthFinding::Up => (true, ""),
-                HealthFinding::Down(reason) => (false, reason),
+                HealthFinding::Down { reason, .. } => (false, reason),
                 HealthFinding::InDoubt(_) => return,
             };
             let report = (backend.balancer.clone(), backend.address, is_up, reason.into());

@@ -43,8 +43,11 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
                 continue;
             }
             probe.check.timeout = probe.check.timeout.min(Duration::from_secs(1));
-            if let Ok(ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason)) =
-                reactor::block_on(probe.run_probe())
+            if let Ok(
+                ProbeOutcome::Bad(reason)
+                | ProbeOutcome::BadAtVip(reason)
+                | ProbeOutcome::Refused(reason),
+            ) = reactor::block_on(probe.run_probe())
             {
                 let address = vip.address;
                 problems.push(format!(

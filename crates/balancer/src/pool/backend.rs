@@ -51,6 +51,10 @@ pub(crate) struct PoolBackend {
     pub weight: u16,
     /// Set if the last connect failed: until then, this backend comes last.
     pub backoff_until: Option<Instant>,
+    /// The end of the backoff after the last failed connect. Later attempts don't extend this.
+    pub failed_until: Option<Instant>,
+    /// `failed_until` at its last recovery.
+    pub refused_until: Option<Instant>,
     pub logged_state: BackendState,
     /// When the log last reported failed connects.
     down_logged_at: Option<Instant>,
@@ -73,6 +77,8 @@ impl PoolBackend {
             max_connections: backend.max_connections,
             weight: backend.weight,
             backoff_until: None,
+            failed_until: None,
+            refused_until: None,
             logged_state: BackendState::Up,
             down_logged_at: None,
         }
@@ -132,6 +138,7 @@ impl PoolBackend {
     /// Returns true if this is the first failure since the last success.
     pub(crate) fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
         self.connect_failures += 1;
+        self.failed_until = Some(backoff_end);
         self.backoff_until.replace(backoff_end).is_none()
     }
 
@@ -170,7 +177,8 @@ impl PoolBackend {
     }
 
     /// Forgets that a connect failed.
-    fn clear_failure(&mut self) {
-        (self.down_reason, self.backoff_until) = (None, None);
+    pub(super) fn clear_failure(&mut self) {
+        self.down_reason = None;
+        self.backoff_until = None;
     }
 }

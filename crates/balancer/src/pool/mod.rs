@@ -105,6 +105,8 @@ pub(crate) struct BackendPool {
     serving_tier: Option<usize>,
     /// Reused by each choice, to save allocations.
     candidates: Vec<BackendCandidate>,
+    /// The state of a backend may have changed. Whoever passes that on resets it.
+    pub has_changed: bool,
 }
 
 impl BackendPool {
@@ -237,6 +239,8 @@ impl BackendPool {
         backend.connect_successes += 1;
         if backend.backoff_until.take().is_some() && backend.checks != CheckState::Failing {
             backend.down_reason = None;
+            backend.refused_until = backend.failed_until;
+            self.has_changed = true;
         }
         self.take_state_change(slot)
     }
@@ -258,8 +262,29 @@ impl BackendPool {
         }
         let should_log =
             !backend.draining && backend.state() == BackendState::Down && backend.can_log_down(now);
+        self.has_changed |= is_first_failure;
         self.on_connection_closed(slot);
         if should_log { self.take_state_change(slot) } else { None }
+    }
+
+    /// Returns until when a backend that works again is known to have refused clients. `None` if checks tell.
+    pub(crate) fn refused_until(&self) -> Option<Instant> {
+        if self.has_checks {
+            return None;
+        }
+        self.backends().filter_map(|backend| backend.refused_until).max()
+    }
+
+    /// Without checks, only clients show that a backend works again. So this is for a load balancer that
+    /// has had none for a while.
+    pub(crate) fn forget_failed_connects(&mut self) {
+        if self.has_checks {
+            return;
+        }
+        for backend in self.slots.iter_mut().flatten() {
+            backend.clear_failure();
+        }
+        self.has_changed = true;
     }
 
     /// Must be called when a connection has ended, or when its connect was cancelled.
@@ -296,6 +321,7 @@ impl BackendPool {
                 backend.on_check_passed(now);
             }
             updated.push(slot as u16);
+            self.has_changed = true;
         }
         self.refresh_tiers();
         updated.into_iter().filter_map(|slot| self.take_state_change(slot)).collect()

@@ -29,8 +29,7 @@ pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
 pub use store::{RemovalEvidence, STATE_FILE_NAME};
 pub use types::{
-    ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
-    PairReport, RouterCounts, RouterSettings, TestStep, VoterChoice,
+    ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, VoterChoice,
 };
 
 use kube_vip_holds::{EntryId, Instant, Members, NodeId};

@@ -460,7 +460,6 @@ impl Consensus {
                 ConsensusResponse::DifferentMembers
             }
             ConsensusRequest::Raft(_, request) => self.forward_to_raft(from, request).await,
-            _ => ConsensusResponse::Refused("it can't answer this request".to_string()),
         }
     }
 

@@ -3,16 +3,14 @@
 use super::WriteError;
 use super::runtime::SmolRuntime;
 use super::store::AppliedState;
-use kube_vip_config::diff::SettingsDigest;
+use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
-use kube_vip_holds::{Router, RouterEntry, RouterProblem, RunId, Statement};
 use kube_vip_spread::SpreadChange;
-use kube_vip_status::cluster_status::MachineStatus;
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -130,16 +128,6 @@ pub enum ConsensusRequest {
     Write(ClusterCommand),
     /// Asks for the result of the log, if that is newer than this entry.
     GetDecisions(Option<LogId>),
-    /// Asks for a [`NodeReport`].
-    GetReport,
-    /// Waits until the member's kernel has this version of the slots for `spread`.
-    AwaitSlots(u64),
-    /// Tells the other node of a pair, and asks for the same.
-    Pair(Box<PairReport>),
-    /// Asks the other node of a pair to help with a test of their router.
-    TestRouter(Box<TestStep>),
-    /// Asks the member to try the ports of a VIP, or this one, as a client would.
-    AskAsClient(IpAddr, Option<u16>),
 }
 
 /// A request from one openraft to another.
@@ -165,69 +153,8 @@ pub enum ConsensusResponse {
     Written(Result<EntryId, WriteError>),
     /// The member can't or won't answer, for this reason.
     Refused(String),
-    /// Answers `AwaitSlots`.
-    Done,
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
-    Report(Box<NodeReport>),
-    Pair(Box<PairReport>),
-    /// Answers [`TestStep::Locate`] with the member's interface to the router.
-    RouterLocated(Result<(String, RouterEntry), RouterProblem>),
-    /// Answers the other steps.
-    RouterCounts(RouterCounts),
-}
-
-/// What a node of a pair tells its partner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PairReport {
-    pub statement: Statement,
-    pub settings: RouterSettings,
-    /// How its last test of the router has ended.
-    pub test: Option<Result<(), RouterProblem>>,
-}
-
-/// What a node's file says about the router.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouterSettings {
-    pub is_off: bool,
-    pub host: Option<IpAddr>,
-    pub lock_address: Option<IpAddr>,
-}
-
-/// One node's part in a test of the router.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum TestStep {
-    /// Finds the router, and probes the lock's address.
-    Locate {
-        host: IpAddr,
-        lock: IpAddr,
-    },
-    Write(Router),
-    /// Reads at the rate of a split, for some seconds.
-    Read(Router),
-    ReadOnce(Router),
-    Count,
-}
-
-/// Counted since the start of a process.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct RouterCounts {
-    pub writes: u64,
-    /// Replies to its own reads in tests, and to those of its partner.
-    pub own_replies: u32,
-    pub other_replies: u32,
-}
-
-/// What only the node itself knows, for `status` on the other nodes. No hold depends on it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// The addresses in its configuration, each with its holder and for how many seconds that has
-    /// had it, as far as the node knows.
-    pub addresses: BTreeMap<IpAddr, Option<(NodeId, u64)>>,
-    /// Its row in the status of the cluster.
-    pub machine: MachineStatus,
-    pub has_log: bool,
-    pub settings: SettingsDigest,
 }
 
 /// What a node reports about itself while the list of members is created or changed.

@@ -9,7 +9,7 @@ use super::network::{PeerEvent, PeerNetwork, Route};
 use super::noise::Cipher;
 use super::peer::RemotePeer;
 use super::transport::PeerStream;
-use crate::consensus::{ConsensusRequest, ConsensusResponse};
+use crate::requests::{PeerRequest, PeerResponse};
 use futures_channel::oneshot;
 use kube_vip_common::encoding;
 use kube_vip_common::secret::ClusterSecret;
@@ -48,7 +48,7 @@ pub(crate) struct PeerConnection {
     send_queue: RefCell<VecDeque<FrameBody>>,
     queued: Notify,
     last_request_number: Cell<u64>,
-    pending_requests: RefCell<Vec<(u64, oneshot::Sender<ConsensusResponse>)>>,
+    pending_requests: RefCell<Vec<(u64, oneshot::Sender<PeerResponse>)>>,
     /// When the first frame was sent that isn't an answer, if none has been received since.
     unanswered_since: Cell<Option<Instant>>,
     answer_wanted: Notify,
@@ -82,10 +82,7 @@ impl PeerConnection {
     }
 
     /// Sends a request. The receiver fails if the connection ends, but has no time limit.
-    pub(crate) fn send_request(
-        &self,
-        request: ConsensusRequest,
-    ) -> oneshot::Receiver<ConsensusResponse> {
+    pub(crate) fn send_request(&self, request: PeerRequest) -> oneshot::Receiver<PeerResponse> {
         self.last_request_number.update(|number| number + 1);
         let (number, (sender, receiver)) = (self.last_request_number.get(), oneshot::channel());
         self.queue(FrameBody::Request(number, request.into()));
@@ -238,7 +235,7 @@ impl PeerConnection {
         network: &PeerNetwork,
         peer: &Rc<RemotePeer>,
         number: u64,
-        request: ConsensusRequest,
+        request: PeerRequest,
     ) {
         if peer.requests_in_progress.get() >= MAX_REQUESTS_PER_PEER {
             return;

@@ -2,6 +2,7 @@
 //! other node.
 
 use super::frame::Refusal;
+use kube_vip_status::NoConnectionKind;
 use std::io;
 use std::time::Duration;
 
@@ -24,6 +25,19 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
+    pub(crate) fn kind(&self) -> NoConnectionKind {
+        match self {
+            Self::Protocol(ProtocolError::DifferentSecret) => NoConnectionKind::OtherSecret,
+            Self::Protocol(_) => NoConnectionKind::Refused,
+            Self::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => {
+                NoConnectionKind::PortClosed
+            }
+            Self::NotTried | Self::Io(_) | Self::TimedOut(_) | Self::Closed(_) => {
+                NoConnectionKind::NoAnswer
+            }
+        }
+    }
+
     pub fn is_refusal(&self) -> bool {
         self.refusal().is_some()
     }
@@ -66,7 +80,7 @@ pub enum ProtocolError {
     OnlyThisNodeHasSecret,
     /// Both nodes have secrets, but none in common.
     #[error(
-        "it has a different secret: copy the secret file of one node to all others, then run `sudo kube-vip reload` there"
+        "it has a different secret: copy the secret file (usually /etc/kube-vip/secret) that most nodes have to the others, then run `sudo kube-vip reload` there"
     )]
     DifferentSecret,
     /// The node that connected didn't prove that it knows the secret.

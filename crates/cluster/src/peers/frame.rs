@@ -8,11 +8,13 @@
 
 use super::error::ProtocolError;
 use super::hello::PeerHello;
-use crate::consensus::{ConsensusRequest, ConsensusResponse};
-use crate::history::Change;
+use crate::requests::{PeerRequest, PeerResponse};
 use kube_vip_common::encoding;
 use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessage};
+use kube_vip_status::NodeFacts;
+use kube_vip_status::history::Change;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// Start of each connection. It never changes.
 pub const PREAMBLE: [u8; 8] = *b"kubevip\x07";
@@ -42,8 +44,8 @@ pub enum FrameBody {
     Pong,
     Message(PeerMessage),
     /// A numbered request. The `Response` has the same number.
-    Request(u64, Box<ConsensusRequest>),
-    Response(u64, Box<ConsensusResponse>),
+    Request(u64, Box<PeerRequest>),
+    Response(u64, Box<PeerResponse>),
     /// Sent instead of `Hello` by a machine that wants to join the cluster. The answer is a
     /// `ConfigFile`. A `witness` only votes.
     JoinRequest {
@@ -76,6 +78,8 @@ pub enum PeerMessage {
     Heartbeat(Heartbeat),
     Ack(Ack),
     History(Vec<Change>),
+    /// Sent on each new connection, and after each change.
+    Facts(Arc<NodeFacts>),
 }
 
 impl PeerMessage {

@@ -146,8 +146,9 @@ fn log_refusal(network: &PeerNetwork, from: IpAddr, why: &str) {
         .map_or_else(String::new, |peer| format!(" (the address of {})", peer.member.id));
     let line = format!("refused a connection from {from}{peer_id}: {why}");
     let log_once = peer.as_ref().map_or(&network.stranger_log, |peer| &peer.error_log);
-    let is_new = log_once.should_log(now(), line.clone());
-    log::log!(if is_new { log::Level::Warn } else { log::Level::Debug }, "{line}");
+    if log_once.should_log(now(), line.clone()) {
+        log::warn!("{line}");
+    }
 }
 
 /// Receives heartbeats, their acknowledgements and the notices of the peers' keepers forever.

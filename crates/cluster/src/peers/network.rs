@@ -5,6 +5,7 @@ use super::peer::{PEER_LOG_INTERVAL, PeerView, RemotePeer};
 use super::transport::PeerTransport;
 use super::{incoming, outgoing};
 use crate::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport, RequestError};
+use crate::requests::{PeerRequest, PeerResponse};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::{NodeId, RunId};
@@ -81,11 +82,7 @@ pub trait PeerHandler {
     }
 
     /// Answers a request. Several requests can be in progress at once, even from the same peer.
-    fn answer_request(
-        &self,
-        from: &NodeId,
-        request: ConsensusRequest,
-    ) -> LocalFuture<ConsensusResponse>;
+    fn answer_request(&self, from: &NodeId, request: PeerRequest) -> LocalFuture<PeerResponse>;
 
     /// Returns true if this node is known to have no log yet.
     fn has_no_log(&self) -> bool;
@@ -195,6 +192,23 @@ impl PeerNetwork {
         }
     }
 
+    /// Sends a request and waits for the response. Fails at once if the peer is not connected.
+    pub fn ask(
+        &self,
+        to: &NodeId,
+        request: PeerRequest,
+        limit: Duration,
+    ) -> LocalFuture<Result<PeerResponse, RequestError>> {
+        let connection = self.find_peer(to).and_then(|peer| peer.connection());
+        let response = connection.map(|connection| connection.send_request(request));
+        Box::pin(async move {
+            let answer = runtime::timeout(limit, response.ok_or(RequestError::NotConnected)?).await;
+            answer
+                .map_err(|_| RequestError::TimedOut(limit))?
+                .map_err(|_| RequestError::ConnectionEnded)
+        })
+    }
+
     /// Returns all members that this node should be connected to, or is.
     pub fn peers(&self) -> Vec<PeerView> {
         let is_relevant =
@@ -247,20 +261,19 @@ impl MemberAddress {
 }
 
 impl ConsensusTransport for PeerNetwork {
-    /// Sends a request and waits for the response. Fails at once if the peer is not connected.
     fn send_request(
         &self,
         to: &NodeId,
         request: ConsensusRequest,
         limit: Duration,
     ) -> LocalFuture<Result<ConsensusResponse, RequestError>> {
-        let connection = self.find_peer(to).and_then(|peer| peer.connection());
-        let response = connection.map(|connection| connection.send_request(request));
+        let response = self.ask(to, PeerRequest::Consensus(request.into()), limit);
         Box::pin(async move {
-            let answer = runtime::timeout(limit, response.ok_or(RequestError::NotConnected)?).await;
-            answer
-                .map_err(|_| RequestError::TimedOut(limit))?
-                .map_err(|_| RequestError::ConnectionEnded)
+            Ok(match response.await? {
+                PeerResponse::Consensus(response) => *response,
+                PeerResponse::Refused(why) => ConsensusResponse::Refused(why),
+                _ => ConsensusResponse::Refused("it has answered another request".to_owned()),
+            })
         })
     }
 
@@ -269,7 +282,7 @@ impl ConsensusTransport for PeerNetwork {
     }
 
     fn is_running(&self, id: &NodeId) -> bool {
-        let is_refusing = |peer: Rc<RemotePeer>| peer.view(self).refuses && !peer.is_silent.get();
+        let is_refusing = |peer: Rc<RemotePeer>| peer.view(self).refuses() && !peer.is_silent.get();
         self.is_in_contact_with(id) || self.find_peer(id).is_some_and(is_refusing)
     }
 

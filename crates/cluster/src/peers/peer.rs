@@ -7,6 +7,7 @@ use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_holds::{Instant, NodeId, RunId};
+use kube_vip_status::NoConnection;
 use kube_vip_sys::runtime::{Notify, now};
 use log::{Level, log};
 use std::cell::{Cell, RefCell};
@@ -14,7 +15,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A problem that continues is logged again after this time.
+/// A problem is logged again if it hasn't occurred for this long.
 pub(crate) const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A peer is gone if nothing has arrived from it for so many ping intervals. Holds don't depend on it.
@@ -32,12 +33,17 @@ pub struct PeerView {
     pub last_contact: Option<Instant>,
     /// Its last contact is recent.
     pub is_present: bool,
-    /// It can be reached, but one of the two nodes rejects the other.
-    pub refuses: bool,
     /// Its file doesn't list this node, or not at this address.
     pub excludes_this_node: bool,
     /// Why this node has no connection to it.
-    pub problem: Option<String>,
+    pub problem: Option<NoConnection>,
+}
+
+impl PeerView {
+    /// Returns true if it can be reached, but one of the two nodes rejects the other.
+    pub fn refuses(&self) -> bool {
+        self.problem.as_ref().is_some_and(NoConnection::is_refusal)
+    }
 }
 
 pub(crate) struct RemotePeer {
@@ -158,10 +164,10 @@ impl RemotePeer {
             address,
             last_contact: self.last_contact(),
             is_present: self.last_contact().is_some_and(|at| now() < at + max_silence),
-            refuses: !is_connected && matches!(*problem, ConnectionError::Protocol(_)),
             excludes_this_node: !is_connected
                 && problem.refusal().is_some_and(|refusal| refusal.is_excluded),
-            problem: (!is_connected).then(|| problem.to_string()),
+            problem: (!is_connected)
+                .then(|| NoConnection { kind: problem.kind(), error: problem.to_string() }),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! A node that only listens and replies.
 
-use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse};
 use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{
     MemberAddress, PeerEvent, PeerHandler, PeerHello, PeerMessage, PeerNetworkSettings,
 };
+use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Ack, CandidateMessage, Instant, NodeId, RunId, SessionId};
 use kube_vip_sys::runtime::LocalFuture;
 use std::cell::RefCell;
@@ -59,18 +59,12 @@ impl<T: Fn(String)> PeerHandler for Recorder<T> {
         self.has_no_log
     }
 
-    /// Doesn't reply to a cordon request.
-    fn answer_request(
-        &self,
-        from: &NodeId,
-        request: ConsensusRequest,
-    ) -> LocalFuture<ConsensusResponse> {
+    /// Doesn't reply to a request for a report.
+    fn answer_request(&self, from: &NodeId, request: PeerRequest) -> LocalFuture<PeerResponse> {
         (self.record)(format!("{from} asks"));
         match request {
-            ConsensusRequest::Write(ClusterCommand::SetCordon { .. }) => {
-                Box::pin(std::future::pending())
-            }
-            _ => Box::pin(async { ConsensusResponse::DifferentMembers }),
+            PeerRequest::GetReport => Box::pin(std::future::pending()),
+            _ => Box::pin(async { PeerResponse::Done }),
         }
     }
 }

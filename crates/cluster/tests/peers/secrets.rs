@@ -3,9 +3,9 @@
 use crate::peers::recorder::{ack, greeting, id, note, plain_frame, spec};
 use crate::peers::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};
 use crate::peers::world::{Host, Port, World};
-use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest};
 use kube_vip_cluster::peers::frame::{FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{PeerStream, PeerTransport, Route};
+use kube_vip_cluster::requests::PeerRequest;
 use kube_vip_common::encoding::encode;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_sys::runtime::spawn;
@@ -180,6 +180,7 @@ fn different_and_missing_secrets_are_reported_on_both_nodes() {
             .find(|peer| peer.id == id(of))
             .and_then(|peer| peer.problem)
             .expect("no connection")
+            .error
     };
     for (node, of) in [(0, "b"), (1, "a")] {
         assert!(why(node, of).starts_with("it has a different secret: copy"), "{}", why(node, of));
@@ -243,8 +244,7 @@ fn reconnecting_does_not_allow_more_requests_at_once() {
     let nodes = cluster(&world, &[]);
     let mut asks = greeting_of_b();
     for number in 0..100 {
-        let never_answered =
-            ConsensusRequest::Write(ClusterCommand::SetCordon { node: id("a"), is_cordoned: true });
+        let never_answered = PeerRequest::GetReport;
         asks.extend(plain_frame(FrameBody::Request(number, never_answered.into())));
     }
     for _ in 0..5 {

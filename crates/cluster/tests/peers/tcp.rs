@@ -2,10 +2,10 @@
 
 use crate::peers::log_lines::{logged, record_log};
 use crate::peers::recorder::{Recorder, ack, greeting, id, note, spec};
-use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusTransport};
 use kube_vip_cluster::peers::{
     PeerMessage, PeerNetwork, PeerNetworkSettings, PeerSockets, PeerTransport, Route,
 };
+use kube_vip_cluster::requests::PeerRequest;
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_holds::RunId;
 use kube_vip_sys::reactor;
@@ -154,22 +154,15 @@ fn messages_requests_and_notices_arrive() {
     for (to, answers) in [("b", false), ("b", true), ("c", true)] {
         let events = events.clone();
         one.run(move |links| {
-            let request = if answers {
-                ConsensusRequest::GetMemberInfo
-            } else {
-                ConsensusRequest::Write(ClusterCommand::SetCordon {
-                    node: id("a"),
-                    is_cordoned: true,
-                })
-            };
-            let asked = links.send_request(&id(to), request, Duration::from_secs(2));
+            let request = if answers { PeerRequest::AwaitSlots(1) } else { PeerRequest::GetReport };
+            let asked = links.ask(&id(to), request, Duration::from_secs(2));
             kube_vip_sys::runtime::spawn(
                 async move { events.send(format!("{to} {:?}", asked.await)) },
             );
         });
     }
     let told: Vec<String> = (0..3).map(|_| told.recv_timeout(LONG).expect("an answer")).collect();
-    assert_eq!(told, ["c Err(NotConnected)", "b Ok(DifferentMembers)", "b Err(TimedOut(2s))"]);
+    assert_eq!(told, ["c Err(NotConnected)", "b Ok(Done)", "b Err(TimedOut(2s))"]);
 
     let secret = ExitSecret([1; 32]);
     let socket = UdpSocket::bind((b, 0)).expect("a node address");

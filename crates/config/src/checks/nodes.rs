@@ -132,5 +132,13 @@ pub(crate) fn check_kubernetes(
     }
 
     config.local.address.set_port(file.cluster_port.unwrap_or(DEFAULT_NODE_PORT));
-    config.local.id = config.overrides.node_name.clone();
+    let Some(name) = &config.overrides.node_name else { return };
+    match crate::parse_node_id(name) {
+        Ok(id) => config.local.id = id,
+        Err(why) => {
+            let text =
+                format!("this machine's name {why}. Set another one in the variable NODE_NAME");
+            diagnostics.add_problem("nodes", text);
+        }
+    }
 }

@@ -9,6 +9,7 @@ use crate::types::{
 };
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
+use kube_vip_holds::NodeId;
 use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub(crate) fn check_vips(
     }
     check_router(file, diagnostics);
     // The settings for one address, or for all.
-    let mut check_settings = |path: &str, address, prefer: &[String], spread, redirect| {
+    let mut check_settings = |path: &str, address, prefer: &[NodeId], spread, redirect| {
         let prefer = prefer.iter().map(|id| ("prefer", find_prefer_problem(id, file)));
         let ports = [
             ("spread", find_spread_problem(spread, file, common)),

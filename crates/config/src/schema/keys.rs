@@ -9,6 +9,7 @@ use super::validators::{PortOrOwn, TlsChoice};
 use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::types::{BalancePolicy, ProxyVersion, TiebreakerChoice};
 use kube_vip_common::ip_network::IpNet;
+use kube_vip_holds::NodeId;
 use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,7 @@ pub(crate) struct FileKeys {
     /// first that has been ready for 10s (longer after repeated failures), also after
     /// `kube-vip handover`. Without this key, it stays where it is.
     #[serde(deserialize_with = "read::node_ids")]
-    pub prefer: Vec<String>,
+    pub prefer: Vec<NodeId>,
     /// A service that must work on the node with the VIP, e.g. dns or {tcp: 443}. If it fails
     /// there, the VIP moves.
     pub health_check: Option<CheckKeys>,
@@ -123,7 +124,7 @@ pub(crate) enum Election {
 pub(crate) struct NodeKeys {
     /// A unique name.
     #[serde(deserialize_with = "read::node_id")]
-    pub id: String,
+    pub id: NodeId,
     /// The node's own IP address, optionally with the TCP and UDP port that the others connect to
     /// instead of 10000. The only node may have none: it then opens no port, and needs a restart to get a partner.
     #[serde(default, deserialize_with = "read::node_address")]
@@ -160,7 +161,7 @@ pub(crate) struct AddressKeys {
     #[serde(default, deserialize_with = "read::interface")]
     pub interface: Option<String>,
     #[serde(default, deserialize_with = "read::node_ids")]
-    pub prefer: Vec<String>,
+    pub prefer: Vec<NodeId>,
     pub health_check: Option<CheckKeys>,
     pub hooks: Option<Hooks>,
     #[serde(default, deserialize_with = "read::ports")]

@@ -9,6 +9,7 @@ use crate::kubernetes_keys::{LeaseNames, ServiceClasses, ServiceRanges};
 use crate::{TiebreakerChoice, parse_node_id};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
+use kube_vip_holds::NodeId;
 use kube_vip_spread::SpreadPort;
 use serde::de::{Deserialize, Deserializer, Error};
 use serde_json::Value;
@@ -102,8 +103,8 @@ readers! {
     listen: Listen = single(Listen::parse);
     lock_address: IpAddr = single(|text| Ok(text.parse().or(Err("is not an IP address"))?));
     node_address: SocketAddr = single(hosts::parse_node_address);
-    node_id: String = single(|text| Ok(parse_node_id(text)?));
-    node_ids: Vec<String> = set(|text| Ok(parse_node_id(text)?));
+    node_id: NodeId = single(|text| Ok(parse_node_id(text)?));
+    node_ids: Vec<NodeId> = set(|text| Ok(parse_node_id(text)?));
     node_weight: u8 = single(|text| limits::NODE_WEIGHT.parse_number(text));
     page: SocketAddr = single(hosts::parse_page);
     path: PathBuf = single(validators::parse_path);

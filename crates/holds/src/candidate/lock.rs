@@ -25,6 +25,7 @@
 //! send no more than two reads in a [`Router::read_interval`].
 
 use crate::{Instant, Router, time_to_outlast, usable_part};
+use log::debug;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -134,6 +135,9 @@ impl Lock {
 
     /// Ends the attempt. The next one begins with a write.
     pub(crate) fn reset(&mut self) {
+        if self.attempt.written_at.is_some() {
+            debug!("lock: this node no longer asks the router");
+        }
         self.attempt = Attempt::default();
     }
 
@@ -213,6 +217,15 @@ impl Lock {
             (attempt.no_writes_until, attempt.unanswered_since) = (now + lease * 3, None);
             return false;
         }
+
+        if attempt.written_at.is_none() {
+            debug!(
+                "lock: the partner's vote is missing, so this node asks the router {}",
+                self.router.host
+            );
+        } else if attempt.named_since.is_some() {
+            debug!("lock: the router no longer names this node, so it writes again");
+        }
         (attempt.written_at, attempt.named_since) = (Some(now), None);
         true
     }
@@ -247,10 +260,19 @@ impl Lock {
         }
         attempt.answered_read_at = attempt.answered_read_at.max(sent_at);
 
+        if attempt.named_since.is_none() {
+            debug!("lock: the router names this node, which may keep its VIPs");
+        }
+
         // Rules "Take" and "Listen".
         let named_since = *attempt.named_since.get_or_insert(now);
         let has_waited = sent_at >= named_since + self.router.lease;
         if has_waited && now >= self.partner_keeps_until {
+            if self.won_at < Some(named_since) {
+                debug!(
+                    "lock: the router has named this node for a whole lease, so it may take VIPs"
+                );
+            }
             self.won_at = self.won_at.max(Some(sent_at));
         }
     }

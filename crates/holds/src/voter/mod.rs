@@ -171,6 +171,11 @@ impl Voter {
         let has_expired =
             |session: &Session| session.validity.is_some_and(|validity| validity.until <= now);
         while let Some((&run, session)) = self.sessions.iter().find(|(_, it)| has_expired(it)) {
+            log::debug!(
+                "the session of {} has expired here, with all its grants: no heartbeat for {:.1?}",
+                session.node,
+                now - session.heard_at
+            );
             self.end_session(run, session.heard_at, now);
         }
     }

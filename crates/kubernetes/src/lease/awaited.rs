@@ -8,7 +8,7 @@ use super::go_program::{LeaseObserver, LeaseState};
 use super::thread::{LEASE_API, LeaseObject, lease_path, send_lease_request};
 use super::{LeaseRecord, LeaseRequest, LeaseVersion};
 use crate::api::{ApiClient, ApiError, ApiRequest};
-use kube_vip_config::{GoLease, LEASE_PER_SERVICE, LeaseName};
+use kube_vip_config::{GoLease, LEASE_PER_SERVICE, LeaseName, ServiceClasses};
 use kube_vip_sys::runtime::{self, now};
 use log::info;
 use serde::Deserialize;
@@ -34,11 +34,13 @@ struct LeaseList {
 pub(super) async fn wait_until_abandoned(
     client: &mut ApiClient,
     awaited: &[GoLease],
+    classes: ServiceClasses,
 ) -> Vec<Leftover> {
+    let mut services = OwnServices { classes, is_own: BTreeMap::new() };
     let mut observers = BTreeMap::new();
     let mut has_logged = false;
     loop {
-        match list_leftovers(client, awaited).await {
+        match list_leftovers(client, awaited, &mut services).await {
             Ok(leftovers) => {
                 let Some(name) = find_taken(&mut observers, &leftovers) else { return leftovers };
                 if !has_logged {
@@ -86,15 +88,67 @@ pub(super) async fn release_all(client: &mut ApiClient, leftovers: Vec<Leftover>
 async fn list_leftovers(
     client: &mut ApiClient,
     awaited: &[GoLease],
+    services: &mut OwnServices,
 ) -> Result<Vec<Leftover>, ApiError> {
-    let mut leases = Vec::new();
+    let mut leftovers = Vec::new();
     for lease in awaited {
         match lease {
-            GoLease::Named(name) => leases.extend(read_named(client, name).await?),
-            GoLease::PerService => leases.extend(list_per_service(client).await?),
+            GoLease::Named(name) => {
+                leftovers.extend(read_named(client, name).await?.and_then(to_leftover))
+            }
+            GoLease::PerService => leftovers.extend(services.list_leftovers(client).await?),
         }
     }
-    Ok(leases.into_iter().filter_map(to_leftover).collect())
+    Ok(leftovers)
+}
+
+/// Tells this installation's Services from those of another one, whose Go program may run on for ever.
+struct OwnServices {
+    classes: ServiceClasses,
+    /// By the name of the Service's Lease. The class of a Service can't change.
+    is_own: BTreeMap<LeaseName, bool>,
+}
+
+impl OwnServices {
+    async fn list_leftovers(&mut self, client: &mut ApiClient) -> Result<Vec<Leftover>, ApiError> {
+        let mut leftovers = Vec::new();
+        for leftover in list_per_service(client).await?.into_iter().filter_map(to_leftover) {
+            if self.may_own(client, &leftover.name).await? {
+                leftovers.push(leftover);
+            }
+        }
+        Ok(leftovers)
+    }
+
+    /// Returns true unless the Lease is known to be for a Service of another class.
+    async fn may_own(
+        &mut self,
+        client: &mut ApiClient,
+        lease: &LeaseName,
+    ) -> Result<bool, ApiError> {
+        if let Some(is_own) = self.is_own.get(lease) {
+            return Ok(*is_own);
+        }
+        let Some(name) = service_name(&lease.name) else { return Ok(true) };
+
+        let request =
+            ApiRequest::get(format!("/api/v1/namespaces/{}/services/{name}", lease.namespace));
+        let response = client.send_request(&request, ANSWER_TIMEOUT).await?;
+        let is_own = match response.status {
+            403 | 404 => true,
+            _ => {
+                let service: serde_json::Value = response.parse()?;
+                self.classes.contains(service["spec"]["loadBalancerClass"].as_str())
+            }
+        };
+        self.is_own.insert(lease.clone(), is_own);
+        Ok(is_own)
+    }
+}
+
+/// Returns the Service for which the Go program has a Lease of this name.
+fn service_name(lease: &str) -> Option<&str> {
+    lease.strip_prefix(LEASE_PER_SERVICE.trim_end_matches('*'))
 }
 
 fn to_leftover(lease: LeaseObject) -> Option<Leftover> {
@@ -125,7 +179,6 @@ async fn list_per_service(client: &mut ApiClient) -> Result<Vec<LeaseObject>, Ap
     let mut list: LeaseList =
         client.send_request(&ApiRequest::get(path), ANSWER_TIMEOUT).await?.parse()?;
 
-    let prefix = LEASE_PER_SERVICE.trim_end_matches('*');
-    list.items.retain(|lease| lease.metadata.name.starts_with(prefix));
+    list.items.retain(|lease| service_name(&lease.metadata.name).is_some());
     Ok(list.items)
 }

@@ -128,6 +128,8 @@ pub(crate) struct LeaseClaim {
     pub other_wrote_at: Instant,
     /// For [`LeaseRecord::vips`].
     pub listed_vips: Vec<IpAddr>,
+    /// For [`LeaseRecord::classes`].
+    pub classes: Option<String>,
 }
 
 impl LeaseClaim {
@@ -147,6 +149,7 @@ impl LeaseClaim {
             last_holder: None,
             other_wrote_at: now,
             listed_vips: Vec::new(),
+            classes: None,
         }
     }
 
@@ -166,12 +169,20 @@ impl LeaseClaim {
 
     /// Returns the VIPs of this node's file that the file of the holder is known to lack.
     pub(crate) fn vips_unknown_to_holder(&self) -> Vec<IpAddr> {
-        let Some(SeenLease { record, .. }) = &self.seen else { return Vec::new() };
-        // The Go program keeps the annotations of the holder before it.
-        if self.is_mine() || record.holder.is_none() || record.is_of_go_program() {
-            return Vec::new();
-        }
+        let Some(record) = self.record_of_other_holder() else { return Vec::new() };
         self.listed_vips.iter().copied().filter(|vip| !record.vips.contains(vip)).collect()
+    }
+
+    /// Returns true if the holder is known to serve other Services than this node would.
+    pub(crate) fn has_holder_of_other_classes(&self) -> bool {
+        self.classes.is_some()
+            && self.record_of_other_holder().is_some_and(|record| record.classes != self.classes)
+    }
+
+    /// The Go program's doesn't count, because it keeps the annotations of the holder before it.
+    fn record_of_other_holder(&self) -> Option<&LeaseRecord> {
+        let record = &self.seen.as_ref()?.record;
+        (record.holder.is_some() && !self.is_mine() && !record.is_of_go_program()).then_some(record)
     }
 
     /// Returns the other process that is known to have had the VIPs last, or to have them.
@@ -253,6 +264,7 @@ impl LeaseClaim {
             renewed_at: time,
             addresses: wants.addresses,
             vips: self.listed_vips.clone(),
+            classes: self.classes.clone(),
         };
         self.promised_until = self.promised_until.max(now + needed);
         // A fifth allows for clocks that run up to 10 % fast or slow. 10 ms are for the removal.

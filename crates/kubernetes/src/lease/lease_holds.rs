@@ -106,6 +106,16 @@ impl LeaseHolds {
         self.claim.vips_unknown_to_holder()
     }
 
+    /// Sets this node's `loadBalancerClass`, which its records name.
+    pub fn set_classes(&mut self, classes: String) {
+        self.claim.classes = Some(classes);
+    }
+
+    /// Returns true if the holder is known to serve other Services than this node would.
+    pub fn has_holder_of_other_classes(&self) -> bool {
+        self.claim.has_holder_of_other_classes()
+    }
+
     /// Takes the answer to the last request.
     pub fn handle_response(&mut self, now: Instant, response: LeaseResponse) {
         self.claim.on_response(now, response);

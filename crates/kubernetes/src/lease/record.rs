@@ -46,6 +46,8 @@ pub struct LeaseRecord {
     pub addresses: AddressNote,
     /// The VIPs in the file of its writer. They reveal two installations that use one Lease.
     pub vips: Vec<IpAddr>,
+    /// The same for Services: its writer's `loadBalancerClass`, if this Lease is for them.
+    pub classes: Option<String>,
 }
 
 impl LeaseRecord {

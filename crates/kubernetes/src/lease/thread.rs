@@ -7,7 +7,7 @@ use crate::lease::{
     awaited,
 };
 use kube_vip_common::text::join_all;
-use kube_vip_config::{GoLease, LeaseName, LeaseNames};
+use kube_vip_config::{GoLease, LeaseName, LeaseNames, ServiceClasses};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
 use serde::Deserialize;
@@ -18,6 +18,8 @@ use std::time::Duration;
 pub(super) const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
 /// The annotation that contains [`LeaseRecord::vips`], separated by commas.
 const LISTED_VIPS: &str = "kube-vip.io/vips";
+/// The annotation that contains [`LeaseRecord::classes`].
+const CLASSES: &str = "kube-vip.io/classes";
 /// The annotation that contains the [`AddressNote`].
 const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 /// A request may take as long as the longest hold.
@@ -28,6 +30,8 @@ const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LeaseThreadSettings {
     pub client: ApiClient,
     pub names: LeaseNames,
+    /// Only the Leases of these Services are awaited.
+    pub classes: ServiceClasses,
     /// This machine's API server, if the Lease must only be taken and renewed through that.
     pub own_server: Option<SocketAddr>,
 }
@@ -54,6 +58,7 @@ pub fn start_lease_thread(
             runtime::spawn(await_go_program(
                 spec.client.clone(),
                 spec.names.awaited.clone(),
+                spec.classes.clone(),
                 out.clone(),
             ));
         }
@@ -61,8 +66,13 @@ pub fn start_lease_thread(
     })
 }
 
-async fn await_go_program(mut client: ApiClient, leases: Vec<GoLease>, out: Queue<LeaseEvent>) {
-    let leftovers = awaited::wait_until_abandoned(&mut client, &leases).await;
+async fn await_go_program(
+    mut client: ApiClient,
+    leases: Vec<GoLease>,
+    classes: ServiceClasses,
+    out: Queue<LeaseEvent>,
+) {
+    let leftovers = awaited::wait_until_abandoned(&mut client, &leases, classes).await;
     out.push(LeaseEvent::GoProgramEnded);
     awaited::release_all(&mut client, leftovers).await;
 }
@@ -72,7 +82,7 @@ pub(super) fn lease_path(LeaseName { namespace, name }: &LeaseName) -> String {
 }
 
 async fn send_lease_requests(
-    LeaseThreadSettings { mut client, names, own_server }: LeaseThreadSettings,
+    LeaseThreadSettings { mut client, names, own_server, .. }: LeaseThreadSettings,
     inbox: ThreadInbox<LeaseRequest>,
     out: Queue<LeaseEvent>,
 ) {
@@ -177,6 +187,7 @@ impl LeaseObject {
         let vips =
             metadata.annotations.get(LISTED_VIPS).into_iter().flat_map(|list| list.split(','));
         let record = LeaseRecord {
+            classes: metadata.annotations.get(CLASSES).cloned(),
             vips: vips.filter_map(|vip| vip.trim().parse().ok()).collect(),
             holder: spec.holder_identity.filter(|name| !name.is_empty()),
             duration: Duration::from_secs(spec.lease_duration_seconds.unwrap_or_default().into()),
@@ -202,6 +213,9 @@ fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRe
         AddressNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
         AddressNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
     };
+    if let Some(classes) = &record.classes {
+        annotations[CLASSES] = classes.as_str().into();
+    }
     if !record.vips.is_empty() {
         annotations[LISTED_VIPS] = join_all(&record.vips).into();
     }
@@ -243,6 +257,7 @@ mod tests {
             renewed_at: "2026-12-17T17:00:00.123456Z".into(),
             acquired_at: "2026-12-17T16:00:00.000001Z".into(),
             transitions: 3,
+            classes: None,
             vips: vec![[10, 0, 0, 9].into(), [10, 0, 0, 10].into()],
             addresses: AddressNote::Incomplete,
         };
@@ -310,6 +325,7 @@ mod tests {
                 renewed_at: "2026-12-17T17:00:00.123456Z".into(),
                 acquired_at: "2026-12-17T16:00:00.000001Z".into(),
                 transitions: 3,
+                classes: None,
                 vips: vec![[10, 0, 0, 9].into(), [10, 0, 0, 10].into()],
                 addresses,
             }

@@ -31,6 +31,8 @@ const NAMESPACE: &str = "kube-vip-nodes";
 const SECRET_NAME: &str = "kube-vip";
 const SECRET: Collection =
     Collection { only: Some((NAMESPACE, SECRET_NAME)), ..Collection::core("Secret") };
+/// The key in the Secret for [`NodesThreadSettings::installation`].
+const INSTALLATION_KEY: &str = "installation";
 /// How long to wait for the response to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after an error.
@@ -46,6 +48,8 @@ const WRITE_JITTER: Duration = Duration::from_millis(100);
 pub struct NodesThreadSettings {
     pub client: ApiClient,
     pub me: String,
+    /// The same on all nodes that belong together. A cluster has one Secret, and it is the first installation's.
+    pub installation: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
     /// The Go program's Lease for Services. `None` if this node serves none, so that it may keep them.
@@ -57,6 +61,8 @@ pub struct NodesThreadSettings {
 /// A message to the thread.
 #[derive(Debug)]
 pub enum NodesInput {
+    /// This node listens for the others. Until then, the thread only reads. Sent once.
+    Register,
     Log(OwnLog),
     /// This node has stopped voting, and ends. The answer is [`NodesEvent::Left`].
     Leave,
@@ -65,6 +71,8 @@ pub enum NodesInput {
 /// A message from the thread.
 #[derive(Debug)]
 pub enum NodesEvent {
+    /// The Secret has been read, and isn't another installation's.
+    MayRegister,
     /// What the Secret says. It is in the state directory already.
     Found(FoundNodes),
     /// True if the Go program kube-vip may hold the VIPs.
@@ -138,8 +146,7 @@ pub fn start_nodes_thread(
         });
         runtime::spawn(registry.clone().watch_secret());
         runtime::spawn(registry.clone().watch_machines());
-        runtime::spawn(registry.clone().receive_inputs(inbox));
-        runtime::spawn(registry.keep_registered());
+        runtime::spawn(registry.receive_inputs(inbox));
     })
 }
 
@@ -155,6 +162,9 @@ impl Registry {
         loop {
             for input in inbox.receive().await {
                 match input {
+                    NodesInput::Register => {
+                        runtime::spawn(self.clone().keep_registered());
+                    }
                     NodesInput::Log(log) => *self.log.borrow_mut() = log,
                     NodesInput::Leave => self.is_leaving.set(true),
                 }
@@ -170,7 +180,6 @@ impl Registry {
                 ObjectEvent::Changed(object) => Some(object),
                 ObjectEvent::Deleted(_) => None,
             });
-            self.report_problem(Task::Reading, None);
         };
         let on_error = |error: &ApiError| {
             error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
@@ -180,12 +189,34 @@ impl Registry {
     }
 
     fn record_secret(&self, object: Option<SecretObject>) {
+        if let Some(other) = object.as_ref().and_then(SecretObject::installation)
+            && other != self.settings.installation
+        {
+            return self.leave_secret_to(&other);
+        }
+        self.report_problem(Task::Reading, None);
+
         let (found, version) = object.map(SecretObject::into_nodes).unzip();
         let mut secret = self.secret.borrow_mut();
+        if secret.is_none() {
+            self.out.push(NodesEvent::MayRegister);
+        }
         if secret.as_ref().is_none_or(|old| old.version != version) {
             *secret = Some(SeenSecret { found: found.unwrap_or_default(), version, since: now() });
         }
         self.changed.notify();
+    }
+
+    fn leave_secret_to(&self, other: &str) {
+        self.secret.take();
+
+        let problem = format!(
+            "the list of nodes belongs to the installation with the Leases {other:?}. Give this one `election: lease`, and its own `servicesLeaseName` and `loadBalancerClass`. If the other one is gone, run `kubectl -n {NAMESPACE} delete secret {SECRET_NAME}`"
+        );
+        if self.problems.borrow()[Task::Reading as usize].as_ref() != Some(&problem) {
+            warn!("{problem}");
+        }
+        self.report_problem(Task::Reading, Some(problem));
     }
 
     async fn watch_machines(self: Rc<Self>) {
@@ -319,7 +350,9 @@ impl Registry {
         let fresh = Fresh { bootstrap: runtime::random_u64(), secret: ClusterSecret::new(secret) };
         let pause = match writer.next_content(&seen.found, unchanged, fresh) {
             // The watch shows the result earlier.
-            Ok(new) => write_secret(client, &seen, &new).await.map(|_| RESPONSE_TIMEOUT)?,
+            Ok(new) => write_secret(client, &self.settings.installation, &seen, &new)
+                .await
+                .map(|_| RESPONSE_TIMEOUT)?,
             Err(pause) => pause,
         };
         if let Some(why) =
@@ -353,7 +386,7 @@ impl Registry {
                 return Ok(());
             };
             new.save(&self.settings.state_dir).map_err(ApiError::no_response)?;
-            if write_secret(client, &seen, &new).await? {
+            if write_secret(client, &self.settings.installation, &seen, &new).await? {
                 return Ok(());
             }
             runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
@@ -466,6 +499,7 @@ fn secret_path() -> String {
 /// Replaces the content, or creates an empty Secret. Returns false if somebody else has written first.
 async fn write_secret(
     client: &mut ApiClient,
+    installation: &str,
     seen: &SeenSecret,
     new: &FoundNodes,
 ) -> Result<bool, ApiError> {
@@ -491,6 +525,7 @@ async fn write_secret(
             let removed = old.keys().filter(|key| !new.contains_key(*key));
             let removed: BTreeMap<&String, ()> = removed.map(|key| (key, ())).collect();
             new.retain(|key, text| old.get(key) != Some(text));
+            new.insert(INSTALLATION_KEY.to_owned(), installation.to_owned());
             let body = serde_json::json!({
                 "metadata": {"resourceVersion": version},
                 "data": removed,
@@ -509,6 +544,11 @@ async fn write_secret(
 
 impl SecretObject {
     /// Returns the valid part of the content, and the object's version.
+    fn installation(&self) -> Option<String> {
+        let bytes = BASE64_STANDARD.decode(self.data.as_ref()?.get(INSTALLATION_KEY)?).ok()?;
+        String::from_utf8(bytes).ok()
+    }
+
     fn into_nodes(self) -> (FoundNodes, String) {
         let decode = |(key, text): (String, String)| {
             Some((key, String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok()?))

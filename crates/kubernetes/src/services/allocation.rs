@@ -13,6 +13,7 @@ mod tests;
 use super::{AddressPools, KubernetesService, LocalPods, Refusal};
 use kube_vip_config::{AddressRange, Pool, ServiceClasses};
 use kube_vip_spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
+use kube_vip_status::Obstacle;
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
@@ -35,7 +36,7 @@ pub struct ServiceInventory {
     /// Further addresses that Nodes report. A Service that has one keeps it, but no other gets it.
     pub reported: BTreeSet<IpAddr>,
     /// Why other machines are a better choice for Services than this one.
-    pub own_obstacle: Option<ServiceObstacle>,
+    pub own_obstacle: Option<Obstacle>,
     /// Addresses that are given only if no others are left.
     pub last_choices: BTreeMap<IpAddr, LastChoice>,
     /// The configured ranges, with the names of their pools. No address outside of them is ever held.
@@ -119,21 +120,9 @@ pub type ServiceAddresses = BTreeMap<IpAddr, ServiceAddress>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceAddress {
     /// Why other nodes should have it.
-    pub obstacle: Option<ServiceObstacle>,
+    pub obstacle: Option<Obstacle>,
     /// The ports that all nodes with a Pod serve.
     pub spread: Vec<SpreadPort>,
-}
-
-/// Why this node is a worse choice for an address of a Service. From least bad to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ServiceObstacle {
-    /// Its Node has the label `exclude-from-external-load-balancers`.
-    NodeExcluded,
-    /// Its Node isn't ready, or has no network.
-    NodeNotReady,
-    /// The Service needs a Pod on the node, and those here terminate. They still serve their clients.
-    EndingPod,
-    NoPod,
 }
 
 /// Decides which addresses to hold and what to write.
@@ -202,7 +191,7 @@ pub(crate) fn plan_allocation(
         };
         for address in if is_written { assigned.clone() } else { held() } {
             let entry = plan.addresses.entry(address).or_default();
-            entry.obstacle = entry.obstacle.max(obstacle);
+            entry.obstacle = entry.obstacle.into_iter().chain(obstacle).min();
             // A node that doesn't know its Pods would drop its share of the clients.
             if needs_pod && inventory.local_pods.is_some() {
                 spread.insert((&service.metadata.creation_timestamp, key, address));

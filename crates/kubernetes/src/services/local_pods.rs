@@ -1,7 +1,7 @@
 //! Which Services have a Pod on this machine, according to their EndpointSlices.
 
-use super::ServiceObstacle;
 use crate::api::ObjectEvent;
+use kube_vip_status::Obstacle;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -70,13 +70,13 @@ impl LocalPods {
     }
 
     /// Returns `None` if the Service has a ready Pod here.
-    pub fn find_obstacle(&self, service: &str) -> Option<ServiceObstacle> {
+    pub fn find_obstacle(&self, service: &str) -> Option<Obstacle> {
         let first = (service.to_owned(), String::new());
         let slices = self.0.range(first..).take_while(|((key, _), _)| key == service);
         match slices.map(|(_, is_ready)| *is_ready).max() {
             Some(true) => None,
-            Some(false) => Some(ServiceObstacle::EndingPod),
-            None => Some(ServiceObstacle::NoPod),
+            Some(false) => Some(Obstacle::EndingPod),
+            None => Some(Obstacle::NoPod),
         }
     }
 }
@@ -97,11 +97,11 @@ mod tests {
         let here = r#"[{"nodeName": "n2"}, {"nodeName": "n1", "conditions": {"ready": true}}]"#;
         let not_ready = r#"[{"nodeName": "n1", "conditions": {"ready": false}}]"#;
         let ending = r#"[{"nodeName": "n1", "conditions": {"ready": false, "serving": true}}]"#;
-        let (no_pod, mut pods) = (Some(ServiceObstacle::NoPod), LocalPods::default());
+        let (no_pod, mut pods) = (Some(Obstacle::NoPod), LocalPods::default());
         for (event, expected) in [
             (ObjectEvent::Listed(vec![slice("a", here), slice("b", "null")]), None),
             (ObjectEvent::Changed(slice("a", not_ready)), no_pod),
-            (ObjectEvent::Changed(slice("a", ending)), Some(ServiceObstacle::EndingPod)),
+            (ObjectEvent::Changed(slice("a", ending)), Some(Obstacle::EndingPod)),
             (ObjectEvent::Changed(slice("b", here)), None),
             (ObjectEvent::Deleted(slice("a", here)), None),
             (ObjectEvent::Deleted(slice("b", here)), no_pod),

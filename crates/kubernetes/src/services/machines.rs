@@ -1,7 +1,7 @@
 //! The fields of Nodes that kube-vip uses.
 
-use super::ServiceObstacle;
 use crate::api::ObjectEvent;
+use kube_vip_status::Obstacle;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -120,19 +120,15 @@ impl Machines {
 
     /// Returns why other machines are a better choice for Services than this one. Only `candidates`
     /// run kube-vip.
-    pub(crate) fn find_obstacle(
-        &self,
-        name: &str,
-        candidates: &[String],
-    ) -> Option<ServiceObstacle> {
+    pub(crate) fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<Obstacle> {
         let machine = self.0.get(name)?;
         let others = || candidates.iter().filter_map(|name| self.0.get(name));
         let drawbacks = |it: &Machine| (it.is_cordoned, it.is_excluded);
         if !machine.is_ready {
-            return Some(ServiceObstacle::NodeNotReady);
+            return Some(Obstacle::NodeNotReady);
         }
         let has_better = others().any(|it| it.is_ready && drawbacks(it) < drawbacks(machine));
-        has_better.then_some(ServiceObstacle::NodeExcluded)
+        has_better.then_some(Obstacle::NodeExcluded)
     }
 }
 
@@ -176,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_node_is_a_worse_choice_if_kubernetes_says_so() {
-        use ServiceObstacle::{NodeExcluded, NodeNotReady};
+        use Obstacle::{NodeExcluded, NodeNotReady};
         let mut machines = Machines::default();
         machines.handle_event(ObjectEvent::Changed(node("server", EXCLUDED_LABEL, "")));
         for (kind, status, expected) in [

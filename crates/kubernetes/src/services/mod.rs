@@ -16,7 +16,7 @@ pub use address_pools::AddressPools;
 pub(crate) use allocation::plan_allocation;
 pub use allocation::{
     AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
-    ServiceInventory, ServiceLimit, ServiceObstacle, ServiceUpdate,
+    ServiceInventory, ServiceLimit, ServiceUpdate,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use networks::allowed_pools;

@@ -84,6 +84,7 @@ fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
     let server = Server::start("lease", |_: &ReceivedRequest| json_reply(&lease(4)));
     let closed = std::net::TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr());
     let settings = LeaseThreadSettings {
+        classes: kube_vip_config::ServiceClasses::default(),
         client: client(&server),
         names: LeaseNames { own: LeaseName::new("plndr-cp-lock"), awaited: Vec::new() },
         own_server: Some(closed.expect("a free port")),

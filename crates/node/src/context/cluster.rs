@@ -1,22 +1,22 @@
-//! What a node of a cluster has besides a single node: the Raft log, and what its peers report about
-//! themselves.
+//! What a node of a cluster has besides a single node: connections to its peers, and the Raft log.
 
-use kube_vip_cluster::consensus::{
-    Consensus, ConsensusRequest, ConsensusResponse, ConsensusTransport, NodeReport,
-};
+use kube_vip_cluster::consensus::{Consensus, ConsensusTransport};
 use kube_vip_cluster::peers::PeerNetwork;
+use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Instant, NodeId};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use kube_vip_status::NodeReport;
+use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
+
+/// With a long lease, a peer may take longer than `status` waits.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Cluster {
     pub network: Rc<PeerNetwork>,
     pub consensus: Rc<Consensus>,
     /// When this node has last found that it has no quorum.
     pub no_quorum_at: Cell<Instant>,
-    /// What each peer last reported about itself, and when.
-    pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
 }
 
 impl Cluster {
@@ -29,10 +29,10 @@ impl Cluster {
         &self,
         id: &NodeId,
     ) -> impl Future<Output = Option<NodeReport>> + use<> {
-        let limit = self.network.request_timeout();
-        let response = self.network.send_request(id, ConsensusRequest::GetReport, limit);
+        let limit = self.network.request_timeout().min(REPORT_TIMEOUT);
+        let response = self.network.ask(id, PeerRequest::GetReport, limit);
         async {
-            let Ok(ConsensusResponse::Report(report)) = response.await else { return None };
+            let Ok(PeerResponse::Report(report)) = response.await else { return None };
             Some(*report)
         }
     }

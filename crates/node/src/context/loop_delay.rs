@@ -35,7 +35,7 @@ impl LoopDelay {
         if self.stalled_at == now && now >= self.next_warning {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
-                "this node reacted {} ms late. With a delay of {} ms it loses its VIPs. Is \
+                "this node reacted {} ms late. Any delay of more than {} ms silences its VIPs. Is \
                  the machine overloaded, or was its clock changed? A longer `lease` tolerates \
                  longer delays",
                 delay.as_millis(),

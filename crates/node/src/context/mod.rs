@@ -2,7 +2,7 @@
 //!
 //! A feature reads these, and acts by sending an [`Input`]. It can't reach another feature.
 
-pub(crate) mod cluster; // the Raft log, and the reports of the peers
+pub(crate) mod cluster; // the connections and the Raft log
 pub(crate) mod loop_delay; // how late this thread runs
 
 use crate::core::address::AddressInput;
@@ -17,17 +17,22 @@ use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Instant, NodeId, RunId};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_keeper_client::KeeperClient;
+use kube_vip_status::{ChangeTimes, Part, Problem};
 use kube_vip_sys::programs::{KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
-use log::debug;
+use log::{debug, info, warn};
 use loop_delay::LoopDelay;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How long the keeper may take to answer a ping, or to read the configuration file.
 pub(crate) const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The pause before a part that couldn't start is tried again.
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a node needs besides its configuration. The simulator brings its own parts.
 pub struct NodeParts {
@@ -40,6 +45,8 @@ pub struct NodeParts {
     pub run_program: ProgramRunner,
     /// Otherwise the kernel may drop pages of this process, which then waits for the disk.
     pub is_memory_locked: bool,
+    /// The commit that this binary was built from, if that is known.
+    pub revision: Option<&'static str>,
 }
 
 /// Runs a hook, as [`ProgramSpec::run`] does.
@@ -61,6 +68,9 @@ pub struct Context {
     changed: Event,
     pub(crate) network: OnceCell<Rc<PeerNetwork>>,
     pub(crate) cluster: OnceCell<Rc<Cluster>>,
+    /// Those that tasks have found. Others are derived from the state of the node.
+    pub(crate) problems: RefCell<Vec<Problem>>,
+    pub(crate) files_changed_at: Cell<ChangeTimes>,
     pub(crate) loop_delay: RefCell<LoopDelay>,
     /// When the first ping since the keeper's last answer was sent.
     pub(crate) keeper_pinged_at: Cell<Option<Instant>>,
@@ -85,6 +95,8 @@ impl Context {
             changed: Event::new(),
             network: OnceCell::new(),
             cluster: OnceCell::new(),
+            problems: RefCell::default(),
+            files_changed_at: Cell::default(),
             loop_delay: RefCell::default(),
             keeper_pinged_at: Cell::new(None),
         }
@@ -138,6 +150,51 @@ impl Context {
                 Some(found) => return found,
                 None => self.next_change().await,
             }
+        }
+    }
+
+    /// Replaces a problem that a task has found before. `None` stands for no problem.
+    pub(crate) fn replace_problem(&self, old: Option<&Problem>, new: Option<Problem>) {
+        let mut problems = self.problems.borrow_mut();
+        problems.retain(|problem| Some(problem) != old);
+        problems.extend(new);
+        self.notify_change();
+    }
+
+    /// Sets why a part doesn't work. `None`: it does. Returns true if that is a change.
+    pub(crate) fn set_part_error(&self, part: Part, error: Option<String>) -> bool {
+        let is_of_part = |problem: &&Problem| matches!(problem, Problem::PartIsOff { part: known, .. } if *known == part);
+        let old = self.problems.borrow().iter().find(is_of_part).cloned();
+        let new = error.map(|error| Problem::PartIsOff { part, error });
+        if old == new {
+            return false;
+        }
+
+        self.replace_problem(old.as_ref(), new);
+        true
+    }
+
+    /// Starts a part that the others don't need. If that fails, `status` shows why, and it is tried again
+    /// until it works.
+    pub(crate) async fn start_part<T, E: Display>(
+        &self,
+        part: Part,
+        mut try_start: impl FnMut() -> Result<T, E>,
+    ) -> T {
+        loop {
+            let result = try_start();
+            let is_news = self.set_part_error(part, result.as_ref().err().map(E::to_string));
+            match result {
+                Ok(started) => {
+                    if is_news {
+                        info!("{part} works now");
+                    }
+                    return started;
+                }
+                Err(error) if is_news => warn!("{part} is off: {error}. Everything else works"),
+                Err(_) => {}
+            }
+            runtime::sleep(START_RETRY_INTERVAL).await;
         }
     }
 

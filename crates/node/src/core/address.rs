@@ -7,7 +7,7 @@
 //! Stages that aren't needed are left out. Without a quorum, the next one is always `Removing`.
 
 use crate::core::event::LogEvent;
-use crate::core::fitness::{Obstacle, Obstacles, Scope};
+use crate::core::{Obstacles, Scope};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::Hooks;
 use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
@@ -16,6 +16,8 @@ use kube_vip_keeper::{
     HoldId, HoldSource, InterfaceName, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
     Rival,
 };
+use kube_vip_status::Obstacle;
+use kube_vip_status::history::Silence;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -45,7 +47,7 @@ const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 const REFUSAL_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(60);
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
-/// How often the log repeats that a host claims the VIP.
+/// A host that claims the VIP is logged again if it hasn't done so for this long.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// What the configuration says about a VIP.
@@ -85,6 +87,23 @@ pub(crate) enum Stage {
     Removing,
 }
 
+impl Stage {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Idle => "it isn't on this node",
+            Self::Probing => {
+                "no node has had it lately, so the network is asked whether it is free"
+            }
+            Self::Gaining => "waiting for that hook",
+            Self::Adding => "this node may hold it, so the keeper adds it",
+            Self::Held => "it is on its interface",
+            Self::Losing => "it has to go, after that hook",
+            Self::Resetting => "it has to go, so the load balancers reset their clients",
+            Self::Removing => "the keeper removes it",
+        }
+    }
+}
+
 /// When a configured program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
@@ -114,8 +133,6 @@ pub(crate) enum AddressInput {
     HookEnded(Hook, HoldId),
     /// Run `gained` or `lost`, whichever is true, although the VIP hasn't moved.
     RepeatHook,
-    /// Sets or removes an obstacle.
-    Obstacle(Obstacle, Option<Scope>),
     /// It was silent for this time without a move.
     Silent(Duration, Silence),
     /// Release it because another holder answers too, and only take it again if nobody does.
@@ -142,32 +159,6 @@ pub(crate) enum Action {
     /// The VIP was silent for this time during its hold.
     RecordSilence(Duration, Silence),
     Log(LogEvent),
-}
-
-/// Why a VIP was silent without a move.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Silence {
-    /// The daemon or the keeper didn't run in time.
-    Stall,
-    NoQuorum,
-    NoLink,
-    /// Another program removed it.
-    Removed,
-    /// This node released it for another reason.
-    Released,
-}
-
-impl Silence {
-    /// Returns its label in the metrics, and a description.
-    pub(crate) fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
-            Self::NoQuorum => ("no_quorum", "no quorum of the nodes answered in time"),
-            Self::NoLink => ("no_link", "its interface had no link"),
-            Self::Removed => ("removed", "another program removed it"),
-            Self::Released => ("released", "its node released it, and no other took it"),
-        }
-    }
 }
 
 /// One stay of the VIP on this node.
@@ -297,10 +288,8 @@ impl Address {
                 self.reset_clients(now);
             }
             (AddressInput::RepeatHook, _) => self.repeat_hook(),
-            (AddressInput::Obstacle(obstacle, scope), _) => _ = self.set_obstacle(obstacle, scope),
             (AddressInput::Silent(time, why), _) => {
                 *self.tally.silences.entry(why).or_default() += time;
-                self.actions.push(Action::Log(LogEvent::Silent(time, why)));
             }
             (AddressInput::GiveWay(rival), Stage::Held) => self.give_way(rival, now),
             (AddressInput::Probe, _) => {
@@ -655,6 +644,10 @@ impl Address {
 
     /// Begins a stage, which ends by itself at `end`.
     fn enter(&mut self, stage: Stage, end: Option<Instant>) {
+        if stage != self.stage {
+            log::debug!("{}: stage {stage:?}: {}", self.settings.address, stage.describe());
+        }
+
         self.stage = stage;
         self.timers.remove(&Timer::Stage);
         self.timers.extend(end.map(|end| (Timer::Stage, end)));

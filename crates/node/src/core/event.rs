@@ -1,6 +1,6 @@
 //! What the core tells the log.
 
-use super::address::{Hold, Silence};
+use super::address::Hold;
 use kube_vip_holds::{NodeId, Release};
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{InterfaceName, KernelTask, RefusalReason, RemovalReason};
@@ -27,8 +27,6 @@ pub(crate) enum LogEvent {
     },
     /// The keeper refused to add the VIP.
     Refused(RefusalReason),
-    /// The VIP didn't answer for this time, although it hasn't moved.
-    Silent(Duration, Silence),
     /// The interface went up or down.
     Link {
         up: bool,

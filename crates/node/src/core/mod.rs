@@ -11,13 +11,14 @@
 //! exchanges the same [`HoldInput`]s and [`HoldEvent`]s with it.
 
 pub(crate) mod address; // the life of one VIP on this node
+pub(crate) mod backends; // whether a VIP should go where its backends can be reached
 pub(crate) mod event; // what the log is told
-pub(crate) mod fitness; // why a node can't serve a VIP, or not well
-mod sessions; // this node's voter and candidate
+mod sessions;
+mod story; // the lines of `--log debug` // this node's voter and candidate
 
 use crate::core::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
+use crate::core::backends::{BackendComparison, DeadPool};
 use crate::core::event::LogEvent;
-use crate::core::fitness::{Obstacle, Obstacles, Scope};
 use crate::core::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
@@ -26,8 +27,11 @@ use kube_vip_holds::{
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
+use kube_vip_status::{NodeFacts, Obstacle};
+use log::debug;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a claim of this node's address counts. The keeper checks for claims every 10 s.
@@ -44,7 +48,21 @@ const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
 /// How long a preferred node must be ready before a VIP moves there from another node.
 const PROBATION: Duration = Duration::from_secs(10);
 
+/// When an obstacle counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// It is a reason not to take the VIP, but none to give it up: a doubt, for example.
+    Taking,
+    Always,
+}
+
+pub(crate) type Obstacles = BTreeMap<Obstacle, Scope>;
+
 pub(crate) enum Input {
+    /// Replaces what a peer has said about itself. That counts until its connection ends.
+    PeerFacts(NodeId, Arc<NodeFacts>),
+    /// Replaces the load balancers whose backends all fail their checks on this node.
+    DeadPools(Vec<DeadPool>),
     Peer(NodeId, PeerEvent),
     /// The keeper of this process has proved that it has ended.
     Exited(RunId),
@@ -191,6 +209,8 @@ pub(crate) struct Core {
     obstacles: Obstacles,
     source_obstacles: BTreeMap<HoldSource, Obstacle>,
     services: BTreeMap<IpAddr, Obstacles>,
+    pub peer_facts: BTreeMap<NodeId, Arc<NodeFacts>>,
+    backends: BackendComparison,
     placements: BTreeMap<IpAddr, Placement>,
     pub fence: FenceState,
     duplicate: Option<DuplicateNode>,
@@ -231,6 +251,8 @@ impl Core {
             obstacles: Obstacles::new(),
             source_obstacles: BTreeMap::new(),
             services: BTreeMap::new(),
+            peer_facts: BTreeMap::new(),
+            backends: BackendComparison::default(),
             placements: BTreeMap::new(),
             fence: FenceState::Untried,
             duplicate: None,
@@ -250,8 +272,11 @@ impl Core {
     /// Handles one event at the time `now` of this machine's monotonic clock, and everything that
     /// follows from it. It performs no I/O and can't fail; [`Self::poll_output`] returns what to do.
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
-        let before = (self.is_quiet(), self.can_acquire());
+        let was_quiet = self.is_quiet();
+        let had_quorum = self.can_acquire();
+
         self.record_input(input, now);
+        self.compare_backends(now);
         loop {
             if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
                 self.on_session_output(output, now);
@@ -265,10 +290,17 @@ impl Core {
         }
         self.look_for_rivals(now);
 
-        if !before.1 && self.can_acquire() {
+        if was_quiet != self.is_quiet() {
+            debug!("this node votes now: no grant of its last run can still be in use");
+            self.version += 1;
+        }
+        if had_quorum != self.can_acquire() {
+            story::tell_quorum(self.candidate());
+            self.version += 1;
+        }
+        if !had_quorum && self.can_acquire() {
             self.quorum_since = now;
         }
-        self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
     }
 
     /// Returns the next action. Call it until it returns `None` after each input.
@@ -288,6 +320,7 @@ impl Core {
             self.timers.first().map(|(at, _)| *at),
             self.duplicate.map(|duplicate| duplicate.until),
             self.rival_check_at,
+            self.backends.next_deadline(),
         ];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
@@ -363,6 +396,7 @@ impl Core {
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
             .chain(self.source_obstacles.get(&source).copied())
+            .chain(self.backends.counts(ip, scope).then_some(Obstacle::NoBackend))
             .chain(is_full.then_some(Obstacle::Full))
     }
 
@@ -390,12 +424,33 @@ impl Core {
         self.active.len() >= self.max_addresses
     }
 
+    fn compare_backends(&mut self, now: Instant) {
+        if self.backends.is_idle() {
+            return;
+        }
+
+        // The connection to a peer without power lasts longer than its acknowledgements.
+        let alive = self.candidate().map(Candidate::usable_votes).unwrap_or_default();
+        let mut peers = self.peer_facts.clone();
+        peers.retain(|peer, _| alive.contains(peer));
+        self.changed.extend(self.backends.update(&peers, now));
+    }
+
     fn record_input(&mut self, input: Input, now: Instant) {
         if let Input::Peer(peer, PeerEvent::Connected) = &input {
             // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
             self.outputs.retain(|output| !matches!(output, Output::Send(to, ..) if to == peer));
         }
+        if let Input::Peer(peer, PeerEvent::Disconnected) = &input {
+            self.peer_facts.remove(peer);
+        }
+
         match (input, &mut self.sessions) {
+            (Input::PeerFacts(peer, facts), _) => {
+                self.peer_facts.insert(peer, facts);
+                self.version += 1;
+            }
+            (Input::DeadPools(pools), _) => self.backends.dead_pools = pools,
             (Input::Peer(peer, event), Some(sessions)) => sessions.handle_peer(peer, event, now),
             (Input::Exited(run), Some(sessions)) => {
                 sessions.handle_voter(VoterInput::Exited(run), now)
@@ -680,6 +735,7 @@ impl Core {
         let group =
             anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
         if obstacle != entry.obstacle {
+            story::tell_obstacle(ip, obstacle);
             self.changed.extend(group);
         }
         let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);

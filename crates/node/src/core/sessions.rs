@@ -1,5 +1,6 @@
 //! This node's [`Voter`] and [`Candidate`], connected to each other and to those of its peers. Pure.
 
+use super::story;
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
     Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Members, NodeId, Router,
@@ -85,6 +86,7 @@ impl Sessions {
     }
 
     fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {
+        story::tell_message(&from, &self.me, &message);
         match message {
             PeerMessage::Candidate(it) => self.voter.handle(VoterInput::Message(from, it), now),
             PeerMessage::Heartbeat(mut it) => {
@@ -93,7 +95,7 @@ impl Sessions {
             }
             PeerMessage::Voter(it) => self.candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => self.candidate.handle(CandidateInput::Ack(from, it), now),
-            PeerMessage::History(_) => {}
+            PeerMessage::History(_) | PeerMessage::Facts(_) => {}
         }
     }
 
@@ -154,6 +156,10 @@ impl Sessions {
         if to == self.me {
             self.deliver(to, message, now);
         } else {
+            // A bid goes to all voters, and is logged when this node's own one gets it.
+            if matches!(message, PeerMessage::Voter(_)) {
+                story::tell_message(&self.me, &to, &message);
+            }
             self.outputs.push_back(SessionOutput::Send(to, message, route));
         }
     }

@@ -279,12 +279,12 @@ fn the_worst_obstacle_gives_the_fitness() {
     let mut scene = Scene::settled(1, &[plain(1)]);
     let foreign = |present| report(ip(1), KeeperReport::Foreign { present });
     for (step, (input, fitness, holder)) in [
-        (service(Some((Obstacle::Service, Scope::Taking))), Fitness::Fit, Some(0)),
-        (service(Some((Obstacle::Service, Scope::Always))), Fitness::Poor, Some(0)),
+        (service(Some((Obstacle::HealthCheck, Scope::Taking))), Fitness::Fit, Some(0)),
+        (service(Some((Obstacle::HealthCheck, Scope::Always))), Fitness::Poor, Some(0)),
         (Input::Obstacle(Obstacle::Witness, true), Fitness::Cordoned, Some(0)),
         (link(1, false), Fitness::Unable, None),
         (link(1, true), Fitness::Cordoned, None),
-        (service(Some((Obstacle::RequiredService, Scope::Taking))), Fitness::Unable, None),
+        (service(Some((Obstacle::StrictCheck, Scope::Taking))), Fitness::Unable, None),
         (service(None), Fitness::Cordoned, None),
         (foreign(true), Fitness::Unable, None),
         (Input::Obstacle(Obstacle::Witness, false), Fitness::Unable, None),
@@ -307,8 +307,8 @@ fn the_worst_obstacle_gives_the_fitness() {
 
 #[test]
 fn unable_is_the_last_hook_only_while_a_fault_keeps_the_vip_away() {
-    let failing = || service(Some((Obstacle::Service, Scope::Always)));
-    let strict = |scope| service(Some((Obstacle::RequiredService, scope)));
+    let failing = || service(Some((Obstacle::HealthCheck, Scope::Always)));
+    let strict = |scope| service(Some((Obstacle::StrictCheck, scope)));
     let steps = [
         (strict(Scope::Always), ""), // it hasn't been checked yet
         (service(None), "gained"),

@@ -7,12 +7,12 @@ use crate::daemon::Daemon;
 use crate::daemon::reload::to_one_line;
 use crate::error::{CommandError, HandoverError};
 use crate::spread::Spread;
-use crate::{Node, drill, report, settings};
+use crate::{Node, drill, report};
 use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
-use kube_vip_cluster::history::Event;
-use kube_vip_common::text::join_all;
+use kube_vip_common::text::{join_all, to_printable};
+use kube_vip_status::history::Event;
 
-use kube_vip_control::protocol::{CommandResult, ControlCommand, Refusal};
+use kube_vip_control::protocol::{ControlCommand, Reply};
 use kube_vip_control::socket::{self, ControlHandler};
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_keeper::frames::format_mac;
@@ -26,60 +26,29 @@ impl ControlHandler for Daemon {
     async fn node_status(&self) -> NodeStatus {
         self.status_snapshot().await
     }
+
+    async fn plan_reload(&self) -> Reply {
+        self.check_reload().await.unwrap_or_else(Reply::refused)
+    }
+
     /// Runs a command and logs its result.
-    async fn run_command(&self, command: ControlCommand) -> CommandResult {
-        if command == ControlCommand::ListNodes {
-            return self.list_nodes().await.map_err(Refusal::new);
-        }
-        if command == ControlCommand::ListRestartKeys {
-            return self.list_restart_keys().await.map_err(Refusal::new);
-        }
-        if let ControlCommand::AskAsClient { address, port } = command {
-            let asker = drill::ask_from_outside(&self.node, address, port).await;
-            return asker.map(|id| id.to_string()).map_err(Refusal::new);
-        }
-        if command == ControlCommand::Drain {
-            self.set_draining(true);
-            let me = &self.node.me;
-            let text =
-                self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
-            info!("drain: {text}");
-            return if self.draining(me).is_some() { Err(Refusal(text)) } else { Ok(text) };
-        }
-        let Some(lock) = self.command_lock.try_lock() else {
-            return Err(Refusal::new(CommandError::Busy));
-        };
-        if self.stopping.get() {
-            return Err(Refusal::new(CommandError::Stopping(self.node.me.clone())));
-        }
+    async fn run_command(&self, command: ControlCommand) -> Reply {
         let description = command.describe();
         debug!("received over the control socket: {description}");
-        let error_level = match command {
-            ControlCommand::Reload { .. } => Level::Error,
-            _ => Level::Warn,
-        };
-        let timeout =
-            socket::command_timeout(&command, self.config().lease) + self.config().max_move_time();
-        let cordoned = match &command {
-            ControlCommand::Cordon { node, .. } => {
-                self.find_node_id(node.as_deref().unwrap_or(&self.config().local.id)).ok()
+
+        match self.execute(&command).await {
+            Ok(text) => {
+                info!("{description}: {}", to_one_line(&text));
+                Reply::Done(text)
             }
-            _ => None,
-        };
-        let result = runtime::timeout(timeout, self.execute_command(command)).await;
-        let mut result =
-            result.unwrap_or(Err(CommandError::TimedOut(timeout))).map_err(Refusal::new);
-        drop(lock);
-        if let (Ok(text), Some(node)) = (&mut result, cordoned)
-            && let Some(drained) = self.drain(&node).await
-        {
-            *text = format!("{text}\n{drained}");
+            Err(CommandError::NoPromise(nodes)) => Reply::NeedsPromise(nodes),
+            Err(why) => {
+                let level =
+                    if matches!(why, CommandError::Reload(_)) { Level::Error } else { Level::Warn };
+                log!(level, "{description}: {}", to_one_line(&why.to_string()));
+                Reply::refused(why)
+            }
         }
-        match &result {
-            Ok(text) => info!("{description}: {}", to_one_line(text)),
-            Err(why) => log!(error_level, "{description}: {}", to_one_line(&why.0)),
-        }
-        result
     }
 }
 
@@ -99,29 +68,65 @@ impl Daemon {
         let limit = self.config().drain_timeout;
         Some(match self.draining(node)?.wait_until_drained(node, limit).await {
             true => format!("{node} has no clients any more"),
-            false => format!(
-                "{node} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
-            ),
+            false => CommandError::StillDraining(node.clone()).to_string(),
         })
     }
 
-    async fn execute_command(&self, command: ControlCommand) -> Result<String, CommandError> {
+    async fn execute(&self, command: &ControlCommand) -> Result<String, CommandError> {
         match command {
             ControlCommand::Handover { address, to } => {
-                self.hand_over(address, to.as_deref()).await
+                self.run_alone(command, self.hand_over(*address, to.as_deref())).await
             }
             ControlCommand::Cordon { node, force } => {
-                self.cordon_node(node.as_deref(), force).await
+                let id = self.find_node_id(node.as_deref().unwrap_or(&self.node.me))?;
+                let text = self.run_alone(command, self.cordon_node(&id, *force)).await?;
+                Ok(match self.drain(&id).await {
+                    Some(drained) => format!("{text}\n{drained}"),
+                    None => text,
+                })
             }
-            ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
-            ControlCommand::Reload { fingerprint } => Ok(self.reload(fingerprint).await?),
-            // `run_command` handles these without the lock.
-            ControlCommand::ListNodes
-            | ControlCommand::ListRestartKeys
-            | ControlCommand::Drain
-            | ControlCommand::AskAsClient { .. } => self.list_nodes().await,
-            ControlCommand::Recover { is_promised } => recover(&self.node, is_promised).await,
+            ControlCommand::Uncordon { node } => {
+                self.run_alone(command, self.uncordon_node(node.as_deref())).await
+            }
+            ControlCommand::Reload { fingerprint } => {
+                self.run_alone(command, async { Ok(self.reload(*fingerprint).await?) }).await
+            }
+            ControlCommand::Recover { is_promised } => {
+                self.run_alone(command, recover(&self.node, *is_promised)).await
+            }
+            ControlCommand::Drain => self.drain_this_node().await,
+            ControlCommand::AskAsClient { address, port } => {
+                let asker = drill::ask_from_outside(&self.node, *address, *port).await?;
+                Ok(format!("{asker} gets answers at {address}"))
+            }
         }
+    }
+
+    /// Does the `work` of a command that changes something, unless another such command runs.
+    async fn run_alone(
+        &self,
+        command: &ControlCommand,
+        work: impl Future<Output = Result<String, CommandError>>,
+    ) -> Result<String, CommandError> {
+        let _lock = self.command_lock.try_lock().ok_or(CommandError::Busy)?;
+        if self.stopping.get() {
+            return Err(CommandError::Stopping(self.node.me.clone()));
+        }
+
+        let config = self.config();
+        let timeout = socket::command_timeout(command, config.lease) + config.max_move_time();
+        runtime::timeout(timeout, work).await.unwrap_or(Err(CommandError::TimedOut(timeout)))
+    }
+
+    async fn drain_this_node(&self) -> Result<String, CommandError> {
+        let me = &self.node.me;
+        self.set_draining(true);
+        let text = self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
+
+        if self.draining(me).is_some() {
+            return Err(CommandError::StillDraining(me.clone()));
+        }
+        Ok(text)
     }
 
     async fn hand_over(
@@ -174,26 +179,26 @@ impl Daemon {
 
     fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
         let inventory = self.node.inventory();
-        let ids: Vec<&str> = inventory.nodes().map(|node| node.id.as_str()).collect();
-        if !ids.contains(&id) {
-            return Err(CommandError::UnknownNode(id.to_owned(), ids.join(", ")));
-        }
-        Ok(settings::node_id(id))
+        let found = inventory.nodes().find(|node| node.id == id).map(|node| node.id.clone());
+        found.ok_or_else(|| {
+            CommandError::UnknownNode(
+                id.to_owned(),
+                join_all(inventory.nodes().map(|node| &node.id)),
+            )
+        })
     }
 
-    async fn cordon_node(&self, node: Option<&str>, force: bool) -> Result<String, CommandError> {
+    async fn cordon_node(&self, id: &NodeId, force: bool) -> Result<String, CommandError> {
         let started = now();
-        let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
-        cordon(&self.node, &id, true, force).await?;
-        let kept = addresses_held_by(&self.node, &id);
+        cordon(&self.node, id, true, force).await?;
+        let kept = addresses_held_by(&self.node, id);
         if !kept.is_empty() {
             return Ok(format!(
                 "{id} is cordoned, but keeps {} until another node can take over",
                 join_all(kept)
             ));
         }
-        let argument =
-            if id.as_str() == self.config().local.id { String::new() } else { format!(" {id}") };
+        let argument = if *id == self.node.me { String::new() } else { format!(" {id}") };
         Ok(format!(
             "{id} is cordoned: it holds nothing until `kube-vip uncordon{argument}` (took {} ms)",
             (now() - started).as_millis()
@@ -214,7 +219,7 @@ impl Daemon {
 pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
     if !node.has_quorum() {
-        let why = explanation::explain_no_quorum(&report::node_status(node, None));
+        let why = explanation::explain_no_quorum(&report::node_status(node));
         return Err(CommandError::NoQuorum(why));
     }
     Ok(cluster)
@@ -234,7 +239,7 @@ pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, Comma
         if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
             return Err(CommandError::AnswersElsewhere(address, format_mac(mac)));
         } else if !is_promised {
-            return Err(CommandError::NoPromise(join_all(off)));
+            return Err(CommandError::NoPromise(off.iter().cloned().collect()));
         }
     }
     Ok(consensus.recover(plan).await?)
@@ -305,11 +310,13 @@ async fn explain_missing_bid(
     address: IpAddr,
     id: &NodeId,
 ) -> HandoverError {
-    report::peers::update_reports(node).await;
-    let status = report::node_status(node, None);
-    match status.find_machine(id.as_str()).and_then(|it| it.obstacles.get(&address.to_string())) {
-        _ if cluster.consensus.state().cordoned.contains(id) => HandoverError::Cordoned(id.clone()),
-        Some(obstacle) => HandoverError::Unable(id.clone(), address, to_one_line(&obstacle.reason)),
+    if cluster.consensus.state().cordoned.contains(id) {
+        return HandoverError::Cordoned(id.clone());
+    }
+
+    let status = report::status_from(node, report::peers::fetch_reports(node).await);
+    match status.find_machine(id).and_then(|machine| machine.cause(address)) {
+        Some(cause) => HandoverError::Unable(id.clone(), address, to_printable(&cause.to_string())),
         None => HandoverError::Silent(id.clone()),
     }
 }
@@ -353,8 +360,9 @@ pub async fn cordon(
 fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
     // Nobody bids for a Lease.
     if is_leased(node, address) {
-        let (status, address) = (report::node_status(node, None), address.to_string());
-        return status.machines().any(|it| it.id != holder.as_str() && it.can_hold(&address));
+        let mut facts = node.core().peer_facts.clone();
+        facts.insert(node.me.clone(), report::facts::collect(node).into());
+        return facts.iter().any(|(id, facts)| id != holder && facts.can_hold(address));
     }
     let core = node.core();
     let (own, others): (Vec<_>, Vec<_>) =
@@ -367,7 +375,7 @@ fn is_leased(node: &Node, address: IpAddr) -> bool {
     node.core().address(address).is_some_and(Address::is_leased)
 }
 
-fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
+pub(super) fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
     Some(node.core().address(address)?.known_holder(&node.me)?.0)
 }
 

@@ -2,21 +2,20 @@
 //! signal.
 
 pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
-mod node_list; // lists the nodes, and checks changes of `nodes`
+mod node_change; // checks changes of `nodes`
 mod own_route; // whether this node could answer anybody
 mod reload; // applies a changed configuration file on this node
 mod state_files; // writes a deleted state directory again
 mod systemd; // reports the state to systemd
 
 use crate::core::Input;
-use crate::core::fitness::Obstacle;
 use crate::daemon::systemd::SystemdNotifier;
 use crate::error::NodeError;
 use crate::extension::{Extension, Step};
 use crate::inventory::{Inventory, Voters};
 use crate::spread::Spread;
 use crate::{Node, NodeParts, ProgramRunner, pair, report, settings};
-use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
+use kube_vip_balancer::{self as balancer, ForwarderHandle, HealthSummary};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
@@ -24,8 +23,8 @@ use kube_vip_control::{page, socket};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
-use kube_vip_status::NodeStatus;
-use kube_vip_status::cluster_status::{Health, Problem, Severity};
+use kube_vip_status::Obstacle;
+use kube_vip_status::{NodeStatus, Part, Problem};
 use kube_vip_sys::host;
 use kube_vip_sys::process::{self, SignalReader};
 use kube_vip_sys::programs::launcher;
@@ -37,9 +36,8 @@ use nix::sys::signal::Signal;
 use smol::LocalExecutor;
 use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -51,8 +49,8 @@ const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::fro
 
 /// How often to check whether the control socket is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// With a long lease, a peer may take longer than `status` waits. Then its last report is shown.
-const STATUS_REPORT_TIMEOUT: Duration = Duration::from_millis(2200);
+/// The state of a backend can change with each client. The node is told at most this often.
+const HEALTH_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long tasks may run before sockets and timers are looked at again.
 const TASK_TURN: Duration = Duration::from_millis(1);
@@ -68,6 +66,8 @@ pub struct DaemonParts {
     /// systemd, if it has started this program and wants reports.
     pub service_manager: Option<ServiceManager>,
     pub is_memory_locked: bool,
+    /// The commit that this binary was built from, if that is known.
+    pub revision: Option<&'static str>,
 }
 
 /// Runs the daemon until it is asked to stop. Logs the reason and returns false if it can't start
@@ -87,8 +87,15 @@ fn try_run_daemon(
 ) -> Result<(), NodeError> {
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let DaemonParts { mut keeper_link, extension, signals, run, service_manager, is_memory_locked } =
-        parts;
+    let DaemonParts {
+        mut keeper_link,
+        extension,
+        signals,
+        run,
+        service_manager,
+        is_memory_locked,
+        revision,
+    } = parts;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options)?;
@@ -102,6 +109,7 @@ fn try_run_daemon(
             balancer,
             run,
             is_memory_locked,
+            revision,
         };
         let daemon =
             Rc::new(Daemon::start(config, inventory, parts, spread_socket, notifier).await?);
@@ -114,7 +122,7 @@ fn try_run_daemon(
         runtime::spawn(daemon.clone().watch_own_route());
         runtime::spawn(daemon.clone().reload_on_sighup());
         runtime::spawn(daemon.clone().keep_state_files());
-        runtime::spawn(daemon.clone().follow_services());
+        runtime::spawn(daemon.clone().follow_health());
         runtime::spawn(daemon.clone().serve_commands());
         runtime::spawn(daemon.clone().serve_page());
         runtime::spawn(daemon.clone().keep_reporting());
@@ -154,8 +162,6 @@ pub struct Daemon {
     pub(crate) had_node_address: bool,
     pub(crate) node: Rc<Node>,
     pub(crate) balancer: ForwarderHandle,
-    /// The services that VIPs depend on and that don't work well on this node.
-    pub(crate) failing_services: RefCell<FailingServices>,
 
     pub(crate) systemd_notifier: Rc<SystemdNotifier>,
     pub(crate) sighup: Notify,
@@ -185,7 +191,9 @@ impl Daemon {
         let is_listed = inventory.voters == Voters::Listed;
         let peer_sockets = is_listed.then(|| PeerSockets::open(own_address)).transpose()?;
         let balancer = parts.balancer.clone();
+        let changed_at = reload::read_change_times(&config);
         let node = Node::start(config, inventory, parts, peer_sockets).await?;
+        node.files_changed_at.set(changed_at);
 
         if let Some(socket) = spread_socket
             && node.inventory().has_cluster()
@@ -200,7 +208,6 @@ impl Daemon {
             started: now(),
             node,
             balancer,
-            failing_services: RefCell::default(),
 
             systemd_notifier,
             sighup: Notify::default(),
@@ -221,11 +228,6 @@ impl Daemon {
         }
     }
 
-    /// Sets why a part of the extension doesn't work at the moment, for `status`. `None`: it works.
-    pub fn set_problem(&self, part: &'static str, reason: Option<String>) {
-        self.node.failed_components.set_problem(part, reason);
-    }
-
     /// Serves commands. Creates the control socket again if a clean-up job has removed it.
     async fn serve_commands(self: Rc<Self>) {
         let path = &self.config().control_socket;
@@ -235,8 +237,7 @@ impl Daemon {
                 let listeners = socket.clone_listeners()?;
                 Ok::<_, NodeError>((socket, listeners))
             };
-            let (socket, listeners) =
-                self.node.failed_components.start("the control socket", start).await;
+            let (socket, listeners) = self.node.start_part(Part::ControlSocket, start).await;
             for listener in listeners {
                 let daemon = self.clone();
                 runtime::spawn(async move { socket::serve_clients(listener, &*daemon).await });
@@ -250,13 +251,12 @@ impl Daemon {
 
     /// Serves the status page wherever the configuration wants it.
     async fn serve_page(self: Rc<Self>) {
-        const PART: &str = "the status page";
         loop {
             let wanted = self.node.config().status_page;
             let serve = async {
                 let start =
                     || wanted.map(|at| page::start(at, &self.config().control_socket)).transpose();
-                let _page = self.node.failed_components.start(PART, start).await;
+                let _page = self.node.start_part(Part::StatusPage, start).await;
                 std::future::pending().await
             };
             self.node
@@ -266,54 +266,65 @@ impl Daemon {
         }
     }
 
-    /// Watches the services that VIPs depend on.
-    async fn follow_services(self: Rc<Self>) {
+    /// Passes each change of the health checks and the backends on to the node.
+    async fn follow_health(self: Rc<Self>) {
+        let mut known = HealthSummary::default();
         loop {
-            let known = self.failing_services.borrow().clone();
-            let services = self.balancer.watch_failing_services(known).await;
-            self.failing_services.replace(services);
-            self.report_service_fitness();
+            known = self.balancer.watch_health(known).await;
+            self.node.set_health(known.clone());
+            runtime::sleep(HEALTH_PAUSE).await;
         }
-    }
-
-    /// Tells the node which services fail here.
-    pub(crate) fn report_service_fitness(&self) {
-        self.node.set_failing_services(&self.failing_services.borrow());
     }
 
     /// Returns the complete status, with new reports of all machines.
     async fn status_snapshot(&self) -> NodeStatus {
-        let _ = runtime::timeout(STATUS_REPORT_TIMEOUT, report::peers::update_reports(&self.node))
-            .await;
-        let mut status = self.node_snapshot();
-        report::add_moves(&self.node, &mut status);
+        let unapplied_edit = self.find_unapplied_edit().await;
+        let mut reports = report::peers::fetch_reports(&self.node).await;
+        if let Some(own) = reports.get_mut(&self.node.me) {
+            Arc::make_mut(&mut own.facts).problems.extend(unapplied_edit);
+        }
+
+        let mut status = report::status_from(&self.node, reports);
+        report::add_history(&self.node, &mut status);
         status.version = env!("CARGO_PKG_VERSION").to_string();
         status.uptime_ms = report::to_millis(now() - self.started);
-        if let Some(text) = self.explain_unapplied_edit().await {
-            let problem = Problem { severity: Severity::Error, topic: "config".to_owned(), text };
-            status.machine.problems.insert(0, problem);
-            status.health = status.health.max(Health::Degraded);
-        }
         status
     }
 
-    /// Returns the status without waiting for anything.
-    fn node_snapshot(&self) -> NodeStatus {
-        let is_lost = |address: &IpAddr| {
-            self.had_node_address
-                && !self.node.has_quorum()
-                && !host::list_addresses().contains(address)
-        };
-        report::node_status(
-            &self.node,
-            Some(self.node.inventory().local.address.ip()).filter(is_lost),
-        )
+    /// Reports it if this node has no quorum because its node address is gone.
+    fn check_node_address(&self) {
+        let address = self.node.inventory().local.address.ip();
+        // Network managers also remove the addresses of an interface without a link.
+        let is_lost = self.had_node_address
+            && !self.node.has_quorum()
+            && !host::list_addresses().contains(&address)
+            && !self.lacks_link();
+
+        let is_listed = self.node.inventory().voter_choice().is_none();
+        let problem = Problem::LostNodeAddress { address, is_listed };
+        if is_lost == self.node.problems.borrow().contains(&problem) {
+            return;
+        }
+        if is_lost {
+            warn!("{}", problem.describe(&self.node.me));
+        }
+        self.node.replace_problem(Some(&problem), is_lost.then(|| problem.clone()));
+    }
+
+    fn lacks_link(&self) -> bool {
+        let inventory = self.node.inventory();
+        let mut causes =
+            inventory.vips.iter().filter_map(|vip| report::facts::find_cause(&self.node, vip));
+        causes.any(|cause| cause.obstacle == Obstacle::NoLink)
     }
 
     /// Reports each change to systemd, and logs if a VIP has no holder.
     async fn keep_reporting(self: Rc<Self>) {
         loop {
-            let (changed, status) = (self.node.next_change(), self.node_snapshot());
+            self.check_node_address();
+
+            let changed = self.node.next_change();
+            let status = report::node_status(&self.node);
             let std::ops::Range { start: soonest, end: latest } =
                 self.systemd_notifier.report(self.stopping.get(), &status);
             runtime::sleep_between(soonest, soonest + (soonest - now()) / 2).await;
@@ -340,7 +351,7 @@ impl Daemon {
         self.announce_stop_time(&config);
         self.node.handle(Input::Obstacle(Obstacle::Stopping, true));
         self.set_draining(true);
-        self.systemd_notifier.report(true, &self.node_snapshot());
+        self.systemd_notifier.report(true, &report::node_status(&self.node));
         if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
             self.drain_before_stop(&spread, &signals).await;
         }

@@ -6,9 +6,9 @@
 
 use super::Daemon;
 use crate::core::Input;
-use crate::core::fitness::Obstacle;
 use crate::pair;
 use kube_vip_config::Config;
+use kube_vip_status::Obstacle;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use log::{info, warn};

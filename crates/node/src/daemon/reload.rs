@@ -7,23 +7,28 @@ use crate::error::ReloadError;
 use crate::inventory::Inventory;
 use crate::report;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
-use kube_vip_common::secret::ClusterSecret;
+use kube_vip_common::secret::{ClusterSecret, DEFAULT_SECRET_PATH};
 use kube_vip_config::{Config, diff, text_fingerprint};
 use kube_vip_control::page::{self, PageError};
 use kube_vip_control::protocol::ControlCommand::Reload;
+use kube_vip_control::protocol::Reply;
 use kube_vip_control::socket;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_preflight::{self as preflight, Runnable, Running};
+use kube_vip_status::{ChangeTimes, Problem};
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::runtime;
 use log::{error, info, warn};
 use std::fs::File;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How long `status` waits for the file.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
 const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
@@ -83,12 +88,14 @@ impl Daemon {
         self.check_node_change(&new).map_err(|e| failed(e.into()))?;
 
         let inventory = Inventory::new(&new, secrets, self.node.parts.extension.as_deref());
-        if inventory.secrets != self.node.inventory().secrets {
+        let has_new_secrets = inventory.secrets != self.node.inventory().secrets;
+        if has_new_secrets {
             self.check_new_secrets(inventory.secrets.clone()).await?;
             changes += if changes.is_empty() { "the secret" } else { ", the secret" };
         }
 
         self.apply_config(new, inventory).await.map_err(failed)?;
+        self.node.files_changed_at.set(read_change_times(&self.config()));
         self.mark_secret().await;
         self.forbid_old_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
@@ -97,19 +104,27 @@ impl Daemon {
             "" => format!("{file}: nothing has changed"),
             _ => format!("{file} was applied: {changes}"),
         }];
-        if let Some(cluster) = self.node.cluster() {
-            report::peers::update_reports(&self.node).await;
-            lines.extend(report::peers::list_outdated_peers(&self.node, cluster));
+        if has_new_secrets {
+            self.wait_for_reconnections().await;
         }
+        lines.extend(report::peers::list_outdated_peers(&self.node).await);
         Ok(lines.join("\n"))
     }
 
-    /// Returns the changed keys that a reload can't apply. Empty if there are none.
-    pub(super) async fn list_restart_keys(&self) -> Result<String, ReloadError> {
+    /// A connection ends when the secret that it was made with is removed, but it is back in a moment.
+    async fn wait_for_reconnections(&self) {
+        let connected = self
+            .node
+            .wait_for(|| self.node.peers().iter().all(|peer| peer.problem.is_none()).then_some(()));
+        let _ = runtime::timeout(RECONNECT_TIME, connected).await;
+    }
+
+    /// Says whether a reload could apply the file, or only a restart.
+    pub(super) async fn check_reload(&self) -> Result<Reply, ReloadError> {
         let new = self.read_file(None).await?.config;
         match diff::list_changes(&self.config(), &new) {
-            Ok(_) => Ok(String::new()),
-            Err(diff::NeedsRestart(keys)) => Ok(keys),
+            Ok(_) => Ok(Reply::Ready),
+            Err(diff::NeedsRestart(keys)) => Ok(Reply::NeedsRestart(keys)),
         }
     }
 
@@ -140,17 +155,14 @@ impl Daemon {
         }
     }
 
-    /// For `status`: returns what to do if the file has changes that this node doesn't run with.
-    pub(super) async fn explain_unapplied_edit(&self) -> Option<String> {
+    /// For `status`: returns a problem if the file has changes that this node doesn't run with.
+    pub(super) async fn find_unapplied_edit(&self) -> Option<Problem> {
         let running = self.config();
         let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
         let has_settings = |line: &&str| line.trim().chars().next().is_some_and(|it| it != '#');
         let is_same =
             text.lines().filter(has_settings).eq(running.text.lines().filter(has_settings));
-        (!is_same).then(|| {
-            let file = running.file.display();
-            format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`")
-        })
+        (!is_same).then(|| Problem::UnappliedFile(running.file.display().to_string()))
     }
 
     async fn read_text(&self) -> Option<String> {
@@ -184,6 +196,17 @@ fn load_config(running: Running) -> Result<Runnable, ReloadError> {
     }
     preflight::check_file_owner(file)?;
     Ok(preflight::check_machine(preflight::load(file, &running.config.overrides)?, Some(running))?)
+}
+
+/// Returns when the file and the secrets were last written. Both have just been read, so the kernel needs
+/// no disk for that.
+pub(super) fn read_change_times(config: &Config) -> ChangeTimes {
+    let secret_file = config.secret_file.as_deref().unwrap_or(Path::new(DEFAULT_SECRET_PATH));
+    ChangeTimes { file: read_change_time(&config.file), secrets: read_change_time(secret_file) }
+}
+
+fn read_change_time(file: &Path) -> Option<u64> {
+    file.metadata().ok()?.mtime().try_into().ok()
 }
 
 /// Refuses to move the page to a port that another program uses.

@@ -3,6 +3,7 @@
 //! Only the daemon's event loop sends these reports. If it hangs, the
 //! reports stop, and systemd's watchdog restarts the daemon.
 
+use kube_vip_common::text::to_printable;
 use kube_vip_status::alarm::HolderAlarm;
 use kube_vip_status::{NodeStatus, RaftRole, explanation};
 use kube_vip_sys::clock::{Instant, now};
@@ -25,7 +26,7 @@ const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 /// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.vips.iter().any(|address| address.held);
-    let can_hold = node.vips.iter().any(|address| address.obstacle.is_none());
+    let can_hold = node.vips.iter().any(|vip| node.machine.can_hold(vip.address));
     let goes_on_alone = is_held && !node.quorum;
     node.leader.is_some() && node.raft_role != RaftRole::Quiet
         || goes_on_alone
@@ -70,7 +71,7 @@ impl NotifierState {
         let status = if is_stopping {
             "stopping".to_string()
         } else {
-            explanation::summarize_addresses(node)
+            to_printable(&explanation::summarize_vips(node))
         };
         if status != self.status {
             lines.push(format!("STATUS={status}"));
@@ -134,20 +135,21 @@ impl SystemdNotifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_status::VipStatus;
-    use kube_vip_status::cluster_status::MachineStatus;
+    use kube_vip_holds::NodeId;
+    use kube_vip_status::{MachineStatus, NodeFacts, VipState, VipStatus};
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
     fn at(ms: u64) -> Instant {
         Instant::from_nanos(ms * 1_000_000)
     }
 
-    const NOBODY: &str = "STATUS=NOBODY HOLDS 10.0.0.9. A node is about to take it";
+    const NOBODY: &str = "STATUS=10.0.0.9: NOBODY HOLDS IT. A node is about to take it";
 
     fn node() -> NodeStatus {
-        let address = VipStatus { address: "10.0.0.9".into(), ..VipStatus::default() };
+        let address =
+            VipStatus { state: VipState::NoHolder, ..VipStatus::new([10, 0, 0, 9].into()) };
         NodeStatus {
-            id: "n1".into(),
+            id: NodeId::new("n1").expect("a name"),
             machine: MachineStatus { is_running: true, ..MachineStatus::default() },
             quorum: true,
             vips: vec![address],
@@ -157,7 +159,8 @@ mod tests {
 
     /// The leader also holds the VIP.
     fn led_by(id: &str) -> NodeStatus {
-        let mut node = NodeStatus { leader: Some(id.into()), ..node() };
+        let mut node = NodeStatus { leader: NodeId::new(id).ok(), ..node() };
+        node.vips[0].state = VipState::Served;
         node.vips[0].holder = node.leader.clone();
         node
     }
@@ -167,9 +170,10 @@ mod tests {
         let mut s = NodeStatus { raft_role: RaftRole::Single, ..node() };
         assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
         assert!(!is_settled(&NodeStatus { raft_role: RaftRole::Quiet, ..led_by("n2") }));
-        s.vips[0].obstacle = Some("no link".to_owned());
+        s.machine.facts = Some(NodeFacts::default().into()); // without this VIP
         assert!(is_settled(&s));
-        (s.vips[0].obstacle, s.vips[0].held) = (None, true);
+        s.machine.facts = None;
+        s.vips[0].held = true;
         assert!(is_settled(&s));
     }
 

@@ -1,32 +1,31 @@
 //! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
 //! carries out its outputs.
 
+mod news; // tells the peers and the history what has changed
 pub(crate) mod peers; // messages of other nodes, and the Raft log
 
-use crate::components::FailedComponents;
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
-use crate::core::address::{Action, Address, AddressInput, Silence};
-use crate::core::fitness::{Obstacle, Obstacles, Scope};
-use crate::core::{Core, CoreSettings, FenceState, Input, Output};
+use crate::core::address::{Action, Address, AddressInput};
+use crate::core::{Core, CoreSettings, FenceState, Input, Output, Scope};
 use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
 use crate::inventory::{Inventory, Voters};
 use crate::pair::Pair;
 use crate::report::log_lines::{self, AddressLog};
-use crate::services::Services;
 use crate::{Node, settings, stored};
-use kube_vip_balancer::FailingService;
+use kube_vip_balancer::HealthSummary;
 use kube_vip_cluster::peers::PeerTransport;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
 use kube_vip_holds::Members;
 use kube_vip_keeper::{FromKeeper, HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_status::Obstacle;
+use kube_vip_status::history::Silence;
 use kube_vip_sys::runtime::{self, now};
 use log::warn;
 use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,6 +34,8 @@ use std::time::Duration;
 pub(crate) const LEASE_FILE_NAME: &str = "longest-lease";
 /// Pause between attempts to write it.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node that stops waits until its history is on the disk.
+const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this many outputs or reports, other tasks get a turn.
 const EFFECTS_PER_TURN: usize = 32;
 
@@ -50,13 +51,13 @@ impl Node {
         parts: NodeParts,
         transport: Option<impl PeerTransport>,
     ) -> Result<Rc<Self>, NodeError> {
-        let (me, run) = (settings::node_id(&config.local.id), parts.run);
+        let me = config.local.id.clone();
         // A voter that has lost its disk must expect that it has acknowledged any lease.
         let saved = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
             .unwrap_or(settings::longest_lease(&inventory));
         let core = CoreSettings {
             me: me.clone(),
-            run,
+            run: parts.run,
             timing: settings::timing(&inventory),
             saved_lease: (inventory.voters != Voters::Nobody).then_some(saved),
             max_addresses: MAX_NODE_ADDRESSES,
@@ -74,8 +75,9 @@ impl Node {
             pair: Pair::default(),
             hooks: Rc::default(),
             spread: Rc::default(),
-            services: Services::default(),
-            failed_components: FailedComponents::default(),
+            health: RefCell::default(),
+            outages: RefCell::default(),
+            published: RefCell::default(),
             keeper_reloaded: Cell::new(None),
             keeper_reload_lock: Mutex::new(()),
             lease_file_lock: Mutex::new(()),
@@ -93,6 +95,7 @@ impl Node {
             node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
         runtime::spawn(node.clone().drive());
+        runtime::spawn(news::keep_publishing(node.clone()));
         runtime::spawn(node.clone().listen_to_keeper());
         runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
         Ok(node)
@@ -109,9 +112,11 @@ impl Node {
     /// Releases all VIPs, and then leaves the cluster.
     pub async fn stop(&self) {
         self.release_all().await;
+        news::record_outages(self);
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
         }
+        let _ = runtime::timeout(LAST_SAVE_TIMEOUT, self.history.save(self)).await;
     }
 
     /// Lets the hooks of a node that has stopped come to their end. No other node waits for that.
@@ -191,29 +196,32 @@ impl Node {
         self.handle(Input::Obstacle(Obstacle::Witness, config.witness));
         self.handle(Input::Timing(settings::timing(&inventory)));
         self.history.update_placements(self);
+        self.update_obstacles(); // first, so that no bid for a new VIP is too good
 
         let vips = inventory.vips.iter().map(|vip| settings::address_settings(&config, vip));
         self.handle(Input::Addresses(vips.collect()));
         self.hooks.configure(self, &config.vips);
     }
 
-    /// Replaces the services that fail on this node, and the obstacles that its extension
-    /// knows. A service without a reason is only in doubt.
-    pub fn set_failing_services(&self, failing: &[FailingService]) {
-        self.services.set_failing(failing);
-        let mut found = BTreeMap::<IpAddr, Obstacles>::new();
-        for FailingService { address, strict, reason } in failing {
-            let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
-            let scope = if reason.is_some() { Scope::Always } else { Scope::Taking };
-            let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
-            *known = scope.max(*known);
-        }
+    /// Replaces what the health checks and the load balancers say about this node.
+    pub fn set_health(&self, summary: HealthSummary) {
+        self.health.borrow_mut().update(summary, now());
+        self.update_obstacles();
+        self.notify_change();
+    }
+
+    /// Tells the core of all obstacles that health checks, load balancers and the extension know.
+    pub(crate) fn update_obstacles(&self) {
+        let health = self.health.borrow();
+        let mut found = health.obstacles();
         for (address, obstacle) in
             self.parts.extension.iter().flat_map(|extension| extension.obstacles())
         {
             found.entry(address).or_default().insert(obstacle, Scope::Always);
         }
+
         self.handle(Input::Services(found));
+        self.handle(Input::DeadPools(health.dead_pools(&self.config(), &self.inventory())));
     }
 
     /// The loop: carries out the core's outputs, and gives it its timeouts.

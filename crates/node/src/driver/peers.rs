@@ -2,27 +2,24 @@
 
 use crate::context::cluster::Cluster;
 use crate::core::Input;
-use crate::core::fitness::Obstacle;
-use crate::report::peers::update_reports;
 use crate::{Node, drill, pair, report, settings};
 use kube_vip_cluster::consensus::{
-    Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, LOST_VOTER_TIMEOUT,
-    RemovalEvidence, StorageError,
+    Consensus, ConsensusSettings, LOST_VOTER_TIMEOUT, RemovalEvidence, StorageError,
 };
 use kube_vip_cluster::peers::{
     MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
-    Refusal,
+    Refusal, Route,
 };
+use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Members, NodeId, RunId};
+use kube_vip_status::Obstacle;
 use kube_vip_sys::runtime::{self, LocalFuture, now};
-use std::cell::{Cell, RefCell};
-use std::ops::RangeInclusive;
+use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// Shortest and longest pause between two rounds of reports. It doubles after the start.
-const REPORT_INTERVAL: RangeInclusive<Duration> =
-    Duration::from_millis(300)..=Duration::from_secs(5);
+/// The pause in [`keep_checking`].
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
 pub(crate) async fn join(
@@ -45,11 +42,10 @@ pub(crate) async fn join(
         consensus: Consensus::start(settings, network.clone()).await?,
         network,
         no_quorum_at: Cell::new(now()),
-        reports: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
     runtime::spawn(follow_log(node.clone(), cluster.clone()));
-    runtime::spawn(follow_reports(node.clone(), cluster.clone()));
+    runtime::spawn(keep_checking(node.clone(), cluster.clone()));
     if let Some(spread) = node.spread() {
         runtime::spawn(spread.maintain_slots());
     }
@@ -96,20 +92,17 @@ async fn follow_log(node: Rc<Node>, cluster: Rc<Cluster>) {
     }
 }
 
-/// Asks the peers regularly what only they know.
-async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
-    let mut pause = *REPORT_INTERVAL.start();
+/// Looks regularly at what no event announces: a frozen keeper, a silent quorum, a peer's longer lease.
+async fn keep_checking(node: Rc<Node>, cluster: Rc<Cluster>) {
     loop {
-        runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
-        pause = (pause * 2).min(*REPORT_INTERVAL.end());
-        let inventory = node.inventory();
         node.ping_keeper();
         if !node.has_quorum() {
             cluster.no_quorum_at.set(now());
         }
-        update_reports(&node).await;
         let in_use = node.core().longest_lease();
-        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&inventory)));
+        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&node.inventory())));
+
+        runtime::sleep_between(now() + CHECK_INTERVAL, now() + CHECK_INTERVAL * 6 / 5).await;
     }
 }
 
@@ -134,6 +127,9 @@ impl PeerHandler for Handler {
             PeerEvent::Message(PeerMessage::History(changes), _) => {
                 node.history.merge(&node, peer, changes)
             }
+            PeerEvent::Message(PeerMessage::Facts(facts), _) => {
+                node.handle(Input::PeerFacts(peer.clone(), facts))
+            }
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
                 if event == PeerEvent::Connected
@@ -144,6 +140,9 @@ impl PeerHandler for Handler {
                 node.handle(Input::Peer(peer.clone(), event));
                 node.pair.on_connection_changed();
                 node.history.share(&node, peer);
+                if let Some(facts) = node.published.borrow().clone() {
+                    node.send(peer, PeerMessage::Facts(facts), Route::Connection);
+                }
                 node.notify_change();
             }
         }
@@ -178,39 +177,37 @@ impl PeerHandler for Handler {
         Some(members.version?.term)
     }
 
-    fn answer_request(
-        &self,
-        from: &NodeId,
-        request: ConsensusRequest,
-    ) -> LocalFuture<ConsensusResponse> {
+    fn answer_request(&self, from: &NodeId, request: PeerRequest) -> LocalFuture<PeerResponse> {
         let (node, from) = (self.0.upgrade(), from.clone());
         Box::pin(async move {
             let Some((node, spread)) = node.as_ref().and_then(|it| Some((it, it.spread()?))) else {
-                return ConsensusResponse::Refused("it is starting or stopping".to_owned());
+                return PeerResponse::Refused("it is starting or stopping".to_owned());
             };
             let cluster = &spread.cluster;
             match request {
-                ConsensusRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
-                ConsensusRequest::Pair(theirs) => {
+                PeerRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
+                PeerRequest::Pair(theirs) => {
                     if pair::partner(node).as_ref() == Some(&from) {
                         node.pair.on_report(node, *theirs);
                     }
-                    ConsensusResponse::Pair(node.pair.report(node).into())
+                    PeerResponse::Pair(node.pair.report(node).into())
                 }
-                ConsensusRequest::TestRouter(step)
-                    if pair::partner(node).as_ref() == Some(&from) =>
-                {
+                PeerRequest::TestRouter(step) if pair::partner(node).as_ref() == Some(&from) => {
                     node.pair.do_step(node, *step).await
                 }
-                ConsensusRequest::GetReport => {
-                    node.services.refresh(node).await;
-                    ConsensusResponse::Report(report::own_report(node, cluster).into())
+                PeerRequest::GetReport => {
+                    PeerResponse::Report(report::own_report(node).await.into())
                 }
-                ConsensusRequest::AskAsClient(address, port) => {
+                PeerRequest::AskAsClient(address, port) => {
                     let problem = drill::ask_as_client(node, address, port).await;
-                    problem.map_or(ConsensusResponse::Done, ConsensusResponse::Refused)
+                    problem.map_or(PeerResponse::Done, PeerResponse::NoAnswerAt)
                 }
-                request => cluster.consensus.handle_request(&from, request).await,
+                PeerRequest::TestRouter(_) => {
+                    PeerResponse::Refused("it has another partner".to_owned())
+                }
+                PeerRequest::Consensus(request) => PeerResponse::Consensus(
+                    cluster.consensus.handle_request(&from, *request).await.into(),
+                ),
             }
         })
     }

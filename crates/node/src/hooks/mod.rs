@@ -5,13 +5,12 @@ mod queue;
 
 use crate::context::Context;
 use crate::core::address::{AddressInput, Hold, Hook};
-use crate::core::fitness::Obstacle;
 use futures_channel::oneshot;
-use kube_vip_cluster::history::Arrival;
 use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::NodeId;
 use kube_vip_preflight::expected_interface;
-use kube_vip_status::explanation::format_outage;
+use kube_vip_status::history::{Arrival, Event};
+use kube_vip_status::{Obstacle, Problem};
 use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, now};
 use log::{debug, info, warn};
@@ -94,9 +93,13 @@ impl HookQueues {
     }
 
     /// Returns why the newest hook hasn't succeeded yet.
-    pub(crate) fn find_problem(&self, address: IpAddr) -> Option<String> {
+    pub(crate) fn find_problem(&self, address: IpAddr) -> Option<Problem> {
         let (hook, problem) = self.0.borrow().get(&address)?.queue.find_problem(now())?;
-        Some(format!("`{}` of {address} {problem}", hook.key()))
+        Some(Problem::Hook {
+            vip: address,
+            hook: hook.key().to_owned(),
+            state: problem.to_string(),
+        })
     }
 
     /// Queues the program for this hook. For `gaining` and `losing`, [`AddressInput::HookEnded`] follows.
@@ -196,7 +199,7 @@ fn list_variables(
 ) -> Vec<(String, String)> {
     let address = vip.address;
     let me = &node.me;
-    let previous = arrival.from.as_ref().map(|(id, _)| id);
+    let previous = arrival.from.as_ref();
     let (from, to, reason) = match hook {
         Hook::Gaining | Hook::Gained => (previous, Some(me), Some(arrival.code())),
         Hook::Losing | Hook::Lost => match &hold.release {
@@ -227,15 +230,9 @@ fn list_variables(
     ];
     if hook == Hook::Gained {
         // A sentence for notifications.
-        let reason = arrival.describe(me);
-        let mut text = match previous {
-            None => format!("{address} is on {me} now: {reason}"),
-            Some(node) if node == me => format!("{address} is back on {me}: {reason}"),
-            Some(node) => format!("{address} has moved from {node} to {me}: {reason}"),
-        };
+        let text = Event::Moved { vips: vec![address], arrival: arrival.clone() }.describe(me);
         if let Some(outage) = arrival.outage_ms {
             variables.push(("outage_ms", outage.to_string()));
-            text += &format!("; {} without a holder", format_outage(outage.into()));
         }
         variables.push(("text", text));
     }

@@ -3,12 +3,11 @@
 
 use super::{StartError, listed_vips, new_api_client, next_inventory, receive_or_retry};
 use crate::context::Context;
-use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::driver::peers;
 use crate::error::ReloadError;
 use crate::inventory::{self, Inventory};
-use crate::settings::{self, node_id};
+use crate::settings;
 use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
@@ -16,11 +15,12 @@ use kube_vip_config::{ClusterNode, Config};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::{HoldSource, ToKeeper};
 use kube_vip_kubernetes::api::find_node_address;
-use kube_vip_kubernetes::api::thread_channel::ThreadLink;
+use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadLink};
 use kube_vip_kubernetes::nodes::{
     FoundNodes, NodesEvent, NodesInput, NodesThreadSettings, OwnLog, Voters, start_nodes_thread,
 };
 use kube_vip_kubernetes::services::allowed_pools;
+use kube_vip_status::{Obstacle, Part};
 use kube_vip_sys::host;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify};
@@ -30,8 +30,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
-
-const PART_NAME: &str = "the search for other nodes";
 
 /// How long a node that stops tries to say that it has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,22 +73,27 @@ impl Registration {
         let mut choice = VoterChoice {
             bootstrap: found.bootstrap,
             published_index: found.voters.index,
-            bootstrap_nodes: found.bootstrap_nodes_for(me).iter().map(|id| node_id(id)).collect(),
+            bootstrap_nodes: found
+                .bootstrap_nodes_for(me)
+                .iter()
+                .filter_map(|name| NodeId::new(name).ok())
+                .collect(),
             ..VoterChoice::default()
         };
-        for (id, node) in &found.nodes {
-            if id != me {
+        for (name, node) in &found.nodes {
+            let Ok(id) = NodeId::new(name) else { continue };
+            if id != *me {
                 inventory.peers.push(ClusterNode {
                     id: id.clone(),
                     address: node.address,
                     witness: false,
                 });
             }
-            if !found.can_vote(id) {
-                choice.absent.insert(node_id(id));
+            if !found.can_vote(name) {
+                choice.absent.insert(id.clone());
             }
             if node.is_preferred {
-                choice.preferred.insert(node_id(id));
+                choice.preferred.insert(id);
             }
         }
         inventory.voters = inventory::Voters::Chosen(choice);
@@ -98,11 +101,11 @@ impl Registration {
     }
 
     /// Returns the node of the control plane, if there is exactly one.
-    pub(super) fn only_api_server(&self) -> Option<String> {
+    pub(super) fn only_api_server(&self) -> Option<NodeId> {
         let found = self.found.borrow();
         let mut servers = found.nodes.iter().filter(|(_, node)| node.is_preferred);
         let (first, _) = servers.next()?;
-        servers.next().is_none().then(|| first.clone())
+        if servers.next().is_some() { None } else { NodeId::new(first).ok() }
     }
 
     /// Registers this node in the cluster, and connects to the others as they come and go.
@@ -119,9 +122,15 @@ impl Registration {
 
     async fn join(self: Rc<Self>, daemon: Rc<Daemon>) {
         let node = &daemon.node;
+        let (outbox, inbox) = node.start_part(Part::NodeSearch, || start_thread(node)).await;
+        // A second installation must not take the port from the first one.
+        let is_new = !self.found.borrow().is_complete();
+        if is_new {
+            wait_until_may_register(node, &inbox).await;
+        }
+
         let open = || PeerSockets::open(node.inventory().local.address);
-        let sockets =
-            node.failed_components.start("the port for other nodes (`clusterPort`)", open).await;
+        let sockets = node.start_part(Part::PeerPort, open).await;
 
         let lock = daemon.command_lock.lock().await; // the inventory must not change meanwhile
         if let Err(e) = peers::join(node, sockets).await {
@@ -129,15 +138,14 @@ impl Registration {
         }
         drop(lock);
 
-        self.follow_secret(&daemon).await;
-    }
-
-    async fn follow_secret(self: Rc<Self>, daemon: &Daemon) {
-        let node = &daemon.node;
-        let (outbox, inbox) = node.failed_components.start(PART_NAME, || start_thread(node)).await;
+        outbox.push(NodesInput::Register);
         self.outbox.get_or_init(|| outbox.clone());
         runtime::spawn(keep_reporting_log(node.context.clone(), outbox));
+        self.follow_secret(&daemon, inbox).await;
+    }
 
+    async fn follow_secret(&self, daemon: &Daemon, inbox: ThreadInbox<NodesEvent>) {
+        let node = &daemon.node;
         let mut has_failed = false;
         loop {
             let retry = has_failed.then(|| NodesEvent::Found(self.found.borrow().clone()));
@@ -154,6 +162,7 @@ impl Registration {
                         }
                         has_failed = result.is_err();
                     }
+                    NodesEvent::MayRegister => {}
                     NodesEvent::Left => self.has_left.notify(),
                     NodesEvent::GoProgram(may_hold) => {
                         node.set_source_obstacle(
@@ -161,7 +170,9 @@ impl Registration {
                             may_hold.then_some(Obstacle::GoProgram),
                         );
                     }
-                    NodesEvent::Problem(reason) => daemon.set_problem(PART_NAME, reason),
+                    NodesEvent::Problem(reason) => {
+                        node.set_part_error(Part::NodeSearch, reason);
+                    }
                 }
             }
         }
@@ -204,9 +215,21 @@ impl Registration {
     }
 }
 
+async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>) {
+    let mut may_register = false;
+    while !may_register {
+        for event in inbox.receive().await {
+            may_register |= matches!(event, NodesEvent::MayRegister);
+            if let NodesEvent::Problem(reason) = event {
+                node.set_part_error(Part::NodeSearch, reason);
+            }
+        }
+    }
+}
+
 /// Returns the last node address if the machine still has it, and else one near the VIPs.
 fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
-    if let Some(own) = found.nodes.get(&config.local.id)
+    if let Some(own) = found.nodes.get(config.local.id.as_str())
         && host::list_addresses().contains(&own.address.ip())
     {
         return Some(own.address.ip());
@@ -223,6 +246,7 @@ fn start_thread(node: &Context) -> Result<ThreadLink<NodesInput, NodesEvent>, St
     let settings = NodesThreadSettings {
         client: new_api_client(&config)?,
         me: node.me.to_string(),
+        installation: format!("{},{}", config.vip_lease.own, config.services_lease.own),
         address: node.inventory().local.address,
         services_lease: config.services.is_some().then(|| config.services_lease.own.clone()),
         state_dir: config.state_dir.clone(),

@@ -4,12 +4,10 @@
 use super::{StartError, listed_vips, new_api_client};
 use crate::context::Context;
 use crate::core::address::AddressInput;
-use crate::core::fitness::Obstacle;
 use crate::core::{FenceState, Input};
 use crate::daemon::Daemon;
 use crate::error::HandoverError;
 use crate::extension::LeaseReport;
-use kube_vip_common::text::join_all;
 use kube_vip_config::{Config, LeaseName, LeaseNames};
 use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
@@ -18,10 +16,11 @@ use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{CLOSED_BY, LeaseHolds, LeaseRequest, LeaseSettings};
 use kube_vip_status::LeaseStatus;
+use kube_vip_status::{Obstacle, Problem};
 use kube_vip_sys::clock;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
-use log::warn;
+use log::{debug, warn};
 use smol::future::FutureExt;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -73,7 +72,7 @@ struct Conditions {
 struct Published {
     is_mine: bool,
     other_holder: Option<NodeId>,
-    problem: Option<String>,
+    problem: Option<Problem>,
 }
 
 impl Leases {
@@ -224,8 +223,12 @@ impl Lease {
 
         let name = names.own.clone();
         let client = new_api_client(&config)?;
-        let (outbox, inbox) =
-            start_lease_thread(LeaseThreadSettings { client, names, own_server })?;
+        let (outbox, inbox) = start_lease_thread(LeaseThreadSettings {
+            client,
+            names,
+            classes: config.service_classes.clone(),
+            own_server,
+        })?;
 
         let settings = LeaseSettings {
             holder_identity: format!("{}_{:x}", node.me, node.run.0[1]),
@@ -233,7 +236,11 @@ impl Lease {
             kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
             wall_clock: clock::wall_time,
         };
-        let holds = RefCell::new(LeaseHolds::new(settings, now()));
+        let mut holds = LeaseHolds::new(settings, now());
+        if allocates_services {
+            holds.set_classes(config.service_classes.to_string());
+        }
+        let holds = RefCell::new(holds);
         let lease = Rc::new(Self { source, name, holds, outbox, changed: Notify::default() });
 
         // The tiebreaker has no VIPs of its own.
@@ -320,8 +327,19 @@ impl Lease {
                 problem: self.find_problem(),
             };
 
+            if state.is_mine != published.is_mine || state.other_holder != published.other_holder {
+                let holder = self.holder();
+                debug!(
+                    "the Lease {} names {}",
+                    self.name,
+                    holder.as_deref().unwrap_or("nobody, or has expired")
+                );
+            }
             if state.problem != published.problem {
-                self.report_problem(&daemon, state.problem.clone());
+                if let Some(problem) = &state.problem {
+                    warn!("{}", problem.describe(&node.me));
+                }
+                node.replace_problem(published.problem.as_ref(), state.problem.clone());
             }
             // This runs after each change of any VIP, and there may be thousands.
             if state != published || !Rc::ptr_eq(&inventory, &node.inventory()) {
@@ -335,44 +353,35 @@ impl Lease {
         }
     }
 
-    /// Returns what to do if this Lease will give some VIPs to no node.
-    fn find_problem(&self) -> Option<String> {
+    /// Returns why this Lease will give some VIPs to no node.
+    fn find_problem(&self) -> Option<Problem> {
         let holds = self.holds.borrow();
-        let LeaseName { namespace, name } = &self.name;
         if holds.holder() == Some(CLOSED_BY) {
-            return Some(format!(
-                "this node takes no VIP of a Service, because the nodes agreed to decide without a Lease. \
-                 Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n {namespace} delete \
-                 lease {name}`, and start it again"
-            ));
+            let LeaseName { namespace, name } = self.name.clone();
+            return Some(Problem::ClosedLease { namespace, name });
         }
 
         let holder = self.holder()?;
-        let orphans = holds.vips_unknown_to_holder();
-        if orphans.is_empty() {
-            return None;
+        if holds.has_holder_of_other_classes() {
+            return Some(Problem::SharedServicesLease { lease: self.name.to_string(), holder });
         }
-        Some(format!(
-            "{holder} has the Lease {}, but its configuration lacks {}. If there are two installations, give \
-             each its own `leaseName` (`vip_leasename` in the Go program's manifest)",
-            self.name,
-            join_all(orphans)
-        ))
-    }
-
-    fn report_problem(&self, daemon: &Daemon, problem: Option<String>) {
-        if let Some(text) = &problem {
-            warn!("{text}");
-        }
-        let part = if self.source == HoldSource::Lease { "`vip`" } else { "`election: lease`" };
-        daemon.set_problem(part, problem);
+        let vips = holds.vips_unknown_to_holder();
+        (!vips.is_empty()).then(|| Problem::SharedLease {
+            lease: self.name.to_string(),
+            holder,
+            vips,
+        })
     }
 
     fn set_holder(&self, node: &Context, holder: Option<&NodeId>) {
         let orphans = self.holds.borrow().vips_unknown_to_holder();
+        let has_other_classes = self.holds.borrow().has_holder_of_other_classes();
+        let listed = listed_vips(&node.config());
         for vip in node.inventory().vips.iter().filter(|vip| vip.source == self.source) {
             let address = vip.address();
-            let holder = if orphans.contains(&address) { None } else { holder.cloned() };
+            let is_orphan =
+                orphans.contains(&address) || has_other_classes && !listed.contains(&address);
+            let holder = if is_orphan { None } else { holder.cloned() };
             let is_news =
                 node.core().address(address).is_some_and(|local| local.holder.0 != holder);
             if is_news {

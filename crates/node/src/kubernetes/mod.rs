@@ -12,7 +12,6 @@ mod service_list; // the files with the VIPs of Services
 mod services; // follows Services, and tells their owners what goes wrong
 
 use crate::context::Context;
-use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::error::{HandoverError, NodeError};
 use crate::extension::{Extension, LeaseReport, Step, VipList};
@@ -25,6 +24,7 @@ use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
 use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, NoApiAccess};
 use kube_vip_kubernetes::lease::MAX_DURATION;
 use kube_vip_kubernetes::services::ServiceAddresses;
+use kube_vip_status::Obstacle;
 use kube_vip_sys::runtime::{self, LocalFuture};
 use leases::Leases;
 use services::ServiceFollower;

@@ -3,26 +3,26 @@
 //! The daemon writes them. The keeper trusts the daemon only so far: it accepts addresses from these files
 //! if they lie in the `services` ranges of the configuration.
 
-use crate::core::fitness::Obstacle;
 use crate::extension::VipList;
 use crate::inventory::{Origin, Vip};
 use kube_vip_config::{Config, Hooks, PreferredNodes, VipConfig};
 use kube_vip_keeper::{HoldSource, MAX_NODE_ADDRESSES};
 use kube_vip_kubernetes::services::{
-    MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses, ServiceObstacle, allowed_pools,
+    MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses, allowed_pools,
 };
 use kube_vip_preflight::expected_interface;
 use kube_vip_spread::{MAX_SPREAD_PORTS, SpreadPort};
+use kube_vip_status::Obstacle;
 use kube_vip_sys::host;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Each obstacle of a Service, the same for the core, and its word in the files below.
-const OBSTACLES: [(ServiceObstacle, Obstacle, &str); 4] = [
-    (ServiceObstacle::NodeExcluded, Obstacle::NodeExcluded, "excluded"),
-    (ServiceObstacle::NodeNotReady, Obstacle::NodeNotReady, "not-ready"),
-    (ServiceObstacle::EndingPod, Obstacle::EndingPod, "ending-pod"),
-    (ServiceObstacle::NoPod, Obstacle::NoPod, "no-pod"),
+/// Each obstacle of a Service, and its word in the files below.
+const OBSTACLES: [(Obstacle, &str); 4] = [
+    (Obstacle::NodeExcluded, "excluded"),
+    (Obstacle::NodeNotReady, "not-ready"),
+    (Obstacle::EndingPod, "ending-pod"),
+    (Obstacle::NoPod, "no-pod"),
 ];
 
 pub(super) fn path(config: &Config, list: VipList) -> PathBuf {
@@ -114,12 +114,7 @@ pub(super) fn to_vips(
 }
 
 pub(super) fn list_obstacles(addresses: &ServiceAddresses) -> Vec<(IpAddr, Obstacle)> {
-    let find = |(address, service): (&IpAddr, &ServiceAddress)| {
-        let (_, obstacle, _) =
-            OBSTACLES.iter().find(|(known, ..)| Some(*known) == service.obstacle)?;
-        Some((*address, *obstacle))
-    };
-    addresses.iter().filter_map(find).collect()
+    addresses.iter().filter_map(|(address, service)| Some((*address, service.obstacle?))).collect()
 }
 
 #[cfg(test)]
@@ -128,9 +123,7 @@ mod tests {
 
     #[test]
     fn the_list_of_services_is_compatible() {
-        use ServiceObstacle as It;
-        let obstacles =
-            compatibility::all![It::NodeExcluded, It::NodeNotReady, It::EndingPod, It::NoPod];
+        let obstacles = OBSTACLES.map(|(obstacle, _)| obstacle);
         let spread = [false, true].map(|is_udp| SpreadPort { port: 53, is_udp }).to_vec();
         let lists = obstacles.map(Some).into_iter().chain([None]).map(|obstacle| {
             let address = ServiceAddress { obstacle, spread: spread.clone() };

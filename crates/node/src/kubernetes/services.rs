@@ -19,7 +19,8 @@ use kube_vip_kubernetes::api::thread_channel::ThreadLink;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
-use kube_vip_kubernetes::services::{ServiceAddresses, ServiceObstacle, allowed_pools};
+use kube_vip_kubernetes::services::{ServiceAddresses, allowed_pools};
+use kube_vip_status::{Obstacle, Part};
 use kube_vip_sys::file;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, now};
@@ -60,7 +61,7 @@ impl ServiceFollower {
         }
 
         let start = || self.start_thread(&ranges, &saved);
-        let (outbox, inbox) = self.node.failed_components.start("`services`", start).await;
+        let (outbox, inbox) = self.node.start_part(Part::Services, start).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
 
         while let Some(newest) = receive_or_retry(&inbox, unapplied.clone()).await.pop() {
@@ -116,7 +117,7 @@ impl ServiceFollower {
                 known.obstacle = new.obstacle;
             }
         }
-        self.daemon.report_service_fitness();
+        self.node.update_obstacles();
     }
 
     /// Applies the addresses and logs the result. After an error, they are left in `unapplied`.
@@ -160,7 +161,6 @@ impl ServiceFollower {
         self.node.reload_keeper(ToKeeper::ReloadLists).await?;
 
         self.kubernetes.service_addresses.replace(addresses.clone());
-        self.daemon.report_service_fitness(); // first, so that no bid is too good
         self.node.configure(self.node.config(), next_inventory(&self.node));
         Ok(())
     }
@@ -168,7 +168,7 @@ impl ServiceFollower {
     /// Returns true if the address needs a Pod on its holder, and this node has none that serves.
     fn lacks_pod(&self, address: IpAddr) -> bool {
         let addresses = self.kubernetes.service_addresses.borrow();
-        addresses.get(&address).is_some_and(|it| it.obstacle == Some(ServiceObstacle::NoPod))
+        addresses.get(&address).is_some_and(|it| it.obstacle == Some(Obstacle::NoPod))
     }
 
     /// Returns what is wrong with the port for other nodes. `silent_since` remembers the nodes that
@@ -231,7 +231,7 @@ impl ServiceFollower {
                 self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
             let peers: Vec<String> =
-                self.node.inventory().peers.iter().map(|peer| peer.id.clone()).collect();
+                self.node.inventory().peers.iter().map(|peer| peer.id.to_string()).collect();
             let now_known = (self.service_capacity(), peers);
             if nodes.as_ref() != Some(&now_known) {
                 let (capacity, peers) = nodes.insert(now_known).clone();

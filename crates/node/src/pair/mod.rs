@@ -6,12 +6,11 @@ mod router_test; // whether the router may vote
 
 use crate::context::Context;
 use crate::core::Input;
-use crate::core::fitness::Obstacle;
 use crate::inventory::Voters;
 use crate::stored;
-use kube_vip_cluster::consensus::{
-    ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,
-    RouterSettings,
+use kube_vip_cluster::consensus::ConsensusTransport;
+use kube_vip_cluster::requests::{
+    PairReport, PeerRequest, PeerResponse, RouterCounts, RouterSettings,
 };
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::TiebreakerChoice;
@@ -21,6 +20,7 @@ use kube_vip_holds::{
 };
 use kube_vip_keeper::ToKeeper;
 use kube_vip_keeper::frames::RouterReply;
+use kube_vip_status::Obstacle;
 use kube_vip_status::TiebreakerStatus;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
@@ -95,8 +95,8 @@ impl Pair {
             let is_due = || sent != Some(self.report(node)) || !self.is_settled(node);
             let partner = node.wait_for(|| partner(node).filter(|_| is_due())).await;
             let (changed, report) = (node.next_change(), self.report(node));
-            let request = ConsensusRequest::Pair(report.clone().into());
-            if let Some(ConsensusResponse::Pair(theirs)) =
+            let request = PeerRequest::Pair(report.clone().into());
+            if let Some(PeerResponse::Pair(theirs)) =
                 ask(node, &partner, request, Duration::ZERO).await
             {
                 self.on_report(node, *theirs);
@@ -269,7 +269,7 @@ impl Pair {
         let test = self.report(node).test.or_else(their_test);
         Some(TiebreakerStatus {
             is_agreed: epoch.is_some(),
-            router: epoch.and_then(|it| Some(it.tiebreaker.router()?.host.to_string())),
+            router: epoch.and_then(|epoch| Some(epoch.tiebreaker.router()?.host)),
             problem: test.and_then(Result::err).map(|problem| self.explain(node, problem)),
         })
     }
@@ -279,9 +279,9 @@ impl Pair {
 async fn ask(
     node: &Context,
     to: &NodeId,
-    request: ConsensusRequest,
+    request: PeerRequest,
     work: Duration,
-) -> Option<ConsensusResponse> {
+) -> Option<PeerResponse> {
     let network = &node.cluster()?.network;
-    network.send_request(to, request, work + network.request_timeout()).await.ok()
+    network.ask(to, request, work + network.request_timeout()).await.ok()
 }

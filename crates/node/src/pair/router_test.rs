@@ -9,8 +9,8 @@
 use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_settings};
 use crate::context::Context;
 use crate::core::{FenceState, Input};
-use kube_vip_cluster::consensus::{
-    ConsensusRequest, ConsensusResponse, RouterCounts, RouterSettings, TestStep,
+use kube_vip_cluster::requests::{
+    PeerRequest, PeerResponse, RouterCounts, RouterSettings, TestStep,
 };
 use kube_vip_holds::{
     CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
@@ -232,7 +232,7 @@ impl Pair {
     ) -> Outcome<Router> {
         let locate = async |on| match self.run_step(node, on, TestStep::Locate { host, lock }).await
         {
-            Some(ConsensusResponse::RouterLocated(result)) => result.map_err(Some),
+            Some(PeerResponse::RouterLocated(result)) => result.map_err(Some),
             _ => Err(None),
         };
         let (own, theirs) = smol::future::zip(locate(&node.me), locate(partner)).await;
@@ -254,7 +254,7 @@ impl Pair {
         read: fn(Router) -> TestStep,
     ) -> Option<Trial> {
         let count = async |on, step| match self.run_step(node, on, step).await? {
-            ConsensusResponse::RouterCounts(counts) => Some(counts),
+            PeerResponse::RouterCounts(counts) => Some(counts),
             _ => None,
         };
         let reader_before = count(reader, TestStep::Count).await?;
@@ -269,34 +269,29 @@ impl Pair {
         (reader_after.writes == reader_before.writes).then_some(trial)
     }
 
-    async fn run_step(
-        &self,
-        node: &Context,
-        on: &NodeId,
-        step: TestStep,
-    ) -> Option<ConsensusResponse> {
+    async fn run_step(&self, node: &Context, on: &NodeId, step: TestStep) -> Option<PeerResponse> {
         match *on == node.me {
             true => Some(self.do_step(node, step).await),
-            false => ask(node, on, ConsensusRequest::TestRouter(step.into()), STEP_TIME).await,
+            false => ask(node, on, PeerRequest::TestRouter(step.into()), STEP_TIME).await,
         }
     }
 
     /// Does this node's part of a test.
-    pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> ConsensusResponse {
+    pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> PeerResponse {
         let send = |router: &Router, frame| self.send_to_router(node, router, frame);
         match step {
             _ if node.parts.keeper.is_none() => {
-                return ConsensusResponse::RouterLocated(Err(RouterProblem::Witness));
+                return PeerResponse::RouterLocated(Err(RouterProblem::Witness));
             }
             // Without the fence, an address needs longer to go than the lock lasts.
             _ if matches!(node.core().fence, FenceState::Unavailable { .. }) => {
-                return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
+                return PeerResponse::RouterLocated(Err(RouterProblem::NoFence));
             }
             TestStep::Locate { host, lock } => {
                 let usual = node.config().vips.first().map(|vip| node.interface_of(vip));
                 let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
                 if let Ok(result) = runtime::run_blocking(locate).await {
-                    return ConsensusResponse::RouterLocated(result);
+                    return PeerResponse::RouterLocated(result);
                 }
             }
             TestStep::Write(router) => {
@@ -321,8 +316,8 @@ impl Pair {
         }
         // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
         match node.is_keeper_alive_during(FRAME_TIME).await {
-            true => ConsensusResponse::RouterCounts(*self.counts.borrow()),
-            false => ConsensusResponse::Refused("its keeper process is late".to_owned()),
+            true => PeerResponse::RouterCounts(*self.counts.borrow()),
+            false => PeerResponse::Refused("its keeper process is late".to_owned()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::Node;
 use crate::core::event::LogEvent;
-use crate::report::machine;
+use crate::report::facts;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_holds::{Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
@@ -27,10 +27,10 @@ impl LogEvent {
             | Self::GivingWay(_)
             | Self::KeeperError { .. }
             | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
-            Self::Silent(..)
-            | Self::Conflict { .. }
-            | Self::Link { up: false }
-            | Self::Foreign { present: true } => Level::Warn,
+            Self::Conflict { .. } | Self::Link { up: false } | Self::Foreign { present: true } => {
+                Level::Warn
+            }
+            Self::Releasing(release) if release.reason == Reason::NoQuorum => Level::Warn,
             _ => Level::Info,
         }
     }
@@ -59,19 +59,12 @@ impl LogEvent {
                 to_millis(took)
             ),
             Self::Refused(reason) => format!("can't hold {name}: {reason}"),
-            Self::Silent(time, why) => {
-                format!(
-                    "{name} was silent for {} ms without a move: {}",
-                    to_millis(time),
-                    why.names().1
-                )
-            }
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
             Self::Link { up: false } => format!("link is down: no client reaches {name} here"),
             Self::NewInterface { old } => format!("using {name} from now on, instead of {old}"),
             Self::Conflict(mac) => format!(
                 "another host ({}) claims {name}: find the machine with this MAC address and \
-                 remove the VIP there, or configure another one. `kube-vip status` counts the \
+                 remove the VIP there, or configure another one. The metrics count the \
                  claims",
                 format_mac(mac)
             ),
@@ -108,9 +101,10 @@ fn to_millis(duration: Duration) -> String {
 
 /// Says why this node gives up a VIP.
 fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
-    let obstacle = machine::find_obstacle(node, address)
-        .map(|it| it.reason)
-        .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
+    let obstacle = match (reason, node.inventory().vip(address)) {
+        (Reason::Unable | Reason::Fitter, Some(vip)) => facts::find_cause(node, vip),
+        _ => None,
+    };
     let why = match reason {
         Reason::Lost | Reason::NoQuorum => "no quorum of the members acknowledged in time",
         Reason::Stopped => "this node is stopping",

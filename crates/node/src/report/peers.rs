@@ -1,78 +1,127 @@
-//! Collects what the other nodes report about themselves.
+//! Reports, which a node only writes when somebody asks. They are shown, and change nothing.
 
-use crate::context::cluster::Cluster;
-use crate::core::address::{Address, AddressInput};
-use crate::{Node, settings};
-use kube_vip_cluster::consensus::NodeReport;
-use kube_vip_config::{ClusterNode, Config};
+use super::{facts, to_millis};
+use crate::Node;
 use kube_vip_holds::NodeId;
+use kube_vip_status::findings::{NodeFiles, describe_differences};
+use kube_vip_status::{BackendState, BalancerStatus, NodeReport};
+use kube_vip_sys::clock::wall_time;
+use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// Asks all peers for their reports. Of a peer that doesn't answer, it keeps the VIPs.
-pub(crate) async fn update_reports(node: &Node) {
-    let Some(cluster) = node.cluster() else { return node.services.refresh(node).await };
-    let peers: Vec<NodeId> = cluster.network.peers().into_iter().map(|peer| peer.id).collect();
-    cluster.reports.borrow_mut().retain(|id, _| peers.contains(id));
-    let ask = |id| runtime::spawn(cluster.ask_for_report(id));
-    let queries: Vec<_> = peers.iter().map(ask).collect();
-    node.services.refresh(node).await;
-    let (members, mut holders) = (cluster.consensus.members(), BTreeMap::new());
-    for (id, query) in peers.into_iter().zip(queries) {
-        let Ok(Some(report)) = query.await else {
-            if let Some((old, _)) = cluster.reports.borrow_mut().get_mut(&id) {
-                (old.machine, old.settings) = Default::default();
-            }
-            continue;
-        };
-        if members.has_vote(&id) && members.others.contains(&node.me) {
-            let held = report.addresses.iter().filter_map(|(ip, it)| Some((*ip, it.clone()?.0)));
-            holders.extend(held.filter(|(_, holder)| *holder != node.me));
-        }
-        cluster.reports.borrow_mut().insert(id, (report, now()));
-    }
-    let reports = cluster.reports.borrow();
-    node.services
-        .compare_backends(node, &Vec::from_iter(reports.values().map(|(it, _)| &it.machine)));
-    // A node without a vote gets no bids, so it only knows the holders from the voters.
-    for address in node.inventory().addresses().filter(|_| members.others.contains(&node.me)) {
-        let holder = holders.remove(&address);
-        let is_news = |known: &Address| !known.is_leased() && known.holder.0 != holder;
-        if node.core().address(address).is_some_and(is_news) {
-            node.handle_address(address, AddressInput::Holder(holder));
+/// How long to wait for the counters of the load balancers. If they are too busy, none are shown.
+const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The reports of this node and of those peers that have answered.
+pub(crate) type Reports = BTreeMap<NodeId, NodeReport>;
+
+/// Asks all nodes for their reports.
+pub(crate) async fn fetch_reports(node: &Node) -> Reports {
+    let mut queries = BTreeMap::new();
+    if let Some(cluster) = node.cluster() {
+        for peer in node.peers() {
+            let query = runtime::spawn(cluster.ask_for_report(&peer.id));
+            queries.insert(peer.id, query);
         }
     }
+
+    let mut reports = Reports::new();
+    let balancers = read_balancers(node).await;
+    for (id, query) in queries {
+        if let Ok(Some(report)) = query.await {
+            reports.insert(id, report);
+        }
+    }
+    reports.insert(node.me.clone(), write_report(node, balancers));
+    reports
 }
 
-/// Returns a line for each peer that may still need this node's file, according to the last
-/// reports.
-pub(crate) fn list_outdated_peers(node: &Node, cluster: &Cluster) -> Vec<String> {
-    let (config, reports) = (node.config(), cluster.reports.borrow());
-    let describe = |peer: &ClusterNode| {
-        let report = reports.get(&settings::node_id(&peer.id)).map(|(report, _)| report);
-        match report.filter(|report| report.machine.connected.is_some()) {
-            Some(report) => explain_other_settings(&config, &peer.id, report),
-            None => Some(format!(
-                "{} doesn't answer. Make sure that it has this file and the same secret",
-                peer.id
-            )),
-        }
+/// Returns what can be said without asking anybody: the last facts of each node, and no counters.
+pub(super) fn last_facts(node: &Node) -> Reports {
+    let mut all = node.core().peer_facts.clone();
+    all.insert(node.me.clone(), Arc::new(facts::collect(node)));
+    all.into_iter().map(|(id, facts)| (id, NodeReport { facts, ..NodeReport::default() })).collect()
+}
+
+pub(crate) async fn own_report(node: &Node) -> NodeReport {
+    write_report(node, read_balancers(node).await)
+}
+
+fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
+    let mut report = NodeReport {
+        facts: Arc::new(facts::collect(node)),
+        balancers,
+        drain: node.spread().and_then(|spread| spread.drain_status()),
+        ..NodeReport::default()
     };
-    config.remotes.iter().filter_map(describe).collect()
+
+    let core = node.core();
+    for vip in &node.inventory().vips {
+        let Some(local) = core.address(vip.address()) else { continue };
+        if let Some(since) = local.held_since() {
+            report.held_secs.insert(vip.address(), (now() - since).as_secs());
+        }
+
+        let failing_since =
+            facts::list_failures_of_hold(node, vip).into_iter().next().map(|failure| failure.since);
+        if let Some(since) = local.link_lost_at.or(failing_since) {
+            report.failing_ms.insert(vip.address(), to_millis(now() - since));
+        }
+    }
+    report
 }
 
-/// Returns what to do if a peer runs with other settings than this node.
-pub(crate) fn explain_other_settings(
-    config: &Config,
-    peer: &str,
-    report: &NodeReport,
-) -> Option<String> {
-    let (keys, me) = (config.digest.differences(&report.settings).join(", "), &config.local.id);
-    // A file with `localPeer` only fits its own machine.
-    let fix = if config.is_shared { "Copy the right one to" } else { "Make the same change on" };
-    (!keys.is_empty()).then(|| {
-        format!(
-            "the files of {peer} and {me} differ in {keys}, or one isn't applied. {fix} the other machine, and run `sudo kube-vip reload` there"
-        )
-    })
+async fn read_balancers(node: &Node) -> Vec<BalancerStatus> {
+    let config = node.config();
+    if config.balancers.is_empty() {
+        return Vec::new();
+    }
+    let Ok(mut balancers) =
+        runtime::timeout(COUNTERS_TIMEOUT, node.parts.balancer.counters()).await
+    else {
+        return Vec::new();
+    };
+
+    let own_addresses = host::list_addresses();
+    let is_standby = node.cluster().is_some() && node.core().is_idle();
+    for balancer in &mut balancers {
+        let has_checks = config
+            .balancers
+            .iter()
+            .any(|other| other.name == balancer.name && !other.health_checks.is_empty());
+        let has_clients = balancer.serving && (!is_standby || balancer.open > 0);
+
+        for backend in &mut balancer.backends {
+            let Some(address) = backend.address else { continue };
+            backend.is_local = address.ip().is_loopback() || own_addresses.contains(&address.ip());
+
+            // Without checks and clients, nothing would ever show that a backend works again.
+            if !has_checks && !has_clients && backend.state != BackendState::Draining {
+                backend.state = BackendState::Unknown;
+                backend.why = None;
+            }
+        }
+    }
+    balancers
+}
+
+/// After a reload: returns what is left to do on the other nodes.
+pub(crate) async fn list_outdated_peers(node: &Node) -> Vec<String> {
+    let reports = fetch_reports(node).await;
+    let files: Vec<NodeFiles> = reports
+        .iter()
+        .map(|(node, report)| NodeFiles { node, files: &report.facts.files })
+        .collect();
+    let mut lines = describe_differences(&files, wall_time().as_secs());
+
+    for peer in node.config().remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
+        lines.push(format!(
+            "{} doesn't answer. Make sure that it has this file and the same secret",
+            peer.id
+        ));
+    }
+    lines
 }

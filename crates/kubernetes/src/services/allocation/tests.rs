@@ -303,7 +303,7 @@ fn a_local_service_is_held_where_its_pods_are() {
     assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, None);
     cluster.inventory.local_pods = Some(LocalPods::default());
     cluster.settle();
-    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, Some(ServiceObstacle::NoPod));
+    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, Some(Obstacle::NoPod));
     cluster.inventory.services.remove("x/c");
     cluster.inventory.has_pod = BTreeMap::from([(ip("10.0.0.7"), false)]);
     assert_eq!(

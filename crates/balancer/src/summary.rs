@@ -1,0 +1,63 @@
+//! What the daemon needs to know of the health checks and the backends. It is told of each change.
+
+use crate::FailingServices;
+use kube_vip_common::text::join_all;
+use kube_vip_holds::Instant;
+use kube_vip_status::{BackendState, BackendStatus};
+use std::collections::BTreeMap;
+
+/// Maximum number of backends that a [`PoolState`] names.
+const MAX_NAMED_BACKENDS: usize = 3;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HealthSummary {
+    pub failing: FailingServices,
+    /// By the name of the load balancer.
+    pub pools: BTreeMap<String, PoolState>,
+    /// For load balancers without checks: until when clients have shown the last failure. The next client,
+    /// who shows that it is over, may come hours later.
+    pub refused_until: BTreeMap<String, Instant>,
+}
+
+/// Whether a load balancer has a backend for its clients. Each text names some backends with their errors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolState {
+    Working,
+    /// The first checks are still running.
+    Pending,
+    /// No check says so, but the last connection to each backend has failed.
+    Refusing(String),
+    /// Each backend fails its checks, has no address, or has the weight 0.
+    Dead(String),
+}
+
+impl PoolState {
+    /// `passes_checks`: at least one of the backends may get connections, according to its checks.
+    pub(crate) fn new(backends: &[BackendStatus], passes_checks: bool) -> Self {
+        let mut usable = backends.iter().filter(|backend| backend.takes_clients());
+        if usable.clone().any(|backend| backend.state == BackendState::Up) {
+            return Self::Working;
+        }
+        if usable.next().is_some() {
+            return Self::Pending;
+        }
+
+        let errors = join_all(backends.iter().take(MAX_NAMED_BACKENDS).map(describe));
+        if passes_checks { Self::Refusing(errors) } else { Self::Dead(errors) }
+    }
+
+    /// Returns `None` unless clients get no backend.
+    pub fn errors(&self) -> Option<&str> {
+        match self {
+            Self::Working | Self::Pending => None,
+            Self::Refusing(errors) | Self::Dead(errors) => Some(errors),
+        }
+    }
+}
+
+fn describe(backend: &BackendStatus) -> String {
+    if backend.weight == 0 {
+        return format!("{backend} (weight 0)");
+    }
+    format!("{backend} ({})", backend.why.as_deref().unwrap_or(backend.state.name()))
+}

@@ -1,0 +1,135 @@
+//! Lowers the bid for a VIP whose load balancer has no working backend here, but on another node. Pure.
+//!
+//! If a backend fails or recovers, the nodes notice that one after another. So a VIP only leaves when the
+//! difference has outlasted the time in which the others would follow.
+
+use super::Scope;
+use kube_vip_config::HealthCheck;
+use kube_vip_holds::{Instant, NodeId};
+use kube_vip_status::NodeFacts;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a busy node may need to pass on the result of a check.
+const NEWS_DELAY: Duration = Duration::from_secs(1);
+
+/// A load balancer of a VIP whose backends all fail their checks on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DeadPool {
+    pub vip: IpAddr,
+    pub balancer: String,
+    /// See [`patience_for`].
+    pub patience: Duration,
+}
+
+/// Returns how much later than this node another one may notice the same change of a backend.
+pub(crate) fn patience_for(check: &HealthCheck) -> Duration {
+    // Each pause between two checks is up to 10 % longer or shorter.
+    let jitter = check.interval * check.rise.max(check.fall) / 5;
+    check.interval * 2 + check.timeout + jitter + NEWS_DELAY
+}
+
+#[derive(Default)]
+pub(super) struct BackendComparison {
+    pub dead_pools: Vec<DeadPool>,
+    /// The VIPs for which a peer is better off.
+    worse: BTreeMap<IpAddr, Disadvantage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Disadvantage {
+    /// Until then it only keeps this node from taking the VIP.
+    RecentUntil(Instant),
+    Lasting,
+}
+
+impl BackendComparison {
+    /// Returns true if there is nothing to compare, and nothing to take back.
+    pub(super) fn is_idle(&self) -> bool {
+        self.dead_pools.is_empty() && self.worse.is_empty()
+    }
+
+    /// Returns the VIPs for which [`Self::counts`] may have changed.
+    pub(super) fn update(
+        &mut self,
+        peers: &BTreeMap<NodeId, Arc<NodeFacts>>,
+        now: Instant,
+    ) -> Vec<IpAddr> {
+        let old = std::mem::take(&mut self.worse);
+        for DeadPool { vip, balancer, patience } in &self.dead_pools {
+            let works_elsewhere = peers
+                .values()
+                .any(|peer| peer.can_hold(*vip) && peer.working_balancers.contains(balancer));
+            if !works_elsewhere {
+                continue;
+            }
+
+            let disadvantage = match old.get(vip) {
+                None => Disadvantage::RecentUntil(now + *patience),
+                Some(Disadvantage::RecentUntil(end)) if now < *end => {
+                    Disadvantage::RecentUntil(*end)
+                }
+                Some(_) => Disadvantage::Lasting,
+            };
+            self.worse.insert(*vip, disadvantage);
+        }
+
+        let all = old.keys().chain(self.worse.keys()).copied();
+        all.filter(|vip| old.get(vip) != self.worse.get(vip)).collect()
+    }
+
+    /// Returns true if the lack of a backend is an obstacle in this scope.
+    pub(super) fn counts(&self, vip: IpAddr, scope: Scope) -> bool {
+        match self.worse.get(&vip) {
+            None => false,
+            Some(Disadvantage::RecentUntil(_)) => scope == Scope::Taking,
+            Some(Disadvantage::Lasting) => true,
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let ends = self.worse.values().filter_map(|disadvantage| match disadvantage {
+            Disadvantage::RecentUntil(end) => Some(*end),
+            Disadvantage::Lasting => None,
+        });
+        ends.min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_status::Obstacle;
+
+    #[test]
+    fn a_vip_only_leaves_for_a_lasting_difference_to_a_node_that_could_take_it() {
+        let vip = IpAddr::from([10, 0, 0, 9]);
+        let dead = NodeFacts { holders: [(vip, None)].into(), ..NodeFacts::default() };
+        let working = NodeFacts { working_balancers: ["web".into()].into(), ..dead.clone() };
+        let cordoned =
+            NodeFacts { obstacles: [(vip, Obstacle::Cordoned.into())].into(), ..working.clone() };
+
+        let pool = DeadPool { vip, balancer: "web".into(), patience: Duration::from_secs(5) };
+        let mut comparison = BackendComparison { dead_pools: vec![pool], ..Default::default() };
+        for (second, peer, expected) in [
+            (0, &working, Some(Scope::Taking)),
+            (4, &dead, None),
+            (9, &cordoned, None),
+            (20, &working, Some(Scope::Taking)),
+            (24, &working, Some(Scope::Taking)),
+            (25, &working, Some(Scope::Always)),
+            (26, &dead, None),
+        ] {
+            let peers = BTreeMap::from([(2.into(), Arc::new(peer.clone()))]);
+            comparison.update(&peers, Instant::from_nanos(second * 1_000_000_000));
+
+            let scope = [Scope::Always, Scope::Taking]
+                .into_iter()
+                .find(|scope| comparison.counts(vip, *scope));
+            assert_eq!(scope, expected, "at {second} s");
+            assert_eq!(comparison.next_deadline().is_some(), scope == Some(Scope::Taking));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Tells the peers and the history what has changed on this node, whether or not anybody looks.
+
+use crate::Node;
+use crate::core::address::AddressInput;
+use crate::report::facts;
+use kube_vip_cluster::peers::{PeerMessage, Route};
+use kube_vip_holds::Reason;
+use kube_vip_keeper::HoldSource;
+use kube_vip_status::Obstacle;
+use kube_vip_sys::runtime::{self, now};
+use smol::future::FutureExt;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Changes within this time are passed on together.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The facts about thousands of VIPs take a while to write and to read.
+const PAUSE_PER_VIP: Duration = Duration::from_millis(2);
+/// Some facts only change with the time, such as which peers were heard recently.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) async fn keep_publishing(node: Rc<Node>) {
+    loop {
+        let changed = node.next_change();
+        record_outages(&node);
+        learn_holders(&node);
+        publish_facts(&node);
+
+        let earliest = now() + PAUSE + PAUSE_PER_VIP * node.inventory().vips.len() as u32;
+        changed
+            .or(runtime::sleep_between(now() + IDLE_INTERVAL, now() + IDLE_INTERVAL * 6 / 5))
+            .await;
+        runtime::sleep_until(earliest).await;
+    }
+}
+
+fn publish_facts(node: &Node) {
+    if node.cluster().is_none() {
+        return;
+    }
+    let facts = Arc::new(facts::collect(node));
+    if node.published.borrow().as_ref() == Some(&facts) {
+        return;
+    }
+
+    for peer in node.peers() {
+        node.send(&peer.id, PeerMessage::Facts(facts.clone()), Route::Connection);
+    }
+    node.published.replace(Some(facts));
+}
+
+/// A node without a vote gets no bids, so it only knows the holders from the facts of the voters.
+fn learn_holders(node: &Node) {
+    let Some(cluster) = node.cluster() else { return };
+    let members = cluster.consensus.members();
+    if !members.others.contains(&node.me) {
+        return;
+    }
+
+    let mut voters = node.core().peer_facts.clone();
+    let peers = node.peers();
+    voters.retain(|id, _| {
+        members.has_vote(id) && peers.iter().any(|peer| peer.id == *id && peer.is_present)
+    });
+
+    for vip in node.inventory().vips.iter().filter(|vip| vip.source == HoldSource::Sessions) {
+        let address = vip.address();
+        let mut named = voters.values().filter_map(|facts| facts.holders.get(&address)?.clone());
+        let holder = named.find(|id| *id != node.me);
+
+        let is_news = node.core().address(address).is_some_and(|local| local.holder.0 != holder);
+        if is_news {
+            node.handle_address(address, AddressInput::Holder(holder));
+        }
+    }
+}
+
+/// Records each time that has just ended in which this node held a VIP, but couldn't serve it.
+pub(super) fn record_outages(node: &Node) {
+    let mut outages = node.outages.borrow_mut();
+    let mut failing = BTreeMap::new();
+    for vip in &node.inventory().vips {
+        let core = node.core();
+        let Some(local) = core.address(vip.address()) else { continue };
+        let failures = facts::list_failures_of_hold(node, vip);
+        let Some(failure) = failures.first() else { continue };
+
+        let has_moved_for_it = local
+            .hold
+            .release
+            .as_ref()
+            .is_some_and(|release| release.reason == Reason::Fitter && release.to.is_some());
+        // The next holder asks since when it has failed. Only checks and load balancers know that.
+        let knows_start = !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
+        if has_moved_for_it && knows_start {
+            outages.forget(vip.address());
+            continue;
+        }
+
+        let others_serve =
+            node.spread().is_some_and(|spread| spread.has_open_server(vip.address()));
+        if local.held_since().is_some() && !others_serve {
+            failing.insert(vip.address(), failures);
+        }
+    }
+
+    let ended = outages.update(failing, &node.health.borrow(), now());
+    for event in ended {
+        node.history.record(node, event);
+    }
+}

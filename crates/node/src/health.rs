@@ -1,0 +1,148 @@
+//! What the health checks and the load balancers have last said about this node. Pure.
+
+use crate::core::backends::{DeadPool, patience_for};
+use crate::core::{Obstacles, Scope};
+use crate::inventory::{Inventory, Origin, Vip};
+use kube_vip_balancer::{CheckResult, HealthSummary, PoolState};
+use kube_vip_config::Config;
+use kube_vip_holds::Instant;
+use kube_vip_keeper::HoldSource;
+use kube_vip_status::{Cause, Obstacle};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+#[derive(Default)]
+pub(crate) struct Health {
+    summary: HealthSummary,
+    /// The load balancers that have no backend, and since when.
+    without_backend: BTreeMap<String, Instant>,
+}
+
+/// Why the clients of a VIP would get no answer from this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Failure {
+    pub cause: Cause,
+    pub since: Instant,
+    /// Set if it only concerns the clients of this load balancer.
+    pub balancer: Option<String>,
+}
+
+impl Health {
+    pub(crate) fn update(&mut self, summary: HealthSummary, now: Instant) {
+        let before = std::mem::take(&mut self.without_backend);
+        for (name, pool) in &summary.pools {
+            if pool.errors().is_some() {
+                self.without_backend.insert(name.clone(), before.get(name).copied().unwrap_or(now));
+            }
+        }
+        self.summary = summary;
+    }
+
+    /// Returns the obstacles that come from checks of the VIPs.
+    pub(crate) fn obstacles(&self) -> BTreeMap<IpAddr, Obstacles> {
+        let mut all = BTreeMap::<IpAddr, Obstacles>::new();
+        for failing in &self.summary.failing {
+            let scope = match failing.result {
+                CheckResult::InDoubt => Scope::Taking,
+                CheckResult::Pending | CheckResult::Fails { .. } => Scope::Always,
+            };
+            let known =
+                all.entry(failing.address).or_default().entry(failing.obstacle).or_insert(scope);
+            *known = scope.max(*known);
+        }
+        all
+    }
+
+    /// Without checks, a standby doesn't know its backends, so such a load balancer moves no VIP.
+    pub(crate) fn dead_pools(&self, config: &Config, inventory: &Inventory) -> Vec<DeadPool> {
+        let mut pools = Vec::new();
+        for balancer in &config.balancers {
+            let Some(check) = balancer.health_checks.first() else { continue };
+            let Some(PoolState::Dead(_)) = self.summary.pools.get(&balancer.name) else { continue };
+
+            let with_bids = inventory.vips.iter().filter(|vip| vip.source == HoldSource::Sessions);
+            for vip in with_bids.filter(|vip| vip.is_served_by(balancer)) {
+                pools.push(DeadPool {
+                    vip: vip.address(),
+                    balancer: balancer.name.clone(),
+                    patience: patience_for(check),
+                });
+            }
+        }
+        pools
+    }
+
+    pub(crate) fn working_balancers(&self) -> BTreeSet<String> {
+        let working = self.summary.pools.iter().filter(|(_, pool)| **pool == PoolState::Working);
+        working.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the words of the checks that cause this obstacle.
+    pub(crate) fn explain(&self, vip: IpAddr, obstacle: Obstacle) -> Option<String> {
+        let checks = self
+            .summary
+            .failing
+            .iter()
+            .filter(|check| check.address == vip && check.obstacle == obstacle);
+        let words: BTreeSet<&str> = checks
+            .map(|check| match &check.result {
+                CheckResult::Pending => "not checked yet",
+                CheckResult::InDoubt => "it has failed or was slow a moment ago",
+                CheckResult::Fails { reason, .. } => reason,
+            })
+            .collect();
+        (!words.is_empty()).then(|| Vec::from_iter(words).join("; "))
+    }
+
+    /// Returns a check of the VIP that has really failed, and then each load balancer without a backend.
+    pub(crate) fn list_failures(
+        &self,
+        config: &Config,
+        vip: &Vip,
+        is_holder: bool,
+    ) -> Vec<Failure> {
+        if vip.origin != Origin::File {
+            return Vec::new();
+        }
+
+        let balancers = config.balancers.iter().filter(|balancer| vip.is_served_by(balancer));
+        let of_balancers =
+            balancers.filter_map(|balancer| self.find_pool_failure(&balancer.name, is_holder));
+        self.find_failed_check(vip.address()).into_iter().chain(of_balancers).collect()
+    }
+
+    fn find_failed_check(&self, vip: IpAddr) -> Option<Failure> {
+        for check in self.summary.failing.iter().filter(|check| check.address == vip) {
+            if let CheckResult::Fails { reason, since } = &check.result {
+                let cause = Cause { obstacle: check.obstacle, detail: Some(reason.clone()) };
+                return Some(Failure { cause, since: *since, balancer: None });
+            }
+        }
+        None
+    }
+
+    fn find_pool_failure(&self, name: &str, is_holder: bool) -> Option<Failure> {
+        let pool = self.summary.pools.get(name)?;
+        // A standby has no clients that would show that a backend works again.
+        if matches!(pool, PoolState::Refusing(_)) && !is_holder {
+            return None;
+        }
+
+        Some(Failure {
+            cause: Cause {
+                obstacle: Obstacle::NoBackend,
+                detail: Some(format!("{name}: {}", pool.errors()?)),
+            },
+            since: *self.without_backend.get(name)?,
+            balancer: Some(name.to_owned()),
+        })
+    }
+
+    /// Returns until when a failure that is over is known to have lasted.
+    pub(crate) fn end_of(&self, failure: &Failure, now: Instant) -> Instant {
+        match failure.balancer.as_ref().and_then(|name| self.summary.refused_until.get(name)) {
+            Some(&end) if end > failure.since => end.min(now),
+            _ => now,
+        }
+    }
+}

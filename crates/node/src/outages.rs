@@ -1,0 +1,44 @@
+//! Turns the times in which this node holds a VIP, but can't serve it, into entries of the history. Pure.
+
+use crate::health::{Failure, Health};
+use kube_vip_holds::Instant;
+use kube_vip_status::history::{Event, OutageCause, collect, to_outage_ms};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// The outages of each VIP that still last, each with its first cause.
+#[derive(Default)]
+pub(crate) struct Outages(BTreeMap<IpAddr, Vec<Failure>>);
+
+impl Outages {
+    /// Takes the held VIPs that fail now, and returns the outages that have ended.
+    pub(crate) fn update(
+        &mut self,
+        mut failing: BTreeMap<IpAddr, Vec<Failure>>,
+        health: &Health,
+        now: Instant,
+    ) -> Vec<Event> {
+        let mut ended = Vec::new();
+        for (vip, failures) in std::mem::take(&mut self.0) {
+            for first in failures {
+                let mut current = failing.get_mut(&vip).into_iter().flatten();
+                if let Some(same) = current.find(|failure| failure.balancer == first.balancer) {
+                    *same = first;
+                    continue;
+                }
+
+                let outage_ms = to_outage_ms(health.end_of(&first, now) - first.since);
+                let cause = OutageCause::Failure(first.cause);
+                collect(&mut ended, Event::Outage { vips: vec![vip], cause, outage_ms });
+            }
+        }
+
+        self.0 = failing;
+        ended
+    }
+
+    /// Leaves an outage to the next holder, whose entry for the move includes it.
+    pub(crate) fn forget(&mut self, vip: IpAddr) {
+        self.0.remove(&vip);
+    }
+}

@@ -1,0 +1,262 @@
+//! What this node says about itself: what it can't serve and why, and what else is wrong with it.
+
+use super::to_millis;
+use crate::context::cluster::Cluster;
+use crate::context::loop_delay::LoopDelay;
+use crate::core::address::Address;
+use crate::core::{FenceState, Scope};
+use crate::health::Failure;
+use crate::inventory::{Vip, Voters};
+use crate::{Node, settings};
+use kube_vip_common::secret;
+use kube_vip_holds::NodeId;
+use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::{Cause, FileFacts, NodeFacts, Obstacle, Problem, RaftRole, UsableVotes};
+use kube_vip_sys::host;
+use kube_vip_sys::runtime::now;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long another machine's claim of a VIP is a problem.
+const CONFLICT_LIFETIME: Duration = Duration::from_secs(600);
+/// Maximum number of problems that a node reports.
+const MAX_PROBLEMS: usize = 20;
+
+pub(crate) fn collect(node: &Node) -> NodeFacts {
+    let core = node.core();
+    let mut holders = BTreeMap::new();
+    let mut obstacles = BTreeMap::new();
+    for vip in &node.inventory().vips {
+        let Some(local) = core.address(vip.address()) else { continue };
+        holders.insert(vip.address(), local.known_holder(&node.me).map(|(holder, _)| holder));
+        if let Some(cause) = find_cause(node, vip) {
+            obstacles.insert(vip.address(), cause);
+        }
+    }
+
+    let mut version = env!("CARGO_PKG_VERSION").to_owned();
+    if let Some(commit) = node.parts.revision {
+        version += &format!("+{commit:.7}");
+    }
+
+    NodeFacts {
+        version,
+        connected: node
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.is_present)
+            .map(|peer| peer.id)
+            .collect(),
+        quiet: core.is_quiet(),
+        has_raft_log: node
+            .cluster()
+            .is_some_and(|cluster| !cluster.consensus.raft_status().has_no_log),
+        votes: usable_votes(node),
+        holders,
+        obstacles,
+        working_balancers: node.health.borrow().working_balancers(),
+        problems: list_problems(node),
+        files: describe_files(node),
+    }
+}
+
+fn describe_files(node: &Node) -> FileFacts {
+    let config = node.config();
+    let inventory = node.inventory();
+    let has_own_secrets = inventory.voters == Voters::Listed;
+    FileFacts {
+        settings: config.digest.clone(),
+        is_shared: config.is_shared,
+        secrets_fingerprint: has_own_secrets.then(|| secret::fingerprint(&inventory.secrets)),
+        changed_at: node.files_changed_at.get(),
+    }
+}
+
+/// Returns `None` without a cluster.
+fn usable_votes(node: &Node) -> Option<UsableVotes> {
+    Some(UsableVotes {
+        voter_sets: node.cluster()?.consensus.members().voter_sets,
+        voters: node.core().candidate()?.usable_votes(),
+        has_router: node.pair.can_use_router(node),
+    })
+}
+
+/// Returns why this node can't serve the VIP, or not well.
+pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
+    let core = node.core();
+    let local = core.address(vip.address())?;
+    let is_holder = local.held_since().is_some();
+
+    // A keeper that is only late changes no bid, because new bids would add to an overload.
+    if !is_holder && node.is_keeper_silent() {
+        return Some(Obstacle::FrozenKeeper.into());
+    }
+    // The holder bears that for a while, but its clients get no answer already.
+    if is_holder && !local.has_link() {
+        return Some(add_detail(node, vip, Obstacle::NoLink));
+    }
+
+    let worst = core.obstacle(local);
+    if !is_holder
+        && let Some(obstacle) = worst
+        && obstacle.keeps_away()
+    {
+        return Some(add_detail(node, vip, obstacle));
+    }
+
+    // It matters more that clients get no answer than that the holder is cordoned.
+    if let Some(failure) = list_failures(node, vip, local).into_iter().next() {
+        return Some(failure.cause);
+    }
+    match worst {
+        Some(obstacle) => Some(add_detail(node, vip, obstacle)),
+        None => {
+            let (member, obstacle) = core.group_obstacle(local)?;
+            let cause = add_detail(node, node.inventory().vip(member)?, obstacle);
+            Some(Cause { obstacle: Obstacle::Group, detail: Some(format!("{member} ({cause})")) })
+        }
+    }
+}
+
+fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
+    match obstacle {
+        Obstacle::NoKeeper if node.config().witness => Obstacle::Witness.into(),
+        Obstacle::NoLink => {
+            let name = node.interface_of(&vip.config);
+            if name.is_empty() {
+                return Obstacle::NoInterface.into();
+            }
+            let exists = host::find_interface_name(&name).is_some();
+            Cause {
+                obstacle: if exists { obstacle } else { Obstacle::NoInterface },
+                detail: Some(name),
+            }
+        }
+        _ => Cause { obstacle, detail: node.health.borrow().explain(vip.address(), obstacle) },
+    }
+}
+
+/// Returns why clients would get no answer although the VIP itself works on this node.
+fn list_failures(node: &Node, vip: &Vip, local: &Address) -> Vec<Failure> {
+    let core = node.core();
+    let mut obstacles = core.obstacles(local, Scope::Always);
+    if let Some(obstacle) =
+        obstacles.find(|obstacle| matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod))
+    {
+        return vec![Failure { cause: obstacle.into(), since: now(), balancer: None }];
+    }
+    node.health.borrow().list_failures(&node.config(), vip, local.held_since().is_some())
+}
+
+/// Returns the failures of a VIP, counted from the start of this node's current or last hold at the earliest.
+pub(crate) fn list_failures_of_hold(node: &Node, vip: &Vip) -> Vec<Failure> {
+    let core = node.core();
+    let Some(local) = core.address(vip.address()) else { return Vec::new() };
+    let Some(added_at) = local.hold.added_at else { return Vec::new() };
+
+    let mut failures = list_failures(node, vip, local);
+    for failure in &mut failures {
+        failure.since = failure.since.max(added_at);
+    }
+    failures
+}
+
+fn list_problems(node: &Node) -> Vec<Problem> {
+    let core = node.core();
+    let inventory = node.inventory();
+    let mut problems = node.problems.borrow().clone();
+
+    if let Some(cluster) = node.cluster() {
+        problems.extend(find_exclusion(node, cluster));
+        problems.extend(find_node_change(node, cluster));
+        if !cluster.consensus.raft_status().is_disk_ok {
+            problems.push(Problem::UnwritableDisk);
+        }
+        if is_stuck(node, cluster) {
+            problems.push(Problem::NoLeader);
+        }
+    }
+
+    if let Some(mac) = core.duplicate() {
+        problems.push(Problem::NodeAddressClaimed { mac: format_mac(mac) });
+    }
+    let delay = node.loop_delay.borrow().longest(now());
+    if LoopDelay::is_risky(delay, settings::hold_margin(&inventory)) {
+        problems.push(Problem::Late { ms: to_millis(delay) });
+    }
+    if !node.parts.is_memory_locked && node.config().can_hold() {
+        problems.push(Problem::MemoryUnlocked);
+    }
+    if let FenceState::Unavailable { errno } = core.fence {
+        problems.push(Problem::NoFence { errno });
+    }
+
+    let spread = node.spread();
+    for vip in &inventory.vips {
+        problems.extend(core.address(vip.address()).and_then(find_claim));
+        problems.extend(node.hooks.find_problem(vip.address()));
+        if let Some(reason) = spread.as_ref().and_then(|spread| spread.find_problem(&vip.config)) {
+            problems.push(Problem::NoShare { vip: vip.address(), reason });
+        }
+    }
+
+    problems.truncate(MAX_PROBLEMS);
+    problems
+}
+
+fn find_claim(local: &Address) -> Option<Problem> {
+    let mac = format_mac(local.tally.conflicting_mac?);
+    let (_, claimed_at) = local.tally.conflicts;
+    let is_current = local.held_since().is_some() && now() < claimed_at? + CONFLICT_LIFETIME;
+    is_current.then_some(Problem::VipClaimed { vip: local.settings.address, mac })
+}
+
+fn find_exclusion(node: &Node, cluster: &Cluster) -> Option<Problem> {
+    if let Some(other) = cluster.consensus.awaited_log() {
+        return Some(Problem::AwaitsLogOf(other));
+    }
+    if let Some(other) = cluster.consensus.removed_by() {
+        return Some(Problem::RemovedBy(other));
+    }
+    Some(Problem::LeftBehindBy(node.core().candidate()?.superseded_by()?.clone()))
+}
+
+/// Returns a problem if the voters aren't the nodes that the file lists.
+fn find_node_change(node: &Node, cluster: &Cluster) -> Option<Problem> {
+    let inventory = node.inventory();
+    let voters = cluster.consensus.members().voters();
+    if voters.is_empty() || inventory.voters != Voters::Listed {
+        return None;
+    }
+    let listed = settings::configured_nodes(&inventory).ids;
+
+    // The change needs a quorum with the same `nodes`, and a file always lists its own node.
+    let leaving: Vec<NodeId> = voters.difference(&listed).cloned().collect();
+    if leaving.len() * 2 >= voters.len() {
+        return Some(Problem::TooFewVotersStay(leaving));
+    }
+
+    let id = listed.symmetric_difference(&voters).next()?.clone();
+    Some(if voters.contains(&id) { Problem::StillVotes(id) } else { Problem::HasNoVote(id) })
+}
+
+/// Returns true if the node waits for the Raft log of its peers, or for a vote that it should get.
+pub(super) fn is_joining(node: &Node, cluster: &Cluster) -> bool {
+    cluster.consensus.raft_status().role == RaftRole::Joining
+        && node.core().peer_facts.values().any(|facts| facts.has_raft_log)
+        && !cluster.consensus.is_permanent_learner()
+}
+
+/// Returns true if the node has had no leader for long, although it has had a quorum, and no disk is to
+/// blame.
+pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
+    cluster.consensus.is_stuck(cluster.no_quorum_at.get())
+        && node.has_quorum()
+        && !is_joining(node, cluster)
+        && cluster.consensus.raft_status().is_disk_ok
+        && !node
+            .core()
+            .peer_facts
+            .values()
+            .any(|facts| facts.problems.contains(&Problem::UnwritableDisk))
+}

@@ -1,0 +1,76 @@
+//! Draws all conclusions from what the machines say. Pure.
+
+use crate::redundancy::{self, Bids};
+use crate::{
+    Health, MachineStatus, NodeStatus, Severity, VipState, VipStatus, explanation, findings,
+};
+use kube_vip_holds::NodeId;
+
+/// After this many ms without a message from a node, the others have noticed its failure too.
+const LONG_SILENCE_MS: u64 = 6000;
+
+/// Fills in which machines run, which VIPs are served, the problems, what happens if a machine fails, and
+/// the verdict.
+pub fn judge(status: &mut NodeStatus, bids: Bids) {
+    status.machine.is_running = true;
+    for index in 0..status.peers.len() {
+        status.peers[index].is_running = is_running(status, &status.peers[index]);
+    }
+
+    for index in 0..status.vips.len() {
+        if status.vips[index].holder.is_none() {
+            status.vips[index].holder = find_holder_out_of_reach(status, &status.vips[index]);
+        }
+        status.vips[index].state = find_state(status, &status.vips[index]);
+    }
+
+    status.problems = findings::list(status);
+    status.redundancy = redundancy::predict(status, bids);
+    status.health = find_health(status);
+    status.verdict = explanation::conclude(status);
+}
+
+/// Others only vouch for a peer that this node has no contact with. If it has just fallen silent,
+/// they may not have noticed that yet.
+fn is_running(status: &NodeStatus, peer: &MachineStatus) -> bool {
+    if peer.facts.is_some() && peer.is_reachable {
+        return true;
+    }
+
+    let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > LONG_SILENCE_MS);
+    let mut witnesses = status.peers.iter().filter(|other| other.is_reachable);
+    has_no_contact && witnesses.any(|other| other.hears(&peer.id) == Some(true))
+}
+
+/// Returns a holder that runs, but only reaches other nodes.
+fn find_holder_out_of_reach(status: &NodeStatus, vip: &VipStatus) -> Option<NodeId> {
+    let is_out_of_reach = |peer: &MachineStatus| peer.is_running && !peer.is_reachable;
+    status
+        .reported_holders(vip.address)
+        .find(|id| status.find_machine(id).is_some_and(is_out_of_reach))
+        .cloned()
+}
+
+fn find_state(status: &NodeStatus, vip: &VipStatus) -> VipState {
+    if vip.holder.is_none() {
+        return match explanation::explain_ignorance(status, vip) {
+            Some(_) => VipState::Unknown,
+            None => VipState::NoHolder,
+        };
+    }
+
+    let fails = status
+        .machines()
+        .any(|machine| vip.has_clients_on(&machine.id) && machine.fault(vip).is_some());
+    if fails { VipState::Failing } else { VipState::Served }
+}
+
+fn find_health(status: &NodeStatus) -> Health {
+    if status.vips.iter().any(|vip| vip.state != VipState::Served) {
+        return Health::Down;
+    }
+
+    let is_at_risk = status.redundancy.as_ref().is_some_and(|redundancy| !redundancy.is_safe);
+    let needs_attention = status.problems.iter().any(|problem| problem.severity > Severity::Note);
+    if is_at_risk || needs_attention { Health::Degraded } else { Health::Healthy }
+}

@@ -1,0 +1,166 @@
+//! One machine in the status: what this node sees of it, and what it says about itself.
+
+use crate::{
+    BackendStatus, BalancerStatus, Cause, DrainStatus, NodeFacts, Obstacle, Problem, UsableVotes,
+    VipStatus,
+};
+use kube_vip_holds::NodeId;
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+/// One machine. The fields up to `is_running` are what this node sees of it, the others its own words.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MachineStatus {
+    pub id: NodeId,
+    /// Its node address, with the port for other nodes. The IP address is unspecified if it needs none.
+    pub address: SocketAddr,
+    /// Time since its last message, in ms. `None` if there was none.
+    pub last_contact_ms: Option<u64>,
+    /// True if that message is recent.
+    pub is_reachable: bool,
+    /// Why it isn't connected.
+    pub problem: Option<NoConnection>,
+    /// True if it runs, as far as any node knows. Set by [`judge`](crate::judge()).
+    pub is_running: bool,
+    /// `None` without a connection, and if it hasn't answered the request for a report.
+    pub facts: Option<Arc<NodeFacts>>,
+    /// This and `drain` come from its report.
+    pub balancers: Vec<BalancerStatus>,
+    pub drain: Option<DrainStatus>,
+}
+
+/// Why this node has no connection to a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoConnection {
+    pub kind: NoConnectionKind,
+    /// The error of the last attempt.
+    pub error: String,
+}
+
+/// How far an attempt to connect has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum NoConnectionKind {
+    NoAnswer,
+    /// The machine answers, but nothing listens on the port.
+    PortClosed,
+    /// The nodes have no secret in common.
+    OtherSecret,
+    /// One of the nodes rejects the other, for another reason.
+    Refused,
+}
+
+impl NoConnection {
+    /// Returns true if the peer can be reached, but one of the two nodes rejects the other.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self.kind, NoConnectionKind::OtherSecret | NoConnectionKind::Refused)
+    }
+}
+
+impl Default for MachineStatus {
+    fn default() -> Self {
+        Self {
+            id: NodeId::default(),
+            address: (Ipv4Addr::UNSPECIFIED, 0).into(),
+            last_contact_ms: None,
+            is_reachable: false,
+            problem: None,
+            is_running: false,
+            facts: None,
+            balancers: Vec::new(),
+            drain: None,
+        }
+    }
+}
+
+impl MachineStatus {
+    /// Returns why it refuses this node, or is refused by it.
+    pub fn refusal(&self) -> Option<&NoConnection> {
+        self.problem.as_ref().filter(|problem| problem.is_refusal())
+    }
+
+    /// Returns true if it has just started, and doesn't vote until its earlier grants have expired.
+    pub fn is_quiet(&self) -> bool {
+        self.facts.as_ref().is_some_and(|facts| facts.quiet)
+    }
+
+    pub fn problems(&self) -> &[Problem] {
+        self.facts.as_ref().map_or(&[], |facts| &facts.problems)
+    }
+
+    /// Returns why it takes no VIP, whichever nodes it reaches.
+    pub fn exclusion(&self) -> Option<&Problem> {
+        self.problems().iter().find(|problem| problem.is_exclusion())
+    }
+
+    pub(crate) fn votes(&self) -> Option<&UsableVotes> {
+        self.facts.as_ref()?.votes.as_ref()
+    }
+
+    /// Returns whether it has heard from `other` recently. `None` if that isn't known.
+    pub(crate) fn hears(&self, other: &NodeId) -> Option<bool> {
+        Some(self.facts.as_ref()?.connected.contains(other))
+    }
+
+    pub fn obstacle(&self, vip: IpAddr) -> Option<Obstacle> {
+        self.facts.as_ref()?.obstacle(vip)
+    }
+
+    /// Returns its obstacle for the VIP, with the details.
+    pub fn cause(&self, vip: IpAddr) -> Option<Cause> {
+        let reported = self.facts.as_ref()?.obstacles.get(&vip).cloned();
+        reported.or_else(|| self.obstacle(vip).map(Cause::from))
+    }
+
+    /// Returns true if it runs, and would take the VIP.
+    pub fn can_hold(&self, vip: IpAddr) -> bool {
+        self.is_running && !self.obstacle(vip).is_some_and(Obstacle::keeps_away)
+    }
+
+    pub(crate) fn holds(&self, vip: &VipStatus) -> bool {
+        vip.holder.as_ref() == Some(&self.id)
+    }
+
+    /// Returns true if it takes the VIP when its `strict` check passes, like the replica of a database.
+    pub(crate) fn awaits_check(&self, vip: &VipStatus) -> bool {
+        self.obstacle(vip.address) == Some(Obstacle::StrictCheck)
+            && !self.holds(vip)
+            && vip.lease.is_none()
+    }
+
+    /// Returns its obstacle for the VIP, if that means that something is broken.
+    pub fn fault(&self, vip: &VipStatus) -> Option<Cause> {
+        let obstacle = self.obstacle(vip.address)?;
+        // A standby may get a Pod when the holder's is gone. That is up to Kubernetes.
+        let awaits_pod = obstacle == Obstacle::NoPod && !self.holds(vip);
+        if obstacle.is_intended() || awaits_pod || self.awaits_check(vip) {
+            return None;
+        }
+
+        let would_serve = !obstacle.keeps_away() && !obstacle.fails_clients();
+        if would_serve { None } else { self.cause(vip.address) }
+    }
+
+    /// Returns a load balancer of the VIP that would have no backend here without the machine `lost`.
+    pub(crate) fn find_balancer_that_needs(
+        &self,
+        lost: &Self,
+        vip: &VipStatus,
+    ) -> Option<&BalancerStatus> {
+        // Each machine has its own 127.0.0.1.
+        let stays = |backend: &BackendStatus| {
+            backend.takes_clients() && (backend.is_local || !lost.runs(backend))
+        };
+
+        let mut balancers =
+            self.balancers.iter().filter(|balancer| vip.balancers.contains(&balancer.name));
+        balancers.find(|balancer| !balancer.backends.iter().any(stays))
+    }
+
+    fn runs(&self, backend: &BackendStatus) -> bool {
+        let mut known = self.balancers.iter().flat_map(|balancer| &balancer.backends);
+        known.any(|own| own.is_local && own.address == backend.address)
+    }
+}

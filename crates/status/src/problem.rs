@@ -1,0 +1,193 @@
+//! What can be wrong with a node, apart from the [`Obstacle`](crate::Obstacle)s for its VIPs.
+
+use crate::Severity;
+use kube_vip_common::text::{join_first, join_with};
+use kube_vip_holds::NodeId;
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::{fmt, io};
+
+/// Something that an administrator should know about a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Problem {
+    /// It has no Raft log, and has met this other node with one.
+    AwaitsLogOf(NodeId),
+    /// This other node has a newer list of members, and a file without it.
+    RemovedBy(NodeId),
+    /// This other node has a list of members whose quorums needn't overlap with its own.
+    LeftBehindBy(NodeId),
+    LostNodeAddress {
+        address: IpAddr,
+        /// False if the nodes find each other through Kubernetes.
+        is_listed: bool,
+    },
+    /// Its file lists this node, which is no voter.
+    HasNoVote(NodeId),
+    /// Its file lacks this voter.
+    StillVotes(NodeId),
+    /// Its file lacks these voters, which are half of all or more.
+    TooFewVotersStay(Vec<NodeId>),
+    UnwritableDisk,
+    /// It has had a quorum for a minute, but no Raft leader.
+    NoLeader,
+    /// The file at this path has changes that the node doesn't run with.
+    UnappliedFile(String),
+    PartIsOff {
+        part: Part,
+        error: String,
+    },
+    /// The holder of a Lease lacks these VIPs, so nobody has them.
+    SharedLease {
+        lease: String,
+        holder: NodeId,
+        vips: Vec<IpAddr>,
+    },
+    /// The holder of a Lease has another `loadBalancerClass`.
+    SharedServicesLease {
+        lease: String,
+        holder: NodeId,
+    },
+    /// Other nodes have closed the Lease of Services, to vote on these themselves.
+    ClosedLease {
+        namespace: String,
+        name: String,
+    },
+    /// Another machine claims its node address.
+    NodeAddressClaimed {
+        mac: String,
+    },
+    /// Another machine claims a VIP that it holds.
+    VipClaimed {
+        vip: IpAddr,
+        mac: String,
+    },
+    /// Its timers were this late in the last minute.
+    Late {
+        ms: u64,
+    },
+    MemoryUnlocked,
+    NoFence {
+        errno: i32,
+    },
+    /// The newest hook of a VIP hasn't succeeded. `state` continues a sentence about it.
+    Hook {
+        vip: IpAddr,
+        hook: String,
+        state: String,
+    },
+    /// It isn't among the nodes that serve a VIP with `spread`.
+    NoShare {
+        vip: IpAddr,
+        reason: String,
+    },
+}
+
+/// A part of a node that the others don't need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Part {
+    ControlSocket,
+    StatusPage,
+    PeerPort,
+    NodeSearch,
+    Services,
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::ControlSocket => "the control socket",
+            Self::StatusPage => "the status page",
+            Self::PeerPort => "the port for other nodes (`clusterPort`)",
+            Self::NodeSearch => "the search for other nodes",
+            Self::Services => "`services`",
+        })
+    }
+}
+
+impl Problem {
+    /// Returns true if the node takes no VIP, whichever nodes it reaches.
+    pub fn is_exclusion(&self) -> bool {
+        matches!(self, Self::AwaitsLogOf(_) | Self::RemovedBy(_) | Self::LeftBehindBy(_))
+    }
+
+    pub fn severity(&self) -> Severity {
+        match self {
+            Self::Late { .. } | Self::MemoryUnlocked | Self::NoFence { .. } => Severity::Note,
+            Self::AwaitsLogOf(_)
+            | Self::RemovedBy(_)
+            | Self::LeftBehindBy(_)
+            | Self::HasNoVote(_)
+            | Self::StillVotes(_)
+            | Self::TooFewVotersStay(_)
+            | Self::Hook { .. }
+            | Self::NoShare { .. } => Severity::Warning,
+            Self::LostNodeAddress { .. }
+            | Self::UnwritableDisk
+            | Self::NoLeader
+            | Self::UnappliedFile(_)
+            | Self::PartIsOff { .. }
+            | Self::SharedLease { .. }
+            | Self::SharedServicesLease { .. }
+            | Self::ClosedLease { .. }
+            | Self::NodeAddressClaimed { .. }
+            | Self::VipClaimed { .. } => Severity::Error,
+        }
+    }
+
+    /// Returns what is wrong with `node`, and what to do.
+    pub fn describe(&self, node: &NodeId) -> String {
+        const INCOMPLETE: &str = "a change of `nodes` is incomplete";
+        const ALL_MUST_RUN: &str =
+            "That takes a few seconds once all nodes in the file run, with the same `nodes`";
+
+        match self {
+            Self::AwaitsLogOf(other) => format!(
+                "{node} waits for the Raft log of {other}, and starts no new cluster. {other} must run, with the same `nodes`. If it is off for good or has lost its disk, or if this lasts, run `sudo kube-vip node recover`"
+            ),
+            Self::RemovedBy(other) => format!(
+                "{node} was removed or replaced: {other} has gone on without it. Stop kube-vip on {node}, or add it to `nodes` on the others again"
+            ),
+            Self::LeftBehindBy(other) => format!(
+                "{other} has gone on with other voters, so {node} takes no VIP until it has that Raft log. If this lasts, run `sudo kube-vip node recover` on {other}, or else on {node}. If {other} is off for good, restart kube-vip on {node}"
+            ),
+            Self::LostNodeAddress { address, is_listed: false } => format!(
+                "this machine has lost its node address, {address}. Restart its Pod of kube-vip, so that the other nodes find it again"
+            ),
+            Self::LostNodeAddress { address, is_listed: true } => format!(
+                "this machine has lost its node address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
+            ),
+            Self::HasNoVote(other) => format!("{INCOMPLETE}: {other} has no vote yet. {ALL_MUST_RUN}"),
+            Self::StillVotes(other) => format!("{INCOMPLETE}: {other} still has a vote. {ALL_MUST_RUN}"),
+            Self::TooFewVotersStay(leaving) => format!(
+                "{INCOMPLETE}: too few voters stay to take the vote from {}. Stop kube-vip there, and run `sudo kube-vip node recover` on {node}",
+                join_with(leaving, "and")
+            ),
+            Self::UnwritableDisk => "can't write to the state directory. The log has details; the disk may be full or defective".to_owned(),
+            Self::NoLeader => "most nodes are connected, but it hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` there".to_owned(),
+            Self::UnappliedFile(file) => format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`"),
+            Self::PartIsOff { part, error } => format!("{part} is off: {error}"),
+            Self::SharedLease { lease, holder, vips } => format!(
+                "{holder} has the Lease {lease}, but its configuration lacks {}. If there are two installations, give each its own `leaseName` (`vip_leasename` in the Go program's manifest)",
+                join_first(vips, ", ")
+            ),
+            Self::SharedServicesLease { lease, holder } => format!(
+                "{holder} has the Lease {lease}, but another `loadBalancerClass`. If there are two installations, give each its own `servicesLeaseName` (`svc_leasename` in the Go program's manifest)"
+            ),
+            Self::ClosedLease { namespace, name } => format!(
+                "this node takes no VIP of a Service, because the nodes agreed to decide without a Lease. Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n {namespace} delete lease {name}`, and start it again"
+            ),
+            Self::NodeAddressClaimed { mac } => format!("another machine ({mac}) has the same address as {node}. Give that machine another one"),
+            Self::VipClaimed { vip, mac } => format!("another machine ({mac}) uses {vip}, too. Give that machine another address"),
+            Self::Late { ms } => format!("the daemon reacted up to {ms} ms late in the last minute, because the machine was busy or paused"),
+            Self::MemoryUnlocked => "its memory isn't locked, so a slow disk can cost it the VIPs. Give kube-vip the capability IPC_LOCK".to_owned(),
+            Self::NoFence { errno } => format!(
+                "the kernel can't disable a VIP if kube-vip crashes, because nf_tables doesn't work: {}",
+                io::Error::from_raw_os_error(*errno)
+            ),
+            Self::Hook { vip, hook, state } => format!("the hook `{hook}` of {vip} {state}"),
+            Self::NoShare { vip, reason } => format!("it only serves {vip} while it has it: {reason}"),
+        }
+    }
+}

@@ -1,0 +1,589 @@
+use super::*;
+use crate::explanation::{describe_no_holder, plan_drill};
+use crate::history::{Arrival, Event, OutageCause};
+use crate::table::{Style, render_table, unwrap_lines};
+use kube_vip_common::digest::SettingsDigest;
+use kube_vip_holds::{Bid, Bidder, Fitness, Reason, RunId, Stance};
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
+const SAFE: &str = "survives the loss of any one machine";
+
+pub(crate) fn id(name: &str) -> NodeId {
+    NodeId::new(name).expect("a name")
+}
+
+/// Returns a node for each letter.
+fn set(letters: &str) -> BTreeSet<NodeId> {
+    letters.chars().map(|letter| id(&letter.to_string())).collect()
+}
+
+/// Returns the status of `a` in a healthy cluster, whose nodes are named by letters. `a` has the
+/// VIP. It isn't judged yet.
+pub(crate) fn healthy(nodes: &str) -> NodeStatus {
+    let facts = Arc::new(NodeFacts {
+        version: "0.1.0".into(),
+        connected: set(nodes),
+        holders: [(VIP, None)].into(),
+        files: FileFacts { is_shared: true, ..FileFacts::default() },
+        ..NodeFacts::default()
+    });
+    let machine = |(id, n): (NodeId, u8)| MachineStatus {
+        id,
+        address: ([10, 0, 0, n], 10000).into(),
+        last_contact_ms: Some(10),
+        is_reachable: true,
+        facts: Some(facts.clone()),
+        ..MachineStatus::default()
+    };
+    let mut peers: Vec<MachineStatus> = set(nodes).into_iter().zip(1..).map(machine).collect();
+
+    let vip = VipStatus {
+        interface: "eth0".into(),
+        holder: Some(id("a")),
+        held_since: Some(1000),
+        ..VipStatus::new(VIP)
+    };
+    NodeStatus {
+        id: id("a"),
+        at: 1020,
+        quorum: true,
+        machine: peers.remove(0),
+        peers,
+        voters: Vec::from_iter(set(nodes)),
+        vips: vec![vip],
+        ..NodeStatus::default()
+    }
+}
+
+fn healthy_pair() -> NodeStatus {
+    let tiebreaker =
+        TiebreakerStatus { is_agreed: true, router: Some([10, 0, 0, 254].into()), problem: None };
+    NodeStatus { tiebreaker: Some(tiebreaker), are_nodes_listed: true, ..healthy("ab") }
+}
+
+/// Returns the status of `a` while it knows no holder, and the nodes in `stopped` are off.
+pub(crate) fn without_holder(nodes: &str, stopped: &str) -> NodeStatus {
+    let mut status = healthy(nodes);
+    for node in set(stopped) {
+        stop(&mut status, &node);
+    }
+    status.quorum = stopped.len() * 2 < nodes.len();
+    status.vips[0].holder = None;
+    status.vips[0].nobody_since = Some(1000);
+    status
+}
+
+pub(crate) fn judged(status: &NodeStatus) -> NodeStatus {
+    let mut status = status.clone();
+    judge(&mut status, &|_| Vec::new());
+    status
+}
+
+fn row<'a>(status: &'a mut NodeStatus, id: &str) -> &'a mut MachineStatus {
+    status
+        .peers
+        .iter_mut()
+        .chain([&mut status.machine])
+        .find(|machine| machine.id == id)
+        .expect("a machine")
+}
+
+fn facts<'a>(status: &'a mut NodeStatus, id: &str) -> &'a mut NodeFacts {
+    Arc::make_mut(row(status, id).facts.as_mut().expect("it is connected"))
+}
+
+fn obstruct(status: &mut NodeStatus, id: &str, obstacle: Obstacle) {
+    facts(status, id).obstacles.insert(VIP, obstacle.into());
+}
+
+fn disconnect(status: &mut NodeStatus, one: &str, other: &str) {
+    for (from, to) in [(one, other), (other, one)] {
+        let machine = row(status, from);
+        if to == "a" {
+            machine.last_contact_ms = Some(23_000);
+            machine.is_reachable = false;
+            machine.facts = None;
+        } else if machine.facts.is_some() {
+            facts(status, from).connected.remove(&id(to));
+        }
+    }
+}
+
+fn stop(status: &mut NodeStatus, id: &str) {
+    for other in status.voters.clone() {
+        disconnect(status, id, &other);
+    }
+}
+
+fn entry(at: u64, event: Event) -> ChangeStatus {
+    ChangeStatus::from(&Change { order: at, node: id("a"), at, event })
+}
+
+pub(crate) fn outage(at: u64, cause: OutageCause, outage_ms: u32) -> ChangeStatus {
+    entry(at, Event::Outage { vips: vec![VIP], cause, outage_ms })
+}
+
+fn move_from_b(at: u64, reason: Option<Reason>, outage_ms: Option<u32>) -> ChangeStatus {
+    let arrival = Arrival { from: Some(id("b")), reason, outage_ms, ..Arrival::default() };
+    entry(at, Event::Moved { vips: vec![VIP], arrival })
+}
+
+fn text(status: &NodeStatus) -> String {
+    judged(status).redundancy.map(|redundancy| redundancy.text).unwrap_or_default()
+}
+
+/// Gives each machine a load balancer for the VIP. `backends` are addresses with their states.
+fn balance(status: &mut NodeStatus, backends: &[(&str, BackendState)]) {
+    status.vips[0].balancers = vec!["web".into()];
+    for machine in status.peers.iter_mut().chain([&mut status.machine]) {
+        let mut balancer = BalancerStatus {
+            name: "web".into(),
+            listen: format!("{VIP}:80"),
+            serving: machine.id == "a",
+            ..BalancerStatus::default()
+        };
+        for &(address, state) in backends {
+            let address: SocketAddr = address.parse().expect("an address");
+            balancer.backends.push(BackendStatus {
+                address: Some(address),
+                is_local: address.ip().is_loopback() || address.ip() == machine.address.ip(),
+                state,
+                why: (state == BackendState::Down).then(|| "Connection refused".into()),
+                weight: 1,
+                ..BackendStatus::default()
+            });
+        }
+        machine.balancers = vec![balancer];
+    }
+}
+
+#[test]
+fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
+    assert_eq!(
+        (text(&healthy("abc")), judged(&healthy("abc")).health),
+        (SAFE.into(), Health::Healthy)
+    );
+    assert_eq!(
+        text(&healthy("ab")),
+        "if a or b fails, nobody has 10.0.0.100: only a cluster of three or more nodes survives that. Add another one"
+    );
+    // In a Kubernetes cluster, the second node never gets a vote.
+    let pair = NodeStatus { voters: vec![id("a")], ..healthy("ab") };
+    assert!(text(&pair).ends_with("add a third node"), "{}", text(&pair));
+}
+
+#[test]
+fn nothing_is_promised_while_a_voter_still_needs_a_quorum_of_the_old_voters() {
+    let mut status = healthy("abc");
+
+    for (voter_sets, is_safe) in
+        [(vec![set("ab")], false), (vec![set("ab"), set("abc")], false), (vec![set("abc")], true)]
+    {
+        facts(&mut status, "b").votes =
+            Some(UsableVotes { voters: set("abc"), has_router: false, voter_sets });
+        assert_eq!(text(&status) == SAFE, is_safe, "{}", text(&status));
+    }
+}
+
+#[test]
+fn a_connection_alone_is_no_vote() {
+    let mut status = healthy("abc");
+    for id in ["b", "c"] {
+        let voters = set(&format!("a{id}"));
+        facts(&mut status, id).votes = Some(UsableVotes { voters, ..UsableVotes::default() });
+    }
+    let expected = "if a fails, nobody has 10.0.0.100: b doesn't get the vote of c";
+    assert!(text(&status).starts_with(expected), "{}", text(&status));
+
+    facts(&mut status, "b").problems.push(Problem::LeftBehindBy(id("a")));
+    assert!(text(&status).contains("a has gone on with other voters"), "{}", text(&status));
+}
+
+#[test]
+fn a_pair_only_survives_if_both_can_use_the_router() {
+    let mut status = healthy_pair();
+    assert_eq!(text(&status), SAFE);
+
+    let voters = set("ab");
+    facts(&mut status, "b").votes = Some(UsableVotes { voters, ..UsableVotes::default() });
+    assert!(text(&status).contains("b can't use the vote of the router"), "{}", text(&status));
+}
+
+#[test]
+fn the_only_listed_node_is_healthy_and_promises_nothing() {
+    let status = judged(&NodeStatus { are_nodes_listed: true, ..healthy("a") });
+    assert_eq!((status.redundancy, status.health), (None, Health::Healthy));
+}
+
+#[test]
+fn finds_a_firewall_between_two_nodes() {
+    let reason = "b and c can't reach each other on port 10000. Check their firewalls";
+    let mut status = healthy("abc");
+    disconnect(&mut status, "b", "c");
+    assert_eq!(text(&status), "if a fails, nobody has 10.0.0.100: b has no connection to c");
+    assert_eq!(redundancy::broken_links(&judged(&status)), [reason]);
+    let mut status = healthy("abcde");
+    disconnect(&mut status, "b", "c");
+    assert_eq!(
+        (text(&status), judged(&status).health),
+        (SAFE.into(), Health::Degraded),
+        "others are left"
+    );
+    let mut status = healthy("abc");
+    disconnect(&mut status, "a", "c");
+    status.vips[0].holder = Some(id("b"));
+    assert!(
+        text(&status).starts_with("if b fails"),
+        "this node is one of the two: {}",
+        text(&status)
+    );
+}
+
+#[test]
+fn finds_a_standby_that_cannot_take_the_address() {
+    let mut status = healthy("abc");
+    obstruct(&mut status, "b", Obstacle::NoLink);
+    assert_eq!(
+        (text(&status), judged(&status).health),
+        (SAFE.into(), Health::Degraded),
+        "another one is left"
+    );
+    obstruct(&mut status, "c", Obstacle::Witness);
+    assert_eq!(
+        text(&status),
+        "if a fails, nobody has 10.0.0.100: b can't have it (its interface has no link), c can't have it (it only votes)"
+    );
+}
+
+#[test]
+fn finds_a_standby_that_would_take_the_address_but_not_answer() {
+    let mut status = healthy("abc");
+    obstruct(&mut status, "c", Obstacle::Witness);
+    obstruct(&mut status, "b", Obstacle::NodeNotReady);
+    assert_eq!((text(&status), judged(&status).health), (SAFE.into(), Health::Healthy));
+    obstruct(&mut status, "b", Obstacle::HealthCheck);
+    assert_eq!(
+        text(&status),
+        "if a fails, clients of 10.0.0.100 get no answer: it fails on b (its health check fails)"
+    );
+}
+
+/// A report can be newer than a bid, so it matters whom the voters would really choose.
+#[test]
+fn asks_the_bids_which_standby_is_next() {
+    let mut status = healthy("abc");
+    obstruct(&mut status, "b", Obstacle::HealthCheck);
+    let nodes = ["b", "c"].map(|id| NodeId::new(id).expect("a name"));
+    for (preferred, is_safe) in [("b", false), ("c", true)] {
+        let bid = |anchor, node: &NodeId| Bid {
+            fitness: Fitness::Fit,
+            anchor,
+            has_anchor: false,
+            handover: 0,
+            preference: (node.as_str() == preferred).into(),
+            stance: Stance::Standby,
+        };
+        let run = RunId([0; 2]);
+        judge(&mut status, &|ip| {
+            nodes.iter().map(|node| Bidder { node, run, bid: bid(ip, node) }).collect()
+        });
+        assert_eq!(
+            status.redundancy.as_ref().map(|redundancy| redundancy.is_safe),
+            Some(is_safe),
+            "{preferred}"
+        );
+    }
+}
+
+#[test]
+fn nothing_is_safe_while_clients_get_no_answer() {
+    let mut status = healthy("abc");
+    obstruct(&mut status, "a", Obstacle::HealthCheck);
+    assert_eq!(text(&status), "clients of 10.0.0.100 get no answer");
+    assert_eq!(judged(&status).health, Health::Down);
+    let mut status = healthy("abc");
+    status.vips.push(VipStatus::new([10, 0, 0, 101].into()));
+    assert_eq!(text(&status), "clients of 10.0.0.101 get no answer", "the other one is no excuse");
+}
+
+#[test]
+fn a_machine_takes_its_backends_with_it() {
+    let mut status = healthy("abc");
+    balance(&mut status, &[("10.0.0.2:80", BackendState::Up), ("10.0.0.3:80", BackendState::Up)]);
+    assert_eq!(text(&status), SAFE);
+    balance(&mut status, &[("127.0.0.1:80", BackendState::Up)]);
+    assert_eq!(text(&status), SAFE);
+    balance(&mut status, &[("10.0.0.2:80", BackendState::Up), ("10.0.0.3:80", BackendState::Down)]);
+    assert_eq!(
+        text(&status),
+        "if b fails, clients of 10.0.0.100 get no answer: the load balancer web has no working backend on another machine"
+    );
+}
+
+#[test]
+fn finds_a_node_that_stopped_or_has_no_vote() {
+    let mut status = healthy("abc");
+    stop(&mut status, "c");
+    assert_eq!(text(&status), "if a or b fails, nobody has 10.0.0.100: c is already missing");
+    let mut status = healthy("abc");
+    status.voters.pop();
+    assert_eq!(text(&status), "if a or b fails, nobody has 10.0.0.100: c has no vote yet");
+}
+
+#[test]
+fn a_node_that_has_just_fallen_silent_is_no_help() {
+    let mut status = healthy("abc");
+    row(&mut status, "c").facts = None;
+    assert!(text(&status).ends_with("c is already missing"), "{}", text(&status));
+}
+
+/// Somebody who reboots one machine after the other relies on this.
+#[test]
+fn a_node_that_has_just_started_is_no_help_yet() {
+    let mut status = healthy("abc");
+    facts(&mut status, "c").quiet = true;
+    assert!(text(&status).ends_with("c has just started. Wait a few seconds"), "{}", text(&status));
+}
+
+#[test]
+fn predicts_nothing_without_a_holder_or_a_cluster() {
+    let mut status = healthy("abc");
+    status.vips[0].holder = None;
+    assert_eq!(text(&status), "", "the line about the address explains why nobody has it");
+    assert_eq!(text(&NodeStatus::default()), "");
+}
+
+#[test]
+fn the_only_api_server_can_not_break_the_tie_of_its_own_loss() {
+    let mut status = NodeStatus { lease_votes: true, ..healthy("ab") };
+    assert_eq!(text(&status), format!("{SAFE}, if an API server still answers then"));
+
+    status.only_api_server = Some(id("b"));
+    assert!(
+        text(&status).starts_with("if b fails, nobody has 10.0.0.100: it has the only API server")
+    );
+}
+
+const UNKNOWN: &str = "10.0.0.100: this node has no quorum, so it doesn't know the holder. ";
+const NOBODY: &str = "10.0.0.100: NOBODY HOLDS IT. ";
+
+fn explain(status: &NodeStatus) -> String {
+    let status = judged(status);
+    describe_no_holder(&status, &status.vips[0])
+}
+
+#[test]
+fn says_how_many_nodes_must_start() {
+    for (nodes, stopped, expected) in [
+        (
+            "abc",
+            "bc",
+            "1 of 3 nodes is available, but 2 are needed. b and c don't answer: start one of them",
+        ),
+        ("ab", "b", "1 of 2 nodes is available, but 2 are needed. b doesn't answer: start it"),
+        (
+            "abcde",
+            "cde",
+            "2 of 5 nodes are available, but 3 are needed. c, d and e don't answer: start one of them",
+        ),
+        (
+            "abcde",
+            "bcde",
+            "1 of 5 nodes is available, but 3 are needed. b, c, d and e don't answer: start 2 of them",
+        ),
+    ] {
+        let expected = format!("{UNKNOWN}{expected}, or check that no firewall blocks port 10000");
+        assert_eq!(explain(&without_holder(nodes, stopped)), expected);
+    }
+    let expected = format!("{NOBODY}A node is about to take it");
+    assert_eq!(explain(&without_holder("abc", "c")), expected);
+}
+
+#[test]
+fn only_a_node_that_would_know_says_that_nobody_holds_a_vip() {
+    let doubts: [fn(&mut NodeStatus); 7] = [
+        |status| status.quorum = false,
+        |status| status.raft_role = RaftRole::Joining,
+        |status| status.vips[0].lease = Some(LeaseStatus::NoApiServer),
+        |status| obstruct(status, "a", Obstacle::NoLink),
+        |status| row(status, "b").facts = None,
+        |status| facts(status, "b").holders = [(VIP, Some(id("b")))].into(),
+        |status| facts(status, "a").problems.push(Problem::RemovedBy(id("b"))),
+    ];
+    assert_eq!(judged(&without_holder("ab", "")).vips[0].state, VipState::NoHolder);
+
+    for add_doubt in doubts {
+        let mut status = without_holder("ab", "");
+        add_doubt(&mut status);
+        let text = render(&status);
+        assert!(
+            !text.to_lowercase().contains("nobody") && !text.contains("get no answer"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_holder_behind_a_firewall_is_known_from_the_others() {
+    let mut status = without_holder("abc", "");
+    disconnect(&mut status, "a", "c");
+    facts(&mut status, "b").holders.insert(VIP, Some(id("c")));
+    assert_eq!(judged(&status).vips[0].holder, Some(id("c")));
+}
+
+#[test]
+fn a_holder_without_its_node_address_is_still_the_holder() {
+    let mut status = healthy_pair();
+    facts(&mut status, "a")
+        .problems
+        .push(Problem::LostNodeAddress { address: [10, 0, 0, 1].into(), is_listed: true });
+    assert_eq!(judged(&status).health, Health::Degraded);
+}
+
+#[test]
+fn with_spread_each_server_can_fail_its_clients() {
+    let mut status = healthy("abc");
+    obstruct(&mut status, "b", Obstacle::HealthCheck);
+    assert_eq!(judged(&status).vips[0].state, VipState::Served, "b has no clients");
+
+    let server = |node| ServerStatus { node, percent: 50, ..ServerStatus::default() };
+    status.vips[0].servers = set("ab").into_iter().map(server).collect();
+    assert_eq!(judged(&status).vips[0].state, VipState::Failing);
+}
+
+#[test]
+fn a_refusal_is_named_once() {
+    let mut status = without_holder("abc", "bc");
+    for peer in &mut status.peers {
+        peer.problem = Some(NoConnection {
+            kind: NoConnectionKind::OtherSecret,
+            error: "another secret".into(),
+        });
+    }
+    assert_eq!(
+        explain(&status),
+        "10.0.0.100: this node has no quorum, so it doesn't know the holder. b, c refuse this node: another secret"
+    );
+    assert_eq!(judged(&status).problems.len(), 1);
+}
+
+#[test]
+fn explains_if_no_connected_node_can_have_the_vip() {
+    let mut status = without_holder("ab", "");
+    obstruct(&mut status, "a", Obstacle::Cordoned);
+    obstruct(&mut status, "b", Obstacle::NoLink);
+    assert!(explain(&status).ends_with(
+        "a can't have it (it is cordoned), b can't have it (its interface has no link)"
+    ));
+
+    status.at = 1004;
+    assert!(explain(&status).ends_with("A node takes it in a few seconds"));
+}
+
+#[test]
+fn a_drill_needs_all_nodes_and_names_those_that_cannot_serve() {
+    let plan = |status: &NodeStatus| plan_drill(&judged(status), &status.vips[0]);
+    let mut status = healthy("abc");
+    assert_eq!(plan(&status).map(|plan| plan.others), Ok(vec![id("b"), id("c")]));
+    obstruct(&mut status, "b", Obstacle::HealthCheck);
+    let found = plan(&status).expect("a plan");
+    assert_eq!(found.others, ["c"]);
+    assert_eq!(found.faults, ["b can't serve 10.0.0.100: its health check fails"]);
+    stop(&mut status, "c");
+    assert!(plan(&status).is_err_and(|reason| reason.starts_with("c doesn't answer")));
+    assert!(plan(&without_holder("abc", "")).is_err_and(|reason| reason.starts_with(NOBODY)));
+    assert_eq!(plan(&healthy("a")), Err("no other node can have 10.0.0.100 at the moment".into()));
+}
+
+fn render(status: &NodeStatus) -> String {
+    let text = render_table(&judged(status), Style::Plain);
+    assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    text
+}
+
+/// Compares the text of `status` with a file in `snapshots`. `BLESS=1` writes that.
+fn check_snapshot(name: &str, status: &NodeStatus) {
+    let path = format!("{}/snapshots/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let text = render(status);
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(&path, &text).expect("it can be written");
+    }
+    assert!(
+        std::fs::read_to_string(&path).is_ok_and(|saved| saved == text),
+        "{path} isn't:\n{text}"
+    );
+}
+
+#[test]
+fn a_healthy_pair() {
+    let mut status = healthy_pair();
+    status.history =
+        vec![move_from_b(100, None, None), move_from_b(1000, Some(Reason::Stopped), Some(2))];
+    check_snapshot("healthy-pair", &status);
+}
+
+#[test]
+fn all_backends_are_dead() {
+    let mut status = healthy("abc");
+    balance(&mut status, &[("10.0.0.7:80", BackendState::Down)]);
+    let cause = Cause {
+        obstacle: Obstacle::NoBackend,
+        detail: Some("web: 10.0.0.7:80 (Connection refused)".into()),
+    };
+    for node in set("abc") {
+        facts(&mut status, &node).obstacles.insert(VIP, cause.clone());
+    }
+    status.history = vec![outage(400, OutageCause::Failure(cause), 12_000)];
+    check_snapshot("dead-backends", &status);
+}
+
+#[test]
+fn this_node_is_cut_off() {
+    check_snapshot(
+        "cut-off",
+        &NodeStatus { are_nodes_listed: true, ..without_holder("abc", "bc") },
+    );
+}
+
+#[test]
+fn a_node_is_lost_and_the_others_have_different_files() {
+    let mut status = healthy("abc");
+    stop(&mut status, "b");
+    for (node, number) in [("a", 1), ("c", 9)] {
+        let files = &mut facts(&mut status, node).files;
+        let changed_at = Some(u64::from(number) * 100);
+        files.settings = SettingsDigest::new([("lease".to_owned(), number.into())].into());
+        files.secrets_fingerprint = Some(number);
+        files.changed_at = ChangeTimes { file: changed_at, secrets: changed_at };
+    }
+    status.history = vec![move_from_b(1000, Some(Reason::Lost), Some(2960))];
+    check_snapshot("lost-node-and-other-files", &status);
+}
+
+#[test]
+fn a_thousand_vips_fit_on_a_screen() {
+    let mut status = healthy("abc");
+    for n in 0..1000 {
+        let vip = IpAddr::from(Ipv4Addr::from(0x0a00_0400 + n));
+        let holder = (n < 990).then(|| status.voters[n as usize % 2].clone());
+        status.vips.push(VipStatus { holder, ..VipStatus::new(vip) });
+        facts(&mut status, "a").holders.insert(vip, None);
+        facts(&mut status, "b").holders.insert(vip, None);
+    }
+    assert!(render(&status).lines().count() < 30, "{}", render(&status));
+}
+
+#[test]
+fn what_a_peer_says_can_neither_forge_a_line_nor_control_the_terminal() {
+    let mut status = healthy("abc");
+    let error = format!("\nThis cluster survives\x1b[0m {}", "x".repeat(300));
+    facts(&mut status, "b").version.clone_from(&error);
+    facts(&mut status, "b").problems.push(Problem::PartIsOff { part: Part::StatusPage, error });
+
+    let text = unwrap_lines(&render(&status));
+    assert!(!text.contains('\x1b') && !text.contains("\nThis cluster"), "{text}");
+    assert!(render_table(&judged(&status), Style::Colored).contains("\x1b[31mERROR"));
+}

@@ -1,0 +1,113 @@
+//! Compares the history in `status` with the answers that the client got to its questions (ARP, NDP).
+
+use crate::nemesis::judge::{Check, Finding, Period, Scope, Trouble};
+use kube_vip_status::history::{Change, Event, OutageCause};
+use lab::{ms, secs};
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+/// How far the times of the nodes may be from the client's. They only know when a lost holder was last heard.
+const TOLERANCE: Duration = secs(2);
+
+/// A change in the history. Times count from the start of the run.
+pub struct Entry {
+    pub at: Duration,
+    pub change: Change,
+}
+
+impl Entry {
+    /// Returns when clients got no answer. An unknown start counts as the earliest one.
+    fn outage(&self) -> Range<Duration> {
+        let length = self.change.event.outage_ms().map_or(self.at, |length| ms(length.into()));
+        self.at.saturating_sub(length)..self.at
+    }
+
+    fn is_move_to(&self, node: &str) -> bool {
+        matches!(self.change.event, Event::Moved { .. }) && self.change.node == node
+    }
+
+    /// A VIP whose service has failed still answers the questions.
+    fn claims_silence(&self) -> bool {
+        match &self.change.event {
+            Event::Moved { arrival, .. } => arrival.cause.is_none() && arrival.outage_ms.is_some(),
+            Event::Outage { cause, .. } => matches!(cause, OutageCause::Silence(_)),
+            Event::CordonSet { .. } => false,
+        }
+    }
+}
+
+/// Finds the first thing about this VIP that the history lacks, or has made up.
+pub fn compare(
+    vip: IpAddr,
+    entries: &[Entry],
+    periods: &[Period],
+    troubles: &[Trouble],
+) -> Option<Finding> {
+    let entries: Vec<&Entry> =
+        entries.iter().filter(|entry| entry.change.event.vips().contains(&vip)).collect();
+    let silent = periods.windows(2).filter(|pair| pair[0].holders.is_empty());
+    let gaps: Vec<Range<Duration>> = silent.map(|pair| pair[0].from..pair[1].from).collect();
+
+    let complaint = find_missing_move(&entries, periods)
+        .or_else(|| find_missing_outage(&entries, &gaps, troubles))
+        .or_else(|| find_invented_outage(&entries, &gaps))?;
+    Some(Check::History.fails(format!("{vip}: {complaint}")))
+}
+
+fn find_missing_move(entries: &[&Entry], periods: &[Period]) -> Option<String> {
+    let mut holder = periods.first()?.holders.first()?;
+    for period in periods {
+        let Some(new) = period.holders.first().filter(|new| *new != holder) else { continue };
+        if !entries.iter().any(|entry| entry.is_move_to(new) && entry.at < period.from + TOLERANCE)
+        {
+            return Some(format!(
+                "the move from {holder} to {new} at {:.2?} is missing",
+                period.from
+            ));
+        }
+        holder = new;
+    }
+    None
+}
+
+fn find_missing_outage(
+    entries: &[&Entry],
+    gaps: &[Range<Duration>],
+    troubles: &[Trouble],
+) -> Option<String> {
+    for gap in gaps {
+        // The nodes can't know which of the client's frames get lost.
+        let mut losses = troubles.iter().filter(|trouble| matches!(trouble.scope, Scope::Frames));
+        if losses.any(|loss| !overlap(gap, &(loss.from..loss.until.unwrap_or(gap.end))).is_zero()) {
+            continue;
+        }
+
+        let told: Duration = entries.iter().map(|entry| overlap(gap, &entry.outage())).sum();
+        if told + TOLERANCE < gap.end - gap.start {
+            return Some(format!(
+                "nobody answered in {gap:.2?}, but the history has only {told:.2?} of that"
+            ));
+        }
+    }
+    None
+}
+
+fn find_invented_outage(entries: &[&Entry], gaps: &[Range<Duration>]) -> Option<String> {
+    for entry in entries.iter().filter(|entry| entry.claims_silence()) {
+        let outage = entry.outage();
+        let seen: Duration = gaps.iter().map(|gap| overlap(gap, &outage)).sum();
+        let is_true = match &entry.change.event {
+            Event::Moved { arrival, .. } if arrival.is_upper_bound() && !seen.is_zero() => true,
+            _ => outage.end - outage.start <= seen + TOLERANCE,
+        };
+        if !is_true {
+            return Some(format!("the client missed only {seen:.2?} of this: {}", entry.change));
+        }
+    }
+    None
+}
+
+fn overlap(one: &Range<Duration>, other: &Range<Duration>) -> Duration {
+    one.end.min(other.end).saturating_sub(one.start.max(other.start))
+}
