@@ -279,7 +279,7 @@ fn other_files_get_one_sentence() {
 }
 
 /// One of each statement that is translated.
-const SAMPLE: &str = include_str!("../tests/keepalived.conf");
+const SAMPLE: &str = include_str!("../../tests/keepalived.conf");
 
 #[test]
 fn only_unknown_statements_are_reported_as_such() {
