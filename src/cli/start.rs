@@ -15,8 +15,7 @@ use kube_vip_common::text::join_all;
 use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides};
 use kube_vip_control::socket;
 use kube_vip_keeper::{
-    self as keeper, CleanupReport, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig,
-    KeeperLinkEnd,
+    self as keeper, CleanupReport, DaemonProcess, InterfaceVip, Keeper, KeeperConfig, KeeperLinkEnd,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts, Extension, Inventory, VipList, Voters};
@@ -54,9 +53,9 @@ impl Setup {
     }
 
     /// Reads the VIPs of Services that the file allows.
-    fn read_service_vips(&self, list: VipList) -> Vec<InterfaceAddress> {
+    fn read_service_vips(&self, list: VipList) -> Vec<InterfaceVip> {
         let Some(extension) = &self.extension else { return Vec::new() };
-        extension.read_vips(&self.config, list).iter().map(node::keeper_address).collect()
+        extension.read_vips(&self.config, list).iter().map(node::keeper_vip).collect()
     }
 }
 
@@ -249,7 +248,7 @@ fn run_keeper(
     if let Some(signal) =
         exit.daemon_exit_code.and_then(|code| code.checked_sub(128)).filter(|signal| *signal > 0)
     {
-        let result = if exit.addresses_removed {
+        let result = if exit.vips_removed {
             "Its addresses were removed"
         } else {
             "Its addresses could not be removed"
@@ -259,7 +258,7 @@ fn run_keeper(
     if let Some(e) = &exit.error {
         error!("the keeper failed: {e}");
     }
-    if !exit.addresses_removed {
+    if !exit.vips_removed {
         error!(
             "the addresses could not be removed. The kernel removes them when their lifetime ends"
         );

@@ -155,9 +155,9 @@ fn the_kernel_removes_the_address_of_a_killed_keeper() {
         let took = wait_for("the kernel", || !present(vip));
         println!(
             "{vip}: the kernel removed it {took:?} after SIGKILL; the bound is {:?}",
-            keeper::MAX_ADDRESS_LIFETIME
+            keeper::MAX_VIP_LIFETIME
         );
-        assert!(took < keeper::MAX_ADDRESS_LIFETIME + ms(500), "{took:?}");
+        assert!(took < keeper::MAX_VIP_LIFETIME + ms(500), "{took:?}");
         k.expect("the end", |r| {
             matches!(r, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. })
         });

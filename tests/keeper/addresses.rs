@@ -4,7 +4,7 @@
 use crate::keeper::address::{A, effort, id, network, present, start_keeper};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use kube_vip_keeper::{
-    self as keeper, FromKeeper, HoldSource, InterfaceAddress, KeeperConfig, KeeperOrder,
+    self as keeper, FromKeeper, HoldSource, InterfaceVip, KeeperConfig, KeeperOrder,
     KeeperReloadError, KeeperReport, RefusalReason, RemovalReason, ToKeeper,
 };
 use kube_vip_sys::clock;
@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use std::time::Duration;
 
 /// Returns eight addresses on two interfaces, IPv4 and IPv6. `x0` isn't connected to anything.
-fn eight_addresses() -> Vec<InterfaceAddress> {
+fn eight_addresses() -> Vec<InterfaceVip> {
     sh("ip link add x0 type veth peer name x1; ip link set x0 up; ip link set x1 up");
     let all = (0..4).flat_map(|n| [format!("10.9.0.{}", 100 + n), format!("fd09::{}", 100 + n)]);
     let place = |(n, text): (usize, String)| {
@@ -25,13 +25,13 @@ fn eight_addresses() -> Vec<InterfaceAddress> {
     all.enumerate().map(place).collect()
 }
 
-fn count_present(places: &[InterfaceAddress]) -> usize {
+fn count_present(places: &[InterfaceVip]) -> usize {
     let all = sh("ip -o address"); // one list, because holds end while a test reads many
     places.iter().filter(|place| all.contains(&format!(" {}/", place.address))).count()
 }
 
 /// Holds all addresses, each with its own hold id.
-fn hold_all(k: &mut KeeperProcess, places: &[InterfaceAddress]) {
+fn hold_all(k: &mut KeeperProcess, places: &[InterfaceVip]) {
     for (n, place) in places.iter().enumerate() {
         k.expect_held_at(place.address, id(n as u64 + 1));
     }
@@ -123,9 +123,9 @@ fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
         }
         left = now;
         assert!(
-            clock::now() - start < keeper::MAX_ADDRESS_LIFETIME,
+            clock::now() - start < keeper::MAX_VIP_LIFETIME,
             "{left} are there after {:?}",
-            keeper::MAX_ADDRESS_LIFETIME
+            keeper::MAX_VIP_LIFETIME
         );
     }
     assert!(present("10.9.0.50"), "another keeper's is untouched");
@@ -149,13 +149,13 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
             let frozen = |m: &FromKeeper| {
                 matches!(
                     m,
-                    FromKeeper::Address(
+                    FromKeeper::Vip(
                         _,
                         KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. }
                     )
                 )
             };
-            let FromKeeper::Address(address, _) = k.expect_message("the end", frozen) else {
+            let FromKeeper::Vip(address, _) = k.expect_message("the end", frozen) else {
                 unreachable!()
             };
             k.stop_renewing(address);
@@ -179,7 +179,7 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
 }
 
 /// Starts a keeper of the addresses `first`. Each reload reads a new list from `file`.
-fn reloading_keeper(first: &[InterfaceAddress], file: &'static str) -> KeeperProcess {
+fn reloading_keeper(first: &[InterfaceVip], file: &'static str) -> KeeperProcess {
     let read = move |_: Option<&str>| {
         let text = std::fs::read_to_string(file).ok()?;
         let place = |line: &str| {
@@ -231,7 +231,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
     );
     while !answered || !ends.is_empty() {
         match k.report(patient(Duration::from_secs(10))).expect("more to hear") {
-            FromKeeper::Address(address, KeeperReport::Removed { why, .. }) => {
+            FromKeeper::Vip(address, KeeperReport::Removed { why, .. }) => {
                 k.stop_renewing(address);
                 ends.retain(|end| *end != (address, why));
             }
@@ -273,7 +273,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
 
 /// Returns how often the keeper wakes per second and its CPU time in µs, while it holds the
 /// addresses with a lease of 250 ms.
-fn idle_cost(places: &[InterfaceAddress]) -> (u64, u128) {
+fn idle_cost(places: &[InterfaceVip]) -> (u64, u128) {
     let config = KeeperConfig { max_hold: ms(190), ..keeper_process::config_for(places.to_vec()) };
     let mut k = KeeperProcess::up(&config, || {});
     hold_all(&mut k, places);

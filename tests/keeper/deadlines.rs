@@ -74,7 +74,7 @@ fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
     k.hold_at(THIRD, id(3), HOLD);
     k.signal(Signal::SIGCONT);
     let next = k.report(patient(secs(10)));
-    assert!(matches!(next, Some(FromKeeper::Address(THIRD, r)) if is_held(&r)), "{next:?}");
+    assert!(matches!(next, Some(FromKeeper::Vip(THIRD, r)) if is_held(&r)), "{next:?}");
     assert_eq!(k.report(ms(300)), None, "each end is reported once");
     assert_eq!([VIP, OTHER, THIRD].map(|address| host.has(address)), [false, false, true]);
     assert_eq!(pings.map(|pings| pings.first_answer_after(declared)), [None; 2]);
@@ -101,7 +101,7 @@ fn expect_each(k: &mut KeeperProcess, count: usize, wanted: fn(&KeeperReport) ->
     let mut position = 0;
     for n in 0..count {
         match k.report(patient(secs(10))) {
-            Some(FromKeeper::Address(address, report)) if wanted(&report) => {
+            Some(FromKeeper::Vip(address, report)) if wanted(&report) => {
                 position = if address == OTHER { n } else { position };
             }
             other => panic!("after {n} addresses: {other:?}"),

@@ -317,7 +317,7 @@ fn without_keeper_and_fence_the_lifetime_ends_the_address() {
     k.expect_held(A);
     k.signal(Signal::SIGSTOP);
     assert_eq!(delete_tables(&host), Ok(true));
-    let bound = keeper::MAX_ADDRESS_LIFETIME;
+    let bound = keeper::MAX_VIP_LIFETIME;
     wait_until("the kernel removes the VIP", bound, || !host.has(VIP4));
     k.signal(Signal::SIGKILL);
 }
@@ -393,7 +393,7 @@ fn without_nf_tables_the_lifetime_still_ends_the_address() {
     k.expect_held(id(2));
     k.signal(Signal::SIGKILL);
     k.wait_exit();
-    let (killed, bound) = (clock::now(), keeper::MAX_UNFENCED_ADDRESS_LIFETIME);
+    let (killed, bound) = (clock::now(), keeper::MAX_UNFENCED_VIP_LIFETIME);
     wait_until("the kernel drops the address", bound + secs(1), || !host.has(VIP4));
     println!("gone {:?} after the kill; the bound is {bound:?}", clock::now() - killed);
 }

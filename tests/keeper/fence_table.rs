@@ -3,7 +3,7 @@
 use crate::keeper::address::id;
 use crate::keeper::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms};
-use kube_vip_keeper::{HoldSource, InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
+use kube_vip_keeper::{HoldSource, InterfaceVip, KeeperConfig, KeeperReport, RemovalReason};
 use kube_vip_sys::clock;
 use lab::net::{VIP4, VIP6};
 use lab::{ArpWatch, Host, Lab, Prober, secs, wait_until};
@@ -21,7 +21,7 @@ fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, 
     let addresses = [VIP4.into(), OTHER, VIP6.into()];
     // One client host per address, because one host would mix up the replies.
     let pings = [0, 1, 2].map(|n| Prober::start(&lab.host(&format!("client{n}")), addresses[n]));
-    let places: Vec<InterfaceAddress> = addresses
+    let places: Vec<InterfaceVip> = addresses
         .iter()
         .map(|address| keeper_process::interface_address("eth0", *address))
         .collect();

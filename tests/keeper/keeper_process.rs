@@ -4,8 +4,8 @@
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_holds::Deadline;
 use kube_vip_keeper::{
-    DaemonProcess, FromKeeper, HoldId, HoldSource, InterfaceAddress, Keeper, KeeperConfig,
-    KeeperOrder, KeeperReport, ReadConfig, RemovalReason, ToKeeper,
+    DaemonProcess, FromKeeper, HoldId, HoldSource, InterfaceVip, Keeper, KeeperConfig, KeeperOrder,
+    KeeperReport, ReadConfig, RemovalReason, ToKeeper,
 };
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_sys::clock::{self, Instant};
@@ -30,8 +30,8 @@ pub const fn ms(n: u64) -> Duration {
 }
 
 /// An address on an interface, with announcements.
-pub fn interface_address(interface: &str, address: IpAddr) -> InterfaceAddress {
-    InterfaceAddress {
+pub fn interface_address(interface: &str, address: IpAddr) -> InterfaceVip {
+    InterfaceVip {
         address,
         prefix_len: None,
         interface: interface.into(),
@@ -46,7 +46,7 @@ pub fn config(interface: &str, vip: IpAddr) -> KeeperConfig {
 }
 
 /// Configures a keeper for several addresses, without peers.
-pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
+pub fn config_for(addresses: Vec<InterfaceVip>) -> KeeperConfig {
     KeeperConfig {
         text: String::new(),
         has_services: false,
@@ -156,7 +156,7 @@ impl KeeperProcess {
         let mut has_fence_report = false;
         while !(missing.is_empty() && has_fence_report) {
             match k.report(patient(Duration::from_secs(10))) {
-                Some(FromKeeper::Address(address, KeeperReport::Link { up: true })) => {
+                Some(FromKeeper::Vip(address, KeeperReport::Link { up: true })) => {
                     missing.remove(&address);
                 }
                 Some(other) => has_fence_report |= matches!(other, FromKeeper::Fence { .. }),
@@ -173,7 +173,7 @@ impl KeeperProcess {
 
     /// Sends an order about one address.
     pub fn order(&self, address: IpAddr, order: KeeperOrder) {
-        self.send(ToKeeper::Address(address, order));
+        self.send(ToKeeper::Vip(address, order));
     }
 
     /// Orders the keeper to hold its first address for this long, and returns the deadline.
@@ -277,9 +277,9 @@ impl KeeperProcess {
     ) -> KeeperReport {
         match self.expect_message(
             what,
-            |m| matches!(m, FromKeeper::Address(address, report) if wanted(*address, report)),
+            |m| matches!(m, FromKeeper::Vip(address, report) if wanted(*address, report)),
         ) {
-            FromKeeper::Address(_, report) => report,
+            FromKeeper::Vip(_, report) => report,
             other => unreachable!("{other:?}"),
         }
     }

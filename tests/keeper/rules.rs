@@ -7,7 +7,7 @@ use kube_vip_keeper::decisions::FenceEntry;
 use kube_vip_keeper::kernel::nft::{Nft, Table, Transaction};
 use kube_vip_keeper::rules::fence::FenceRules;
 use kube_vip_keeper::rules::resets::{self, EndingConnections};
-use kube_vip_keeper::rules::{ServedAddress, redirect, spread, table_address, table_name};
+use kube_vip_keeper::rules::{ServedVip, redirect, spread, table_name, vip_of_table};
 use kube_vip_spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use lab::sh;
 use std::net::IpAddr;
@@ -28,8 +28,8 @@ fn own(is_ipv6: bool) -> IpNet {
     IpNet::new_assert(ip(is_ipv6, 1), if is_ipv6 { 64 } else { 24 })
 }
 
-fn served(is_ipv6: bool) -> ServedAddress {
-    ServedAddress {
+fn served(is_ipv6: bool) -> ServedVip {
+    ServedVip {
         address: ip(is_ipv6, 9),
         spread: SpreadPorts { ports: vec![HTTP], is_service: false },
         redirect: vec![DNS],
@@ -156,7 +156,7 @@ fn the_kernel_agrees_about_the_slot_of_a_client() {
 #[test]
 fn a_table_is_named_after_its_address() {
     for address in [ip(false, 9), ip(true, 9)] {
-        assert_eq!(table_address(&spread::table_id(address).name), Some(address));
+        assert_eq!(vip_of_table(&spread::table_id(address).name), Some(address));
     }
-    assert_eq!(["filter", "kube-vip_", "kube-vip_x"].map(table_address), [None; 3]);
+    assert_eq!(["filter", "kube-vip_", "kube-vip_x"].map(vip_of_table), [None; 3]);
 }

@@ -8,7 +8,7 @@ use super::sockets::{SimulatedPort, Sockets};
 use kube_vip_balancer::ForwarderHandle;
 use kube_vip_config::Config;
 use kube_vip_holds::RunId;
-use kube_vip_keeper::MAX_ADDRESS_LIFETIME;
+use kube_vip_keeper::MAX_VIP_LIFETIME;
 use kube_vip_node::error::NodeError;
 use kube_vip_node::{Inventory, Node, NodeParts, ProgramRunner, report};
 use kube_vip_status::NodeStatus;
@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The longest that the product waits for its parts when it stops.
-const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::from_secs(1));
+const STOP_TIMEOUT: Duration = MAX_VIP_LIFETIME.saturating_add(Duration::from_secs(1));
 
 /// Time limit for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! A keeper process: the product's own decisions ([`Deadlines`], an [`AddressKeeper`] per address and
+//! A keeper process: the product's own decisions ([`Deadlines`], an [`VipKeeper`] per address and
 //! a [`KeeperLifecycle`]) in a loop that sends requests to the simulated kernel, waits for its
 //! replies, and can be stopped or killed at any point.
 //!
@@ -9,8 +9,8 @@ use super::host::Host;
 use super::kernel::{Event, Kernel, KernelRequest, interface_of};
 use super::setup::{Setup, address_of, vip_of};
 use kube_vip_keeper::decisions::{
-    AddressKeeper, AddressKeeperConfig, AddressPresence, Deadlines, KeeperAction, KeeperInput,
-    KeeperLifecycle, PerSource, SourceLimits, TransactionKind,
+    Deadlines, KeeperAction, KeeperInput, KeeperLifecycle, PerSource, SourceLimits,
+    TransactionKind, VipKeeper, VipKeeperConfig, VipPresence,
 };
 use kube_vip_keeper::frames::FrameKind;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
@@ -47,7 +47,7 @@ enum Call {
 /// The addresses, and which of them have which property.
 #[derive(Default)]
 struct Rows {
-    all: Vec<AddressKeeper>,
+    all: Vec<VipKeeper>,
     /// They may have an action.
     due: BTreeSet<usize>,
     timers: BTreeSet<(Instant, usize)>,
@@ -61,7 +61,7 @@ struct Rows {
 }
 
 impl Rows {
-    fn change<T>(&mut self, row: usize, change: impl FnOnce(&mut AddressKeeper) -> T) -> T {
+    fn change<T>(&mut self, row: usize, change: impl FnOnce(&mut VipKeeper) -> T) -> T {
         let address = &mut self.all[row];
         let result = change(address);
         for (set, is_in) in [
@@ -131,7 +131,7 @@ impl Keeper {
         let max_hold = setup.hold() * if host.other_timing { 3 } else { 1 };
         let row = |vip| {
             let address = address_of(vip);
-            AddressKeeper::new(AddressKeeperConfig {
+            VipKeeper::new(VipKeeperConfig {
                 max_hold,
                 announce: true,
                 address,
@@ -253,7 +253,7 @@ impl Keeper {
     fn serve(&mut self, row: usize, local: Instant, kernel: &mut Kernel) -> Option<FromKeeper> {
         match self.rows.change(row, |address| address.next_action(local)) {
             KeeperAction::ChangeAddress(change) => {
-                let lifetime = ns(self.rows.all[row].address_lifetime());
+                let lifetime = ns(self.rows.all[row].vip_lifetime());
                 kernel.ask(KernelRequest::Change(row, change, lifetime), self.run);
                 self.call = Some((Call::Change(row), None));
             }
@@ -332,8 +332,7 @@ impl Keeper {
             }
             Some((Call::Dump(rows), _)) => {
                 for row in rows {
-                    let seen =
-                        AddressPresence { ours: kernel.is_present(row), ..Default::default() };
+                    let seen = VipPresence { ours: kernel.is_present(row), ..Default::default() };
                     self.rows.tell(row, KeeperInput::AddressesDumped(seen), local);
                 }
             }
@@ -365,7 +364,7 @@ impl Keeper {
         }
         while let Some(message) = self.orders.pop_front() {
             match message {
-                ToKeeper::Address(address, order) => {
+                ToKeeper::Vip(address, order) => {
                     if let KeeperOrder::Hold { hold, source } = order {
                         self.deadlines.begin_hold(source, hold, address.is_ipv6());
                         self.keep_deadline(local, kernel);

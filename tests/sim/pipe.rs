@@ -76,7 +76,7 @@ impl KeeperConnection {
         }
         while let Some(message) = self.reports.borrow_mut().pop_front() {
             match message {
-                FromKeeper::Address(address, it) if !view.handle_report(address, it, now()) => {}
+                FromKeeper::Vip(address, it) if !view.handle_report(address, it, now()) => {}
                 _ => return Some(message),
             }
         }
@@ -85,7 +85,7 @@ impl KeeperConnection {
         }
         if view.next_check().is_some_and(|due| due <= now()) {
             let ended = view.take_kernel_removals(now(), |it| self.present.borrow()[vip_of(it)]);
-            removals.extend(ended.into_iter().map(|(at, report)| FromKeeper::Address(at, report)));
+            removals.extend(ended.into_iter().map(|(at, report)| FromKeeper::Vip(at, report)));
         }
         removals.pop_front()
     }
@@ -109,13 +109,12 @@ impl KeeperClient for KeeperConnection {
     fn send(&self, message: ToKeeper) -> io::Result<()> {
         let mut view = self.view.borrow_mut();
         match message {
-            ToKeeper::Address(address, KeeperOrder::Hold { hold, source }) => {
+            ToKeeper::Vip(address, KeeperOrder::Hold { hold, source }) => {
                 view.order_hold(address, hold, source, now());
             }
-            ToKeeper::Address(
-                address,
-                KeeperOrder::Release { .. } | KeeperOrder::Expire { .. },
-            ) if !view.order_release(address, now()) => {
+            ToKeeper::Vip(address, KeeperOrder::Release { .. } | KeeperOrder::Expire { .. })
+                if !view.order_release(address, now()) =>
+            {
                 return Ok(());
             }
             _ => {}

@@ -112,7 +112,7 @@ impl World {
         }
         keeper.reported(self.hub.now());
         let (what, number) = name(&report);
-        let vip = if let FromKeeper::Address(address, _) = report { vip_of(address) } else { 0 };
+        let vip = if let FromKeeper::Vip(address, _) = report { vip_of(address) } else { 0 };
         self.hub.note(node, what, vip as u64, number);
         self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run: daemon.run });
     }
@@ -437,7 +437,7 @@ fn ask_name(ask: &KernelRequest) -> (&'static str, u64) {
 /// Returns a report's name and a number for the record.
 fn name(message: &FromKeeper) -> (&'static str, u64) {
     let report = match message {
-        FromKeeper::Address(_, report) => report,
+        FromKeeper::Vip(_, report) => report,
         FromKeeper::Stopping => return ("keeper is stopping", 0),
         FromKeeper::NodeAddressConflict { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),

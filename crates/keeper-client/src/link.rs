@@ -5,7 +5,7 @@ use kube_vip_holds::Deadline;
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_keeper::messages::{receive_message, send_message};
 use kube_vip_keeper::{
-    FromKeeper, HoldSource, KeeperLinkEnd, KeeperOrder, MAX_KEEPER_ADDRESSES, ToKeeper,
+    FromKeeper, HoldSource, KeeperLinkEnd, KeeperOrder, MAX_KEEPER_VIPS, ToKeeper,
 };
 use kube_vip_sys::clock;
 use kube_vip_sys::reactor::{self, AsyncFd};
@@ -50,7 +50,7 @@ pub trait KeeperClient {
 
 /// Probes and orders to close connections are dropped while this many messages are unsent. Each
 /// address has at most one hold and one release among them.
-const MAX_UNSENT_MESSAGES: usize = 4 * MAX_KEEPER_ADDRESSES;
+const MAX_UNSENT_MESSAGES: usize = 4 * MAX_KEEPER_VIPS;
 
 /// The daemon's end of the connection.
 pub struct KeeperLink {
@@ -109,7 +109,7 @@ impl KeeperLink {
         let message = poll_fn(|cx| self.poll_report(cx)).await.ok().flatten();
         let mut view = self.view.borrow_mut();
         match message {
-            Some(FromKeeper::Address(address, report)) => {
+            Some(FromKeeper::Vip(address, report)) => {
                 return message.filter(|_| view.handle_report(address, report, clock::now()));
             }
             Some(_) => {}
@@ -126,7 +126,7 @@ impl KeeperLink {
         // If the addresses can't be read, each counts as present.
         let is_present = |address| present.as_ref().map_or(true, |all| all.contains(&address));
         let removals = self.view.borrow_mut().take_kernel_removals(clock::now(), is_present);
-        let reports = removals.into_iter().map(|(at, report)| FromKeeper::Address(at, report));
+        let reports = removals.into_iter().map(|(at, report)| FromKeeper::Vip(at, report));
         self.kernel_removals.borrow_mut().extend(reports);
     }
 
@@ -153,7 +153,7 @@ impl KeeperClient for KeeperLink {
     /// If the socket is full because the keeper doesn't read, the order is sent by the next call of
     /// `send` or [`KeeperClient::receive`].
     fn send(&self, message: ToKeeper) -> io::Result<()> {
-        if let ToKeeper::Address(address, order) = message {
+        if let ToKeeper::Vip(address, order) = message {
             if !self.record_order(address, order) {
                 return Ok(());
             }
@@ -215,7 +215,7 @@ mod tests {
     use kube_vip_sys::reactor::block_on;
 
     fn order(number: u32, order: KeeperOrder) -> ToKeeper {
-        ToKeeper::Address(number.to_be_bytes().into(), order)
+        ToKeeper::Vip(number.to_be_bytes().into(), order)
     }
 
     fn hold(number: u32) -> ToKeeper {
@@ -251,7 +251,7 @@ mod tests {
     fn receiving_fails_if_the_keeper_ends_or_sends_garbage() {
         for garbage in [false, true] {
             let (keeper, link) = connect();
-            let report = FromKeeper::Address([10, 0, 0, 1].into(), KeeperReport::Probing);
+            let report = FromKeeper::Vip([10, 0, 0, 1].into(), KeeperReport::Probing);
             send_message(&keeper.fd, &report).expect("the socket has space");
             let alive = garbage.then_some(keeper);
             if let Some(keeper) = &alive {

@@ -1,13 +1,13 @@
 //! Removes addresses and nf_tables tables that earlier runs left on this host.
 
-use crate::config::InterfaceAddress;
-use crate::decisions::ADDRESS_CERTAINLY_GONE;
+use crate::config::InterfaceVip;
+use crate::decisions::VIP_CERTAINLY_GONE;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::kernel::nft::{Nft, TableId};
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO, Route};
 use crate::locks::{self, AddressLocks};
 use crate::ownership::{self, KERNEL_WITH_OWNERS, OwnershipRecord, OwnershipRule};
-use crate::rules::{SPREAD_SUFFIX, table_address};
+use crate::rules::{SPREAD_SUFFIX, vip_of_table};
 use kube_vip_sys::{clock, host};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub struct CleanupReport {
 /// Needs CAP_NET_ADMIN. Fails while a keeper for one of them is running. `state_file` is the same
 /// as in [`super::KeeperConfig`].
 pub fn remove_leftovers(
-    places: &[InterfaceAddress],
+    places: &[InterfaceVip],
     state_file: &Path,
     keeps_spread: bool,
 ) -> Result<CleanupReport, KeeperOpenError> {
@@ -59,7 +59,7 @@ pub fn remove_all_leftovers(keeps_spread: bool) -> Result<CleanupReport, KeeperO
             && ownership::looks_like_ours(address)
             && locks::lock_address(address.network.addr()).is_ok()
     };
-    let to_place = |address: &HostAddress| InterfaceAddress {
+    let to_place = |address: &HostAddress| InterfaceVip {
         address: address.network.addr(),
         prefix_len: Some(address.network.prefix_len()),
         interface: host::interface_name(address.interface_index).unwrap_or_default(),
@@ -75,7 +75,7 @@ pub fn remove_all_leftovers(keeps_spread: bool) -> Result<CleanupReport, KeeperO
 /// Like [`remove_leftovers`], for a caller that has locked the addresses. Tables stay if `is_kept`
 /// says so.
 pub(crate) fn clean_up(
-    places: &[InterfaceAddress],
+    places: &[InterfaceVip],
     state_file: &Path,
     is_kept: &dyn Fn(&str) -> bool,
 ) -> Result<CleanupReport, KeeperOpenError> {
@@ -95,16 +95,12 @@ pub(crate) fn clean_up(
 
 type Rules = BTreeMap<IpAddr, OwnershipRule>;
 
-fn ownership_rules(
-    route: &mut Route,
-    places: &[InterfaceAddress],
-    file: &Path,
-) -> io::Result<Rules> {
+fn ownership_rules(route: &mut Route, places: &[InterfaceVip], file: &Path) -> io::Result<Rules> {
     let needs_record = !ownership::is_kernel_at_least(KERNEL_WITH_OWNERS);
     let record =
         needs_record.then(|| std::fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let (links, boot_id) = (route.links()?, host::boot_id().unwrap_or_default());
-    let rule = |place: &InterfaceAddress| {
+    let rule = |place: &InterfaceVip| {
         let recorded = OwnershipRecord::find_interface(&record, place.address, &boot_id);
         let link = links.iter().find(|link| link.is_named(recorded.unwrap_or(&place.interface)));
         let has_record = recorded.is_some();
@@ -147,8 +143,8 @@ fn remove_dead_tables(
         Err(errno @ (Errno::EPERM | Errno::EACCES)) => return Err(errno),
         listed => listed.unwrap_or_default(), // the kernel may have no nf_tables
     };
-    tables.retain(|id| table_address(&id.name).is_some_and(is_dead));
-    let end = clock::now() + ADDRESS_CERTAINLY_GONE;
+    tables.retain(|id| vip_of_table(&id.name).is_some_and(is_dead));
+    let end = clock::now() + VIP_CERTAINLY_GONE;
     while !tables.is_empty() && remove_abandoned_addresses(route)? && clock::now() < end {
         std::thread::sleep(locks::LOCK_RETRY_INTERVAL);
     }

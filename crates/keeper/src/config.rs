@@ -23,8 +23,8 @@ const MAX_RESULT_BYTES: u64 = 4 << 20;
 pub struct KeeperConfig {
     /// The text of the file that all this comes from. The keeper only passes it to [`ReadConfig`].
     pub text: String,
-    /// At most [`super::MAX_KEEPER_ADDRESSES`].
-    pub addresses: Vec<InterfaceAddress>,
+    /// At most [`super::MAX_KEEPER_VIPS`].
+    pub addresses: Vec<InterfaceVip>,
     /// Maximum duration of a hold.
     pub max_hold: Duration,
     /// File for the ownership record, which only kernels before 5.18 need.
@@ -34,12 +34,12 @@ pub struct KeeperConfig {
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,
     /// Those of the last run. Until then, their copies on other interfaces must stay silent.
-    pub old_services: Vec<InterfaceAddress>,
+    pub old_services: Vec<InterfaceVip>,
 }
 
 /// A VIP and its interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InterfaceAddress {
+pub struct InterfaceVip {
     pub address: IpAddr,
     /// The prefix length of its network, in case the interface has no other address there.
     pub prefix_len: Option<u8>,

@@ -13,7 +13,7 @@
 //!    In the second case, the peers are notified.
 //! 2. The [kernel fence](rules::fence) blocks it even if all processes are dead or frozen. It is exact
 //!    to one tick of the kernel.
-//! 3. The lifetime of the address itself ends ([`MAX_ADDRESS_LIFETIME`]).
+//! 3. The lifetime of the address itself ends ([`MAX_VIP_LIFETIME`]).
 //!
 //! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins again. Both
 //! processes use CLOCK_BOOTTIME.
@@ -39,8 +39,8 @@ pub mod shared_deadlines; // the deadlines in shared memory
 pub mod worker; // the thread for what can take long
 
 pub use cleanup::{CleanupReport, remove_all_leftovers, remove_leftovers};
-pub use config::{InterfaceAddress, KeeperConfig, Peers, ReadConfig, Reader};
-pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
+pub use config::{InterfaceVip, KeeperConfig, Peers, ReadConfig, Reader};
+pub use decisions::{MAX_UNFENCED_VIP_LIFETIME, MAX_VIP_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
 pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
@@ -52,7 +52,7 @@ pub use process::{DaemonProcess, Keeper, KeeperExit};
 pub use sandbox::enter_sandbox;
 
 /// Maximum number of addresses that one node bids for.
-pub const MAX_NODE_ADDRESSES: usize = 4096;
+pub const MAX_VIPS_PER_NODE: usize = 4096;
 /// Maximum number of addresses that one keeper has: those of the configuration, and those of
 /// Kubernetes Services.
-pub const MAX_KEEPER_ADDRESSES: usize = 256 + MAX_NODE_ADDRESSES;
+pub const MAX_KEEPER_VIPS: usize = 256 + MAX_VIPS_PER_NODE;

@@ -42,7 +42,7 @@ impl HoldSource {
 /// A message from the daemon. For each address, the keeper follows only the newest order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToKeeper {
-    Address(IpAddr, KeeperOrder),
+    Vip(IpAddr, KeeperOrder),
     /// Read the configuration file again. The reply is [`FromKeeper::Reloaded`].
     ///
     /// Addresses that are no longer in the file are removed. The daemon may order new ones after
@@ -95,7 +95,7 @@ pub struct Rival {
 /// A message from the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
-    Address(IpAddr, KeeperReport),
+    Vip(IpAddr, KeeperReport),
     /// The keeper has to stop. The daemon must hand over its addresses and exit.
     Stopping,
     /// Another machine claims this node's address. Sent at most every 10 s for each machine.
@@ -375,12 +375,12 @@ mod tests {
     const V6: IpAddr = IpAddr::V6(Ipv6Addr::from_bits(u128::MAX));
 
     fn longest_order(address: IpAddr) -> ToKeeper {
-        ToKeeper::Address(address, KeeperOrder::Hold { hold: HOLD, source: HoldSource::Lease })
+        ToKeeper::Vip(address, KeeperOrder::Hold { hold: HOLD, source: HoldSource::Lease })
     }
 
     fn longest_reports(address: IpAddr) -> [FromKeeper; 4] {
         let why = RemovalReason::KeeperUnresponsive;
-        let report = |report| FromKeeper::Address(address, report);
+        let report = |report| FromKeeper::Vip(address, report);
         [
             report(KeeperReport::Removed { hold: HOLD, why, took: TOOK }),
             report(KeeperReport::Refused { hold: HOLD, why: RefusalReason::Kernel(i32::MIN) }),

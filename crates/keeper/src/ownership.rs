@@ -1,7 +1,7 @@
 //! Decides which addresses of this host belong to kube-vip. It never touches an address without
 //! proof that kube-vip added it.
 
-use crate::config::InterfaceAddress;
+use crate::config::InterfaceVip;
 use crate::decisions::LONGEST_ADDRESS_LIFETIME;
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO};
 use kube_vip_common::ip_network::is_single_address;
@@ -67,7 +67,7 @@ impl OwnershipRecord {
     /// Replaces the content of the file.
     pub(crate) fn write<'a>(
         &self,
-        places: impl Iterator<Item = &'a InterfaceAddress>,
+        places: impl Iterator<Item = &'a InterfaceVip>,
     ) -> io::Result<()> {
         let boot_id = host::boot_id().unwrap_or_default();
         let text: String = places.map(|place| Self::line(place, &boot_id)).collect();
@@ -84,7 +84,7 @@ impl OwnershipRecord {
 
     /// Returns the line of the file for one address.
     pub(crate) fn line(
-        InterfaceAddress { address, interface, .. }: &InterfaceAddress,
+        InterfaceVip { address, interface, .. }: &InterfaceVip,
         boot: &str,
     ) -> String {
         format!("kube-vip manages {address} on {interface} since boot {boot}\n")
@@ -157,9 +157,9 @@ mod tests {
 
     #[test]
     fn the_record_is_compatible() {
-        let any = compatibility::variants::<InterfaceAddress>().remove(0);
+        let any = compatibility::variants::<InterfaceVip>().remove(0);
         let place =
-            &InterfaceAddress { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
+            &InterfaceVip { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
         let line = OwnershipRecord::line(place, "boot");
         compatibility::check_constant("ownership", line.as_bytes());
 

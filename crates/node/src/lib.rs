@@ -46,4 +46,4 @@ pub use daemon::{Daemon, DaemonParts, commands, run_daemon};
 pub use extension::{Extension, LeaseReport, Step, VipList};
 pub use inventory::{Inventory, Origin, Vip, Voters};
 pub use node::Node;
-pub use settings::{keeper_address, keeper_config};
+pub use settings::{keeper_config, keeper_vip};

@@ -7,7 +7,7 @@ use kube_vip_cluster::consensus::ConfiguredNodes;
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_config::{ClusterNode, Config, TiebreakerChoice, VipConfig};
 use kube_vip_holds::{RunId, Timing};
-use kube_vip_keeper::{InterfaceAddress, KeeperConfig, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
+use kube_vip_keeper::{InterfaceVip, KeeperConfig, MAX_UNFENCED_VIP_LIFETIME, Peers};
 use kube_vip_spread::SpreadPorts;
 use std::time::Duration;
 
@@ -64,8 +64,7 @@ pub(crate) fn timing(inventory: &Inventory) -> Timings {
     let lease = inventory.shortest_lease;
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
-    let delay =
-        if inventory.has_cluster() { MAX_UNFENCED_ADDRESS_LIFETIME } else { Duration::ZERO };
+    let delay = if inventory.has_cluster() { MAX_UNFENCED_VIP_LIFETIME } else { Duration::ZERO };
     let (lease, removal_time) = (lease + delay * 5 / 4, REMOVAL_TIME + delay);
     Timings { fenced, unfenced: Timing { heartbeat, lease, removal_time, is_fenced: false } }
 }
@@ -92,7 +91,7 @@ pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
     });
     KeeperConfig {
         text: config.text.to_string(),
-        addresses: inventory.vips.iter().map(keeper_address).collect(),
+        addresses: inventory.vips.iter().map(keeper_vip).collect(),
         max_hold: hold_time(inventory.longest_lease),
         // Like the VIPs that it records, this file must not survive a reboot.
         state_file: config.control_socket.with_extension("vip"),
@@ -103,8 +102,8 @@ pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
 }
 
 /// Returns what the keeper needs to know of a VIP.
-pub fn keeper_address(vip: &Vip) -> InterfaceAddress {
+pub fn keeper_vip(vip: &Vip) -> InterfaceVip {
     let VipConfig { address, prefix_len, interface, spread, redirect, .. } = vip.config.clone();
     let spread = SpreadPorts { ports: spread, is_service: vip.origin == Origin::Service };
-    InterfaceAddress { address, prefix_len, interface, spread, redirect }
+    InterfaceVip { address, prefix_len, interface, spread, redirect }
 }

@@ -12,7 +12,7 @@ use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
 use kube_vip_spread::{
-    AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
+    Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState, VipFacts,
 };
 use kube_vip_status::DrainStatus;
 use kube_vip_status::Obstacle;
@@ -197,7 +197,7 @@ impl Spread {
                         || it.fitness() == Fitness::Cordoned
                         || !is_serving && it.fitness() < Fitness::Poor
                 });
-            let facts = AddressFacts {
+            let facts = VipFacts {
                 address,
                 node_address: result.and_then(|result| result.node_address),
                 weight: if can_serve && !work.is_draining.get() { config.weight } else { 0 },
@@ -206,7 +206,7 @@ impl Spread {
                 contacts: &report.contacts,
                 busy: result.and_then(|result| result.busy),
             };
-            planned.plan_address(me, &facts, &mut changes);
+            planned.plan_vip(me, &facts, &mut changes);
             held.extend(facts.is_holder.then_some(address));
             // The rules stay when the daemon ends, and the service may be stopped next.
             if facts.has_service && (facts.is_holder || !work.is_draining.get()) {

@@ -16,7 +16,7 @@
 mod plan; // what a node has to write to the log
 mod table; // the slots in the log, and how they change
 
-pub use plan::{AddressFacts, BusySlots, Contact, ProbeHistory};
+pub use plan::{BusySlots, Contact, ProbeHistory, VipFacts};
 pub use table::{MAX_SERVERS, Server, SlotChange, SlotTable, SpreadChange, SpreadState};
 
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use std::time::Duration;
 /// Up to six nodes get equal shares.
 pub const SLOT_COUNT: u32 = 60;
 /// Maximum number of VIPs that all nodes serve. Each one makes all packets a little slower.
-pub const MAX_SPREAD_ADDRESSES: usize = 32;
+pub const MAX_SPREAD_VIPS: usize = 32;
 /// Maximum number of such ports of one VIP.
 pub const MAX_SPREAD_PORTS: usize = 16;
 /// The longest time that a node waits for its connections when it drains.

@@ -49,7 +49,7 @@ pub struct BusySlots {
 
 /// What a node knows about a VIP.
 #[derive(Clone, Debug)]
-pub struct AddressFacts<'a> {
+pub struct VipFacts<'a> {
     pub address: IpAddr,
     /// Its node address in that network. `None` if its kernel has no rules for the shared one.
     pub node_address: Option<IpAddr>,
@@ -72,12 +72,7 @@ impl SpreadState {
     }
 
     /// Adds what the log doesn't know yet to `changes`, and applies it.
-    pub fn plan_address(
-        &mut self,
-        me: &NodeId,
-        facts: &AddressFacts,
-        changes: &mut Vec<SpreadChange>,
-    ) {
+    pub fn plan_vip(&mut self, me: &NodeId, facts: &VipFacts, changes: &mut Vec<SpreadChange>) {
         let before = self.table(facts.address).map(|table| (table.version, table.servers.clone()));
         let (version, servers) = before.unwrap_or_default();
         let mut plan = |node: &NodeId, change| {

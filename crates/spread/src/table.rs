@@ -1,6 +1,6 @@
 //! The slots in the Raft log. All members apply the same changes.
 
-use super::{ALL_SLOTS, MAX_SPREAD_ADDRESSES, SLOT_COUNT, Slots};
+use super::{ALL_SLOTS, MAX_SPREAD_VIPS, SLOT_COUNT, Slots};
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -93,7 +93,7 @@ impl SpreadState {
 
     pub fn is_within_limits(&self) -> bool {
         let is_valid = |server: &Server| server.owned | server.copied() <= ALL_SLOTS;
-        self.tables.len() <= MAX_SPREAD_ADDRESSES
+        self.tables.len() <= MAX_SPREAD_VIPS
             && self.version < u64::MAX / 2
             && (self.tables.iter())
                 .all(|t| t.servers.len() <= MAX_SERVERS && t.servers.iter().all(is_valid))
@@ -103,7 +103,7 @@ impl SpreadState {
     pub fn apply(&mut self, change: &SpreadChange) -> bool {
         if let SpreadChange::Server(address, _, SlotChange::Offer(_, 1..)) = *change
             && self.table(address).is_none()
-            && self.tables.len() < MAX_SPREAD_ADDRESSES
+            && self.tables.len() < MAX_SPREAD_VIPS
         {
             self.tables.push(SlotTable { address, version: 0, is_known: false, servers: vec![] });
         }

@@ -10,7 +10,7 @@ use crate::types::{
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use kube_vip_holds::NodeId;
-use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort};
+use kube_vip_spread::{MAX_SPREAD_PORTS, MAX_SPREAD_VIPS, SpreadPort};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -82,9 +82,8 @@ pub(crate) fn check_vips(
         checked.push(config);
     }
     let count = checked.iter().filter(|vip| !vip.spread.is_empty()).count();
-    if count > MAX_SPREAD_ADDRESSES {
-        let text =
-            format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_ADDRESSES}");
+    if count > MAX_SPREAD_VIPS {
+        let text = format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_VIPS}");
         diagnostics.add_problem("vip", text);
     }
     checked

@@ -9,7 +9,7 @@
 //! deadline is withdrawn until each of them has been reported as ended.
 
 use kube_vip_holds::Deadline;
-use kube_vip_keeper::decisions::ADDRESS_CERTAINLY_GONE;
+use kube_vip_keeper::decisions::VIP_CERTAINLY_GONE;
 use kube_vip_keeper::messages::{HoldId, HoldSource, KeeperReport, RemovalReason};
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
 use kube_vip_sys::clock::Instant;
@@ -214,7 +214,7 @@ impl KeeperView {
             let is_due = self.removal_due(source).is_some_and(|due| now >= due);
             let Some(end) = ends_by.filter(|_| is_due) else { continue };
             let took = now - (end + FENCE_TOLERANCE);
-            let is_certain = unfenced_until.is_none() || took >= ADDRESS_CERTAINLY_GONE;
+            let is_certain = unfenced_until.is_none() || took >= VIP_CERTAINLY_GONE;
             let own = self.holds.iter().filter(|(_, hold)| hold.source == source);
             let gone = own.filter(|((address, _), _)| is_certain || !is_present(*address));
             ended.extend(gone.map(|(key, _)| (*key, took)));

@@ -112,7 +112,7 @@ fn without_a_fence_the_address_must_disappear() {
     let mut view = held(false);
     assert!(view.declared(1000, true).is_empty(), "declared too early");
     assert_eq!(view.take_kernel_removals(at(1100), |found| found == address(2)).len(), 1);
-    let last = 210 + ADDRESS_CERTAINLY_GONE.as_millis() as u64;
+    let last = 210 + VIP_CERTAINLY_GONE.as_millis() as u64;
     assert!(view.declared(last - 100, true).is_empty());
     assert_eq!(view.declared(last, true), [2], "its lifetime has ended");
 }

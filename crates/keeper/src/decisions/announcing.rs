@@ -9,7 +9,7 @@
 //! The defence of a VIP has a [mark](crate::frames::DefenceMark). So two holders that don't know each
 //! other find out within one exchange, and the daemon can decide to give way.
 
-use super::{AddressKeeper, KeeperAction};
+use super::{KeeperAction, VipKeeper};
 use crate::frames::{FrameKind, MacAddress};
 use crate::messages::{KeeperReport, Rival};
 use kube_vip_common::log_once::LogOnce;
@@ -163,7 +163,7 @@ impl AddressClaims {
     }
 }
 
-impl AddressKeeper {
+impl VipKeeper {
     /// Handles another host's claim. It is ignored if it can be a frame of another holder.
     pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) {
         let is_conflict = match self.hold.filter(|current| current.is_held) {

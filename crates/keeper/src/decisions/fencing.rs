@@ -4,7 +4,7 @@
 //! timer of its source decides whether it passes.
 
 use super::deadlines::{Protection, TransactionKind};
-use super::{AddressKeeper, AddressPresence};
+use super::{VipKeeper, VipPresence};
 use crate::messages::{HoldId, HoldSource};
 use kube_vip_sys::clock::Instant;
 
@@ -37,7 +37,7 @@ pub struct FenceState {
     pub next: Option<FenceEntry>,
 }
 
-impl AddressKeeper {
+impl VipKeeper {
     pub const fn fence(&self) -> &FenceState {
         &self.fence
     }
@@ -77,7 +77,7 @@ impl AddressKeeper {
     /// the address, other machines must not find the copy. But packets for it may arrive: a load
     /// balancer sends them to its servers, and kube-proxy handles those of local Pods.
     fn wanted_entry(&self) -> Option<FenceEntry> {
-        let AddressPresence { foreign, has_copy: only_arp, .. } = self.last_seen;
+        let VipPresence { foreign, has_copy: only_arp, .. } = self.last_seen;
         let has_ended = self.hold.is_none() || self.ending.is_some();
         let silent = FenceEntry { source: None, only_arp: true };
         match self.fence.guard {

@@ -1,7 +1,7 @@
 //! How a hold begins and ends. Each hold begins at most once, and its end is always reported.
 
 use super::deadlines::{PerSource, SourceLimits};
-use super::{ADDRESS_LIFETIME, AddressKeeper, Closing};
+use super::{ADDRESS_LIFETIME, Closing, VipKeeper};
 use crate::messages::{HoldId, HoldSource, KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
 
@@ -23,7 +23,7 @@ pub(super) struct EndingHold {
     pub since: Instant,
 }
 
-impl AddressKeeper {
+impl VipKeeper {
     pub(super) fn handle_hold_order(&mut self, id: HoldId, source: HoldSource, now: Instant) {
         if Some(id) <= self.last_ended.max(self.hold.map(|current| current.id)) {
             let why = RefusalReason::AlreadyEnded;
@@ -55,7 +55,7 @@ impl AddressKeeper {
     pub(super) fn set_limits(&mut self, limits: PerSource<SourceLimits>, now: Instant) {
         self.limits = limits;
         self.expire_hold(now);
-        if self.has_long_lifetime && self.address_lifetime() < ADDRESS_LIFETIME {
+        if self.has_long_lifetime && self.vip_lifetime() < ADDRESS_LIFETIME {
             self.renew_at = now;
         }
     }

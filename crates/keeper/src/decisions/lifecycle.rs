@@ -2,7 +2,7 @@
 //! and exits, and how it defends this node's address. Pure, like the decisions about VIPs.
 
 use super::announcing::NodeAddressDefence;
-use super::types::{KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
+use super::types::{KeeperAction, KeeperInput, MAX_VIP_LIFETIME};
 use crate::messages::{FromKeeper, KeeperReport};
 use kube_vip_sys::clock::Instant;
 use std::collections::VecDeque;
@@ -49,7 +49,7 @@ impl KeeperLifecycle {
         self.exit_delay = delay.min(MAX_EXIT_DELAY);
     }
 
-    /// Queues a report that doesn't come from an [`super::AddressKeeper`].
+    /// Queues a report that doesn't come from an [`super::VipKeeper`].
     pub fn queue_report(&mut self, report: FromKeeper) {
         self.reports.push(report);
     }
@@ -124,7 +124,7 @@ impl KeeperLifecycle {
         }
         if let Some(ended_at) = self.daemon_ended_at {
             let gone = self.vacated_at.is_some();
-            if gone && self.next_notice_time().is_none() || now >= ended_at + MAX_ADDRESS_LIFETIME {
+            if gone && self.next_notice_time().is_none() || now >= ended_at + MAX_VIP_LIFETIME {
                 return KeeperAction::Exit { gone };
             }
         } else if kill_at.is_some_and(|at| now >= at)
@@ -136,7 +136,7 @@ impl KeeperLifecycle {
             self.next_notice_time(),
             kill_at,
             kill_at.map(|at| at + DAEMON_KILL_TIMEOUT),
-            self.daemon_ended_at.map(|at| at + MAX_ADDRESS_LIFETIME),
+            self.daemon_ended_at.map(|at| at + MAX_VIP_LIFETIME),
             self.node_address.as_ref().and_then(NodeAddressDefence::next_frame_time),
         ];
         KeeperAction::Wait(times.into_iter().flatten().filter(|at| *at > now).min())
@@ -173,7 +173,7 @@ impl ReportQueue {
     pub(super) fn push(&mut self, report: FromKeeper) {
         if self.queue.len() >= MAX_QUEUED_REPORTS {
             let is_removed =
-                |r: &FromKeeper| matches!(r, FromKeeper::Address(_, KeeperReport::Removed { .. }));
+                |r: &FromKeeper| matches!(r, FromKeeper::Vip(_, KeeperReport::Removed { .. }));
             let oldest = self.queue.iter().position(|r| !is_removed(r)).unwrap_or(0);
             self.queue.remove(oldest);
             self.has_dropped = true;

@@ -2,7 +2,7 @@
 //! reports, and returns the next action.
 //!
 //! Everything here is pure. The caller passes all [`KeeperInput`]s that are available, then calls
-//! [`AddressKeeper::next_action`] with the current time and carries the action out, until it has to
+//! [`VipKeeper::next_action`] with the current time and carries the action out, until it has to
 //! wait. After a delay, the keeper acts on the newest order, not on the oldest.
 //!
 //! An address doesn't know its deadline. [`Deadlines`] has one for each source, and the caller passes
@@ -21,12 +21,12 @@ pub use deadlines::{
 pub(crate) use deadlines::{MIN_TIMEOUT, renewal_timeouts};
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
-pub use types::{
-    ADDRESS_CERTAINLY_GONE, AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput,
-    MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME,
-};
 pub(crate) use types::{
     ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME, MAX_CLOSING_TIME, UNFENCED_ADDRESS_LIFETIME,
+};
+pub use types::{
+    KeeperAction, KeeperInput, MAX_UNFENCED_VIP_LIFETIME, MAX_VIP_LIFETIME, VIP_CERTAINLY_GONE,
+    VipKeeperConfig, VipPresence,
 };
 
 use super::messages::{
@@ -73,8 +73,8 @@ enum Closing {
 
 /// The keeper's state for one address.
 #[derive(Debug, Default)]
-pub struct AddressKeeper {
-    config: AddressKeeperConfig,
+pub struct VipKeeper {
+    config: VipKeeperConfig,
     hold: Option<CurrentHold>,
     /// A hold that has ended, but whose removal has not been reported yet.
     ending: Option<EndingHold>,
@@ -82,9 +82,9 @@ pub struct AddressKeeper {
     last_ended: Option<HoldId>,
     limits: PerSource<SourceLimits>,
     /// `None` if unknown. The keeper then reads the addresses before it does anything else.
-    seen: Option<AddressPresence>,
+    seen: Option<VipPresence>,
     /// The result of the last complete dump.
-    last_seen: AddressPresence,
+    last_seen: VipPresence,
     /// `seen` may be outdated.
     needs_dump: bool,
     /// A request that the kernel has not answered yet.
@@ -137,8 +137,8 @@ pub struct AddressKeeper {
     idle_until: Instant,
 }
 
-impl AddressKeeper {
-    pub fn new(config: AddressKeeperConfig) -> Self {
+impl VipKeeper {
+    pub fn new(config: VipKeeperConfig) -> Self {
         Self { config, ..Self::default() }
     }
 
@@ -335,7 +335,7 @@ impl AddressKeeper {
     fn next_hold_action(
         &mut self,
         current: CurrentHold,
-        seen: AddressPresence,
+        seen: VipPresence,
         now: Instant,
     ) -> Option<KeeperAction> {
         match (seen.ours, seen.foreign, current.is_held) {
@@ -378,7 +378,7 @@ impl AddressKeeper {
     }
 
     /// Returns the lifetime for the VIP. It is long only if the fence ends the hold in time.
-    pub fn address_lifetime(&self) -> Duration {
+    pub fn vip_lifetime(&self) -> Duration {
         let is_long = self.hold.is_some_and(|c| self.limits[c.source as usize].has_long_lifetime);
         if is_long { self.long_lifetime() } else { UNFENCED_ADDRESS_LIFETIME }
     }
@@ -391,7 +391,7 @@ impl AddressKeeper {
 
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
         if change != AddressChange::Remove {
-            self.requested_lifetime = self.address_lifetime();
+            self.requested_lifetime = self.vip_lifetime();
             self.has_long_lifetime |= self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
         }
         self.pending_task = Some(match change {
@@ -434,9 +434,9 @@ impl AddressKeeper {
 
     /// Handles a successful addition or renewal.
     fn on_address_present(&mut self, now: Instant) {
-        self.seen = Some(AddressPresence { ours: true, ..self.last_seen });
+        self.seen = Some(VipPresence { ours: true, ..self.last_seen });
         self.has_long_lifetime = self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
-        let is_too_long = self.requested_lifetime > self.address_lifetime();
+        let is_too_long = self.requested_lifetime > self.vip_lifetime();
         self.renew_at = if is_too_long { now } else { self.next_renewal(now) };
         let Some(current) = &mut self.hold else { return };
         if !std::mem::replace(&mut current.is_held, true) {
@@ -483,7 +483,7 @@ impl AddressKeeper {
         }
     }
 
-    fn on_dump(&mut self, seen: AddressPresence, now: Instant) {
+    fn on_dump(&mut self, seen: VipPresence, now: Instant) {
         self.pending_task = None;
         self.seen = Some(seen);
         self.dump_at = now + DUMP_INTERVAL;
@@ -569,7 +569,7 @@ impl AddressKeeper {
     }
 
     fn queue_report(&mut self, report: KeeperReport) {
-        self.reports.push(FromKeeper::Address(self.config.address, report));
+        self.reports.push(FromKeeper::Vip(self.config.address, report));
     }
 }
 

@@ -24,17 +24,16 @@ pub(crate) const LONGEST_ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
 /// How much later than possible the kernel may remove a VIP (measured on Linux 6.18).
 const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);
 /// How long the kernel may keep an address after its last renewal if no process removes it. With a
-/// lease of more than 4 s, that may take up to [`ADDRESS_CERTAINLY_GONE`].
-pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
+/// lease of more than 4 s, that may take up to [`VIP_CERTAINLY_GONE`].
+pub const MAX_VIP_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 /// The same for any lease.
-pub const ADDRESS_CERTAINLY_GONE: Duration =
-    LONGEST_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
+pub const VIP_CERTAINLY_GONE: Duration = LONGEST_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 /// The same for a hold without a fence. The voters wait at least as long.
-pub const MAX_UNFENCED_ADDRESS_LIFETIME: Duration =
+pub const MAX_UNFENCED_VIP_LIFETIME: Duration =
     UNFENCED_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 
 #[derive(Clone, Copy, Debug)]
-pub struct AddressKeeperConfig {
+pub struct VipKeeperConfig {
     /// Maximum duration of a hold.
     pub max_hold: Duration,
     pub announce: bool,
@@ -45,7 +44,7 @@ pub struct AddressKeeperConfig {
     pub is_service: bool,
 }
 
-impl Default for AddressKeeperConfig {
+impl Default for VipKeeperConfig {
     fn default() -> Self {
         Self {
             max_hold: Duration::ZERO,
@@ -59,7 +58,7 @@ impl Default for AddressKeeperConfig {
 
 /// Which programs have added the address to this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AddressPresence {
+pub struct VipPresence {
     /// Our interface has the VIP, and this program added it.
     pub ours: bool,
     /// This host has the VIP, and another program added it.
@@ -77,7 +76,7 @@ pub enum KeeperInput {
     /// 0 or an errno.
     KernelAnswer(i32),
     /// Result of a successful [`KeeperAction::DumpAddresses`].
-    AddressesDumped(AddressPresence),
+    AddressesDumped(VipPresence),
     /// Result of a [`KeeperAction::CloseConnections`].
     ConnectionsClosed,
     /// Another program had deleted the fence's table.

@@ -10,7 +10,7 @@ use crate::kernel::route::AddressChange;
 use crate::messages::{FromKeeper, send_message};
 use crate::rules::resets::EndingConnections;
 use crate::worker::{Job, Services};
-use kube_vip_spread::MAX_SPREAD_ADDRESSES;
+use kube_vip_spread::MAX_SPREAD_VIPS;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::process;
 use std::io;
@@ -227,7 +227,7 @@ impl Keeper {
         let mut addresses: Vec<_> =
             self.rows.iter().filter_map(|row| row.served(&self.host.known)).collect();
         let spread = addresses.iter_mut().filter(|served| !served.spread.ports.is_empty());
-        spread.skip(MAX_SPREAD_ADDRESSES).for_each(|served| served.spread.ports.clear());
+        spread.skip(MAX_SPREAD_VIPS).for_each(|served| served.spread.ports.clear());
         let services = Services {
             name: fence.rules.name.clone(),
             addresses,

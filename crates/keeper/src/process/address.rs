@@ -1,13 +1,13 @@
 //! One VIP: its configuration, its decisions, and what this host has.
 
-use crate::config::InterfaceAddress;
-use crate::decisions::{AddressKeeper, AddressPresence, KeeperInput};
+use crate::config::InterfaceVip;
+use crate::decisions::{KeeperInput, VipKeeper, VipPresence};
 use crate::frames::MacAddress;
 use crate::host::{Host, Situation};
 use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
 use crate::messages::InterfaceName;
 use crate::ownership::OwnershipRule;
-use crate::rules::ServedAddress;
+use crate::rules::ServedVip;
 use crate::rules::resets::EndingConnections;
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_spread::{SpreadPort, SpreadPorts};
@@ -16,12 +16,12 @@ use std::net::IpAddr;
 
 #[derive(Debug)]
 pub(super) struct AddressRow {
-    pub place: InterfaceAddress,
+    pub place: InterfaceVip,
     /// The configuration names the interface. Otherwise `place` has the keeper's choice.
     pub is_interface_named: bool,
     /// An interface that has never had one may be meant so: the replies leave by another.
     pub has_had_own_address: bool,
-    pub decisions: AddressKeeper,
+    pub decisions: VipKeeper,
     pub ownership: OwnershipRule,
     /// That of its interface, if it has one.
     pub mac: Option<MacAddress>,
@@ -86,7 +86,7 @@ impl AddressRow {
     }
 
     /// Applies a new configuration.
-    pub(crate) fn set_place(&mut self, mut place: InterfaceAddress) {
+    pub(crate) fn set_place(&mut self, mut place: InterfaceVip) {
         self.is_interface_named = !place.interface.is_empty();
         if !self.is_interface_named {
             place.interface.clone_from(&self.place.interface);
@@ -104,7 +104,7 @@ impl AddressRow {
         let Situation { ours, foreign, has_copy, .. } = self.situation;
         // For IPv6, the kernel only answers for addresses of the interface that was asked.
         let has_copy = has_copy && self.place.address.is_ipv4();
-        let presence = AddressPresence { ours: ours.is_some(), foreign, has_copy };
+        let presence = VipPresence { ours: ours.is_some(), foreign, has_copy };
         self.tell(KeeperInput::AddressesDumped(presence));
 
         // With a prefix length, the VIP brings its own route. IPv6 can do with a link-local address.
@@ -133,7 +133,7 @@ impl AddressRow {
 
     /// Returns the address as it should be. Usually it is in no network, and changes no route.
     fn wanted(&self) -> HostAddress {
-        let InterfaceAddress { address, prefix_len, ref spread, .. } = self.place;
+        let InterfaceVip { address, prefix_len, ref spread, .. } = self.place;
         let own = self.situation.own.filter(|own| own.contains(&address));
         let needs_secondary = |own: IpNet| {
             matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local()) && has_own_nat(spread)
@@ -146,7 +146,7 @@ impl AddressRow {
             _ => (IpNet::from(address).prefix_len(), false),
         };
         let network = IpNet::new(address, prefix_len).unwrap_or(address.into());
-        let lifetime = self.decisions.address_lifetime();
+        let lifetime = self.decisions.vip_lifetime();
         HostAddress {
             has_route,
             ..HostAddress::ours(self.ownership.interface_index, network, lifetime)
@@ -169,7 +169,7 @@ impl AddressRow {
     }
 
     /// Returns `None` without `spread` and `redirect`.
-    pub(crate) fn served(&self, host: &Host) -> Option<ServedAddress> {
+    pub(crate) fn served(&self, host: &Host) -> Option<ServedVip> {
         let Situation { own, has_copy, .. } = self.situation;
         // If there is a copy, the program that added it handles the traffic.
         let redirect = if has_copy { &[][..] } else { &self.place.redirect };
@@ -177,7 +177,7 @@ impl AddressRow {
             return None;
         }
         let interfaces = own.map(|own| host.names_in_network(self.ownership.interface_index, own));
-        Some(ServedAddress {
+        Some(ServedVip {
             address: self.place.address,
             spread: SpreadPorts { ports: self.lasting_ports().into(), ..self.place.spread },
             redirect: redirect.into(),

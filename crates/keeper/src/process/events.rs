@@ -268,7 +268,7 @@ impl Keeper {
 
     fn handle_message(&mut self, message: ToKeeper) {
         let (address, order) = match message {
-            ToKeeper::Address(address, order) => (address, order),
+            ToKeeper::Vip(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(true),
             ToKeeper::ReloadLists => return self.start_reload(false),
             ToKeeper::Router(index, entry, frame) => {
@@ -284,7 +284,7 @@ impl Keeper {
             (Some(row), _) => return self.rows[row].tell(KeeperInput::Order(order)),
             (None, KeeperOrder::Hold { hold, .. }) => {
                 let refused = KeeperReport::Refused { hold, why: RefusalReason::NotConfigured };
-                self.lifecycle.queue_report(FromKeeper::Address(address, refused));
+                self.lifecycle.queue_report(FromKeeper::Vip(address, refused));
                 KeeperReport::Removed { hold, why: RemovalReason::Refused, took: Duration::ZERO }
             }
             // The keeper only forgets addresses that are gone.
@@ -294,7 +294,7 @@ impl Keeper {
             (None, KeeperOrder::Probe) => KeeperReport::Probing, // a hold would be refused
             (None, KeeperOrder::CloseConnections) => return,
         };
-        self.lifecycle.queue_report(FromKeeper::Address(address, report));
+        self.lifecycle.queue_report(FromKeeper::Vip(address, report));
     }
 
     pub(super) fn on_daemon_closed(&mut self) {

@@ -48,7 +48,7 @@ pub struct DaemonProcess {
 pub struct KeeperExit {
     /// The kernel no longer lists any of the addresses. Otherwise they disappear at the end of
     /// their lifetime.
-    pub addresses_removed: bool,
+    pub vips_removed: bool,
     /// The keeper was stopped by a signal.
     pub stopped: bool,
     /// The daemon's exit code, or 128 + the signal that ended it. `None` if it wasn't a child or
@@ -60,7 +60,7 @@ pub struct KeeperExit {
 impl KeeperExit {
     /// Returns the keeper's exit code: the daemon's, but never 0 after an error.
     pub fn exit_code(&self) -> u8 {
-        let is_clean = self.addresses_removed && self.error.is_none();
+        let is_clean = self.vips_removed && self.error.is_none();
         match self.daemon_exit_code {
             Some(0) | None if !is_clean => 1,
             Some(code) => code,

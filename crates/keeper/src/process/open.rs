@@ -13,7 +13,7 @@ use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
 use crate::rules::{SPREAD_SUFFIX, table_name};
 use crate::shared_deadlines::SharedDeadlines;
 use crate::worker::{Job, Worker};
-use crate::{MAX_KEEPER_ADDRESSES, cleanup, sandbox};
+use crate::{MAX_KEEPER_VIPS, cleanup, sandbox};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::clock::{self, Timer};
@@ -44,9 +44,8 @@ impl Keeper {
         read_config: ReadConfig,
     ) -> Result<Self, KeeperOpenError> {
         let count = config.addresses.len();
-        if count > MAX_KEEPER_ADDRESSES {
-            let text =
-                format!("there are {count} addresses; one node can have {MAX_KEEPER_ADDRESSES}");
+        if count > MAX_KEEPER_VIPS {
+            let text = format!("there are {count} addresses; one node can have {MAX_KEEPER_VIPS}");
             return Err(KeeperOpenError::new(KeeperOpenErrorKind::Interface, text));
         }
         let _ = process::raise_fd_limit(); // each address has a lock
@@ -129,13 +128,12 @@ impl Keeper {
         if self.config.peers.is_some() {
             self.lifecycle.defend_node_address(clock::now());
         }
-        let addresses_removed = self.run_until_exit();
+        let vips_removed = self.run_until_exit();
         // Copies of the addresses must not answer until the next start, which replaces the tables.
-        let deletes_tables =
-            addresses_removed && !self.rows.iter().any(|row| row.situation.has_copy);
+        let deletes_tables = vips_removed && !self.rows.iter().any(|row| row.situation.has_copy);
         self.worker.jobs.push(Job::Stop { deletes_tables });
         let _ = worker.map(JoinHandle::join);
-        KeeperExit { addresses_removed, ..self.exit }
+        KeeperExit { vips_removed, ..self.exit }
     }
 
     /// Starts the other threads, and waits until they have dropped their privileges. Returns the worker.

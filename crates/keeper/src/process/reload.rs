@@ -1,9 +1,9 @@
 //! Reads the configuration file again and applies the changed addresses, while others are held.
 
 use super::{AddressRow, Keeper};
-use crate::MAX_KEEPER_ADDRESSES;
-use crate::config::{InterfaceAddress, KeeperConfig, Peers, Reader};
-use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput};
+use crate::MAX_KEEPER_VIPS;
+use crate::config::{InterfaceVip, KeeperConfig, Peers, Reader};
+use crate::decisions::{KeeperInput, VipKeeper, VipKeeperConfig};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRule, is_kernel_at_least};
 use kube_vip_sys::{clock, process};
@@ -49,7 +49,7 @@ impl Keeper {
     /// Applies all changes of the addresses, the peers and the lease, or none.
     fn apply_config(&mut self, config: KeeperConfig) -> Result<(), KeeperReloadError> {
         let count = config.addresses.iter().filter(|place| !place.spread.is_service).count();
-        if count > MAX_KEEPER_ADDRESSES || count == 0 && !self.config.has_services {
+        if count > MAX_KEEPER_VIPS || count == 0 && !self.config.has_services {
             return Err(KeeperReloadError::InvalidFile);
         }
         self.lock_new_addresses(&config.addresses)?;
@@ -75,7 +75,7 @@ impl Keeper {
     }
 
     /// Locks all new addresses, or none if another keeper has one of them.
-    fn lock_new_addresses(&self, places: &[InterfaceAddress]) -> Result<(), KeeperReloadError> {
+    fn lock_new_addresses(&self, places: &[InterfaceVip]) -> Result<(), KeeperReloadError> {
         let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|it| it.address).collect();
         let new = places.iter().map(|place| place.address).filter(|it| !known.contains(it));
         let mut locks = self.locks.get();
@@ -89,7 +89,7 @@ impl Keeper {
     /// Uses all configured addresses, except those that another keeper has locked. They are tried
     /// again later.
     pub(super) fn use_addresses(&mut self) {
-        let is_locked = |place: &InterfaceAddress| self.locks.get().lock(place.address).is_ok();
+        let is_locked = |place: &InterfaceVip| self.locks.get().lock(place.address).is_ok();
         let (places, taken): (Vec<_>, Vec<_>) =
             self.config.addresses.iter().cloned().partition(is_locked);
         self.reloads.lock_retry_at =
@@ -99,7 +99,7 @@ impl Keeper {
         for (places, present) in [(&taken, true), (&new, false)] {
             for place in places {
                 let report = KeeperReport::Foreign { present };
-                self.lifecycle.queue_report(FromKeeper::Address(place.address, report));
+                self.lifecycle.queue_report(FromKeeper::Vip(place.address, report));
             }
         }
         let configured: BTreeSet<IpAddr> = places.iter().map(|place| place.address).collect();
@@ -115,8 +115,8 @@ impl Keeper {
         let _ = process::lock_memory(); // an error was logged at the start
     }
 
-    fn new_decisions(&self, place: &InterfaceAddress) -> AddressKeeper {
-        AddressKeeper::new(AddressKeeperConfig {
+    fn new_decisions(&self, place: &InterfaceVip) -> VipKeeper {
+        VipKeeper::new(VipKeeperConfig {
             max_hold: self.config.max_hold,
             announce: self.frames.is_some(),
             address: place.address,
@@ -125,7 +125,7 @@ impl Keeper {
         })
     }
 
-    pub(super) fn add_rows(&mut self, places: &[InterfaceAddress]) {
+    pub(super) fn add_rows(&mut self, places: &[InterfaceVip]) {
         let has_record = !is_kernel_at_least(KERNEL_WITH_OWNERS);
         for place in places {
             self.rows.push(AddressRow {

@@ -23,7 +23,7 @@ pub(crate) const SPREAD_SUFFIX: &str = "_spread";
 
 /// An address with `spread` or `redirect`, and where this host serves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServedAddress {
+pub struct ServedVip {
     pub address: IpAddr,
     pub spread: SpreadPorts,
     pub redirect: Vec<SpreadPort>,
@@ -38,7 +38,7 @@ pub struct ServedAddress {
 /// the daemon has sent `orders`, there are none of these.
 pub(crate) fn service_tables(
     name: &str,
-    addresses: &[ServedAddress],
+    addresses: &[ServedVip],
     orders: Option<&SpreadOrders>,
 ) -> Vec<Table> {
     let spread = addresses.iter().filter_map(|address| spread::table(address, orders?));
@@ -51,7 +51,7 @@ pub fn table_name(address: IpAddr) -> String {
 }
 
 /// Returns the address that a table is named after. `None` for those of other programs.
-pub fn table_address(name: &str) -> Option<IpAddr> {
+pub fn vip_of_table(name: &str) -> Option<IpAddr> {
     let name = name.strip_prefix(TABLE_NAME_PREFIX)?;
     let base = [RESETS_SUFFIX, SPREAD_SUFFIX].into_iter().find_map(|end| name.strip_suffix(end));
     base.unwrap_or(name).replace('_', ":").parse().ok()

@@ -4,7 +4,7 @@
 //! its family. The rules have no effect while this node doesn't have the VIP, so the map `own`
 //! also contains addresses that are on other nodes, and a dead process does no harm.
 
-use super::{ServedAddress, protocol_of};
+use super::{ServedVip, protocol_of};
 use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::kernel::octets;
@@ -22,11 +22,11 @@ const SNAT_PRIORITY: i32 = 110;
 const CONNTRACK_ZONE: u16 = 107;
 
 /// Returns a table for each IP version that has such ports.
-pub fn tables(name: &str, addresses: &[ServedAddress]) -> Vec<Table> {
+pub fn tables(name: &str, addresses: &[ServedVip]) -> Vec<Table> {
     [&IP, &IP6].into_iter().filter_map(|ip| table(name, ip, addresses)).collect()
 }
 
-fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
+fn table(name: &str, ip: &Ip, addresses: &[ServedVip]) -> Option<Table> {
     let (mut elements, mut node_addresses) = (BTreeMap::new(), BTreeSet::new());
     for served in addresses.iter().filter(|served| Ip::of(served.address).family == ip.family) {
         let Some(own) = served.own else { continue };

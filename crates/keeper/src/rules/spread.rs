@@ -9,7 +9,7 @@
 //! node address even there. The rules name no interface that has to exist, so a saved rule set can be
 //! loaded early in a boot. They stay when the keeper ends, because this node's connections go on.
 
-use super::{SPREAD_SUFFIX, ServedAddress, protocol_of, table_name};
+use super::{SPREAD_SUFFIX, ServedVip, protocol_of, table_name};
 use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::messages::SpreadOrders;
@@ -60,7 +60,7 @@ pub(super) fn is_probe(ip: &Ip) -> Statement {
 }
 
 /// Returns the table of an address, unless it has no `spread` or this node has no address there.
-pub fn table(served: &ServedAddress, orders: &SpreadOrders) -> Option<Table> {
+pub fn table(served: &ServedVip, orders: &SpreadOrders) -> Option<Table> {
     let (address, own) = (served.address, served.own.filter(|_| !served.spread.ports.is_empty())?);
     let slots = orders.state.table(address);
     let servers = slots.into_iter().flat_map(|slots| &slots.servers);
@@ -73,7 +73,7 @@ pub fn table(served: &ServedAddress, orders: &SpreadOrders) -> Option<Table> {
 
 /// `others` are the other servers, and `shared` the slots that several nodes receive.
 pub fn build_table(
-    served: &ServedAddress,
+    served: &ServedVip,
     own: IpNet,
     others: Vec<&Server>,
     shared: Slots,

@@ -14,7 +14,7 @@ use crate::locks::SharedLocks;
 use crate::messages::{SpreadOrders, receive_spread_message};
 use crate::rules::fence::FenceRules;
 use crate::rules::resets::EndingConnections;
-use crate::rules::{self, SPREAD_SUFFIX, ServedAddress};
+use crate::rules::{self, SPREAD_SUFFIX, ServedVip};
 use closing::ConnectionCloser;
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::epoll::{self, PollInterest};
@@ -55,7 +55,7 @@ pub struct FenceJob {
 pub struct Services {
     /// The name of this keeper's tables.
     pub name: String,
-    pub addresses: Vec<ServedAddress>,
+    pub addresses: Vec<ServedVip>,
     /// False until the addresses of Kubernetes Services are known.
     pub are_all_known: bool,
     pub probe_interval: Duration,
@@ -187,7 +187,7 @@ impl Worker {
         let Services { addresses, are_all_known, .. } = &self.services;
         // Rules of the last run, or for a node address that is gone, are better than none.
         let may_be_needed = |id: &TableId| {
-            let is_spread = |it: &ServedAddress| {
+            let is_spread = |it: &ServedVip| {
                 !it.spread.ports.is_empty() && rules::spread::table_id(it.address) == *id
             };
             id.name.ends_with(SPREAD_SUFFIX) && (!are_all_known || addresses.iter().any(is_spread))

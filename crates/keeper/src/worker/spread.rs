@@ -6,7 +6,7 @@ use crate::frames::build_ping;
 use crate::kernel::conntrack::{Conntrack, Tracked};
 use crate::kernel::{errno_of, octets};
 use crate::messages::{SpreadOrders, SpreadReport, SpreadResult, send_message};
-use crate::rules::ServedAddress;
+use crate::rules::ServedVip;
 use crate::rules::spread::{FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, neighbours};
 use kube_vip_spread::{BusySlots, ProbeHistory, Server, SpreadPort, slot_of};
 use kube_vip_sys::clock::{self, Instant};
@@ -44,7 +44,7 @@ pub(super) struct SpreadWatch {
 /// A search for the connections in this node's former slots. The kernel may track a million.
 struct Search {
     conntrack: Conntrack,
-    served: ServedAddress,
+    served: ServedVip,
     server: Server,
     started: Instant,
     found: BusySlots,
@@ -69,7 +69,7 @@ impl SpreadWatch {
         let gone_after = (GONE_AFTER.as_millis() / interval).max(6) as i16;
         let contact =
             |(at, history): (&_, &ProbeHistory)| Some((*at, history.contact(gone_after)?));
-        let to_result = |&ServedAddress { address, own, .. }: &ServedAddress| {
+        let to_result = |&ServedVip { address, own, .. }: &ServedVip| {
             let result = table_result(address);
             SpreadResult {
                 address,
@@ -185,7 +185,7 @@ impl SpreadWatch {
 }
 
 impl Search {
-    fn start(served: &ServedAddress, server: &Server, version: u64) -> nix::Result<Self> {
+    fn start(served: &ServedVip, server: &Server, version: u64) -> nix::Result<Self> {
         let (started, mut conntrack) = (clock::now(), Conntrack::open()?);
         conntrack.start_list(served.address)?;
         let (served, server, found) =
@@ -224,7 +224,7 @@ impl Search {
     }
 }
 
-fn spread_addresses(services: &Services) -> impl Iterator<Item = &ServedAddress> {
+fn spread_addresses(services: &Services) -> impl Iterator<Item = &ServedVip> {
     services.addresses.iter().filter(|served| !served.spread.ports.is_empty())
 }
 

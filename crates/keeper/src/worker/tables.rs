@@ -13,7 +13,7 @@ use crate::locks::{LOCK_RETRY_INTERVAL, SharedLocks};
 use crate::messages::HoldSource;
 use crate::ownership::is_kernel_at_least;
 use crate::rules::fence::{TIMER_ELEMENTS, timer_set};
-use crate::rules::{SPREAD_SUFFIX, table_address};
+use crate::rules::{SPREAD_SUFFIX, vip_of_table};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::netlink::Netlink;
@@ -236,7 +236,7 @@ impl Tables {
     fn delete(&mut self, mut tables: Vec<TableId>) -> Instant {
         // One of them may be the fence of a dead keeper, whose addresses are still there.
         let is_orphan =
-            |id: &TableId| table_address(&id.name).is_some_and(|it| !self.locks.get().has(it));
+            |id: &TableId| vip_of_table(&id.name).is_some_and(|it| !self.locks.get().has(it));
         let remove_abandoned = || remove_abandoned_addresses(&mut Route::open()?);
         let must_wait = tables.iter().any(is_orphan) && remove_abandoned() != Ok(false);
         tables.retain(|id| !(must_wait && is_orphan(id)));
@@ -250,7 +250,7 @@ impl Tables {
 
     /// Returns true for a table of this keeper, or of one that has ended.
     fn is_ours(&self, id: &TableId) -> bool {
-        table_address(&id.name).is_some_and(|address| self.locks.get().is_ours_or_free(address))
+        vip_of_table(&id.name).is_some_and(|address| self.locks.get().is_ours_or_free(address))
     }
 }
 

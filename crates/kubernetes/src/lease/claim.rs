@@ -1,6 +1,6 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
 
-use super::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};
+use super::{FoundLease, LeaseRecord, LeaseVersion, VipNote};
 use kube_vip_holds::{Deadline, NodeId, Reason};
 use kube_vip_sys::clock::Instant;
 use std::net::IpAddr;
@@ -72,7 +72,7 @@ pub(crate) struct LeasePreference {
     pub has_no_holds: bool,
     /// The kernel silences the VIPs at the end of a hold.
     pub is_fenced: bool,
-    pub addresses: AddressNote,
+    pub addresses: VipNote,
 }
 
 /// The write that is under way.
@@ -332,10 +332,10 @@ impl LeaseClaim {
         wait: Duration,
     ) -> Option<LastHolder> {
         let (identity, reason, until) = match (&new.holder, new.addresses) {
-            (_, AddressNote::Incomplete) => return None,
+            (_, VipNote::Incomplete) => return None,
             (Some(holder), _) => (holder.as_str(), Reason::Lost, now + wait),
-            (None, AddressNote::Left(reason)) => (self.holder()?, reason, now),
-            (None, AddressNote::Present) => (self.holder()?, Reason::Stopped, now),
+            (None, VipNote::Left(reason)) => (self.holder()?, reason, now),
+            (None, VipNote::Present) => (self.holder()?, Reason::Stopped, now),
         };
         Some(LastHolder { node: node_of(identity)?, reason, until })
     }

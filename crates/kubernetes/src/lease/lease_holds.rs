@@ -1,7 +1,7 @@
 //! A source of holds: gives all VIPs to this node while it has the Lease.
 
 use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
-use super::{AddressNote, LeaseRequest, LeaseResponse, LeaseSettings};
+use super::{LeaseRequest, LeaseResponse, LeaseSettings, VipNote};
 use kube_vip_holds::{
     Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
 };
@@ -211,12 +211,12 @@ impl LeaseHolds {
         }
     }
 
-    fn address_note(&self, now: Instant) -> AddressNote {
-        let mut note = AddressNote::Present;
+    fn address_note(&self, now: Instant) -> VipNote {
+        let mut note = VipNote::Present;
         for address in self.addresses.values().filter(|address| !address.is_added) {
             match address.left {
-                Some((at, reason)) if now - at <= JUST_NOW => note = AddressNote::Left(reason),
-                _ => return AddressNote::Incomplete,
+                Some((at, reason)) if now - at <= JUST_NOW => note = VipNote::Left(reason),
+                _ => return VipNote::Incomplete,
             }
         }
         note

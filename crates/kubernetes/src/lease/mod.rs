@@ -35,4 +35,4 @@ pub mod thread; // reads and writes the Lease on a thread of its own
 pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings, MAX_DURATION};
 pub use go_program::CLOSED_BY;
 pub use lease_holds::LeaseHolds;
-pub use record::{AddressNote, FoundLease, LeaseRecord, LeaseVersion};
+pub use record::{FoundLease, LeaseRecord, LeaseVersion, VipNote};

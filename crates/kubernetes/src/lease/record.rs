@@ -43,7 +43,7 @@ pub struct LeaseRecord {
     pub acquired_at: String,
     /// `leaseTransitions`: how often the holder has changed.
     pub transitions: u32,
-    pub addresses: AddressNote,
+    pub addresses: VipNote,
     /// The VIPs in the file of its writer. They reveal two installations that use one Lease.
     pub vips: Vec<IpAddr>,
     /// The same for Services: its writer's `loadBalancerClass`, if this Lease is for them.
@@ -78,7 +78,7 @@ impl LeaseRecord {
 /// The next holder needn't look for another machine that uses a VIP, but only if the last one
 /// really had it. Having the Lease isn't enough: that node may have found such a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum AddressNote {
+pub enum VipNote {
     /// It has all of them. Other programs write no note, which means this.
     #[default]
     Present,

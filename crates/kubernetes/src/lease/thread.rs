@@ -3,7 +3,7 @@
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
 use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use crate::lease::{
-    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION,
+    FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION, VipNote,
     awaited,
 };
 use kube_vip_common::text::join_all;
@@ -20,7 +20,7 @@ pub(super) const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
 const LISTED_VIPS: &str = "kube-vip.io/vips";
 /// The annotation that contains [`LeaseRecord::classes`].
 const CLASSES: &str = "kube-vip.io/classes";
-/// The annotation that contains the [`AddressNote`].
+/// The annotation that contains the [`VipNote`].
 const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 /// A request may take as long as the longest hold.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(MAX_DURATION.as_secs() * 4 / 5);
@@ -195,9 +195,9 @@ impl LeaseObject {
             acquired_at: spec.acquire_time.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
             addresses: match metadata.annotations.get(ADDRESS_NOTE) {
-                None => AddressNote::Present,
+                None => VipNote::Present,
                 Some(note) => serde_json::from_value(note.as_str().into())
-                    .map_or(AddressNote::Incomplete, AddressNote::Left),
+                    .map_or(VipNote::Incomplete, VipNote::Left),
             },
         };
         let number = metadata.resource_version.parse().ok()?;
@@ -209,9 +209,9 @@ impl LeaseObject {
 fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
     let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let mut annotations = match record.addresses {
-        AddressNote::Present => serde_json::json!({}),
-        AddressNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
-        AddressNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
+        VipNote::Present => serde_json::json!({}),
+        VipNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
+        VipNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
     };
     if let Some(classes) = &record.classes {
         annotations[CLASSES] = classes.as_str().into();
@@ -259,9 +259,9 @@ mod tests {
             transitions: 3,
             classes: None,
             vips: vec![[10, 0, 0, 9].into(), [10, 0, 0, 10].into()],
-            addresses: AddressNote::Incomplete,
+            addresses: VipNote::Incomplete,
         };
-        let addresses = AddressNote::Left(kube_vip_holds::Reason::Stopped);
+        let addresses = VipNote::Left(kube_vip_holds::Reason::Stopped);
         let released = LeaseRecord { addresses, ..LeaseRecord::default() };
         for record in [record, released, LeaseRecord::default()] {
             let lease: LeaseObject = serde_json::from_str(&lease_json(
@@ -314,11 +314,11 @@ mod tests {
 
     #[test]
     fn leases_are_compatible() {
-        let notes = [AddressNote::Present, AddressNote::Incomplete].into_iter();
-        let notes = notes.chain(compatibility::variants().into_iter().map(AddressNote::Left));
+        let notes = [VipNote::Present, VipNote::Incomplete].into_iter();
+        let notes = notes.chain(compatibility::variants().into_iter().map(VipNote::Left));
         let records = notes.map(|addresses| {
             // A new variant doesn't compile here. Add it above.
-            let (AddressNote::Present | AddressNote::Incomplete | AddressNote::Left(_)) = addresses;
+            let (VipNote::Present | VipNote::Incomplete | VipNote::Left(_)) = addresses;
             LeaseRecord {
                 holder: Some("n1_7".into()),
                 duration: Duration::from_secs(15),

@@ -8,8 +8,8 @@ use crate::services::updates::{
     STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
 };
 use crate::services::{
-    AddressPools, AllocationPlan, EndpointSlice, KubernetesService, LastChoice, ServiceAddresses,
-    ServiceInventory, ServiceUpdate, plan_allocation,
+    AddressPools, AllocationPlan, EndpointSlice, KubernetesService, LastChoice, ServiceInventory,
+    ServiceUpdate, ServiceVips, plan_allocation,
 };
 use kube_vip_config::{Pool, ServiceClasses};
 use kube_vip_sys::clock::Instant;
@@ -58,7 +58,7 @@ pub struct ServiceControllerSettings {
     /// The addresses that Services can get, with the names of their pools.
     pub allowed: Vec<Pool>,
     /// Those that they had before this process started.
-    pub saved: ServiceAddresses,
+    pub saved: ServiceVips,
     pub classes: ServiceClasses,
     /// One Lease elects one holder for all Services, wherever their Pods are.
     pub has_one_holder: bool,
@@ -86,7 +86,7 @@ pub enum ServiceControllerInput {
 /// The thread can't be started.
 pub fn start_service_thread(
     settings: ServiceControllerSettings,
-) -> io::Result<ThreadLink<ServiceControllerInput, ServiceAddresses>> {
+) -> io::Result<ThreadLink<ServiceControllerInput, ServiceVips>> {
     thread_channel::start_thread("services", |outbox, inbox| {
         run_service_thread(settings, outbox, inbox)
     })
@@ -94,7 +94,7 @@ pub fn start_service_thread(
 
 fn run_service_thread(
     settings: ServiceControllerSettings,
-    outbox: Queue<ServiceAddresses>,
+    outbox: Queue<ServiceVips>,
     inbox: ThreadInbox<ServiceControllerInput>,
 ) {
     let inventory = ServiceInventory {
@@ -167,7 +167,7 @@ fn run_service_thread(
 /// The state of the thread.
 struct ServiceController {
     settings: ServiceControllerSettings,
-    outbox: Queue<ServiceAddresses>,
+    outbox: Queue<ServiceVips>,
     inventory: RefCell<ServiceInventory>,
     machines: RefCell<Machines>,
     /// The names of the other nodes.

@@ -21,7 +21,7 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
 use kube_vip_control::{page, socket};
 use kube_vip_holds::{Instant, RunId};
-use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
+use kube_vip_keeper::{MAX_VIP_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_status::Obstacle;
 use kube_vip_status::{NodeStatus, Part, Problem};
@@ -45,7 +45,7 @@ use std::time::Duration;
 
 /// How long the daemon may take to stop. After this time, the kernel has removed all VIPs,
 /// even if the keeper is dead.
-const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::from_secs(1));
+const STOP_TIMEOUT: Duration = MAX_VIP_LIFETIME.saturating_add(Duration::from_secs(1));
 
 /// How often to check whether the control socket is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);

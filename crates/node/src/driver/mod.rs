@@ -18,7 +18,7 @@ use kube_vip_cluster::peers::PeerTransport;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
 use kube_vip_holds::Members;
-use kube_vip_keeper::{FromKeeper, HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper::{FromKeeper, HoldSource, MAX_VIPS_PER_NODE, ToKeeper};
 use kube_vip_status::Obstacle;
 use kube_vip_status::history::Silence;
 use kube_vip_sys::runtime::{self, now};
@@ -60,7 +60,7 @@ impl Node {
             run: parts.run,
             timing: settings::timing(&inventory),
             saved_lease: (inventory.voters != Voters::Nobody).then_some(saved),
-            max_addresses: MAX_NODE_ADDRESSES,
+            max_addresses: MAX_VIPS_PER_NODE,
         };
         let history = SharedHistory::read(&config.state_dir);
         let node = Rc::new(Self {
@@ -259,7 +259,7 @@ impl Node {
             Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
             Output::Save(lease) => drop(runtime::spawn(self.clone().save_lease(lease))),
             Output::Address(address, action) => match action {
-                Action::Keeper(order) => self.send_to_keeper(ToKeeper::Address(address, order)),
+                Action::Keeper(order) => self.send_to_keeper(ToKeeper::Vip(address, order)),
                 Action::Serve(true) => self.parts.balancer.start_serving(address),
                 Action::Serve(false) => {
                     let (resets, node) = (self.parts.balancer.stop_serving(address), self.clone());
@@ -341,7 +341,7 @@ impl Node {
         let duplicate_log = log_lines::duplicate_log();
         for count in 1.. {
             match keeper.receive().await {
-                Ok(FromKeeper::Address(address, report)) => {
+                Ok(FromKeeper::Vip(address, report)) => {
                     self.handle_address(address, AddressInput::Keeper(report));
                 }
                 Ok(FromKeeper::NodeAddressConflict { mac }) => {

@@ -10,7 +10,7 @@ use crate::error::HandoverError;
 use crate::extension::LeaseReport;
 use kube_vip_config::{Config, LeaseName, LeaseNames};
 use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId};
-use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
+use kube_vip_keeper::{HoldSource, MAX_UNFENCED_VIP_LIFETIME};
 use kube_vip_kubernetes::api::find_node_address;
 use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
@@ -123,7 +123,7 @@ impl Leases {
                 needed_until = now() + TIEBREAKER_SPAN;
             }
             let is_unused = is_stopping && node.core().is_idle();
-            let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_ADDRESS_LIFETIME;
+            let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_VIP_LIFETIME;
             let (mut next, until) = lease.want(is_wanted);
             node.handle(Input::Tiebreaker(CandidateInput::Lease(until.min(needed_until))));
             let is_mine = lease.holds.borrow().is_mine();
@@ -233,7 +233,7 @@ impl Lease {
         let settings = LeaseSettings {
             holder_identity: format!("{}_{:x}", node.me, node.run.0[1]),
             lease: config.kubernetes_lease,
-            kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
+            kernel_removal_delay: MAX_UNFENCED_VIP_LIFETIME,
             wall_clock: clock::wall_time,
         };
         let mut holds = LeaseHolds::new(settings, now());

@@ -23,7 +23,7 @@ use kube_vip_keeper::HoldSource;
 use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
 use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, NoApiAccess};
 use kube_vip_kubernetes::lease::MAX_DURATION;
-use kube_vip_kubernetes::services::ServiceAddresses;
+use kube_vip_kubernetes::services::ServiceVips;
 use kube_vip_status::Obstacle;
 use kube_vip_sys::runtime::{self, LocalFuture};
 use leases::Leases;
@@ -68,7 +68,7 @@ struct Kubernetes {
     leases: Leases,
     services_source: HoldSource,
     /// The VIPs of Services that the keeper knows.
-    service_addresses: RefCell<ServiceAddresses>,
+    service_addresses: RefCell<ServiceVips>,
 }
 
 /// Why a part of this module can't start.

@@ -6,9 +6,9 @@
 use crate::extension::VipList;
 use crate::inventory::{Origin, Vip};
 use kube_vip_config::{Config, Hooks, PreferredNodes, VipConfig};
-use kube_vip_keeper::{HoldSource, MAX_NODE_ADDRESSES};
+use kube_vip_keeper::{HoldSource, MAX_VIPS_PER_NODE};
 use kube_vip_kubernetes::services::{
-    MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses, allowed_pools,
+    MAX_SERVICE_ADDRESSES, ServiceVip, ServiceVips, allowed_pools,
 };
 use kube_vip_preflight::expected_interface;
 use kube_vip_spread::{MAX_SPREAD_PORTS, SpreadPort};
@@ -34,9 +34,9 @@ pub(super) fn path(config: &Config, list: VipList) -> PathBuf {
 
 /// Returns the content of these files. A line has the VIP, this node's obstacle or `fit`, and the
 /// ports that all nodes serve: `10.0.0.9 fit 80 53/udp`.
-pub(super) fn format(addresses: &ServiceAddresses) -> String {
+pub(super) fn format(addresses: &ServiceVips) -> String {
     let mut text = String::new();
-    for (address, ServiceAddress { obstacle, spread }) in addresses {
+    for (address, ServiceVip { obstacle, spread }) in addresses {
         let known = OBSTACLES.iter().find(|(it, ..)| Some(*it) == *obstacle);
         text += &format!("{address} {}", known.map_or("fit", |(.., word)| word));
         for port in spread {
@@ -48,8 +48,8 @@ pub(super) fn format(addresses: &ServiceAddresses) -> String {
 }
 
 /// Reads the addresses that the configuration allows. A missing file has none. Blocks.
-pub(super) fn read(config: &Config, list: VipList) -> ServiceAddresses {
-    let Some(ranges) = &config.services else { return ServiceAddresses::new() };
+pub(super) fn read(config: &Config, list: VipList) -> ServiceVips {
+    let Some(ranges) = &config.services else { return ServiceVips::new() };
     let allowed = allowed_pools(ranges);
 
     let text = std::fs::read_to_string(path(config, list)).unwrap_or_default();
@@ -58,28 +58,24 @@ pub(super) fn read(config: &Config, list: VipList) -> ServiceAddresses {
     addresses
 }
 
-fn parse(text: &str) -> ServiceAddresses {
+fn parse(text: &str) -> ServiceVips {
     let parse_line = |line: &str| {
         let mut words = line.split(' ');
         let (address, word) = (words.next()?.parse().ok()?, words.next()?);
         let obstacle = OBSTACLES.iter().find(|(.., it)| *it == word).map(|(it, ..)| *it);
         let spread = words.filter_map(SpreadPort::parse).collect();
-        Some((address, ServiceAddress { obstacle, spread }))
+        Some((address, ServiceVip { obstacle, spread }))
     };
     text.lines().filter_map(parse_line).collect()
 }
 
 /// Returns how many addresses of Services a node uses. Without peers, it holds all of them.
 pub(super) fn max_length(config: &Config) -> usize {
-    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_NODE_ADDRESSES }
+    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_VIPS_PER_NODE }
 }
 
 /// Returns a VIP for each address that isn't in the file.
-pub(super) fn to_vips(
-    config: &Config,
-    addresses: &ServiceAddresses,
-    source: HoldSource,
-) -> Vec<Vip> {
+pub(super) fn to_vips(config: &Config, addresses: &ServiceVips, source: HoldSource) -> Vec<Vip> {
     if addresses.is_empty() {
         return Vec::new();
     }
@@ -113,7 +109,7 @@ pub(super) fn to_vips(
     vips
 }
 
-pub(super) fn list_obstacles(addresses: &ServiceAddresses) -> Vec<(IpAddr, Obstacle)> {
+pub(super) fn list_obstacles(addresses: &ServiceVips) -> Vec<(IpAddr, Obstacle)> {
     addresses.iter().filter_map(|(address, service)| Some((*address, service.obstacle?))).collect()
 }
 
@@ -126,8 +122,8 @@ mod tests {
         let obstacles = OBSTACLES.map(|(obstacle, _)| obstacle);
         let spread = [false, true].map(|is_udp| SpreadPort { port: 53, is_udp }).to_vec();
         let lists = obstacles.map(Some).into_iter().chain([None]).map(|obstacle| {
-            let address = ServiceAddress { obstacle, spread: spread.clone() };
-            ServiceAddresses::from([(IpAddr::from([10, 0, 0, 9]), address)])
+            let address = ServiceVip { obstacle, spread: spread.clone() };
+            ServiceVips::from([(IpAddr::from([10, 0, 0, 9]), address)])
         });
         let read = |text: &str| Some(parse(text));
         compatibility::check_text("state-services", lists, format, read);

@@ -14,12 +14,12 @@ use kube_vip_common::text::{join_first, join_with};
 use kube_vip_config::{Config, ServiceRanges};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
-use kube_vip_keeper::{HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper::{HoldSource, MAX_VIPS_PER_NODE, ToKeeper};
 use kube_vip_kubernetes::api::thread_channel::ThreadLink;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
-use kube_vip_kubernetes::services::{ServiceAddresses, allowed_pools};
+use kube_vip_kubernetes::services::{ServiceVips, allowed_pools};
 use kube_vip_status::{Obstacle, Part};
 use kube_vip_sys::file;
 use kube_vip_sys::ipc::Queue;
@@ -81,8 +81,8 @@ impl ServiceFollower {
     fn start_thread(
         &self,
         ranges: &ServiceRanges,
-        saved: &ServiceAddresses,
-    ) -> Result<ThreadLink<ServiceControllerInput, ServiceAddresses>, StartError> {
+        saved: &ServiceVips,
+    ) -> Result<ThreadLink<ServiceControllerInput, ServiceVips>, StartError> {
         let config = self.node.config();
         let settings = ServiceControllerSettings {
             client: new_api_client(&config)?,
@@ -95,7 +95,7 @@ impl ServiceFollower {
     }
 
     /// If this fails, the next start only needs an API server.
-    async fn save(&self, addresses: &ServiceAddresses) {
+    async fn save(&self, addresses: &ServiceVips) {
         let path = service_list::path(&self.node.config(), VipList::Saved);
         let text = service_list::format(addresses);
         let _ = runtime::run_blocking(move || std::fs::write(path, text)).await;
@@ -111,7 +111,7 @@ impl ServiceFollower {
     }
 
     /// Updates the obstacles of the addresses that are in use. That needs no keeper.
-    fn update_obstacles(&self, newest: &ServiceAddresses) {
+    fn update_obstacles(&self, newest: &ServiceVips) {
         for (address, known) in self.kubernetes.service_addresses.borrow_mut().iter_mut() {
             if let Some(new) = newest.get(address) {
                 known.obstacle = new.obstacle;
@@ -121,11 +121,7 @@ impl ServiceFollower {
     }
 
     /// Applies the addresses and logs the result. After an error, they are left in `unapplied`.
-    async fn try_to_apply(
-        &self,
-        addresses: ServiceAddresses,
-        unapplied: &mut Option<ServiceAddresses>,
-    ) {
+    async fn try_to_apply(&self, addresses: ServiceVips, unapplied: &mut Option<ServiceVips>) {
         if let Err(why) = self.apply(&addresses).await {
             if unapplied.is_none() {
                 error!("can't apply the addresses of Kubernetes Services: {why}");
@@ -148,7 +144,7 @@ impl ServiceFollower {
     }
 
     /// The keeper learns the addresses first. Until then, no other part of the daemon sees them.
-    async fn apply(&self, addresses: &ServiceAddresses) -> Result<(), ReloadError> {
+    async fn apply(&self, addresses: &ServiceVips) -> Result<(), ReloadError> {
         let _lock = self.daemon.command_lock.lock().await;
         let path = service_list::path(&self.node.config(), VipList::Current);
         let text = service_list::format(addresses);
@@ -296,10 +292,10 @@ impl ServiceFollower {
     fn service_capacity(&self) -> usize {
         let config = self.node.config();
         if !config.has_cluster() {
-            return MAX_NODE_ADDRESSES;
+            return MAX_VIPS_PER_NODE;
         }
         let count = self.node.inventory().nodes().filter(|node| !node.witness).count();
-        (count.max(2) - 1) * MAX_NODE_ADDRESSES - config.vips.len()
+        (count.max(2) - 1) * MAX_VIPS_PER_NODE - config.vips.len()
     }
 
     /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.

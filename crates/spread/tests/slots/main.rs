@@ -3,7 +3,7 @@
 
 use kube_vip_holds::NodeId;
 use kube_vip_spread::{
-    AddressFacts, BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadState,
+    BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadState, VipFacts,
 };
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -221,7 +221,7 @@ impl World {
         }
         let contact = |m: usize| Some((node_address(m), node.probes[m].contact(30)?));
         let contacts: Vec<_> = (0..NODES).filter_map(contact).collect();
-        let facts = AddressFacts {
+        let facts = VipFacts {
             address: ADDRESS,
             node_address: Some(node_address(n)),
             weight: node.weight,
@@ -231,7 +231,7 @@ impl World {
             busy: node.busy,
         };
         let mut changes = Vec::new();
-        SpreadState::clone(&node.log).plan_address(me, &facts, &mut changes);
+        SpreadState::clone(&node.log).plan_vip(me, &facts, &mut changes);
         node.ordered = node.log.with_losses(&mut node.losses, &changes);
         changes.extend(node.losses.iter().cloned());
         if !changes.is_empty() && !node.is_writing && node.cut_since.is_none() {

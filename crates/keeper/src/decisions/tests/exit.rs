@@ -2,7 +2,7 @@
 
 use super::*;
 
-const WITH_PEERS: AddressKeeperConfig = AddressKeeperConfig { has_peers: true, ..CONFIG };
+const WITH_PEERS: VipKeeperConfig = VipKeeperConfig { has_peers: true, ..CONFIG };
 
 #[test]
 fn the_notice_is_sent_only_when_the_daemon_has_closed_its_socket() {

@@ -168,7 +168,7 @@ fn a_hold_that_loses_its_fence_is_only_extended_with_a_short_lifetime() {
 
 #[test]
 fn a_refused_hold_leaves_no_fence() {
-    let mut w = World::with(AddressKeeperConfig { has_peers: true, ..CONFIG });
+    let mut w = World::with(VipKeeperConfig { has_peers: true, ..CONFIG });
     w.foreign = true;
     w.input(KeeperInput::AddressEvent);
     w.order(A, 150);
@@ -217,7 +217,7 @@ fn an_address_that_cannot_be_removed_is_blocked() {
     w.order(A, 150);
     w.errno = libc::EBUSY;
     w.input(KeeperInput::DaemonEnded);
-    w.run_until(MAX_ADDRESS_LIFETIME.as_millis() as u64);
+    w.run_until(MAX_VIP_LIFETIME.as_millis() as u64);
     assert_eq!(w.exit, Some(false));
     assert!(w.ours && w.fence.is_guarded() && !w.fence.is_open(w.now));
 }
@@ -226,7 +226,7 @@ fn an_address_that_cannot_be_removed_is_blocked() {
 #[test]
 fn a_frozen_keeper_leaves_the_fence_open_until_shortly_before_the_deadline() {
     let max_hold = Duration::from_millis(1590);
-    let mut w = World::with(AddressKeeperConfig { max_hold, ..CONFIG });
+    let mut w = World::with(VipKeeperConfig { max_hold, ..CONFIG });
     for round in 0..100 {
         w.run_until(round * 400 + round * 3);
         w.order(A, round * 400 + 1590);

@@ -246,7 +246,7 @@ fn an_address_that_another_program_takes_over_is_left_alone() {
 
 #[test]
 fn a_copy_of_the_address_by_another_program_is_blocked_after_the_hold() {
-    let mut w = World::with(AddressKeeperConfig { has_peers: true, ..CONFIG });
+    let mut w = World::with(VipKeeperConfig { has_peers: true, ..CONFIG });
     w.order(A, 150);
     w.foreign = true;
     w.input(KeeperInput::AddressEvent);
@@ -304,7 +304,7 @@ fn an_address_that_cannot_be_put_back_is_left_to_another_node() {
     for (interval, errno, is_kept) in
         [(1, 0, false), (100, 0, false), (250, 0, true), (1, 1, false)]
     {
-        let mut w = World::with(AddressKeeperConfig { has_peers: true, ..CONFIG });
+        let mut w = World::with(VipKeeperConfig { has_peers: true, ..CONFIG });
         w.order(A, 180);
         w.errno = errno;
         for n in 1..600 {
@@ -373,13 +373,13 @@ fn the_lifetime_is_renewed_while_dumps_fail() {
 
 #[test]
 fn nothing_is_changed_before_the_first_complete_dump() {
-    let mut keeper = AddressKeeper::new(CONFIG);
+    let mut keeper = VipKeeper::new(CONFIG);
     keeper.handle_input(KeeperInput::Order(KeeperOrder::Hold { hold: A, source: SOURCE }), at(0));
     assert_eq!(keeper.next_action(at(0)), KeeperAction::DumpAddresses);
     keeper.handle_input(KeeperInput::KernelAnswer(libc::ENOBUFS), at(0));
     assert_eq!(
         keeper.next_action(at(0)),
-        KeeperAction::SendReport(FromKeeper::Address(
+        KeeperAction::SendReport(FromKeeper::Vip(
             VIP,
             KeeperReport::KernelError { task: KernelTask::Dump, errno: libc::ENOBUFS }
         ))
@@ -460,9 +460,9 @@ fn the_keeper_exits_even_if_it_cannot_remove_the_address() {
     w.errno = libc::EBUSY;
     w.input(KeeperInput::DaemonEnded);
     assert_eq!(w.exit, None);
-    w.run_until(MAX_ADDRESS_LIFETIME.as_millis() as u64 - 1);
+    w.run_until(MAX_VIP_LIFETIME.as_millis() as u64 - 1);
     assert_eq!(w.exit, None);
-    w.run_until(MAX_ADDRESS_LIFETIME.as_millis() as u64);
+    w.run_until(MAX_VIP_LIFETIME.as_millis() as u64);
     assert_eq!(w.exit, Some(false));
 }
 
@@ -547,7 +547,7 @@ fn random_faults_break_no_rule() {
     for seed in 1..=200u64 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut pick = move |n: u64| random.u64(..n);
-        let mut w = World::with(AddressKeeperConfig { announce: true, has_peers: true, ..CONFIG });
+        let mut w = World::with(VipKeeperConfig { announce: true, has_peers: true, ..CONFIG });
         let (mut term, mut ordered) = (1, 0);
         for _ in 0..300 {
             let ms = (w.now - at(0)).as_millis() as u64;

@@ -21,7 +21,7 @@ pub(super) fn at(ms: u64) -> Instant {
     Instant::from_nanos(1_000_000_000 + ms * 1_000_000)
 }
 
-pub(super) const CONFIG: AddressKeeperConfig = AddressKeeperConfig {
+pub(super) const CONFIG: VipKeeperConfig = VipKeeperConfig {
     max_hold: HOLD,
     announce: false,
     address: VIP,
@@ -63,9 +63,9 @@ impl Kernel {
     }
 }
 
-/// An [`AddressKeeper`] with a simulated kernel and daemon, and a record of all its actions.
+/// An [`VipKeeper`] with a simulated kernel and daemon, and a record of all its actions.
 pub(super) struct World {
-    pub keeper: AddressKeeper,
+    pub keeper: VipKeeper,
     pub lifecycle: KeeperLifecycle,
     pub deadlines: Deadlines,
     /// What the daemon has written to shared memory.
@@ -100,15 +100,15 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(announce: bool) -> Self {
-        Self::with(AddressKeeperConfig { announce, ..CONFIG })
+        Self::with(VipKeeperConfig { announce, ..CONFIG })
     }
 
-    pub(super) fn with(config: AddressKeeperConfig) -> Self {
+    pub(super) fn with(config: VipKeeperConfig) -> Self {
         Self::with_fence_errno(config, 0)
     }
 
-    pub(super) fn with_fence_errno(config: AddressKeeperConfig, errno: i32) -> Self {
-        let keeper = AddressKeeper::new(config);
+    pub(super) fn with_fence_errno(config: VipKeeperConfig, errno: i32) -> Self {
+        let keeper = VipKeeper::new(config);
         let mut w = Self {
             keeper,
             lifecycle: KeeperLifecycle::default(),
@@ -252,7 +252,7 @@ impl World {
                 KeeperAction::ChangeAddress(change) => {
                     self.changes.push((change, self.now));
                     self.now += self.slow;
-                    let lifetime = self.keeper.address_lifetime();
+                    let lifetime = self.keeper.vip_lifetime();
                     let errno = self.kernel(change);
                     if errno == 0 {
                         self.lifetime = lifetime;
@@ -261,7 +261,7 @@ impl World {
                     self.keeper.handle_input(KeeperInput::KernelAnswer(errno), self.now);
                 }
                 KeeperAction::DumpAddresses => self.keeper.handle_input(
-                    KeeperInput::AddressesDumped(AddressPresence {
+                    KeeperInput::AddressesDumped(VipPresence {
                         ours: self.ours,
                         foreign: self.foreign,
                         has_copy: self.has_copy,
@@ -269,7 +269,7 @@ impl World {
                     self.now,
                 ),
                 KeeperAction::SendFrame(kind) => self.frames.push(kind),
-                KeeperAction::SendReport(FromKeeper::Address(_, r)) => {
+                KeeperAction::SendReport(FromKeeper::Vip(_, r)) => {
                     self.reports.push(r);
                     self.keeper.handle_input(KeeperInput::ReportSent, self.now);
                 }

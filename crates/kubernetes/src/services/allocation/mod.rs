@@ -12,7 +12,7 @@ mod tests;
 
 use super::{AddressPools, KubernetesService, LocalPods, Refusal};
 use kube_vip_config::{AddressRange, Pool, ServiceClasses};
-use kube_vip_spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
+use kube_vip_spread::{MAX_SPREAD_VIPS, SpreadPort};
 use kube_vip_status::Obstacle;
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use std::net::IpAddr;
 pub const MAX_SERVICE_ADDRESSES: usize = 20_000;
 
 /// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
-const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;
+const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_VIPS - 2;
 
 /// Everything that the plan depends on.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +70,7 @@ pub(crate) type AssignedAddresses = BTreeMap<String, Vec<IpAddr>>;
 
 #[derive(Debug, Default)]
 pub struct AllocationPlan {
-    pub addresses: ServiceAddresses,
+    pub addresses: ServiceVips,
     /// At most one for each Service.
     pub updates: Vec<ServiceUpdate>,
     /// The addresses that each Service should have. Its status may not have them yet.
@@ -115,10 +115,10 @@ impl ServiceUpdate {
 }
 
 /// The addresses that the nodes should hold.
-pub type ServiceAddresses = BTreeMap<IpAddr, ServiceAddress>;
+pub type ServiceVips = BTreeMap<IpAddr, ServiceVip>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceAddress {
+pub struct ServiceVip {
     /// Why other nodes should have it.
     pub obstacle: Option<Obstacle>,
     /// The ports that all nodes with a Pod serve.
