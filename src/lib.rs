@@ -21,6 +21,6 @@
 //! | `holds` | why there is no split brain: sessions, bids and grants. Begin here |
 //!
 //! Decisions are pure: they take facts and the time, and return what to do. Effects are thin.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod cli;

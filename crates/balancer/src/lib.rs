@@ -16,7 +16,7 @@
 //! have work to do, and each socket is registered once with an edge-triggered epoll. The engine
 //! works in batches (64 turns or about 1 ms), so that health checks and messages get their turn in
 //! between. Without connections, the forwarder never wakes up on its own.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod accept;
 mod connection;

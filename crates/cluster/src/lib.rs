@@ -1,5 +1,5 @@
 //! What the nodes of a cluster have in common: connections, and a log of decisions.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod consensus; // the log of what administrators have decided: members, cordons, handovers
 pub mod peers; // authenticated connections between the nodes

@@ -1,5 +1,5 @@
 //! Formats and small decisions that several parts of kube-vip share.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod digest; // compares the files of two nodes
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped

@@ -8,7 +8,7 @@
 //! line and how to fix it. A [`CheckedFile`] is
 //! valid on its own and the same on every machine; [`CheckedFile::resolve`] finds out which of its nodes a
 //! machine is. This crate reads nothing but the file: all that depends on the machine is in `preflight`.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod address_range; // from one address to another
 mod checked_file; // checks a file, and finds this node in it

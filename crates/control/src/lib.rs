@@ -1,5 +1,5 @@
 //! How people and programs talk to a running node.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod page; // the status page
 pub mod protocol; // messages on the control socket

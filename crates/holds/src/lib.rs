@@ -54,7 +54,7 @@
 //! - The [`Members`] change as described there.
 //! - A router gets a node's frames in order. A stray write of the lock doesn't come together with
 //!   lost frames of the holder: see `candidate/lock.rs`.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 #![forbid(unsafe_code)]
 
 mod candidate;

@@ -17,7 +17,7 @@
 //!
 //! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins again. Both
 //! processes use CLOCK_BOOTTIME.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod cleanup; // removes what earlier runs left
 mod config; // what it needs from the configuration

@@ -1,7 +1,7 @@
 //! For nodes of a Kubernetes cluster: a Lease decides which node holds the VIPs, and Services
 //! of type LoadBalancer get addresses.
 #![cfg(feature = "enabled")] // see Cargo.toml
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod api; // a client of the API server
 pub mod lease; // decides with a Lease which node is the holder

@@ -18,7 +18,7 @@
 //! | `hooks`, `pair`, `spread`, … | the features. Each only sees the context |
 //! | `context`, `inventory`, `settings` | the file, the VIPs, the peers and the keeper |
 //! | `core` | all decisions about VIPs. Pure |
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod context;
 mod core;

@@ -1,5 +1,5 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod dns_server; // whether it needs `redirect`
 mod files; // directories that the daemon writes to, and programs that it runs

@@ -11,7 +11,7 @@
 //! owner A  ─▶  owner A, next B  ─▶  owner B, former A  ─▶  owner B
 //!                      all nodes know this     all nodes know this, and A has no connection left
 //! ```
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 mod plan; // what a node has to write to the log
 mod table; // the slots in the log, and how they change

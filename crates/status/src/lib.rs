@@ -4,7 +4,7 @@
 //! ```text
 //! NodeFacts and NodeReport of each node ─▶ NodeStatus ─ judge ─▶ table, JSON, metrics, alarm
 //! ```
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 
 pub mod alarm; // what the log says when VIPs get no answer, or are at risk
 pub mod explanation; // describes in one sentence where a VIP is, or why nobody has it

@@ -1,6 +1,6 @@
 //! Safe wrappers of system calls. This is the only crate with `unsafe` code, and each `unsafe`
 //! block has a SAFETY comment.
-#![warn(unreachable_pub)]
+#![warn(missing_docs, unreachable_pub)]
 #![allow(unsafe_code)]
 
 pub mod capabilities;
