@@ -8,7 +8,9 @@ use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::observe::count_answering;
 use lab::process::{children, rss_kib};
-use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program, ms, secs, wait_until};
+use lab::{
+    Backend, CommandOutput, Host, Kind, Lab, Node, Prober, isolated_program, ms, secs, wait_until,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv4Addr;
@@ -154,7 +156,7 @@ impl Scene {
     fn wait_ready(&self) {
         let is_ready = |node: &Node| {
             // Not `Node::status`: the program for comparison may have other fields.
-            let (_, json, _) = node.run_command(&["status", "--json"]);
+            let CommandOutput { stdout: json, .. } = node.run_command(&["status", "--json"]);
             serde_json::from_str(&json).is_ok_and(|status: serde_json::Value| {
                 status["raftRole"] != "quiet" && status["redundancy"]["isSafe"] != false
             })

@@ -268,7 +268,7 @@ impl Scene {
     fn move_address(&mut self) {
         let old = self.holder();
         match &self.machines[old].node {
-            Some(node) => assert!(node.run_command(&["handover"]).0),
+            Some(node) => assert!(node.run_command(&["handover"]).success),
             None => self.restart_vrrp(old),
         }
         wait_until("it has moved", LIMIT, || self.holder() != old);

@@ -162,7 +162,8 @@ fn a_command_that_expects_a_shell_gets_a_warning() {
 
 #[test]
 fn services_can_be_a_list() {
-    let services = |value| load(&format!("nodes: a\nservices: {value}"), &[]).map(|it| it.services);
+    let services =
+        |value| load(&format!("nodes: a\nservices: {value}"), &[]).map(|config| config.services);
     let pools = parse_pools("10.0.0.200,a=10.0.1.0/28 requested").expect("ranges");
     let expected = Ok(Some(ServiceRanges::Listed(pools)));
     assert_eq!(services("[10.0.0.200, a=10.0.1.0/28 requested]"), expected);

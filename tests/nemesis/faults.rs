@@ -4,7 +4,7 @@ use crate::nemesis::judge::{Check, Scope, Trouble};
 use crate::nemesis::machine::{Machine, send};
 use crate::nemesis::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
 use crate::nemesis::rng::Rng;
-use crate::nemesis::setup::{self, ADDRESSES};
+use crate::nemesis::setup::{self, VIPS};
 use crate::nemesis::world::World;
 use lab::node::{with_node, without_node};
 use lab::{ms, patient, secs, sh};
@@ -31,7 +31,9 @@ pub fn play(world: &World, steps: &[Step]) {
             scope.spawn(move || {
                 sleep(step.at);
                 take_step(world, step);
-                world.state().steps_left -= usize::from(is_timed(step));
+                if is_timed(step) {
+                    world.state().steps_left -= 1;
+                }
             });
         }
     });
@@ -49,7 +51,9 @@ fn take_step(world: &World, step: &Step) {
             return world.say("`status` promises nothing");
         }
     }
-    let (id, fault) = (find_node(world, &step.target), &step.fault);
+
+    let id = find_node(world, &step.target);
+    let fault = &step.fault;
     let claims = claims(fault, &id);
     while !take_claims(world, &claims) {
         if step.length != Length::UntilFailover {
@@ -57,30 +61,43 @@ fn take_step(world: &World, step: &Step) {
         }
         sleep(ms(50));
     }
+
     world.look_for_crashes(); // before a fault hides one
     world.say(&format!("{id}: {fault}"));
-    let (from, machine) = (world.now(), world.state().members[&id].clone());
-    inflict(world, &machine, fault, &|| match step.length {
+    let from = world.now();
+    let machine = world.state().members[&id].clone();
+    inflict(world, &machine, fault, &|| wait_out(world, step.length, &id));
+    world.say(&format!("{id}: end of {fault}"));
+
+    record_trouble(world, step, &id, from);
+    world.state().claims.retain(|claim| !claims.contains(claim));
+}
+
+/// Waits for as long as a fault on the node `id` lasts.
+fn wait_out(world: &World, length: Length, id: &str) {
+    match length {
         Length::For(time) => sleep(time),
         Length::Hiccup => sleep(world.plan.lease * 2 / 5),
         Length::Lasting => wait_for_steps(world, 0),
         Length::UntilFailover => {
             wait_for_steps(world, 0);
-            world.wait_for_failover(&id);
+            world.wait_for_failover(id);
         }
-    });
-    world.say(&format!("{id}: end of {fault}"));
-    let is_lasting = fault.is_grave() || world.router.is_some() && fault.suspends_router();
-    let until = (!is_lasting).then(|| world.now());
-    let scope = match step.length {
+    }
+}
+
+/// Tells the judge what a step that has just ended excuses.
+fn record_trouble(world: &World, Step { length, fault, .. }: &Step, id: &str, from: Duration) {
+    let scope = match length {
         Length::Hiccup if matches!(fault, Fault::Silent | Fault::Cable) => Some(Scope::Frames),
         Length::Hiccup => None,
-        _ => scope(world, fault, &id),
+        _ => scope(world, fault, id),
     };
-    let trouble = scope.map(|scope| Trouble { scope, from, until });
-    let mut state = world.state();
-    state.troubles.extend(trouble);
-    state.claims.retain(|claim| !claims.contains(claim));
+    let Some(scope) = scope else { return };
+
+    let has_lasting_effect = fault.is_grave() || world.router.is_some() && fault.suspends_router();
+    let until = if has_lasting_effect { None } else { Some(world.now()) };
+    world.state().troubles.push(Trouble { scope, from, until });
 }
 
 /// Waits until only so many steps with a time are left.
@@ -146,119 +163,138 @@ fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
         }
         // Closed `spread` ports are noticed within a second, and such a move ends no connection.
         FailsEverywhere(_) if world.plan.has_spread => {
-            let spread = ADDRESSES.iter().filter(|address| address.keys.starts_with("spread"));
-            Some(Scope::Addresses(spread.map(|address| address.ip).collect()))
+            let spread = VIPS.iter().filter(|vip| vip.keys.starts_with("spread"));
+            Some(Scope::Vips(spread.map(|vip| vip.ip).collect()))
         }
         FlushFirewall | FullDisk | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {
-            let named = &ADDRESSES[*n];
-            let moved =
-                ADDRESSES.iter().filter(|a| a.ip == named.ip || a.is_in_group && named.is_in_group);
-            Some(Scope::Addresses(moved.map(|address| address.ip).collect()))
+            let named = &VIPS[*n];
+            let moved = VIPS
+                .iter()
+                .filter(|vip| vip.ip == named.ip || vip.is_in_group && named.is_in_group);
+            Some(Scope::Vips(moved.map(|vip| vip.ip).collect()))
         }
         Cut(_) => Some(Scope::Nodes(vec![id.to_owned(), next_node(world, id)])),
         _ => Some(Scope::Nodes(vec![id.to_owned()])),
     }
 }
 
-/// Begins the fault, calls `last`, and ends the fault.
-fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
-    let ports = |is_meant: &dyn Fn(&str) -> bool| -> Vec<String> {
-        world.machines().iter().filter(|m| is_meant(&m.id)).flat_map(|m| m.host.ports()).collect()
-    };
-    let (id, disk) = (machine.id.as_str(), &machine.disk);
+/// Begins the fault, waits in `meanwhile`, and ends the fault.
+fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()) {
+    let id = machine.id.as_str();
+    let disk = &machine.disk;
     let drop_frames = |others: &[String], way, percent| {
-        drop_frames(world, &machine.host.ports(), others, way, percent, last);
+        drop_frames(world, &machine.host.ports(), others, way, percent, meanwhile);
     };
+
     match fault {
         Fault::Kill(whom) => {
             let ending = machine.kill(*whom);
-            last();
+            meanwhile();
             machine.finish(ending);
             machine.start();
         }
         Fault::Freeze(whom) => {
             let pids = machine.pids(*whom);
             send(&pids, SIGSTOP);
-            last();
+            meanwhile();
             send(&pids, SIGCONT);
         }
-        Fault::Starve(whom) => starve(&machine.pids(*whom), world.plan.lease, last),
+        Fault::Starve(whom) => starve(&machine.pids(*whom), world.plan.lease, meanwhile),
         Fault::Restart => {
             machine.finish(machine.give_up());
-            last();
+            meanwhile();
             machine.start();
         }
-        Fault::Power(state) => cut_power(machine, *state, last),
+        Fault::Power(state) => cut_power(machine, *state, meanwhile),
         Fault::TrustStatus => cut_power(machine, Disk::Kept, &|| world.expect_answers_without(id)),
         Fault::Cable => {
             machine.set_cable(false);
-            last();
+            meanwhile();
             machine.set_cable(true);
         }
-        Fault::LateDhcp => boot_before_dhcp(machine, last),
-        Fault::Flaps => flap(machine, world.plan.lease, last),
+        Fault::LateDhcp => boot_before_dhcp(machine, meanwhile),
+        Fault::Flaps => flap(machine, world.plan.lease, meanwhile),
         Fault::Silent => drop_frames(&["p*".to_owned()], Way::Both, 100),
-        Fault::Isolate(way) => drop_frames(&ports(&|other| other != id), *way, 100),
-        Fault::Cut(way) => drop_frames(&ports(&|other| other == next_node(world, id)), *way, 100),
-        Fault::Loss(percent) => drop_frames(&ports(&|other| other != id), Way::Both, *percent),
+        Fault::Isolate(way) => drop_frames(&ports_of(world, |other| other != id), *way, 100),
+        Fault::Cut(way) => {
+            drop_frames(&ports_of(world, |other| other == next_node(world, id)), *way, 100)
+        }
+        Fault::Loss(percent) => {
+            drop_frames(&ports_of(world, |other| other != id), Way::Both, *percent)
+        }
         Fault::Service => {
             machine.set_service(false);
-            last();
+            meanwhile();
             machine.set_service(true);
         }
-        Fault::FailsHere(dependency) => {
-            set_dependency(world, machine, *dependency, false);
-            world.wait(world.plan.patience, || {
-                let (ip, mut holders) = (dependency.address(), world.holders());
-                let stays = holders.remove(&ip).is_none_or(|holder| holder == id);
-                Vec::from_iter(stays.then(|| Check::Failover.fails(format!("{ip} stays on {id}"))))
-            });
-            set_dependency(world, machine, *dependency, true);
-        }
-        Fault::FailsEverywhere(dependency) => {
-            // The holder is the first to fail, and the last to recover.
-            let mut all = world.members();
-            all.sort_by_key(|it| it.id != id);
-            let set = |machine: &Machine, works| {
-                set_dependency(world, machine, *dependency, works);
-                sleep(ms(200));
-            };
-            all.iter().for_each(|machine| set(machine, false));
-            last();
-            all.iter().rev().for_each(|machine| set(machine, true));
-        }
+        Fault::FailsHere(dependency) => fail_until_moved(world, machine, *dependency),
+        Fault::FailsEverywhere(dependency) => fail_everywhere(world, id, *dependency, meanwhile),
         Fault::FlushFirewall => {
             sleep(patient(secs(1))); // for a keeper that was frozen until now
             machine.sh(&format!("{} flush ruleset", world.nft.display()));
             world.state().firewall_flushes.push((world.now(), machine.host.clone()));
             sleep(patient(secs(1))); // before it may be frozen again
         }
-        Fault::FlushAddresses => upset_interface(machine, "addr flush dev eth0 scope global", last),
-        Fault::InterfaceDown => upset_interface(machine, "link set eth0 down", last),
+        Fault::FlushAddresses => {
+            upset_interface(machine, "addr flush dev eth0 scope global", meanwhile)
+        }
+        Fault::InterfaceDown => upset_interface(machine, "link set eth0 down", meanwhile),
         Fault::FullDisk => {
             sh(&format!("! cat /dev/zero > {disk}/filler"));
-            last();
+            meanwhile();
             sh(&format!("rm {disk}/filler"));
         }
         Fault::DeleteState => drop(sh(&format!("find {disk}/lib -mindepth 1 -delete || true"))),
         Fault::Reload(edit) => reload(world, machine, *edit),
         Fault::Handover(n) => {
-            world.command(machine, &["handover", &ADDRESSES[*n].ip.to_string()]);
+            world.command(machine, &["handover", &VIPS[*n].ip.to_string()]);
         }
         Fault::Cordon => {
             world.command(machine, &["cordon"]);
-            last();
+            meanwhile();
             insist(world, &["uncordon", id]);
         }
-        Fault::Grow => grow(world, last),
+        Fault::Grow => grow(world, meanwhile),
         Fault::Replace => replace(world, machine),
-        Fault::Router(fault) => upset_router(world, *fault, last),
+        Fault::Router(fault) => upset_router(world, *fault, meanwhile),
         Fault::Shell(line) => {
             machine.sh(line);
-            last();
+            meanwhile();
         }
+    }
+}
+
+/// Returns the switch ports of the machines whose node is meant.
+fn ports_of(world: &World, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+    let machines = world.machines().into_iter().filter(|machine| is_meant(&machine.id));
+    machines.flat_map(|machine| machine.host.ports()).collect()
+}
+
+fn fail_until_moved(world: &World, holder: &Machine, dependency: Dependency) {
+    let vip = dependency.vip();
+    set_dependency(world, holder, dependency, false);
+    world.wait(world.plan.patience, || match world.holders().get(&vip) {
+        Some(new) if *new != holder.id => Vec::new(),
+        _ => vec![Check::Failover.fails(format!("{vip} stays on {}", holder.id))],
+    });
+    set_dependency(world, holder, dependency, true);
+}
+
+/// The holder is the first to fail, and the last to recover.
+fn fail_everywhere(world: &World, holder: &str, dependency: Dependency, meanwhile: &dyn Fn()) {
+    let mut machines = world.members();
+    machines.sort_by_key(|machine| machine.id != holder);
+
+    for machine in &machines {
+        set_dependency(world, machine, dependency, false);
+        sleep(ms(200));
+    }
+    meanwhile();
+    for machine in machines.iter().rev() {
+        set_dependency(world, machine, dependency, true);
+        sleep(ms(200));
     }
 }
 
@@ -272,43 +308,42 @@ fn set_dependency(world: &World, machine: &Machine, dependency: Dependency, work
     }
 }
 
-fn starve(pids: &[i32], lease: Duration, last: &dyn Fn()) {
+/// Repeats a disturbance on another thread, for as long as the fault lasts.
+fn repeat_during(meanwhile: &dyn Fn(), disturb: impl Fn(&mut Rng) + Sync) {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut rng = Rng::new(0);
             while !is_over.load(SeqCst) {
-                send(pids, SIGSTOP);
-                sleep(lease.mul_f64(0.1 + 1.3 * rng.unit()));
-                send(pids, SIGCONT);
-                sleep(ms(rng.within(1, 30)));
+                disturb(&mut rng);
             }
         });
-        last();
+        meanwhile();
         is_over.store(true, SeqCst);
     });
 }
 
-fn flap(machine: &Machine, lease: Duration, last: &dyn Fn()) {
-    let is_over = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut rng = Rng::new(0);
-            while !is_over.load(SeqCst) {
-                machine.set_cable(false);
-                sleep(lease.mul_f64(rng.unit()));
-                machine.set_cable(true);
-                sleep(ms(rng.within(10, 1000)));
-            }
-        });
-        last();
-        is_over.store(true, SeqCst);
+fn starve(pids: &[i32], lease: Duration, meanwhile: &dyn Fn()) {
+    repeat_during(meanwhile, |rng| {
+        send(pids, SIGSTOP);
+        sleep(lease.mul_f64(0.1 + 1.3 * rng.unit()));
+        send(pids, SIGCONT);
+        sleep(ms(rng.within(1, 30)));
     });
 }
 
-fn boot_before_dhcp(machine: &Machine, last: &dyn Fn()) {
+fn flap(machine: &Machine, lease: Duration, meanwhile: &dyn Fn()) {
+    repeat_during(meanwhile, |rng| {
+        machine.set_cable(false);
+        sleep(lease.mul_f64(rng.unit()));
+        machine.set_cable(true);
+        sleep(ms(rng.within(10, 1000)));
+    });
+}
+
+fn boot_before_dhcp(machine: &Machine, meanwhile: &dyn Fn()) {
     machine.power_off();
-    last();
+    meanwhile();
     machine.power_on();
 
     std::thread::scope(|scope| {
@@ -319,7 +354,7 @@ fn boot_before_dhcp(machine: &Machine, last: &dyn Fn()) {
     });
 }
 
-fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
+fn cut_power(machine: &Machine, disk: Disk, meanwhile: &dyn Fn()) {
     machine.power_off();
     let action = match disk {
         Disk::Kept => "-false",
@@ -327,7 +362,7 @@ fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
         Disk::Damaged => r#"-type f -exec sh -c 'truncate -s $(($(wc -c < "$0") / 2)) "$0"' {} \;"#,
     };
     sh(&format!("find {}/lib -mindepth 1 {action}", machine.disk));
-    last();
+    meanwhile();
     machine.power_on();
     machine.add_routes();
     machine.start();
@@ -340,10 +375,12 @@ fn drop_frames(
     others: &[String],
     way: Way,
     percent: u8,
-    last: &dyn Fn(),
+    meanwhile: &dyn Fn(),
 ) {
     static TABLES: AtomicU32 = AtomicU32::new(0);
-    let (nft, table) = (world.nft.display(), TABLES.fetch_add(1, SeqCst));
+    let nft = world.nft.display();
+    let table = TABLES.fetch_add(1, SeqCst);
+
     let rule = |from: &str, to: &str| {
         format!("iifname \"{from}\" oifname \"{to}\" numgen random mod 101 <= {percent} drop; ")
     };
@@ -359,15 +396,17 @@ fn drop_frames(
         }
     }
     sh(&format!("{nft} 'table bridge t{table} {{ chain frames {{ {rules} }}; }}'"));
-    last();
+    meanwhile();
     sh(&format!("{nft} delete table bridge t{table}"));
 }
 
-fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
+fn upset_interface(machine: &Machine, words: &str, meanwhile: &dyn Fn()) {
     // `ip addr flush` fails if the program removes a VIP at the same time.
     machine.sh(&format!("ip {words} || true"));
-    last();
-    let (four, six) = (machine.host.ip4(), machine.host.ip6());
+    meanwhile();
+
+    let four = machine.host.ip4();
+    let six = machine.host.ip6();
     machine.sh(&format!(
         "ip link set eth0 up; ip addr replace {four}/24 dev eth0; ip addr replace {six}/64 dev eth0"
     ));
@@ -377,23 +416,25 @@ fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
 /// How long a test of the router takes.
 const ROUTER_TEST_TIME: Duration = Duration::from_secs(9);
 
-fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
-    let (Some(router), nft) = (&world.router, world.nft.display()) else { return };
+fn upset_router(world: &World, fault: RouterFault, meanwhile: &dyn Fn()) {
+    let Some(router) = &world.router else { return };
+    let nft = world.nft.display();
+
     match fault {
         RouterFault::Down => {
-            drop_frames(world, &router.ports(), &["p*".to_owned()], Way::Both, 100, last);
+            drop_frames(world, &router.ports(), &["p*".to_owned()], Way::Both, 100, meanwhile);
             router.sh("ip neigh flush all");
         }
         RouterFault::Forgets => {
             let mut flush = std::process::Command::new("sh");
             flush.args(["-c", "while sleep 0.4; do ip neigh flush all; done"]);
             let _flushing = router.spawn("router", &flush);
-            last();
+            meanwhile();
         }
         RouterFault::LimitsPings => {
             let rule = "meta l4proto { icmp, icmpv6 } limit rate over 5/second drop";
             router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
-            last();
+            meanwhile();
             router.sh(&format!("{nft} delete table inet t"));
         }
     }
@@ -410,14 +451,17 @@ fn reload(world: &World, machine: &Machine, edit: Edit) {
 
 /// Types a command on one node after the other, until it succeeds.
 fn insist(world: &World, words: &[&str]) {
-    let mut turns = 0..;
+    let mut turn = 0;
     world.wait(world.plan.patience + secs(20), || {
         let members = world.members();
-        let machine = &members[turns.next().unwrap_or_default() % members.len()];
+        let machine = &members[turn % members.len()];
+        turn += 1;
+
         world.repair_log();
-        let has_worked = world.is_running(machine) && world.command(machine, words);
-        let text = format!("`kube-vip {}` has not worked", words.join(" "));
-        Vec::from_iter((!has_worked).then(|| Check::Heals.fails(text)))
+        if world.is_running(machine) && world.command(machine, words) {
+            return Vec::new();
+        }
+        vec![Check::Heals.fails(format!("`kube-vip {}` has not worked", words.join(" ")))]
     });
 }
 
@@ -425,28 +469,32 @@ fn insist(world: &World, words: &[&str]) {
 fn edit_nodes(world: &World, id: &str, edit: impl Fn(String) -> String) -> bool {
     world.wait(world.plan.patience + secs(20), || {
         world.repair_log();
-        let others = world.members().into_iter().filter(|machine| machine.id != id);
-        let failed = others.filter(|machine| !world.use_file(machine, &edit(machine.read_file())));
-        failed
-            .map(|it| Check::Heals.fails(format!("`reload` has not worked on {}", it.id)))
-            .collect()
+
+        let mut complaints = Vec::new();
+        for machine in world.members().iter().filter(|machine| machine.id != id) {
+            if !world.use_file(machine, &edit(machine.read_file())) {
+                complaints
+                    .push(Check::Heals.fails(format!("`reload` has not worked on {}", machine.id)));
+            }
+        }
+        complaints
     })
 }
 
 /// Lists a new machine on all nodes, gives it the file of one of them, and starts it.
 fn join(world: &World, new: &Machine) -> bool {
     let is_listed = edit_nodes(world, &new.id, |text| with_node(text, &new.id, &new.host));
-    if let Some(other) = world.members().iter().find(|it| it.id != new.id).filter(|_| is_listed) {
+    if is_listed && let Some(other) = world.members().iter().find(|machine| machine.id != new.id) {
         new.write_file(&other.read_file()).expect("the disk is empty");
         new.start();
     }
     is_listed
 }
 
-fn grow(world: &World, last: &dyn Fn()) {
+fn grow(world: &World, meanwhile: &dyn Fn()) {
     let guest = world.add_machine(None);
     if join(world, &guest) {
-        last();
+        meanwhile();
         insist(world, &["cordon", &guest.id]);
         edit_nodes(world, &guest.id, |text| without_node(text, &guest.id));
     }
@@ -454,14 +502,17 @@ fn grow(world: &World, last: &dyn Fn()) {
 }
 
 fn replace(world: &World, old: &Machine) {
-    if world.plan.witness.as_ref() != Some(&old.id) {
-        old.power_off();
-        world.state().unapplied.remove(&old.id);
-        if world.router.is_some() {
-            insist(world, &["node", "recover", "--yes"]);
-        }
-        let new = world.add_machine(Some(&old.id));
-        join(world, &new);
-        world.state().members.insert(new.id.clone(), new);
+    if world.plan.witness.as_ref() == Some(&old.id) {
+        return;
     }
+
+    old.power_off();
+    world.state().unapplied.remove(&old.id);
+    if world.router.is_some() {
+        insist(world, &["node", "recover", "--yes"]);
+    }
+
+    let new = world.add_machine(Some(&old.id));
+    join(world, &new);
+    world.state().members.insert(new.id.clone(), new);
 }

@@ -1,6 +1,6 @@
 //! Compares the history in `status` with the answers that the client got to its questions (ARP, NDP).
 
-use crate::nemesis::judge::{Check, Finding, Period, Scope, Trouble};
+use crate::nemesis::judge::{Check, Finding, Period};
 use kube_vip_status::history::{Change, Event, OutageCause};
 use lab::{ms, secs};
 use std::net::IpAddr;
@@ -38,11 +38,13 @@ impl Entry {
 }
 
 /// Finds the first thing about this VIP that the history lacks, or has made up.
+///
+/// In the `blind` times the client stood still or lost frames, so its record proves nothing.
 pub fn compare(
     vip: IpAddr,
     entries: &[Entry],
     periods: &[Period],
-    troubles: &[Trouble],
+    blind: &[Range<Duration>],
 ) -> Option<Finding> {
     let entries: Vec<&Entry> =
         entries.iter().filter(|entry| entry.change.event.vips().contains(&vip)).collect();
@@ -50,8 +52,8 @@ pub fn compare(
     let gaps: Vec<Range<Duration>> = silent.map(|pair| pair[0].from..pair[1].from).collect();
 
     let complaint = find_missing_move(&entries, periods)
-        .or_else(|| find_missing_outage(&entries, &gaps, troubles))
-        .or_else(|| find_invented_outage(&entries, &gaps))?;
+        .or_else(|| find_missing_outage(&entries, &gaps, blind))
+        .or_else(|| find_invented_outage(&entries, &[&gaps, blind].concat()))?;
     Some(Check::History.fails(format!("{vip}: {complaint}")))
 }
 
@@ -74,12 +76,10 @@ fn find_missing_move(entries: &[&Entry], periods: &[Period]) -> Option<String> {
 fn find_missing_outage(
     entries: &[&Entry],
     gaps: &[Range<Duration>],
-    troubles: &[Trouble],
+    blind: &[Range<Duration>],
 ) -> Option<String> {
     for gap in gaps {
-        // The nodes can't know which of the client's frames get lost.
-        let mut losses = troubles.iter().filter(|trouble| matches!(trouble.scope, Scope::Frames));
-        if losses.any(|loss| !overlap(gap, &(loss.from..loss.until.unwrap_or(gap.end))).is_zero()) {
+        if blind.iter().any(|time| !overlap(gap, time).is_zero()) {
             continue;
         }
 

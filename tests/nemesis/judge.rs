@@ -3,7 +3,7 @@
 //! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
 //! a round. What must happen is a list of complaints, and the world waits until that is empty.
 
-use crate::nemesis::setup::{ADDRESSES, Address};
+use crate::nemesis::setup::{VIPS, Vip};
 use lab::secs;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +27,11 @@ pub enum Check {
     NoCrash,
     /// The hook `gained` has run on each holder.
     Hooks,
-    /// An address stays and answers while its holder and a quorum are well.
+    /// A VIP stays and answers while its holder and a quorum are well.
     Stays,
     /// While one machine is away, or its service or backend fails, the others serve all VIPs.
     Failover,
-    /// After the faults, commands work and all addresses serve, also while the files differ.
+    /// After the faults, commands work and all VIPs serve, also while the files differ.
     Heals,
     /// When all is calm, `status` on each node is content, and names the true holders.
     Status,
@@ -80,7 +80,7 @@ pub struct Period {
     pub holders: Vec<String>,
 }
 
-/// A reason for which addresses may move.
+/// A reason for which VIPs may move.
 #[derive(Clone, Debug)]
 pub struct Trouble {
     pub scope: Scope,
@@ -92,7 +92,7 @@ pub struct Trouble {
 #[derive(Clone, Debug)]
 pub enum Scope {
     Nodes(Vec<String>),
-    Addresses(Vec<IpAddr>),
+    Vips(Vec<IpAddr>),
     Everything,
     /// Questions get lost, but that is no reason for a move.
     Frames,
@@ -106,44 +106,57 @@ impl Trouble {
 
 pub fn doubles(ip: IpAddr, periods: &[Period]) -> Option<Finding> {
     let doubles: Vec<&Period> = periods.iter().filter(|period| period.holders.len() > 1).collect();
-    let (first, count) = (doubles.first()?, doubles.iter().map(|p| p.questions).sum::<usize>());
-    let (names, from) = (first.holders.join(" and "), first.from);
+    let first = doubles.first()?;
+
+    let count: usize = doubles.iter().map(|period| period.questions).sum();
+    let names = first.holders.join(" and ");
+    let from = first.from;
     Some(Check::OneHolder.fails(format!("{names} answered for {ip} at {from:.2?}, {count} times")))
 }
 
 /// Finds the first time that a holder lost the VIP without a reason.
 pub fn needless_loss(
-    address: &Address,
+    vip: &Vip,
     periods: &[Period],
     troubles: &[Trouble],
     nodes: usize,
 ) -> Option<Finding> {
     let counts = |period: &&Period| !period.holders.is_empty() || period.questions >= INTERRUPTION;
     let periods: Vec<&Period> = periods.iter().filter(counts).collect();
-    (1..periods.len()).find_map(|n| {
-        let ([old], at) = (&periods[n - 1].holders[..], periods[n].from) else { return None };
-        let heir = periods[n..].iter().find_map(|period| period.holders.first());
-        let is_return = heir != Some(old) && heir.is_some_and(|new| Some(&**new) == address.prefer);
-        let is_fine = periods[n].holders.contains(old)
-            || is_return
-            || heir == Some(old) && troubles.iter().any(|it| it.loses_frames_at(at))
-            || has_reason(address.ip, old, at, troubles, nodes);
-        let text = format!("{old} and a quorum were well, but it lost {} at {at:.2?}", address.ip);
-        (!is_fine).then(|| Check::Stays.fails(text))
-    })
+
+    for index in 1..periods.len() {
+        let [old] = &periods[index - 1].holders[..] else { continue };
+        if periods[index].holders.contains(old) {
+            continue;
+        }
+
+        let at = periods[index].from;
+        let is_harmless = match periods[index..].iter().find_map(|period| period.holders.first()) {
+            Some(next) if next == old => troubles.iter().any(|trouble| trouble.loses_frames_at(at)),
+            Some(next) => vip.prefer == Some(next),
+            None => false,
+        };
+        if !is_harmless && !has_reason(vip.ip, old, at, troubles, nodes) {
+            let text = format!("{old} and a quorum were well, but it lost {} at {at:.2?}", vip.ip);
+            return Some(Check::Stays.fails(text));
+        }
+    }
+    None
 }
 
+/// Returns true if a trouble near that time concerned the VIP, its holder, or half of the nodes.
 fn has_reason(ip: IpAddr, holder: &str, at: Duration, troubles: &[Trouble], nodes: usize) -> bool {
     // A question may be sent just before a fault, and arrive after it.
-    let is_near =
-        |t: &&Trouble| t.from < at + secs(1) && t.until.is_none_or(|until| at < until + RECOVERY);
+    let is_near = |trouble: &&Trouble| {
+        trouble.from < at + secs(1) && trouble.until.is_none_or(|until| at < until + RECOVERY)
+    };
     let mut ill = BTreeSet::new();
     for trouble in troubles.iter().filter(is_near) {
         match &trouble.scope {
             Scope::Nodes(names) => ill.extend(names.iter().map(String::as_str)),
             Scope::Frames => {}
-            Scope::Addresses(addresses) if !addresses.contains(&ip) => {}
-            Scope::Addresses(_) | Scope::Everything => return true,
+            Scope::Vips(vips) if !vips.contains(&ip) => {}
+            Scope::Vips(_) | Scope::Everything => return true,
         }
     }
     ill.contains(holder) || 2 * ill.len() >= nodes
@@ -163,25 +176,35 @@ pub fn panic_in(name: &str, log: &str) -> Option<Finding> {
 /// The machine that answers for each VIP, if any does.
 pub type Holders = BTreeMap<IpAddr, String>;
 
-/// Complains unless each `wanted` address is on one of the `able` nodes, and the group is together.
+/// Complains unless each `wanted` vip is on one of the `able` nodes, and the group is together.
 pub fn holder_complaints(holders: &Holders, wanted: &[IpAddr], able: &[String]) -> Vec<String> {
-    let complaints = wanted.iter().filter_map(|ip| match holders.get(ip) {
-        None => Some(format!("nobody answers for {ip}")),
-        Some(name) => (!able.contains(name)).then(|| format!("{name} answers for {ip}")),
-    });
-    let group = ADDRESSES.iter().filter(|address| address.is_in_group);
-    let places: BTreeSet<&String> = group.filter_map(|address| holders.get(&address.ip)).collect();
-    complaints.chain((places.len() > 1).then(|| format!("the group is on {places:?}"))).collect()
+    let mut complaints = Vec::new();
+    for ip in wanted {
+        match holders.get(ip) {
+            None => complaints.push(format!("nobody answers for {ip}")),
+            Some(name) if !able.contains(name) => {
+                complaints.push(format!("{name} answers for {ip}"))
+            }
+            Some(_) => {}
+        }
+    }
+
+    let group = VIPS.iter().filter(|vip| vip.is_in_group);
+    let places: BTreeSet<&String> = group.filter_map(|vip| holders.get(&vip.ip)).collect();
+    if places.len() > 1 {
+        complaints.push(format!("the group is on {places:?}"));
+    }
+    complaints
 }
 
-/// Complains about addresses that answer although the file doesn't name them any more.
+/// Complains about VIPs that answer although the file doesn't name them any more.
 pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
     let left = holders.iter().filter(|(ip, _)| !wanted.contains(ip));
     left.map(|(ip, name)| format!("{name} still answers for {ip}")).collect()
 }
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
-const WARNINGS: &str = "stuck cordoned problem quiet draining lastConflict";
+const WARNINGS: [&str; 6] = ["stuck", "cordoned", "problem", "quiet", "draining", "lastConflict"];
 
 /// Complains about all that is worrying or untrue in the output of `status --json`.
 pub fn status_complaints(
@@ -203,7 +226,7 @@ pub fn status_complaints(
     expect("redundancy.isSafe", status["redundancy"]["isSafe"].clone(), true.into());
     expect("health", status["health"].clone(), "healthy".into());
     expect("diskOk", status["diskOk"].clone(), true.into());
-    expect("the number of addresses", list("vips").len().into(), holders.len().into());
+    expect("the number of vips", list("vips").len().into(), holders.len().into());
     for (ip, holder) in holders {
         let entry = list("vips").into_iter().find(|entry| entry["vip"] == ip.to_string());
         let said = entry.unwrap_or_default()["holder"].clone();
@@ -219,9 +242,8 @@ fn find_warnings(value: &Value, witness: Option<&str>, of_witness: bool, found: 
         find_warnings(item, witness, of_witness, found);
     }
     for (key, inner) in value.as_object().into_iter().flatten() {
-        let is_among = |keys: &str| keys.split(' ').any(|known| known == key);
         let is_empty = ["null", "false", "[]", "{}"].contains(&inner.to_string().as_str());
-        let is_warning = is_among(WARNINGS) || key == "obstacles" && !of_witness;
+        let is_warning = WARNINGS.contains(&key.as_str()) || key == "obstacles" && !of_witness;
         if is_warning && !is_empty {
             found.push(format!("{key} is {inner}"));
         }
@@ -234,7 +256,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const IP: IpAddr = ADDRESSES[0].ip;
+    const IP: IpAddr = VIPS[0].ip;
 
     fn names(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
@@ -251,7 +273,7 @@ mod tests {
             |(scope, from, until)| Trouble { scope, from: secs(from), until: Some(secs(until)) };
         let periods: Vec<Period> = answers.iter().copied().zip(0..).map(period).collect();
         let troubles: Vec<Trouble> = troubles.iter().cloned().map(trouble).collect();
-        needless_loss(&ADDRESSES[0], &periods, &troubles, 3).is_some()
+        needless_loss(&VIPS[0], &periods, &troubles, 3).is_some()
     }
 
     #[test]
@@ -261,8 +283,8 @@ mod tests {
         assert!(is_needless(&["n1", "", "n1"], &[]));
         assert!(is_needless(&["n2", "n3"], &[ill("n1", 55, 65)]), "a minority is no reason");
         assert!(is_needless(&["n2", "n3"], &[ill("n2", 0, 10), ill("n2", 70, 80)]));
-        assert!(is_needless(&["n2", "n3"], &[(Scope::Addresses(vec![ADDRESSES[1].ip]), 55, 65)]));
-        assert!(!is_needless(&["n2", "n3"], &[(Scope::Addresses(vec![IP]), 55, 65)]));
+        assert!(is_needless(&["n2", "n3"], &[(Scope::Vips(vec![VIPS[1].ip]), 55, 65)]));
+        assert!(!is_needless(&["n2", "n3"], &[(Scope::Vips(vec![IP]), 55, 65)]));
         assert!(!is_needless(&["n2", "n3"], &[ill("n2", 55, 58)]));
         assert!(!is_needless(&["n2", "", "n2"], &[ill("n1", 55, 65), ill("n3", 58, 65)]));
         assert!(!is_needless(&["n2", "n1"], &[]), "n1 is preferred");
@@ -282,7 +304,7 @@ mod tests {
 
     #[test]
     fn each_address_must_be_in_its_place() {
-        let (a, b) = (ADDRESSES[1].ip, ADDRESSES[2].ip);
+        let (a, b) = (VIPS[1].ip, VIPS[2].ip);
         let holders = Holders::from([(a, "n1".into()), (b, "n3".into())]);
         let complaints = holder_complaints(&holders, &[IP, a, b], &names("n1 n2"));
         assert_eq!(

@@ -66,11 +66,11 @@ impl Machine {
         machine
     }
 
-    /// That fails while its interface is down. The end of that fault calls this again.
+    /// Adding the default routes fails while its interface is down. The end of that fault calls this again.
     pub fn add_routes(&self) {
-        ROUTERS.iter().for_each(|router| {
-            self.sh(&format!("ip route replace default via {router} dev eth0 || true"))
-        });
+        for router in ROUTERS {
+            self.sh(&format!("ip route replace default via {router} dev eth0 || true"));
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -95,7 +95,8 @@ impl Machine {
     /// Returns the command for `kube-vip WORDS` with this machine's directories. Each command on a
     /// host has its own mounts.
     fn kube_vip(&self, prefix: &str, words: &[&str]) -> Command {
-        let (disk, program) = (&self.disk, kube_vip());
+        let disk = &self.disk;
+        let program = kube_vip();
         let script = format!(
             "mount -n --bind {disk}/run /run/kube-vip; mount -n --bind {disk}/lib /var/lib/kube-vip
              exec {prefix} \"$@\""
@@ -142,8 +143,8 @@ impl Machine {
         wait_until(&format!("{} has a daemon", self.id), secs(60), || {
             let name = std::fs::read_to_string(format!("/proc/{}/comm", program.pid()));
             let has_begun = name.is_ok_and(|name| !["ip", "sh"].contains(&name.trim()));
-            program.exited().is_some()
-                || has_begun && (self.is_witness || !children(program.pid()).is_empty())
+            let has_daemon = has_begun && (self.is_witness || !children(program.pid()).is_empty());
+            has_daemon || program.exited().is_some()
         });
         self.state().program = Some(program);
     }
@@ -170,7 +171,9 @@ impl Machine {
     }
 
     pub fn kill(&self, whom: Whom) -> Ending {
-        let (victims, ending) = (self.pids(whom), self.give_up());
+        let victims = self.pids(whom);
+        let ending = self.give_up();
+
         send(&victims, Signal::SIGSTOP); // so that none can react to the death of another
         send(&victims, Signal::SIGKILL);
         ending
@@ -194,9 +197,13 @@ impl Machine {
         send(&self.pids(Whom::Both), Signal::SIGSTOP);
         let mut state = self.state();
         self.host.detach();
-        state.services.drain(..).for_each(|service| service.kill(&self.host));
+        for service in state.services.drain(..) {
+            service.kill(&self.host);
+        }
+
         self.host.power_off();
-        (state.is_off, state.program) = (true, None);
+        state.is_off = true;
+        state.program = None;
         sh(&format!("find {}/run -mindepth 1 -delete", self.disk));
     }
 
@@ -229,7 +236,10 @@ impl Machine {
     }
 
     fn apply_service(&self, state: &mut State) {
-        state.services.drain(..).for_each(|service| service.kill(&self.host));
+        for service in state.services.drain(..) {
+            service.kill(&self.host);
+        }
+
         if !state.is_off && !state.is_service_off {
             let everywhere = Ipv6Addr::UNSPECIFIED.into();
             let start = |port| Backend::start_on(&self.host, everywhere, port, Kind::Name);

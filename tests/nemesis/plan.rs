@@ -11,13 +11,13 @@
 //! round
 //! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
 //! 0.70 0.00 leader reload lease
-//! 2.00 failover 10.99.0.100 power     at that address's holder, until the others serve
+//! 2.00 failover 10.99.0.100 power     at that VIP's holder, until the others serve
 //! 3.00 lasting n2 service off         until the other faults of the round have ended
 //! 9.00 hiccup n3 silent               for 40 % of the lease. A round of these must move nothing
 //! ```
 
 use crate::nemesis::rng::Rng;
-use crate::nemesis::setup::{ADDRESSES, EXTRA};
+use crate::nemesis::setup::{EXTRA, VIPS};
 use lab::{ms, secs};
 use std::fmt;
 use std::str::FromStr;
@@ -43,7 +43,7 @@ pub struct Step {
     /// Time since the start of the round.
     pub at: Duration,
     pub length: Length,
-    /// The name of a node, `leader`, or an address for its holder. For `sh` also `server`.
+    /// The name of a node, `leader`, or a VIP for its holder. For `sh` also `server`.
     pub target: String,
     pub fault: Fault,
 }
@@ -51,11 +51,11 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Length {
     For(Duration),
-    /// Until all other faults have ended, and the other machines serve all addresses.
+    /// Until all other faults have ended, and the other machines serve all VIPs.
     UntilFailover,
     /// Until the steps with a time have ended.
     Lasting,
-    /// So short that no address may move.
+    /// So short that no VIP may move.
     Hiccup,
 }
 
@@ -80,11 +80,11 @@ pub enum Fault {
     Cut(Way),
     /// So many percent of the frames between this node and the others are lost.
     Loss(u8),
-    /// The service that addresses follow or spread is off.
+    /// The service that VIPs follow or spread is off.
     Service,
-    /// The clients of an address get no answer on this node, so it must move.
+    /// The clients of a VIP get no answer on this node, so it must move.
     FailsHere(Dependency),
-    /// The same on all nodes, one after another, so it must stay.
+    /// Clients get no answer on all nodes, one after another, so it must stay.
     FailsEverywhere(Dependency),
     /// When only lasting faults are left: as soon as `status` says that the cluster survives the loss
     /// of any machine, this one loses power, and all clients must get an answer.
@@ -96,7 +96,7 @@ pub enum Fault {
     /// The state directory is deleted while the node runs.
     DeleteState,
     Reload(Edit),
-    /// Hands over the address with this index in [`ADDRESSES`].
+    /// Hands over the VIP with this index in [`VIPS`].
     Handover(usize),
     Cordon,
     /// A further node joins, and is removed again.
@@ -118,8 +118,8 @@ pub enum Dependency {
 }
 
 impl Dependency {
-    pub fn address(self) -> std::net::IpAddr {
-        ADDRESSES[if self == Self::Service { 0 } else { ADDRESSES.len() - 1 }].ip
+    pub fn vip(self) -> std::net::IpAddr {
+        VIPS[if self == Self::Service { 0 } else { VIPS.len() - 1 }].ip
     }
 }
 
@@ -157,8 +157,8 @@ pub enum Way {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Edit {
-    /// Adds or removes the address with this index in [`EXTRA`].
-    Address(usize),
+    /// Adds or removes the VIP with this index in [`EXTRA`].
+    Vip(usize),
     Lease,
 }
 
@@ -201,13 +201,13 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("interface down", 6, Fault::InterfaceDown),
     ("full disk", 6, Fault::FullDisk),
     ("delete state", 3, Fault::DeleteState),
-    ("reload ipv4", 5, Fault::Reload(Edit::Address(0))),
-    ("reload ipv6", 5, Fault::Reload(Edit::Address(EXTRA.len() - 1))),
+    ("reload ipv4", 5, Fault::Reload(Edit::Vip(0))),
+    ("reload ipv6", 5, Fault::Reload(Edit::Vip(EXTRA.len() - 1))),
     ("reload lease", 3, Fault::Reload(Edit::Lease)),
     ("handover followed", 3, Fault::Handover(0)),
     ("handover group", 3, Fault::Handover(1)),
     ("handover spread", 3, Fault::Handover(3)),
-    ("handover balanced", 2, Fault::Handover(ADDRESSES.len() - 1)),
+    ("handover balanced", 2, Fault::Handover(VIPS.len() - 1)),
     ("cordon", 6, Fault::Cordon),
     ("grow", 3, Fault::Grow),
     ("replace", 3, Fault::Replace),
@@ -228,7 +228,7 @@ impl Fault {
         matches!(self, Power(Disk::Wiped | Disk::Damaged) | DeleteState | Replace)
     }
 
-    /// Returns true if the machine can't hold an address while this lasts.
+    /// Returns true if the machine can't hold a VIP while this lasts.
     fn disables(&self) -> bool {
         use Fault::*;
         matches!(self, Kill(_) | Freeze(_) | Restart | Power(Disk::Kept))
@@ -274,22 +274,25 @@ impl Plan {
     pub fn from_seed(seed: u64, rounds: usize) -> Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
-        let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
-        plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
-        plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
-        plan.rounds.push(round_of_health(&mut rng));
-        plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
-        plan
+        let plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
+        plan.with_rounds(rng, seed, rounds)
     }
 
-    /// The same for so many nodes. Two have a router.
+    /// Returns the plan of this seed for so many nodes. Two have a router.
     pub fn for_nodes(nodes: usize, seed: u64, rounds: usize) -> Plan {
-        let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes, ..Plan::default() });
-        plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
-        plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
-        plan.rounds.push(round_of_health(&mut rng));
-        plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
-        plan
+        Plan { nodes, ..Plan::default() }.with_rounds(Rng::new(seed), seed, rounds)
+    }
+
+    fn with_rounds(mut self, mut rng: Rng, seed: u64, random_rounds: usize) -> Plan {
+        let names = self.names();
+        for _ in 0..random_rounds {
+            self.rounds.push(random_round(&mut rng, &names));
+        }
+
+        self.rounds.push(round_of_hiccups(&mut rng, &names));
+        self.rounds.push(round_of_health(&mut rng));
+        self.rounds.push(round_of_trust(&mut Rng::new(!seed), &names));
+        self
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -319,7 +322,8 @@ impl Plan {
     }
 
     fn without(&self, dropped: std::ops::Range<usize>) -> Plan {
-        let (mut plan, mut numbers) = (self.clone(), 0..);
+        let mut plan = self.clone();
+        let mut numbers = 0..;
         for round in &mut plan.rounds {
             round.retain(|_| numbers.next().is_some_and(|n| !dropped.contains(&n)));
         }
@@ -357,7 +361,7 @@ impl Plan {
 }
 
 fn targets(names: &[String]) -> Vec<String> {
-    let holders = ADDRESSES.iter().map(|address| address.ip.to_string());
+    let holders = VIPS.iter().map(|vip| vip.ip.to_string());
     names.iter().cloned().chain(holders).chain(["leader".to_owned()]).collect()
 }
 
@@ -387,7 +391,8 @@ fn round_of_health(rng: &mut Rng) -> Vec<Step> {
     let dependency = *rng.pick(&[Dependency::Service, Dependency::Backend]);
     let fault =
         rng.pick(&[Fault::FailsHere(dependency), Fault::FailsEverywhere(dependency)]).clone();
-    let (at, target) = (ms(10 * rng.below(200)), dependency.address().to_string());
+    let at = ms(10 * rng.below(200));
+    let target = dependency.vip().to_string();
     vec![Step { at, length: Length::For(secs(20)), target, fault }]
 }
 
@@ -413,22 +418,32 @@ fn round_of_trust(rng: &mut Rng, names: &[String]) -> Vec<Step> {
 
 fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
     let hundredths = |n: u64| ms(10 * n);
-    let (mut steps, mut at, is_pair) = (Vec::new(), 0, names.len() == 2);
+    let is_pair = names.len() == 2;
+    let mut steps = Vec::new();
+    let mut at = 0;
+
+    // A round has at most one grave fault, or else one machine that stays away until the others serve.
     let mut may_be_grave = rng.chance(0.5);
     if !may_be_grave {
         at = rng.below(STORM);
         let target = rng.pick(&targets(names)).clone();
         // One of a pair goes on with the router.
-        let fault =
-            Fault::random(rng, |it| it.disables() && !(is_pair && matches!(it, Fault::Isolate(_))));
+        let fault = Fault::random(rng, |fault| {
+            fault.disables() && !(is_pair && matches!(fault, Fault::Isolate(_)))
+        });
         steps.push(Step { at: hundredths(at), length: Length::UntilFailover, target, fault });
     }
-    // The end of a cordon needs both machines of a pair.
+
     let awaits_failover = !may_be_grave;
-    let fits = |fault: &Fault| match is_pair {
-        true => !(awaits_failover && (fault.suspends_router() || *fault == Fault::Cordon)),
-        false => !matches!(fault, Fault::Router(_)),
+    let fits = |fault: &Fault| {
+        if !is_pair {
+            return !matches!(fault, Fault::Router(_));
+        }
+        // The end of a cordon needs both machines of a pair.
+        let prevents_failover = fault.suspends_router() || *fault == Fault::Cordon;
+        !(awaits_failover && prevents_failover)
     };
+
     for _ in 0..rng.within(4, 4 * names.len() as u64) {
         // Often just while the fault before takes effect.
         at = if rng.chance(0.4) { at + rng.below(200) } else { rng.below(STORM) } % STORM;
@@ -441,12 +456,14 @@ fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
             (fault, vec![rng.pick(&targets(names)).clone()])
         };
         may_be_grave &= !fault.is_grave();
+
         for target in targets {
             let longest = if fault.is_instant() { 0 } else { *rng.pick(&[100, 400, 1000]) };
             let length = Length::For(hundredths(rng.below(longest)));
             steps.push(Step { at: hundredths(at), length, target, fault: fault.clone() });
         }
     }
+
     if steps.iter().any(|step| step.fault.is_grave()) {
         // With neither its state nor its node address, a node can't know which one it is.
         steps.retain(|step| !matches!(step.fault, Fault::FlushAddresses | Fault::LateDhcp));
@@ -511,7 +528,9 @@ impl fmt::Display for Plan {
         writeln!(f, "lease {}\npatience {}", self.lease.as_millis(), self.patience.as_secs())?;
         for round in &self.rounds {
             writeln!(f, "\nround")?;
-            round.iter().try_for_each(|step| writeln!(f, "{step}"))?;
+            for step in round {
+                writeln!(f, "{step}")?;
+            }
         }
         Ok(())
     }

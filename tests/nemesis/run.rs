@@ -66,7 +66,8 @@ impl Outcome {
     /// Returns all that is needed to understand and repeat the run.
     pub fn report(&self) -> String {
         let findings: String = self.findings.iter().map(|f| format!("FAILED {f}\n")).collect();
-        let (timeline, plan) = (self.read("timeline"), self.read("plan"));
+        let timeline = self.read("timeline");
+        let plan = self.read("plan");
         let directory = self.directory.display();
         format!(
             "{timeline}\nThe plan:\n\n{plan}\n{findings}\nThe logs are in {directory}. \
@@ -82,6 +83,7 @@ pub fn run(name: &str, plan: &Scenario) -> Outcome {
     let _ = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory).expect("target/tmp is writable");
     fs::write(directory.join("plan"), plan.to_string()).expect("target/tmp is writable");
+
     let timeline = File::create(directory.join("timeline")).expect("target/tmp is writable");
     let status = this_program()
         .arg("--nemesis")
@@ -90,9 +92,11 @@ pub fn run(name: &str, plan: &Scenario) -> Outcome {
         .stdout(timeline)
         .status()
         .expect("the test binary can be started");
+
     let mut outcome = Outcome { findings: Vec::new(), directory };
     let is_judged = status.success() && outcome.directory.join("findings").exists();
     assert!(is_judged, "the lab itself has failed ({status})\n{}", outcome.report());
+
     let parse = |line| Finding::parse(line).expect("a finding");
     outcome.findings = outcome.read("findings").lines().map(parse).collect();
     outcome.findings.sort_by_key(|finding| finding.check);
@@ -141,6 +145,7 @@ impl Options {
                 _ => return Err(format!("there is no option {word}")),
             }
         }
+
         if options.nodes.is_some_and(|nodes| !(2..=9).contains(&nodes)) {
             return Err("--nodes must be from 2 to 9".to_owned());
         }
@@ -270,7 +275,10 @@ impl Series {
 
 /// A failure that depends on luck may need more steps than are left, or fewer.
 fn shrink(name: &str, plan: Scenario, finding: &Finding) {
-    let (check, mut shortest, mut attempts) = (finding.check, None, 0);
+    let check = finding.check;
+    let mut shortest = None;
+    let mut attempts = 0;
+
     plan.shrink(|smaller| {
         attempts += 1;
         let outcome = run(&format!("{name}-shrunk-{attempts}"), &smaller);

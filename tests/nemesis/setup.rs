@@ -1,4 +1,4 @@
-//! The configuration of the cluster: addresses that use many features at once.
+//! The configuration of the cluster: VIPs that use many features at once.
 
 use crate::nemesis::plan::{Edit, Plan};
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 /// A VIP that is always in the configuration.
-pub struct Address {
+pub struct Vip {
     pub ip: IpAddr,
     /// Where clients get an answer.
     pub port: u16,
@@ -15,20 +15,16 @@ pub struct Address {
     pub keys: &'static str,
 }
 
-pub const ADDRESSES: [Address; 6] = [
-    Address { prefer: Some("n1"), ..plain(v4(100), 80, "healthCheck: {tcp: 80}") },
-    Address { prefer: Some("n2"), is_in_group: true, ..plain(v4(101), 80, "") },
-    Address {
-        prefer: Some("n2"),
-        is_in_group: true,
-        ..plain(v6(0x101), 80, "healthCheck: {tcp: 80}")
-    },
+pub const VIPS: [Vip; 6] = [
+    Vip { prefer: Some("n1"), ..plain(v4(100), 80, "healthCheck: {tcp: 80}") },
+    Vip { prefer: Some("n2"), is_in_group: true, ..plain(v4(101), 80, "") },
+    Vip { prefer: Some("n2"), is_in_group: true, ..plain(v6(0x101), 80, "healthCheck: {tcp: 80}") },
     plain(v4(102), 81, "spread: [81]"),
     plain(v6(0x102), 81, "spread: [81]"),
     plain(v4(103), 8080, ""),
 ];
 
-/// The addresses that `reload` adds and removes.
+/// The VIPs that `reload` adds and removes.
 pub const EXTRA: [IpAddr; 2] = [v4(110), v6(0x110)];
 
 /// The default routers of all machines. They only exist for a pair.
@@ -43,8 +39,8 @@ pub const SECRET: &str = "/run/lab/secret";
 
 const REVISION: &str = "# revision ";
 
-const fn plain(ip: IpAddr, port: u16, keys: &'static str) -> Address {
-    Address { ip, port, prefer: None, is_in_group: false, keys }
+const fn plain(ip: IpAddr, port: u16, keys: &'static str) -> Vip {
+    Vip { ip, port, prefer: None, is_in_group: false, keys }
 }
 
 pub const fn v4(host: u8) -> IpAddr {
@@ -55,9 +51,9 @@ pub const fn v6(host: u16) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x99, 0, 0, 0, 0, 0, host))
 }
 
-/// Returns every address that may be in the configuration.
-pub fn all_addresses() -> impl Iterator<Item = IpAddr> {
-    ADDRESSES.iter().map(|address| address.ip).chain(EXTRA)
+/// Returns every VIP that may be in the configuration.
+pub fn all_vips() -> impl Iterator<Item = IpAddr> {
+    VIPS.iter().map(|vip| vip.ip).chain(EXTRA)
 }
 
 /// Returns the file with which all nodes start.
@@ -68,17 +64,12 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
         text += &format!("- {{id: {id}, address: {ip}, witness: {witness}}}\n");
     }
     text += "vip:\n";
-    for address in &ADDRESSES {
-        let mut keys = vec![format!("address: '{}'", address.ip)];
-        keys.extend(address.prefer.map(|node| format!("prefer: {node}")));
-        keys.extend(address.is_in_group.then(|| "group: pair".to_owned()));
-        if !address.keys.is_empty() && (plan.has_spread || !address.keys.starts_with("spread")) {
-            keys.push(address.keys.to_owned());
-        }
-        text += &format!("- {{{}}}\n", keys.join(", "));
+    for vip in &VIPS {
+        text += &vip_entry(vip, plan);
     }
+
     let hook = format!("echo $KUBE_VIP_ADDRESS $KUBE_VIP_NODE >> {GAINS}");
-    let Address { ip, port, .. } = ADDRESSES[ADDRESSES.len() - 1];
+    let Vip { ip, port, .. } = VIPS[VIPS.len() - 1];
     text += &lease_line(plan.lease);
     text += &format!("drainTimeout: 1s\nsecretFile: {SECRET}\n");
     text += &format!("hooks: {{gained: [/bin/sh, -c, '{hook}']}}\nloadBalancers:\n");
@@ -88,23 +79,49 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
     )
 }
 
+fn vip_entry(vip: &Vip, plan: &Plan) -> String {
+    let mut keys = vec![format!("address: '{}'", vip.ip)];
+    if let Some(node) = vip.prefer {
+        keys.push(format!("prefer: {node}"));
+    }
+    if vip.is_in_group {
+        keys.push("group: pair".to_owned());
+    }
+
+    let are_keys_allowed = plan.has_spread || !vip.keys.starts_with("spread");
+    if !vip.keys.is_empty() && are_keys_allowed {
+        keys.push(vip.keys.to_owned());
+    }
+    format!("- {{{}}}\n", keys.join(", "))
+}
+
 fn lease_line(lease: Duration) -> String {
     format!("lease: {}ms\n", lease.as_millis())
 }
 
 /// Returns the file after an administrator's edit. The same edit again undoes it.
 pub fn edited(text: &str, edit: Edit, lease: Duration, revision: u32) -> String {
-    let (before, after) = match edit {
-        Edit::Address(n) => ("\nvip:\n".into(), format!("\nvip:\n- {{address: '{}'}}\n", EXTRA[n])),
-        Edit::Lease => (lease_line(lease), lease_line(lease * 3 / 2)),
+    let (_old_revision, text) = text.split_once('\n').expect("a file begins with its revision");
+    let text = match edit {
+        Edit::Vip(index) => {
+            let entry = format!("- {{address: '{}'}}\n", EXTRA[index]);
+            if text.contains(&entry) {
+                text.replace(&entry, "")
+            } else {
+                text.replace("\nvip:\n", &format!("\nvip:\n{entry}"))
+            }
+        }
+        Edit::Lease => {
+            let usual = lease_line(lease);
+            let long = lease_line(lease * 3 / 2);
+            if text.contains(&long) {
+                text.replace(&long, &usual)
+            } else {
+                text.replace(&usual, &long)
+            }
+        }
     };
-    let added = after.strip_prefix(&before).filter(|line| text.contains(line));
-    let text = match added {
-        Some(line) => text.replace(line, ""),
-        None if text.contains(&after) => text.replace(&after, &before),
-        None => text.replace(&before, &after),
-    };
-    format!("{REVISION}{revision}\n{}", text.split_once('\n').unwrap_or_default().1)
+    format!("{REVISION}{revision}\n{text}")
 }
 
 /// Returns true if two files only differ in their comments and in the order of their lines.
@@ -119,7 +136,7 @@ pub fn revision(text: &str) -> Option<u32> {
     text.lines().next()?.strip_prefix(REVISION)?.parse().ok()
 }
 
-/// Returns the addresses that a file names.
-pub fn addresses_in(text: &str) -> Vec<IpAddr> {
-    all_addresses().filter(|ip| text.contains(&format!("'{ip}'"))).collect()
+/// Returns the VIPs that a file names.
+pub fn vips_in(text: &str) -> Vec<IpAddr> {
+    all_vips().filter(|ip| text.contains(&format!("'{ip}'"))).collect()
 }

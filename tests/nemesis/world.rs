@@ -4,7 +4,7 @@
 use crate::nemesis::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::nemesis::machine::Machine;
 use crate::nemesis::plan::{Plan, Step};
-use crate::nemesis::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
+use crate::nemesis::setup::{self, GAINS, ROUTERS, SECRET, VIPS, v4, v6};
 use crate::nemesis::{faults, history};
 use kube_vip_status::NodeStatus;
 use lab::node::kube_vip;
@@ -88,23 +88,25 @@ impl World {
             state.machines.push(machine.clone());
             state.members.insert(id, machine);
         }
-        let (client, server) = (lab.host("client"), lab.host("server"));
+
+        let client = lab.host("client");
+        let server = lab.host("server");
         for n in CLIENTS {
-            let (four, six) = (v4(n), v6(n.into()));
-            client.sh(&format!("ip addr add {four}/24 dev eth0; ip addr add {six}/64 dev eth0"));
+            add_addresses(&client, [v4(n), v6(n.into())]);
         }
+
         let router = (plan.nodes == 2).then(|| lab.host("router"));
-        let [four, six] = ROUTERS;
-        router.iter().for_each(|it| {
-            drop(it.sh(&format!("ip addr add {four}/24 dev eth0; ip addr add {six}/64 dev eth0")))
-        });
+        if let Some(router) = &router {
+            add_addresses(router, ROUTERS);
+        }
+
         let start = Instant::now();
         let watch = |ip| (ip, ArpWatch::start_every(&client, ip, QUESTIONS));
         World {
             plan: plan.clone(),
             nft,
             backend: Backend::start(&server, 90, Kind::Name),
-            watches: setup::all_addresses().map(watch).collect(),
+            watches: setup::all_vips().map(watch).collect(),
             lab: Mutex::new(lab),
             state: Mutex::new(state),
             server,
@@ -119,7 +121,8 @@ impl World {
         assert!(keygen.status.success(), "{keygen:?}");
         lab::sh(&format!("touch {GAINS}; chmod 666 {GAINS}")); // hooks have no privileges
         let members = self.members();
-        let peers: Vec<_> = members.iter().map(|m| (m.id.clone(), m.host.ip4())).collect();
+        let peers: Vec<_> =
+            members.iter().map(|machine| (machine.id.clone(), machine.host.ip4())).collect();
         let text = setup::first_file(&self.plan, &peers, self.backend.address());
         for machine in &members {
             machine.write_file(&text).expect("the disk is empty");
@@ -204,23 +207,27 @@ impl World {
     /// Waits until there are no `complaints`, and reports those that are left after `patience`.
     /// Returns false then, and also if another check has failed meanwhile.
     pub fn wait(&self, patience: Duration, mut complaints: impl FnMut() -> Vec<Finding>) -> bool {
-        let (limit, mut told) = (Instant::now() + patient(patience), String::new());
+        let limit = Instant::now() + patient(patience);
+        let mut told = String::new();
         loop {
             self.look_for_crashes();
             if self.has_failed() {
                 return false;
             }
+
             let is_last = Instant::now() > limit;
-            match complaints() {
-                left if left.is_empty() => return true,
-                left if is_last => self.report(left),
-                left if left[0].text == told => std::thread::sleep(ms(500)),
-                left => {
-                    told.clone_from(&left[0].text);
-                    self.say(&format!("  waiting: {told}"));
-                    std::thread::sleep(ms(500));
-                }
+            let left = complaints();
+            let Some(first) = left.first() else { return true };
+            if is_last {
+                self.report(left);
+                return false;
             }
+
+            if first.text != told {
+                told.clone_from(&first.text);
+                self.say(&format!("  waiting: {told}"));
+            }
+            std::thread::sleep(ms(500));
         }
     }
 
@@ -235,7 +242,7 @@ impl World {
     pub fn wait_for_failover(&self, absent: &str) {
         let mut able = self.able_nodes();
         able.retain(|node| node != absent);
-        let wanted = ADDRESSES.map(|address| address.ip);
+        let wanted = VIPS.map(|vip| vip.ip);
         let has_happened = self.wait(self.plan.patience, || {
             let mut complaints = judge::holder_complaints(&self.holders(), &wanted, &able);
             if complaints.is_empty() {
@@ -292,8 +299,11 @@ impl World {
 
     /// Follows the advice of `status` after the loss of a disk, as an administrator would.
     pub fn repair_log(&self) {
-        let is_at_risk = self.state().is_log_at_risk;
-        for machine in self.members().iter().filter(|_| is_at_risk) {
+        if !self.state().is_log_at_risk {
+            return;
+        }
+
+        for machine in &self.members() {
             if machine.command(&["status"]).is_ok_and(|text| text.contains("hasn't had a leader")) {
                 self.command(machine, &["node", "recover"]);
             }
@@ -304,8 +314,12 @@ impl World {
     fn expect_service_with_different_files(&self) {
         self.wait(self.plan.patience, || {
             self.repair_log();
-            let (members, mut complaints) = (self.members(), Vec::new());
-            members.iter().for_each(|machine| _ = self.use_file(machine, &machine.read_file()));
+            let members = self.members();
+            for machine in &members {
+                self.use_file(machine, &machine.read_file());
+            }
+
+            let mut complaints = Vec::new();
             complaints.extend(self.unserved_client().map(|text| Check::Heals.fails(text)));
             for here in &members {
                 let status = here.command(&["status"]).unwrap_or_else(|text| text);
@@ -329,7 +343,9 @@ impl World {
     fn copy_newest_file(&self) {
         let files = self.members().into_iter().map(|machine| machine.read_file());
         let newest = files.max_by_key(|text| setup::revision(text)).unwrap_or_default();
-        self.members().iter().for_each(|machine| _ = self.use_file(machine, &newest));
+        for machine in &self.members() {
+            self.use_file(machine, &newest);
+        }
     }
 
     /// Gives a machine this file and reloads it, unless that was done. Returns true if it is in use.
@@ -361,8 +377,8 @@ impl World {
 
     /// Returns what isn't as it should be in a calm cluster.
     fn complaints(&self) -> Vec<Finding> {
-        let (holders, wanted) =
-            (self.holders(), setup::addresses_in(&self.members()[0].read_file()));
+        let holders = self.holders();
+        let wanted = setup::vips_in(&self.members()[0].read_file());
         let mut complaints = judge::holder_complaints(&holders, &wanted, &self.able_nodes());
         complaints.extend(judge::leftovers(&holders, &wanted));
         if complaints.is_empty() {
@@ -371,9 +387,12 @@ impl World {
         if !complaints.is_empty() {
             return complaints.into_iter().map(|text| Check::Heals.fails(text)).collect();
         }
+
         let log = std::fs::read_to_string(GAINS).unwrap_or_default();
         let hooks = holders.iter().filter_map(|(&ip, name)| judge::missing_hook(ip, name, &log));
-        hooks.chain(self.members().iter().filter_map(|m| self.judge_status(m, &holders))).collect()
+        hooks
+            .chain(self.members().iter().filter_map(|machine| self.judge_status(machine, &holders)))
+            .collect()
     }
 
     fn judge_status(&self, machine: &Machine, holders: &Holders) -> Option<Finding> {
@@ -391,7 +410,7 @@ impl World {
     }
 
     fn unserved_client(&self) -> Option<String> {
-        let calls = ADDRESSES.iter().flat_map(|address| {
+        let calls = VIPS.iter().flat_map(|address| {
             let client = |n| if address.ip.is_ipv4() { v4(n) } else { v6(n.into()) };
             CLIENTS.map(move |n| (client(n), SocketAddr::new(address.ip, address.port)))
         });
@@ -408,20 +427,29 @@ impl World {
             let periods = self.periods(watch, begin);
             self.say(&format!("  {ip}: {}", story(&periods)));
             self.report(judge::doubles(ip, &periods));
-            // While the cluster forms, addresses may move.
-            if let Some(address) = ADDRESSES.iter().find(|a| a.ip == ip && !begin.is_zero()) {
-                let troubles = [self.stalls(watch), self.state().troubles.clone()].concat();
-                self.report(judge::needless_loss(
-                    address,
-                    &periods,
-                    &troubles,
-                    self.plan.nodes.max(3),
-                ));
-                if let Some(entries) = &entries {
-                    self.report(history::compare(ip, entries, &periods, &troubles));
-                }
+
+            // While the cluster forms, VIPs may move.
+            if begin.is_zero() {
+                continue;
+            }
+            let Some(vip) = VIPS.iter().find(|vip| vip.ip == ip) else { continue };
+
+            let stalls = self.stalls(watch);
+            let troubles = [stalls.clone(), self.state().troubles.clone()].concat();
+            // The router of a pair counts as a node.
+            self.report(judge::needless_loss(vip, &periods, &troubles, self.plan.nodes.max(3)));
+
+            if let Some(entries) = &entries {
+                let losses =
+                    troubles.iter().filter(|trouble| matches!(trouble.scope, Scope::Frames));
+                let blind: Vec<_> = losses
+                    .chain(&stalls)
+                    .map(|trouble| trouble.from..trouble.until.unwrap_or(Duration::MAX))
+                    .collect();
+                self.report(history::compare(ip, entries, &periods, &blind));
             }
         }
+
         self.look_for_crashes();
         for machine in self.machines() {
             let log = std::fs::read(format!("{LAB_DIR}/{}.log", machine.host.name()));
@@ -450,7 +478,7 @@ impl World {
         Some(entries)
     }
 
-    /// Returns who answered since `begin`. Split brain are also returned if they were earlier, so
+    /// Returns who answered since `begin`. Double answers are also returned if they were earlier, so
     /// that none is missed between two rounds.
     fn periods(&self, watch: &ArpWatch, begin: Duration) -> Vec<Period> {
         let asked = watch.asked();
@@ -489,14 +517,19 @@ impl World {
     /// If the observer itself stood still, then the nodes may have, too.
     fn stalls(&self, watch: &ArpWatch) -> Vec<Trouble> {
         let asked = watch.asked();
-        let stalls = asked.windows(2).filter(|w| w[1] - w[0] > QUESTIONS + self.plan.lease / 4);
-        let trouble = |w: &[Instant]| Trouble {
+        let stalls =
+            asked.windows(2).filter(|pair| pair[1] - pair[0] > QUESTIONS + self.plan.lease / 4);
+        let trouble = |pair: &[Instant]| Trouble {
             scope: Scope::Everything,
-            from: w[0] - self.start,
-            until: Some(w[1] - self.start),
+            from: pair[0] - self.start,
+            until: Some(pair[1] - self.start),
         };
         stalls.map(trouble).collect()
     }
+}
+
+fn add_addresses(host: &Host, [ipv4, ipv6]: [IpAddr; 2]) {
+    host.sh(&format!("ip addr add {ipv4}/24 dev eth0; ip addr add {ipv6}/64 dev eth0"));
 }
 
 /// Connects, and waits for the first byte of the answer.

@@ -264,7 +264,7 @@ fn a_second_node_on_the_machine_leaves_the_vip_alone() {
     let second = NodeConfig { id: "second".into(), port: 10001, ..NodeConfig::single(&host) };
     let second = Node::start(&host, &second);
     wait_until("the second one shows the reason", SOON, || {
-        second.run_command(&["status"]).1.contains("another program added the VIP")
+        second.run_command(&["status"]).stdout.contains("another program added the VIP")
     });
     assert!(!second.held());
     assert!(first.has_vip() && first.held() && !first.ended(), "the first was disturbed");

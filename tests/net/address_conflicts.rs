@@ -182,7 +182,7 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
     let mac = mac_text(copy.mac());
     assert!(line.contains(&mac) && line.contains(&node.config.address.to_string()), "{line}");
     wait_until("status names it", secs(10), || {
-        node.run_command(&["status"]).1.contains(&format!("another machine ({mac})"))
+        node.run_command(&["status"]).stdout.contains(&format!("another machine ({mac})"))
     });
     remove(&copy, node.config.address);
     wait_until("status forgets it", secs(60), || {
@@ -212,12 +212,12 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     add(&node.host, cluster.vip);
     node.wait_for_log(&format!("another program has {}", cluster.vip), secs(5));
     wait_until("status names it", secs(5), || {
-        node.run_command(&["status"]).1.contains("another program added the VIP")
+        node.run_command(&["status"]).stdout.contains("another program added the VIP")
     });
     remove(&node.host, cluster.vip);
     node.wait_for_log("no other program has ", secs(5));
     wait_until("the node can take the VIP again", secs(30), || {
-        node.run_command(&["handover", "--to", node.id()]).0
+        node.run_command(&["handover", "--to", node.id()]).success
     });
     assert_eq!(cluster.wait_holder_other_than(before), (before + 1) % 3);
 }
@@ -254,7 +254,9 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
     stranger.enter(|| {
         let socket = PacketSocket::open();
         for _ in 0..3 {
-            claims.iter().for_each(|claim| socket.send(claim.as_bytes()));
+            for claim in claims.iter() {
+                socket.send(claim.as_bytes());
+            }
             std::thread::sleep(secs(1));
         }
     });

@@ -4,8 +4,8 @@
 use kube_vip_status::{BackendState, BackendStatus};
 use lab::net::VIP4;
 use lab::{
-    Backend, Cluster, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms, never_within, secs,
-    wait_for, wait_until,
+    Backend, Cluster, CommandOutput, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms,
+    never_within, secs, wait_for, wait_until,
 };
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -92,7 +92,9 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
     let mut backends: Vec<Backend> =
         hosts.iter().map(|host| Backend::start(host, 80, Kind::Name)).collect();
     let node = single(&host, |c| web(c, &yaml(&backends), TCP));
-    backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
+    for b in backends.iter() {
+        wait_state(&node, b.address(), BackendState::Up);
+    }
     assert_eq!(visits(&client, 9), seen(&[("b1", 3), ("b2", 3), ("b3", 3)]));
 
     let dying = backends.remove(1);
@@ -108,7 +110,7 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
         "no client's connect was spent on it"
     );
 
-    let (_, table, _) = node.run_command(&["status"]);
+    let CommandOutput { stdout: table, .. } = node.run_command(&["status"]);
     assert!(table.contains("is down: connect: Connection refused"), "{table}");
 
     backends.push(Backend::start(&hosts[1], 80, Kind::Name));
@@ -127,7 +129,9 @@ fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
     let (host, client) = (lab.host("n1"), lab.host("client"));
     let backends = ["b1", "b2", "b3"].map(|name| Backend::start(&lab.host(name), 8080, Kind::Web));
     let node = single(&host, |c| web(c, &yaml(&backends), HTTP));
-    backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
+    for b in backends.iter() {
+        wait_state(&node, b.address(), BackendState::Up);
+    }
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let visitor = scope.spawn(|| {
@@ -222,7 +226,9 @@ fn a_tls_check_needs_a_tls_server() {
         [servers[0].1, servers[1].1, other.address()].map(|address| format!("\"{address}\""));
     let host = lab.host("n1");
     let node = single(&host, |c| web(c, &backends, &TCP.replace("true", "true, tls: true")));
-    servers.iter().for_each(|(_, address)| drop(wait_state(&node, address, BackendState::Up)));
+    for (_, address) in servers.iter() {
+        wait_state(&node, address, BackendState::Up);
+    }
     let why = wait_state(&node, other.address(), BackendState::Down).why;
     assert_eq!(why.as_deref(), Some("not TLS: \"b3\""));
 }
@@ -236,9 +242,11 @@ fn a_reload_changes_the_checks() {
     let backends = ["b1", "b2"].map(|name| Backend::start(&lab.host(name), 8080, Kind::Web));
     let node = single(&host, |c| web(c, &yaml(&backends), HTTP));
     let two = &backends[1];
-    backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
+    for b in backends.iter() {
+        wait_state(&node, b.address(), BackendState::Up);
+    }
     let run = |words: &[&str]| {
-        let (ok, _, error) = node.run_command(words);
+        let CommandOutput { success: ok, stderr: error, .. } = node.run_command(words);
         assert!(ok, "{words:?}: {error}");
     };
     let address = two.address().to_string();

@@ -5,7 +5,7 @@ use kube_vip_keeper::kernel::nft::Nft;
 use kube_vip_keeper::rules::resets::EndingConnections;
 use kube_vip_keeper::worker::closing::{ClosingMethod, ConnectionCloser};
 use lab::net::{VIP4, VIP6};
-use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_until};
+use lab::{Cluster, CommandOutput, Host, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -155,7 +155,8 @@ fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
     let cluster = start_with_balancers();
     let before = cluster.wait_settled();
     let connections = open_both(&cluster, before);
-    let (good, _, why) = cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } =
+        cluster.nodes[before].run_command(&["handover"]);
     assert!(good, "{why}");
     connections.into_iter().for_each(NewsConnection::wait_end);
 }
@@ -191,7 +192,7 @@ fn connections_continue_if_the_same_node_gets_the_address_back() {
     let mut connections = open_both(&cluster, before);
     let others = || cluster.nodes.iter().enumerate().filter(|(node, _)| *node != before);
     for (_, node) in others() {
-        let (good, _, why) = node.run_command(&["cordon"]);
+        let CommandOutput { success: good, stderr: why, .. } = node.run_command(&["cordon"]);
         assert!(good, "{why}");
     }
     others().for_each(|(_, node)| node.signal_daemon(Signal::SIGSTOP));

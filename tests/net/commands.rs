@@ -3,12 +3,12 @@
 
 use lab::net::{VIP4, mac_text};
 use lab::node::kube_vip;
-use lab::{ArpWatch, Backend, Cluster, Kind, Lab, Node, secs, wait_until};
+use lab::{ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, secs, wait_until};
 use nix::sys::signal::Signal;
 
 #[track_caller]
 fn run_ok(node: &Node, words: &[&str]) -> String {
-    let (done, out, error) = node.run_command(words);
+    let CommandOutput { success: done, stdout: out, stderr: error } = node.run_command(words);
     assert!(done, "{words:?} on {}: {error}", node.id());
     out
 }
@@ -30,7 +30,7 @@ fn cordon_works_on_any_node_and_outlives_the_holder() {
     wait_until("a restart doesn't forget it", secs(20), || old.wait_status().cordoned);
     run_ok(other, &["uncordon", old.id()]);
     wait_until("it may hold addresses again", secs(20), || !old.wait_status().cordoned);
-    let (done, _, why) = other.run_command(&["cordon", "n9"]);
+    let CommandOutput { success: done, stderr: why, .. } = other.run_command(&["cordon", "n9"]);
     assert!(!done && why.contains("n9 is not a node of this cluster. Its nodes:"), "{why}");
 }
 
@@ -43,7 +43,8 @@ fn an_address_in_use_on_another_machine_is_left_alone_until_it_is_free() {
     let cluster = Cluster::start(&lab, 3);
     let (mac, node) = (mac_text(printer.mac()), &cluster.nodes[0]);
     wait_until("it says who has it", secs(30), || {
-        let text = node.run_command(&["status"]).1.split_whitespace().collect::<Vec<_>>().join(" ");
+        let text =
+            node.run_command(&["status"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
         text.contains("NOBODY HOLDS IT")
             && text.contains(&format!("Another machine ({mac}) uses it"))
     });
@@ -97,13 +98,14 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
         drill.output()
     );
     assert_eq!(cluster.wait_settled(), holder);
-    let (done, _, why) = node.run_command(&["drill", "--port", "81"]);
+    let CommandOutput { success: done, stderr: why, .. } =
+        node.run_command(&["drill", "--port", "81"]);
     assert!(!done && why.contains("doesn't answer, even before anything moves"), "{why}");
     cluster.nodes[(holder + 2) % 3].kill_both();
     wait_until("it is missed", secs(20), || {
         node.wait_status().peers.iter().any(|peer| !peer.is_reachable)
     });
-    let (done, _, why) = node.run_command(&["drill"]);
+    let CommandOutput { success: done, stderr: why, .. } = node.run_command(&["drill"]);
     assert!(!done && why.contains("doesn't answer. Wait until all nodes are connected"), "{why}");
     watch.assert_one_holder();
 }
@@ -117,14 +119,15 @@ fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
     let [node, other, without_service] = [0, 1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
     let serve = |node: &Node| Backend::start_on(&node.host, [0; 4].into(), 8080, Kind::Name);
     let _services = [node, other].map(serve);
-    let (done, out, why) = node.run_command(&["drill", "--port", "8080"]);
+    let CommandOutput { success: done, stdout: out, stderr: why } =
+        node.run_command(&["drill", "--port", "8080"]);
     let expected = format!("doesn't answer while {} has it", without_service.id());
     assert!(!done && why.contains(&expected), "{out}{why}");
     assert_eq!(cluster.wait_settled(), holder);
 
     let printer = lab.host("printer");
     printer.sh("ip address add 10.99.0.100/32 dev eth0");
-    let (done, out, why) = node.run_command(&["drill"]);
+    let CommandOutput { success: done, stdout: out, stderr: why } = node.run_command(&["drill"]);
     assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
 }
 
@@ -137,7 +140,7 @@ fn a_drill_finds_a_second_machine_with_an_ipv6_address() {
     let out = run_ok(node, &["drill"]);
     assert!(out.contains("never on two machines at once"), "{out}");
     lab.host("printer").sh(&format!("ip address add {} dev eth0 nodad", cluster.vip));
-    let (done, out, why) = node.run_command(&["drill"]);
+    let CommandOutput { success: done, stdout: out, stderr: why } = node.run_command(&["drill"]);
     assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
 }
 
@@ -151,11 +154,11 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
     let text = std::fs::read_to_string(odd.file()).expect("its file");
     std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))
         .expect("the lab's directory is writable");
-    let (done, _, warned) = odd.run_command(&["reload"]);
+    let CommandOutput { success: done, stderr: warned, .. } = odd.run_command(&["reload"]);
     assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
     node.wait_status_says("the files differ in vip");
     for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
-        let (done, _, why) = node.run_command(words);
+        let CommandOutput { success: done, stderr: why, .. } = node.run_command(words);
         assert!(
             !done && why.contains(odd.id()) && why.contains("its configuration lacks"),
             "{words:?}: {why}"

@@ -3,7 +3,9 @@
 
 use kube_vip_status::RaftRole;
 use lab::process::{alive, spent};
-use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, never_within, secs, wait_until};
+use lab::{
+    ArpWatch, Cluster, CommandOutput, Lab, Node, NodeConfig, never_within, secs, wait_until,
+};
 use nix::sys::signal::Signal;
 
 /// Time limit for a move. Generous, because test machines are busy; the benchmark measures the real
@@ -241,7 +243,9 @@ fn without_a_quorum_nobody_holds() {
     let watch = watch(&cluster);
     let old = cluster.wait_settled();
     let others = [(old + 1) % 3, (old + 2) % 3];
-    others.iter().for_each(|&i| cluster.nodes[i].kill_both());
+    for &i in others.iter() {
+        cluster.nodes[i].kill_both();
+    }
     wait_until("the lone holder drops the VIP", secs(5), || !cluster.nodes[old].has_vip());
     watch.wait_silence(20, secs(5));
     never_within("a lone node held the VIP", secs(4), || {
@@ -384,7 +388,7 @@ fn sample_configurations_start_as_printed() {
 /// Runs a command on a node. It must succeed. Returns its output.
 #[track_caller]
 fn run_ok(node: &Node, words: &[&str]) -> String {
-    let (ok, out, error) = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
     assert!(ok && error.is_empty(), "{words:?} to {}: {out}{error}\n{}", node.id(), node.log());
     out
 }
@@ -392,7 +396,7 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 /// Runs a command on a node. It must fail. Returns the error.
 #[track_caller]
 fn run_err(node: &Node, words: &[&str]) -> String {
-    let (ok, out, error) = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
     assert!(!ok && out.is_empty(), "{words:?} to {}: {out}{error}", node.id());
     error
 }

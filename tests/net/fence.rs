@@ -63,7 +63,9 @@ fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
     let cluster = Cluster::start(&Lab::new(), 3);
     let first = cluster.wait_settled();
     let others = [1, 2].map(|n| &cluster.nodes[(first + n) % 3]);
-    others.iter().for_each(|node| node.signal(Signal::SIGSTOP));
+    for node in others.iter() {
+        node.signal(Signal::SIGSTOP);
+    }
     cluster.nodes[first].stop(Signal::SIGTERM);
     for node in others {
         wait_until("the node gives its keeper up", secs(30), || {
@@ -71,7 +73,9 @@ fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
             obstacle.is_some_and(|cause| cause.obstacle == Obstacle::FrozenKeeper)
         });
     }
-    others.iter().for_each(|node| node.signal(Signal::SIGCONT));
+    for node in others.iter() {
+        node.signal(Signal::SIGCONT);
+    }
     cluster.wait_holder_other_than(first);
     for node in others {
         wait_until("each of them is fit", secs(10), || node.obstacle().is_none());

@@ -2,7 +2,7 @@
 //! transfers.
 
 use lab::net::VIP4;
-use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
+use lab::{Backend, Cluster, CommandOutput, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -244,7 +244,8 @@ fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
     let mut own = echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80);
     let (on_vip, through_vip) =
         (echoing(&cluster.client, VIP4, 81), echoing(&cluster.client, VIP4, 80));
-    let (ok, out, error) = cluster.nodes[old].run_command(&["cordon"]);
+    let CommandOutput { success: ok, stdout: out, stderr: error } =
+        cluster.nodes[old].run_command(&["cordon"]);
     assert!(ok, "{out}{error}");
     is_reset(on_vip, "a connection to the VIP's own listener");
     is_reset(through_vip, "a connection to the VIP through a listener on all addresses");

@@ -2,7 +2,7 @@
 //! move for every reason, and commands must be answered.
 
 use lab::node::kube_vip;
-use lab::{Backend, Cluster, Kind, Lab, Node, NodeConfig, secs, sh, wait_until};
+use lab::{Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 
 /// `trouble` is a shell line that affects all nodes.
@@ -100,7 +100,8 @@ fn a_standby_with_a_full_disk_obeys_decisions_and_takes_over() {
     let (holder, standby) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
     fill_disk(standby);
     for to in [standby, holder] {
-        let (done, _, why) = holder.run_command(&["handover", "--to", to.id()]);
+        let CommandOutput { success: done, stderr: why, .. } =
+            holder.run_command(&["handover", "--to", to.id()]);
         assert!(done && to.has_vip(), "{why}");
     }
     holder.host.unplug();

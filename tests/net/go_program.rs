@@ -48,8 +48,12 @@ fn pods_of_the_go_program_work() {
     assert!(pods.iter().all(uses_lease));
 
     let stop = |pods: &[Process]| {
-        pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
-        pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
+        for pod in pods.iter() {
+            pod.signal(Signal::SIGTERM);
+        }
+        for pod in pods.iter() {
+            assert!(pod.wait_exit(secs(20)).success());
+        }
     };
     stop(&pods);
     let pods = start_pods(&format!("{variables}svc_election=true\n"));

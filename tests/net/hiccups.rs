@@ -58,7 +58,7 @@ fn timed_each_silence_without_a_move_is_reported() {
     let node = &cluster.nodes[0];
     wait_until("n1 has the VIP", secs(30), || cluster.settled() == Some(0));
     for other in ["n2", "n3"] {
-        assert!(node.run_command(&["cordon", other]).0);
+        assert!(node.run_command(&["cordon", other]).success);
     }
     let pings = Prober::start(&cluster.client, VIP4);
     pings.wait_answer(secs(10));

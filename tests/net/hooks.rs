@@ -3,7 +3,10 @@
 use lab::net::VIP4;
 use lab::node::LONG_LEASE;
 use lab::process::alive;
-use lab::{Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, secs, wait_for, wait_until};
+use lab::{
+    Backend, Cluster, CommandOutput, Kind, LAB_DIR, Lab, Node, NodeConfig, secs, wait_for,
+    wait_until,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::Read;
@@ -51,7 +54,7 @@ fn hooks_run_in_order_in_every_move() {
             moves.is_ok_and(|text| text.lines().count() > n)
         });
         let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
-        let (good, _, why) =
+        let CommandOutput { success: good, stderr: why, .. } =
             cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
         assert!(good, "move {n}: {why}");
         assert_eq!(cluster.wait_holder_other_than(from), to, "move {n}");
@@ -124,7 +127,7 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
     });
     let from = cluster.wait_settled();
     let to = (from + 1) % 3;
-    let (good, text, why) =
+    let CommandOutput { success: good, stdout: text, stderr: why } =
         cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
     assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
 
@@ -203,10 +206,10 @@ fn a_hook_can_run_as_another_user_and_ends_with_the_daemon() {
             .expect("it is ours")
     };
     may(0o666);
-    let (good, _, why) = node.run_command(&["reload"]);
+    let CommandOutput { success: good, stderr: why, .. } = node.run_command(&["reload"]);
     assert!(!good && why.contains("could run any program as root"), "{why}");
     may(0o644);
-    let (good, _, why) = node.run_command(&["reload"]);
+    let CommandOutput { success: good, stderr: why, .. } = node.run_command(&["reload"]);
     assert!(good, "{why}");
     assert_eq!(said("second"), "0");
     let program: i32 = said("pid").parse().expect("a process");
@@ -266,7 +269,7 @@ fn gained_is_stopped_when_the_address_leaves() {
     let first = &cluster.nodes[cluster.wait_settled()];
     first.wait_status_says("is still running");
     let pid = std::fs::read_to_string(format!("{LAB_DIR}/{}.pid", first.id())).expect("a file");
-    assert!(first.run_command(&["handover"]).0);
+    assert!(first.run_command(&["handover"]).success);
     wait_until("it has ended", secs(20), || !alive(pid.trim().parse().expect("a number")));
 }
 
@@ -334,7 +337,8 @@ fn lost_runs_at_the_start_and_no_move_waits_for_it() {
 
     lab::sh("touch /run/lab/block-lost");
     for to in [second, first, second, first] {
-        let (is_done, _, why) = to.run_command(&["handover", "--to", to.id()]);
+        let CommandOutput { success: is_done, stderr: why, .. } =
+            to.run_command(&["handover", "--to", to.id()]);
         assert!(is_done && to.has_vip(), "{why}");
     }
 
@@ -392,7 +396,7 @@ fn a_reload_runs_a_new_hook_which_ends_with_the_daemon() {
     lab::sh("touch /run/lab/block-gained");
     config.extra.push(role_hooks(""));
     std::fs::write(node.file(), config.yaml()).expect("writable");
-    assert!(node.run_command(&["reload"]).0);
+    assert!(node.run_command(&["reload"]).success);
     let gained = wait_for_hook(&node, "gained");
     assert_eq!(read_lab_file("n1.role"), "", "`lost` isn't true");
 

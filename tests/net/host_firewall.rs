@@ -5,7 +5,7 @@ use crate::net::redirect::{ask, client_socket, echo};
 use kube_vip_keeper::lock_address;
 use kube_vip_keeper::rules::{RESETS_SUFFIX, table_name};
 use lab::net::VIP4;
-use lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, secs, wait_until};
+use lab::{ArpWatch, Cluster, CommandOutput, Host, LAB_DIR, Lab, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 
@@ -43,7 +43,8 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
     old.sh(&format!("nft -f {held}; grep -v flush {held} > {held}-again; nft -f {held}-again"));
     answers(old);
 
-    let (good, _, why) = cluster.nodes[first].run_command(&["handover", "--to", next.id()]);
+    let CommandOutput { success: good, stderr: why, .. } =
+        cluster.nodes[first].run_command(&["handover", "--to", next.id()]);
     assert!(good, "{why}");
     answers(&next.host);
     old.sh(&format!("nft -f {held}"));

@@ -65,7 +65,9 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
     let lab = Lab::new();
     let machines = ["pi1", "pi2"].map(|name| lab.host(name));
     let router = lab.host("router").ip4();
-    machines.iter().for_each(|it| drop(it.sh(&format!("ip route add default via {router}"))));
+    for machine in machines.iter() {
+        machine.sh(&format!("ip route add default via {router}"));
+    }
     let first = vip_health_checks::dnsmasq(&machines[0]);
     let _second = vip_health_checks::dnsmasq(&machines[1]);
     let cluster = start(&lab, &machines, &["pihole/pi1.conf", "pihole/pi2.conf"]);
@@ -78,7 +80,8 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
     drop(first);
     wait_answer_of(&machines[1]);
     let _first = vip_health_checks::dnsmasq(&machines[0]);
-    let has_router = |node: &Node| node.run_command(&["status"]).1.contains("is the tiebreaker");
+    let has_router =
+        |node: &Node| node.run_command(&["status"]).stdout.contains("is the tiebreaker");
     wait_until("the router votes", MOVE, || cluster.nodes.iter().all(has_router));
     machines[1].unplug();
     wait_answer_of(&machines[0]);

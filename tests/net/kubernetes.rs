@@ -65,7 +65,8 @@ fn wait_safe(nodes: &[Node]) {
     // Some addresses get no answer on purpose: a printer has one, or no API server runs.
     let is_safe = |node: &Node| {
         let s = node.status()?;
-        let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.is_quiet());
+        let votes = s.voters.len() >= 3
+            && s.machines().all(|machine| machine.is_running && !machine.is_quiet());
         let redundancy = s.redundancy?;
         Some(redundancy.is_safe || votes && redundancy.text.starts_with("clients of "))
     };
@@ -246,16 +247,16 @@ fn the_control_plane_needs_nothing_but_its_api() {
     for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
         wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));
     }
-    assert!(!nodes[0].run_command(&["status", "--ready"]).0);
+    assert!(!nodes[0].run_command(&["status", "--ready"]).success);
 
     wait_until("it moves", MOVE, || {
-        nodes[1 - old].has_vip() || nodes[old].run_command(&["handover"]).0
+        nodes[1 - old].has_vip() || nodes[old].run_command(&["handover"]).success
     });
     nodes[1 - old].kill_both();
     wait_until("the other server has it", MOVE, || nodes[old].has_vip());
     assert!(nodes[old].stop(Signal::SIGTERM).success());
     wait_until("the worker says why it doesn't take it", MOVE, || {
-        let status = nodes[2].run_command(&["status"]).1;
+        let status = nodes[2].run_command(&["status"]).stdout;
         status
             .split_whitespace()
             .collect::<Vec<_>>()
@@ -358,7 +359,10 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
     wait_until("its cordon is refused", MOVE, || {
         let knows_holder = nodes[5].wait_status().vips[0].holder.is_some();
         knows_holder
-            && nodes[5].run_command(&["cordon", "--force", "n1"]).2.contains("give up its Lease")
+            && nodes[5]
+                .run_command(&["cordon", "--force", "n1"])
+                .stderr
+                .contains("give up its Lease")
     });
 }
 
@@ -502,7 +506,9 @@ fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
 fn a_pod_that_ends_in_order_is_not_waited_for() {
     let (_cluster, nodes, watch) = start_with_service(&Lab::new(), 3);
     wait_voters(&nodes, &["n2", "n3", "n4"]);
-    nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
+    for node in nodes.iter() {
+        assert!(node.stop(Signal::SIGTERM).success());
+    }
     nodes[2].restart();
     wait_voters(&nodes, &["n4"]);
     watch.wait_answer_by(&nodes[2].host, MOVE);
@@ -592,19 +598,19 @@ fn services_need_no_address_for_the_control_plane() {
     for node in &nodes {
         wait_safe(&nodes);
         let words = ["handover", "--to", node.id()];
-        wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).0);
+        wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).success);
         assert!(node.stop(Signal::SIGTERM).success());
         node.restart();
-        wait_until("its Pod is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
+        wait_until("its Pod is ready", MOVE, || node.run_command(&["status", "--ready"]).success);
     }
     wait_until("it moves to a node that has restarted", MOVE, || {
-        nodes[2].run_command(&["handover", "--to", "n3"]).0
+        nodes[2].run_command(&["handover", "--to", "n3"]).success
     });
     watch.wait_answer_by(&nodes[2].host, MOVE);
     watch.assert_one_holder();
     cluster.kubectl_ok("delete service a");
     wait_until("nobody has it", MOVE, || !cluster.hosts.iter().any(|host| host.has(WEB)));
-    assert!(nodes[0].run_command(&["status"]).0);
+    assert!(nodes[0].run_command(&["status"]).success);
 }
 
 /// Two API servers and a worker. Two of the three have a Pod of a Service.
@@ -660,7 +666,7 @@ fn connections_to_pods_survive_a_move(cluster: &Kubernetes, nodes: &[Node], clie
     }
     for to in [&nodes[1], &nodes[2], &nodes[1]] {
         let words = ["handover", &WEB.to_string(), "--to", to.id()];
-        wait_until("it moves", MOVE, || to.host.has(WEB) || to.run_command(&words).0);
+        wait_until("it moves", MOVE, || to.host.has(WEB) || to.run_command(&words).success);
         for session in &mut sessions {
             assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node));
         }
@@ -688,7 +694,9 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
         client.spawn(&format!("watch{n}"), &curl)
     };
     let watches: Vec<Process> = (0..20).map(start_watch).collect();
-    watches.iter().for_each(|watch| drop(watch.wait_for_log("ADDED", MOVE)));
+    for watch in watches.iter() {
+        watch.wait_for_log("ADDED", MOVE);
+    }
     let old = wait_holder(nodes);
     let elsewhere = count_connections(&cluster.hosts[1 - old], 6443, client);
     assert!(elsewhere > 0);
@@ -747,7 +755,7 @@ fn a_pod_that_waits_for_the_lease_of_old_ones_is_ready() {
     );
     let node = &cluster.pods(SERVICES, "")[0];
     wait_until("it has the control plane's address", MOVE, || node.has_vip());
-    wait_until("it is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
+    wait_until("it is ready", MOVE, || node.run_command(&["status", "--ready"]).success);
     assert!(node.wait_status().voters.is_empty());
 }
 

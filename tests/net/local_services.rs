@@ -1,6 +1,6 @@
 //! Services that run on every node, and their clients, when the VIP moves.
 
-use lab::{Cluster, Host, Lab, secs, wait_until};
+use lab::{Cluster, CommandOutput, Host, Lab, secs, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
@@ -30,7 +30,8 @@ fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
     let mut client = cluster.client.enter(|| TcpStream::connect(to).expect("the service answers"));
     client.set_read_timeout(Some(secs(20))).expect("a socket");
     client.read_exact(&mut [0; 4]).expect("news");
-    let (good, _, why) = cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } =
+        cluster.nodes[before].run_command(&["handover"]);
     assert!(good, "{why}");
     let end = client.read(&mut [0; 9]).map_err(|e| e.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset), "the client");
@@ -82,7 +83,8 @@ fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
         });
     };
     answered_by(before);
-    let (good, _, why) = cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } =
+        cluster.nodes[before].run_command(&["handover"]);
     assert!(good, "{why}");
     answered_by(cluster.wait_holder_other_than(before));
 }

@@ -2,7 +2,9 @@
 
 use lab::net::VIP4;
 use lab::node::{NodeConfig, with_node, without_node, write_config};
-use lab::{ArpWatch, Cluster, Host, Lab, Node, Prober, ms, never_within, secs, wait_until};
+use lab::{
+    ArpWatch, Cluster, CommandOutput, Host, Lab, Node, Prober, ms, never_within, secs, wait_until,
+};
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::Read;
@@ -18,7 +20,8 @@ fn reload(nodes: &[Node], members: &[Host], says: &str) {
             node.id(),
             &NodeConfig { own_file: true, ..NodeConfig::member(&node.host, members, false) }.yaml(),
         );
-        let (ok, out, error) = node.run_command(&["reload"]);
+        let CommandOutput { success: ok, stdout: out, stderr: error } =
+            node.run_command(&["reload"]);
         assert!(ok && out.contains(says), "{}: {out}{error}", node.id());
     }
 }
@@ -208,7 +211,9 @@ fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
     let old: Vec<Node> = hosts[..2].iter().map(|host| start(host, &hosts[..2])).collect();
     wait_until("the pair has a holder", CHANGE, || old.iter().any(Node::has_vip));
     let new: Vec<Node> = hosts[2..].iter().map(|host| start(host, &hosts)).collect();
-    new.iter().for_each(|node| node.wait_status_says("is not in the configuration of"));
+    for node in new.iter() {
+        node.wait_status_says("is not in the configuration of");
+    }
     never_within("they have a log of their own", secs(5), || {
         new.iter().find(|node| node.log().contains("writes the first list")).map(Node::id)
     });
@@ -223,7 +228,7 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
     cluster.wait_settled();
     let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
     let run = |words: &[&str]| {
-        let (done, out, why) = first.run_command(words);
+        let CommandOutput { success: done, stdout: out, stderr: why } = first.run_command(words);
         assert!(done, "{words:?}: {out}{why}");
     };
     run(&["cordon", "n3"]);
@@ -258,17 +263,17 @@ fn recover_helps_nodes_that_can_not_agree() {
     let recover = |node: &Node| node.run_command(&["node", "recover"]);
     wait_until("the one without a log refuses", secs(30), || {
         recover(&cluster.nodes[1])
-            .2
+            .stderr
             .contains("n1 has a newer log than this node: run `kube-vip node recover` there")
     });
     wait_until("nobody leads, or holds", secs(10), || {
         cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()
     });
-    let (done, out, why) = recover(&cluster.nodes[0]);
+    let CommandOutput { success: done, stdout: out, stderr: why } = recover(&cluster.nodes[0]);
     assert!(done && out.contains("continuing this node's log"), "{out}{why}");
     cluster.wait_settled();
     wait_until("there is nothing to recover", secs(30), || {
-        recover(&cluster.nodes[0]).2.contains("nothing to recover")
+        recover(&cluster.nodes[0]).stderr.contains("nothing to recover")
     });
 }
 
@@ -279,7 +284,7 @@ fn the_leader_leaves_when_the_others_have_dropped_it() {
     cluster.wait_settled();
     let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
     let others: Vec<&Node> = cluster.nodes.iter().filter(|node| leader != node.id()).collect();
-    assert!(others[0].run_command(&["cordon", &leader]).0);
+    assert!(others[0].run_command(&["cordon", &leader]).success);
     wait_until("another node has the VIP", CHANGE, || {
         leader != cluster.nodes[cluster.wait_settled()].id()
     });

@@ -1,7 +1,10 @@
 //! Several addresses: each has one holder, they are spread over the nodes, and moving one doesn't
 //! affect the others.
 
-use lab::{ArpWatch, Cluster, Host, Lab, Node, NodeConfig, Prober, secs, sh, wait_for, wait_until};
+use lab::{
+    ArpWatch, Cluster, CommandOutput, Host, Lab, Node, NodeConfig, Prober, secs, sh, wait_for,
+    wait_until,
+};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -90,7 +93,7 @@ fn the_addresses_of_a_router_move_together() {
     // At first, the nodes don't know yet if they hear each other in both networks.
     let hand_over = |address: &str| {
         wait_until("it moves", MOVE, || {
-            cluster.nodes[0].run_command(&["handover", address, "--to", id]).0
+            cluster.nodes[0].run_command(&["handover", address, "--to", id]).success
         });
     };
     hand_over("10.99.0.100");
@@ -103,13 +106,17 @@ fn the_addresses_of_a_router_move_together() {
 
     // The outside cable of the holder is cut.
     let probers = [INSIDE, OUTSIDE, SINGLE].map(|to| Prober::start(&cluster.client, to));
-    probers.iter().for_each(|prober| prober.wait_answer(MOVE));
+    for prober in probers.iter() {
+        prober.wait_answer(MOVE);
+    }
     sh(&format!("ip link set outside{} down", next + 1));
     wait_until("both are on another node", MOVE, || {
         let now = [INSIDE, OUTSIDE].map(|address| wait_router(&cluster, address));
         now[0] != next && now[0] == now[1]
     });
-    probers.iter().for_each(|prober| prober.wait_answer(MOVE));
+    for prober in probers.iter() {
+        prober.wait_answer(MOVE);
+    }
     let outages = probers.each_ref().map(Prober::longest_outage);
     println!("nobody answered for {outages:?}: inside, outside, an address without a group");
 
@@ -119,7 +126,7 @@ fn the_addresses_of_a_router_move_together() {
     let why = &format!("on {}: eth1 has no link", lost.id());
     let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
     wait_until("the others know why, and where the VIPs are", MOVE, || {
-        let (is_ok, text, _) = left.run_command(&["status"]);
+        let CommandOutput { success: is_ok, stdout: text, .. } = left.run_command(&["status"]);
         is_ok && flat(text).contains(why)
     });
     wait_until("the history has the reason of both", MOVE, || {
@@ -130,7 +137,7 @@ fn the_addresses_of_a_router_move_together() {
 }
 
 fn run_ok(node: &Node, words: &[&str]) -> String {
-    let (ok, out, error) = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
     assert!(ok, "{words:?} to {}: {out}{error}\n{}", node.id(), node.log());
     out
 }
@@ -193,7 +200,8 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
         |node: &Node| node.wait_status().vips.iter().all(|address| !address.moves.is_empty());
     wait_until("every node knows the first places", MOVE, || cluster.nodes.iter().all(knows_moves));
     let before = wait_holders(&cluster);
-    let (ok, _, error) = cluster.nodes[0].run_command(&["handover"]);
+    let CommandOutput { success: ok, stderr: error, .. } =
+        cluster.nodes[0].run_command(&["handover"]);
     assert!(!ok && error.contains("which address?"), "{error}");
     let to = (before[1] + 1) % 3;
     let words =

@@ -43,7 +43,9 @@ fn a_router_that_ignores_announcements_follows() {
         router.ip6()
     ));
     let vips: [IpAddr; 2] = [VIP4.into(), VIP6.into()];
-    vips.iter().for_each(|vip| mislead(&router, *vip));
+    for vip in vips.iter() {
+        mislead(&router, *vip);
+    }
     let _node = start_single(&host, &[&VIP4.to_string(), &VIP6.to_string()]);
     let is_told = |vip: &IpAddr| router.neighbour(*vip).contains(&mac_text(host.mac()));
     wait_until("the router knows both", secs(20), || vips.iter().all(is_told));

@@ -19,7 +19,7 @@ fn move_host(host: &Host) {
 }
 
 fn status_text(node: &Node) -> String {
-    node.run_command(&["status"]).1.split_whitespace().collect::<Vec<_>>().join(" ")
+    node.run_command(&["status"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn restart(node: &Node) {
@@ -86,7 +86,7 @@ fn a_pair_moves_to_another_router() {
     let lab = Lab::new();
     let (old, new) = (lab.host("old"), lab.host("new"));
     let setting = format!("tiebreaker: {}", old.ip4());
-    let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
+    let cluster = Cluster::start_with(&lab, 2, false, |config| config.extra.push(setting.clone()));
     let wait_for_vote = |router: String| {
         let votes = |status: NodeStatus| {
             status

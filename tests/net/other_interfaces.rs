@@ -23,7 +23,9 @@ fn one_node_has_it_on_the_network(interface: &str) {
     let old = holders()[0];
     arp.wait_answer_by(&cluster.nodes[old].host, secs(10));
     let next = &cluster.nodes[(old + 1) % 3];
-    wait_until("the VIP moves", secs(30), || next.run_command(&["handover", "--to", next.id()]).0);
+    wait_until("the VIP moves", secs(30), || {
+        next.run_command(&["handover", "--to", next.id()]).success
+    });
     arp.wait_answer_by(&next.host, secs(10));
     next.host.unplug();
     wait_until("another node takes it", secs(30), || {
@@ -49,7 +51,7 @@ fn copies_stay_silent_while_the_address_moves() {
     for n in first + 1..first + 9 {
         let next = &cluster.nodes[n % 3];
         wait_until("the VIP moves", secs(30), || {
-            next.run_command(&["handover", "--to", next.id()]).0
+            next.run_command(&["handover", "--to", next.id()]).success
         });
         arp.wait_answer_by(&next.host, secs(10));
     }

@@ -130,7 +130,7 @@ fn only_a_terminal_gets_colours() {
     let host = Lab::new().host("n1");
     let node = Node::start(&host, &NodeConfig::single(&host));
     node.wait_status();
-    assert!(!node.run_command(&["status"]).1.contains('\x1b'));
+    assert!(!node.run_command(&["status"]).stdout.contains('\x1b'));
 
     let program = lab::node::kube_vip();
     let words: Vec<_> = [program.get_program()]

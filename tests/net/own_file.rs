@@ -25,7 +25,8 @@ fn wait_until_content(cluster: &Cluster) {
 #[test]
 #[needs(Namespaces)]
 fn a_reload_changes_one_node_and_names_the_others() {
-    let cluster = Cluster::start_with(&Lab::new(), 3, false, |it| it.own_file = it.id == "n3");
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.own_file = config.id == "n3");
     let (holder, nodes) = (cluster.wait_settled(), &cluster.nodes);
     wait_until_content(&cluster);
     let pings = Prober::start(&cluster.client, VIP4);

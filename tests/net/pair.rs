@@ -10,8 +10,8 @@ use lab::node::{LONG_LEASE, SECRET_FILE, write_config};
 use lab::packet::PacketSocket;
 use lab::sessions::{NameService, Session, add_crowd};
 use lab::{
-    ArpWatch, Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, Prober, ms, never_within, secs,
-    wait_for, wait_until,
+    ArpWatch, Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, Prober, ms,
+    never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -66,7 +66,7 @@ impl Pair {
     /// Waits until both nodes have no router, for a reason with these words. Returns the holder.
     #[track_caller]
     fn wait_refusal(&self, words: &str) -> usize {
-        self.wait_vote(|it| it.router.is_none() && has_problem(it, words))
+        self.wait_vote(|vote| vote.router.is_none() && has_problem(vote, words))
     }
 
     fn node(&self, index: usize) -> &Node {
@@ -136,7 +136,8 @@ impl Pair {
 
 #[track_caller]
 fn wait_vote(cluster: &Cluster, is_wanted: impl Fn(&TiebreakerStatus) -> bool) -> usize {
-    let says_so = |s: NodeStatus| s.tiebreaker.is_some_and(|it| it.is_agreed && is_wanted(&it));
+    let says_so =
+        |s: NodeStatus| s.tiebreaker.is_some_and(|vote| vote.is_agreed && is_wanted(&vote));
     wait_for("both nodes agree on the tiebreaker", PATIENCE, || {
         cluster
             .nodes
@@ -159,7 +160,8 @@ const RECOVER: [&str; 3] = ["node", "recover", "--yes"];
 
 #[track_caller]
 fn run(node: &Node, words: &[&str]) -> String {
-    let (has_worked, output, error) = node.run_command(words);
+    let CommandOutput { success: has_worked, stdout: output, stderr: error } =
+        node.run_command(words);
     assert!(has_worked, "{words:?}: {error}");
     output
 }
@@ -172,7 +174,8 @@ fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
     pair.wait_holder(standby);
     Prober::start(&pair.router, pair.cluster.vip).wait_answer(PATIENCE);
     pair.wait_status(standby, "or the router fails, nobody has");
-    let (has_worked, _, why) = pair.node(standby).run_command(&["handover"]);
+    let CommandOutput { success: has_worked, stderr: why, .. } =
+        pair.node(standby).run_command(&["handover"]);
     assert!(!has_worked && why.contains("2 are needed"), "{why}");
 
     pair.power_on(holder);
@@ -318,17 +321,17 @@ fn addresses_in_a_network_without_a_router_fail_over_too() {
     let (pair, ..) = Pair::with_router(&Lab::new(), false, "");
     let others: Vec<IpAddr> = (1..=12).map(|n| [192, 0, 2, n].into()).collect();
     let list: String =
-        others.iter().map(|it| format!(", {{address: {it}, interface: lo}}")).collect();
+        others.iter().map(|vip| format!(", {{address: {vip}, interface: lo}}")).collect();
     for node in &pair.cluster.nodes {
         let edit = |text: String| text.replace("vip:", &format!("vip: [{VIP4}{list}]\n#"));
         node.reload_with(edit).expect("valid addresses");
     }
-    let has = |node: usize, it: &IpAddr| {
-        !pair.node(node).host.sh(&format!("ip -o addr show to {it}")).is_empty()
+    let has = |node: usize, vip: &IpAddr| {
+        !pair.node(node).host.sh(&format!("ip -o addr show to {vip}")).is_empty()
     };
-    wait_until("both have some", PATIENCE, || (0..2).all(|n| others.iter().any(|it| has(n, it))));
+    wait_until("both have some", PATIENCE, || (0..2).all(|n| others.iter().any(|vip| has(n, vip))));
     pair.power_off(0);
-    wait_until("the survivor has all", PATIENCE, || others.iter().all(|it| has(1, it)));
+    wait_until("the survivor has all", PATIENCE, || others.iter().all(|vip| has(1, vip)));
 }
 
 #[test]
@@ -378,7 +381,9 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
     let extra = format!("loadBalancers: [{{listen: vip:80, backends: [{}]}}]", backend.yaml());
     let (pair, holder, standby) = Pair::with_router(&lab, false, &extra);
     let is_served = || {
-        connect(&pair.cluster.client, VIP4, 80).and_then(read_text).is_ok_and(|it| it == "web\n")
+        connect(&pair.cluster.client, VIP4, 80)
+            .and_then(read_text)
+            .is_ok_and(|text| text == "web\n")
     };
     pair.power_off(holder);
     wait_until("the other machine serves", PATIENCE, is_served);
@@ -516,7 +521,7 @@ fn a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper() {
     pair.wait_vote(|vote| vote.router.is_none());
     pair.node(1).signal(Signal::SIGSTOP);
     never_within("the router is blamed", secs(25), || {
-        pair.node(0).wait_status().tiebreaker?.problem.filter(|it| it.contains("answer"))
+        pair.node(0).wait_status().tiebreaker?.problem.filter(|problem| problem.contains("answer"))
     });
     pair.node(1).signal(Signal::SIGCONT);
     pair.wait_vote(|vote| vote.router.is_some());
@@ -571,23 +576,26 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
     let watch = ArpWatch::start(&cluster.client, VIP4);
     let holder = wait_vote(&cluster, |vote| vote.router.is_none());
     let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
-    assert!(!new.run_command(&RECOVER).0, "both run");
+    assert!(!new.run_command(&RECOVER).success, "both run");
     power_off(old);
     never_within("the standby takes over unasked", A_WHILE, || new.has_vip().then_some(()));
-    let (_, status, _) = new.run_command(&["status"]);
+    let CommandOutput { stdout: status, .. } = new.run_command(&["status"]);
     assert!(status.contains("kube-vip node recover"), "{status}");
-    let (has_worked, _, why) = new.run_command(&["node", "recover"]);
+    let CommandOutput { success: has_worked, stderr: why, .. } =
+        new.run_command(&["node", "recover"]);
     assert!(!has_worked && why.contains(&format!("no connection to {}", old.id())), "{why}");
     cluster.client.sh(&format!("ip addr add {VIP4}/32 dev eth0"));
-    assert!(new.run_command(&RECOVER).2.contains("answers on another machine"));
+    assert!(new.run_command(&RECOVER).stderr.contains("answers on another machine"));
     cluster.client.sh(&format!("ip addr del {VIP4}/32 dev eth0"));
     let state = new.state_dir().display().to_string();
     new.host.sh(&format!("mv {state} {state}.away; touch {state}"));
-    let (has_worked, _, why) = new.run_command(&RECOVER);
+    let CommandOutput { success: has_worked, stderr: why, .. } = new.run_command(&RECOVER);
     assert!(!has_worked && why.contains("couldn't write"), "{why}");
     new.host.sh(&format!("rm {state}; mv {state}.away {state}"));
     // On a slow machine, the decision may reach the disk after the command has ended.
-    wait_until("the disk works again", PATIENCE, || new.has_vip() || new.run_command(&RECOVER).0);
+    wait_until("the disk works again", PATIENCE, || {
+        new.has_vip() || new.run_command(&RECOVER).success
+    });
     watch.wait_answer_by(&new.host, PATIENCE);
     old.host.power_on();
     old.restart();
@@ -603,7 +611,7 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
     pair.wait_vote(|vote| vote.router.is_none());
     pair.split(true);
     for node in &pair.cluster.nodes {
-        wait_until("it goes on alone", PATIENCE, || node.run_command(&RECOVER).0);
+        wait_until("it goes on alone", PATIENCE, || node.run_command(&RECOVER).success);
     }
     wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
     pair.split(false);
@@ -626,7 +634,9 @@ fn the_last_of_three_goes_on_and_the_others_return_together() {
     // Not even a probe would tell them.
     let rule = "type filter hook forward priority 0; arp saddr ip 0.0.0.0 drop;";
     lab::sh(&format!("nft 'table bridge t {{ chain c {{ {rule} }}; }}'"));
-    gone.iter().for_each(|node| node.host.power_on());
+    for node in gone.iter() {
+        node.host.power_on();
+    }
     gone.iter().for_each(Node::restart);
     wait_until("all vote again", PATIENCE, || last.wait_status().voters.len() == 3);
     cluster.wait_settled();
@@ -643,7 +653,7 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
     standby.host.sh(&format!("mv {state} {state}.away; touch {state}"));
     holder.run_command(&["cordon", standby.id()]);
     wait_until("its disk has failed", PATIENCE, || !standby.wait_status().disk_ok);
-    let (has_worked, _, why) = holder.run_command(&RECOVER);
+    let CommandOutput { success: has_worked, stderr: why, .. } = holder.run_command(&RECOVER);
     assert!(!has_worked && why.contains("can't write to its disk"), "{why}");
 }
 
@@ -801,7 +811,7 @@ fn a_running_partner_can_be_swapped_as_status_advises() {
     pair.wait_status(0, "from n2. Stop kube-vip there, and run `sudo kube-vip node recover`");
 
     assert!(pair.node(1).stop(Signal::SIGTERM).success());
-    wait_until("it goes on alone", PATIENCE, || pair.node(0).run_command(&RECOVER).0);
+    wait_until("it goes on alone", PATIENCE, || pair.node(0).run_command(&RECOVER).success);
     pair.cluster.nodes[1] = new;
     pair.wait_status(0, "survives the loss of any one machine");
     pair.power_off(0);

@@ -2,7 +2,10 @@
 //! flood the log, and only configured members of the same cluster are accepted.
 
 use lab::node::RAFT_PORT;
-use lab::{ArpWatch, Cluster, Host, Lab, Node, NodeConfig, never_within, secs, sh, wait_until};
+use lab::{
+    ArpWatch, Cluster, CommandOutput, Host, Lab, Node, NodeConfig, never_within, secs, sh,
+    wait_until,
+};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -178,7 +181,8 @@ fn a_node_with_another_lease_takes_part() {
     });
     let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
     cluster.wait_settled();
-    let (done, _, why) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+    let CommandOutput { success: done, stderr: why, .. } =
+        cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
     assert!(done, "{why}");
     watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
     cluster.nodes[2].kill_both();

@@ -3,7 +3,10 @@
 
 use crate::net::vip_health_checks::{QUESTION, dnsmasq};
 use lab::net::{VIP4, VIP6, mac_text};
-use lab::{Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, Process, ms, secs, wait_for, wait_until};
+use lab::{
+    Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, Process, ms, secs, wait_for,
+    wait_until,
+};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
@@ -232,7 +235,8 @@ fn check_here_names_the_setting_that_a_dns_server_needs() {
     let (host, client) = (lab.host("n1"), lab.host("client"));
     let (node, mut config) = start_holder(&host, &[]);
     let advice = || {
-        let (good, _, err) = node.run_command(&["check", "--here"]);
+        let CommandOutput { success: good, stderr: err, .. } =
+            node.run_command(&["check", "--here"]);
         assert!(good, "{err}");
         err.replace("note: singleNode", "") // the lab's file has this old key
     };
@@ -252,7 +256,7 @@ fn check_here_names_the_setting_that_a_dns_server_needs() {
 
 fn reload(node: &Node, config: &NodeConfig) {
     std::fs::write(node.file(), config.yaml()).expect("the lab's directory is writable");
-    let (good, _, why) = node.run_command(&["reload"]);
+    let CommandOutput { success: good, stderr: why, .. } = node.run_command(&["reload"]);
     assert!(good, "{why}");
 }
 
@@ -262,7 +266,9 @@ fn reload(node: &Node, config: &NodeConfig) {
 fn a_reload_adds_and_removes_the_redirected_ports_of_one_address() {
     let lab = Lab::new();
     let (host, client) = (lab.host("n1"), lab.host("client"));
-    both_families(&host).into_iter().for_each(|(own, _)| echo(&host, (own, 53).into()));
+    for (own, _) in both_families(&host) {
+        echo(&host, (own, 53).into());
+    }
     let (node, plain) = start_holder(&host, &[]);
     let mut config = plain.clone();
     config.extra = vec!["redirect: [53/udp]".into()];
@@ -323,7 +329,8 @@ fn old_flows_do_not_keep_a_client_from_the_new_holder() {
         });
     };
     answered_by(from);
-    let (good, _, why) = from.run_command(&["handover", "--to", to.id()]);
+    let CommandOutput { success: good, stderr: why, .. } =
+        from.run_command(&["handover", "--to", to.id()]);
     assert!(good, "{why}");
     answered_by(to);
 }

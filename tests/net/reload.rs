@@ -5,7 +5,7 @@ use lab::backend::Kind;
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;
-use lab::{Backend, Dns, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
+use lab::{Backend, CommandOutput, Dns, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -59,7 +59,8 @@ impl Rig {
 
     #[track_caller]
     fn run_ok(&self, words: &[&str]) -> String {
-        let (ok, out, error) = self.node.run_command(words);
+        let CommandOutput { success: ok, stdout: out, stderr: error } =
+            self.node.run_command(words);
         assert!(ok, "{words:?}: {out}{error}");
         out
     }

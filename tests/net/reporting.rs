@@ -4,7 +4,7 @@ use kube_vip_status::table::unwrap_lines;
 use kube_vip_status::{MoveStatus, NodeStatus};
 
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
+use lab::{Cluster, CommandOutput, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -42,7 +42,9 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     let start_log = left.log().len();
     let count_lines = |text| left.log()[start_log..].matches(text).count();
     let lost: Vec<&Node> = cluster.nodes.iter().filter(|node| node.id() != left.id()).collect();
-    lost.iter().for_each(|node| node.kill_both());
+    for node in lost.iter() {
+        node.kill_both();
+    }
     wait_until("it knows no holder", LONG, || {
         output_of(left, &["status", "--holder"]) == (2, String::new())
     });
@@ -58,7 +60,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     let address = s.vips.remove(0);
     assert_eq!((address.holder, address.held_since, s.leader, s.quorum), (None, None, None, false));
     wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
-    let (done, _, why) = left.run_command(&["handover"]);
+    let CommandOutput { success: done, stderr: why, .. } = left.run_command(&["handover"]);
     assert!(
         !done
             && why.contains(
@@ -99,7 +101,8 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     let first = cluster.wait_settled();
     let pings = Prober::start(&cluster.client, cluster.vip);
     pings.wait_answer(LONG);
-    let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
+    let CommandOutput { success: done, stderr: why, .. } =
+        all[(first + 1) % 3].run_command(&["handover"]);
     assert!(done, "{why}");
     let second = cluster.wait_settled();
     let moved = agreed_move(&all, all[second]);
@@ -162,7 +165,9 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
         String::from_utf8_lossy(&file).contains(cluster.nodes[second].id())
     };
     wait_until("the move is on disk", LONG, || others.iter().all(is_saved));
-    others.iter().for_each(|node| node.kill_both());
+    for node in others.iter() {
+        node.kill_both();
+    }
     cluster.nodes.iter().for_each(Node::restart);
     let last = wait_for("the outage is in the history", LONG, || {
         let mut s = cluster.nodes[cluster.settled()?].status()?;
@@ -283,7 +288,8 @@ fn a_drill_finds_a_firewall_that_only_the_standby_has() {
     // A rule of routing works without nf_tables.
     let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
     cluster.nodes[1].host.sh(&format!("ip rule add from 10.99.0.100 {rule}"));
-    let (has_worked, _, why) = cluster.nodes[1].run_command(&["drill"]);
+    let CommandOutput { success: has_worked, stderr: why, .. } =
+        cluster.nodes[1].run_command(&["drill"]);
     assert!(!has_worked && why.contains("n1 gets no answer at TCP port 443"), "{why}");
 }
 
@@ -294,7 +300,8 @@ fn a_drill_fails_if_the_only_backend_is_switched_off() {
         config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
     });
     wait_until_all_say(&cluster, 0, "This cluster survives");
-    let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
+    let CommandOutput { success: has_worked, stderr: why, .. } =
+        cluster.nodes[0].run_command(&["drill"]);
     assert!(!has_worked && why.contains("the load balancer finds no backend"), "{why}");
 }
 
@@ -307,9 +314,9 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
     let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
     wait_until("it has the VIP", LONG, || node.has_vip());
     let check = || node.run_command(&["check", "--here"]);
-    assert!(check().1.contains("n1 and ready"), "{:?}", check());
+    assert!(check().stdout.contains("n1 and ready"), "{:?}", check());
     drop(service);
-    assert!(check().1.contains("but see the warnings above"), "{:?}", check());
+    assert!(check().stdout.contains("but see the warnings above"), "{:?}", check());
 }
 
 #[test]
@@ -317,7 +324,8 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
 fn check_warns_that_firewalld_lets_spread_ports_pass() {
     let lab = Lab::new();
     let cluster = Cluster::start_with(&lab, 3, false, |c| c.extra.push("spread: [80]".into()));
-    let warns = || cluster.nodes[0].run_command(&["check", "--here"]).2.contains("firewalld lets");
+    let warns =
+        || cluster.nodes[0].run_command(&["check", "--here"]).stderr.contains("firewalld lets");
     assert!(!warns());
     lab::sh("mkdir /run/firewalld");
     assert!(warns());

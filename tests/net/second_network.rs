@@ -29,7 +29,7 @@ fn an_address_follows_its_service_where_the_nodes_are_isolated() {
     let mut services: Vec<_> = cluster.nodes.iter().map(listen).collect();
     let holder = || cluster.nodes.iter().position(Node::held);
     let first = wait_for("status is green", secs(60), || {
-        holder().filter(|_| cluster.nodes.iter().all(|node| node.run_command(&["status"]).0))
+        holder().filter(|_| cluster.nodes.iter().all(|node| node.run_command(&["status"]).success))
     });
     drop(services.remove(first));
     wait_until("another node has it", secs(30), || holder().is_some_and(|now| now != first));

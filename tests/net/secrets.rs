@@ -7,7 +7,8 @@ use kube_vip_holds::{NodeId, RunId};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::packet::PacketSocket;
 use lab::{
-    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs, wait_for, wait_until,
+    Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs, wait_for,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{Read, Write};
@@ -71,7 +72,7 @@ fn only_nodes_with_the_secret_are_accepted() {
         });
     }
     odd.wait_status_says("n1, n2 refuse");
-    let (_, text, _) = odd.run_command(&["status"]);
+    let CommandOutput { stdout: text, .. } = odd.run_command(&["status"]);
     let refusal = " refuse this node: it has a different secret";
     assert!(text.contains(refusal) && text.matches("ERROR").count() == 1, "{text}");
     let address = odd.wait_status().vips.remove(0);
@@ -83,7 +84,8 @@ fn only_nodes_with_the_secret_are_accepted() {
     let told =
         || one.log().lines().filter(|line| line.contains("n3") && line.contains(words)).count();
     never_within("the log repeats it", secs(3), || (told() != 1).then(told));
-    let (good_now, _, err) = odd.run_command(&["check", "--here"]);
+    let CommandOutput { success: good_now, stderr: err, .. } =
+        odd.run_command(&["check", "--here"]);
     assert!(good_now && err.contains(&format!("warning: n1: {words}")), "{err}");
     assert!(odd.stop(Signal::SIGTERM).success());
 

@@ -11,8 +11,8 @@ use lab::sessions::{
     letter, route_to_crowd,
 };
 use lab::{
-    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms, secs, sh, wait_for,
-    wait_until,
+    Backend, Cluster, CommandOutput, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms, secs, sh,
+    wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::Type;
@@ -105,14 +105,15 @@ fn assert_alive(sessions: &mut [Session], when: &str) {
 
 #[track_caller]
 fn run(node: &Node, words: &[&str]) -> String {
-    let (has_worked, output, error) = node.run_command(words);
+    let CommandOutput { success: has_worked, stdout: output, stderr: error } =
+        node.run_command(words);
     assert!(has_worked, "{words:?}: {error}");
     output
 }
 
 fn hand_over(cluster: &Cluster, to: usize) {
     let words = ["handover", &VIP4.to_string(), "--to", cluster.nodes[to].id()];
-    let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).0;
+    let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).success;
     wait_until("the VIP moves", secs(20), has_moved);
 }
 
@@ -137,7 +138,9 @@ fn no_move_and_no_restart_breaks_a_connection() {
     let (nodes, client) = (&cluster.nodes, &cluster.client);
     let mut load = SessionLoad::default();
     for vip in VIPS {
-        nodes.iter().for_each(|node| load.add(&node.host, (vip, PORT), 1, Duration::MAX));
+        for node in nodes.iter() {
+            load.add(&node.host, (vip, PORT), 1, Duration::MAX);
+        }
         load.add(client, (vip, PORT), 2, ms(50));
     }
     let (mut sessions, mut holder) = (open_sessions(client, 3), cluster.wait_settled());
@@ -194,7 +197,9 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
     }));
     let (nodes, client) = (&cluster.nodes, &cluster.client);
     let mut load = SessionLoad::default();
-    VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
+    for vip in VIPS {
+        load.add(client, (vip, PORT), 8, ms(700));
+    }
     let rebooted = cluster.wait_settled();
     let node = &nodes[rebooted];
     assert!(run(node, &["node", "drain"]).contains("has no clients any more"));
@@ -267,7 +272,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
     let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
     // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
     for (n, node) in nodes[..2].iter().enumerate() {
-        assert!(node.run_command(&["node", "drain"]).2.contains("still has connections"));
+        assert!(node.run_command(&["node", "drain"]).stderr.contains("still has connections"));
         node.signal_daemon(Signal::SIGSTOP);
         if n == 0 {
             node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
@@ -515,7 +520,7 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
     // Clients don't reach services on the loopback address. A published port needs no socket.
     let bind = |address| nodes[1].host.enter(|| UdpSocket::bind(address).expect("a free port"));
     let _stub = bind((Ipv4Addr::new(127, 0, 0, 53), UDP_PORT));
-    let has_warning = |text| nodes[1].run_command(&["check", "--here"]).2.contains(text);
+    let has_warning = |text| nodes[1].run_command(&["check", "--here"]).stderr.contains(text);
     assert!(has_warning("fails on this machine now: UDP to"));
     let _container = bind((nodes[1].host.ip4(), 5353));
     nodes[1].host.sh(&format!(
@@ -580,7 +585,7 @@ fn in_a_user_namespace_all_clients_are_served() {
     let is_refused = wait_for("the kernel has answered", secs(30), || {
         let status = node.status()?;
         let address = &status.vips[0];
-        let is_refused = status.problems.iter().any(|it| it.text.contains("refuses"));
+        let is_refused = status.problems.iter().any(|problem| problem.text.contains("refuses"));
         (is_refused || !address.servers.is_empty()).then_some(is_refused)
     });
 

@@ -1,7 +1,7 @@
 //! A node starts with whatever works on its machine.
 use crate::net::second_network::connect;
 
-use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_until};
+use lab::{Cluster, CommandOutput, Host, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -35,7 +35,8 @@ fn an_interface_can_have_an_alternative_name() {
         let is_fenced = node.wait_status().vips[0].fence_armed;
         assert_eq!(is_fenced, lab::fence::has_nf_tables(), "{}", node.log());
         let next = cluster.nodes[(holder + 1) % 3].id();
-        let (is_moved, _, error) = node.run_command(&["handover", "--to", next]);
+        let CommandOutput { success: is_moved, stderr: error, .. } =
+            node.run_command(&["handover", "--to", next]);
         assert!(is_moved, "{error}");
         holder = cluster.wait_holder_other_than(holder);
     }
@@ -94,7 +95,7 @@ fn a_node_without_an_interface_votes(
     wait_until("the other node has the second address", secs(20), || has_second_vip(first));
     let expected = format!("ERROR     {SECOND_VIP} on {}: {reason}", second.id());
     wait_until("status shows the reason", secs(10), || {
-        second.run_command(&["status"]).1.contains(&expected)
+        second.run_command(&["status"]).stdout.contains(&expected)
     });
 
     // The broken interface doesn't prevent other changes, but a new address needs one that exists.
@@ -103,15 +104,17 @@ fn a_node_without_an_interface_votes(
         std::fs::write(first.file(), text).expect("the lab's directory is writable");
         first.run_command(&["reload"])
     };
-    let (is_applied, _, error) = reload(format!("{old}# changed\n"));
+    let lab::CommandOutput { success: is_applied, stderr: error, .. } =
+        reload(format!("{old}# changed\n"));
     assert!(is_applied, "{error}");
     let typo = format!("vip: [{{address: 10.98.0.101, interface: eth7}}, {}, ", cluster.vip);
-    let (is_applied, _, error) = reload(old.replace(&format!("vip: [{}, ", cluster.vip), &typo));
+    let lab::CommandOutput { success: is_applied, stderr: error, .. } =
+        reload(old.replace(&format!("vip: [{}, ", cluster.vip), &typo));
     assert!(!is_applied && error.contains("eth7 doesn't exist on this machine"), "{error}");
 
     restore(&second.host);
     wait_until("the node can have the VIP now", secs(20), || {
-        second.run_command(&["handover", SECOND_VIP, "--to", second.id()]).0
+        second.run_command(&["handover", SECOND_VIP, "--to", second.id()]).success
     });
     wait_until("the node has the VIP", secs(10), || has_second_vip(second));
     let is_fenced = second.wait_status().vips[1].fence_armed;
@@ -193,14 +196,16 @@ fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
     let node = &cluster.nodes[cluster.wait_settled()];
     std::fs::write(node.file(), "vip: 10.99.0.300\n").expect("writable");
 
-    let (_, status, warning) = node.run_command(&["status"]);
+    let CommandOutput { stdout: status, stderr: warning, .. } = node.run_command(&["status"]);
     assert!(status.contains("has changes that aren't applied yet"), "{status}");
     assert!(warning.contains("10.99.0.300") && warning.contains("can't start"), "{warning}");
-    let (is_cleaned, _, why) = node.run_command(&["node", "cleanup"]);
+    let CommandOutput { success: is_cleaned, stderr: why, .. } =
+        node.run_command(&["node", "cleanup"]);
     assert!(!is_cleaned && why.contains("still running") && node.has_vip(), "{why}");
 
     node.kill_both();
-    let (is_cleaned, said, why) = node.run_command(&["node", "cleanup"]);
+    let CommandOutput { success: is_cleaned, stdout: said, stderr: why } =
+        node.run_command(&["node", "cleanup"]);
     assert!(is_cleaned && !node.has_vip(), "{said}{why}");
     assert!(node.host.has(node.host.ip4()));
     assert_start_is_refused(node, "10.99.0.300");
@@ -271,7 +276,7 @@ fn a_second_start_is_refused_and_changes_nothing() {
     let list = || host.sh("ls -ln /run/kube-vip /var/lib/kube-vip/n1");
     wait_until("it has saved its first move", secs(20), || list().contains(" history\n"));
     let before = list();
-    let (is_started, _, error) = node.run_command(&["start"]);
+    let CommandOutput { success: is_started, stderr: error, .. } = node.run_command(&["start"]);
     assert!(!is_started && error.contains("kube-vip is already running"), "{error}");
     assert!(node.has_vip() && list() == before, "{before}\n{}", list());
 }

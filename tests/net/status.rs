@@ -5,7 +5,9 @@ use kube_vip_status::Problem;
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
 use lab::process::{emulated, proc_status, threads};
-use lab::{Backend, Cluster, Kind, Lab, Node, NodeConfig, never_within, secs, wait_until};
+use lab::{
+    Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, never_within, secs, wait_until,
+};
 use nix::sys::signal::Signal;
 
 /// Bits from linux/capability.h.
@@ -15,10 +17,6 @@ const NET_RAW: u64 = 1 << 13;
 
 fn capabilities(pid: i32, which: &str) -> u64 {
     u64::from_str_radix(&proc_status(pid, which), 16).expect("capability sets are hexadecimal")
-}
-
-fn status_text(node: &Node) -> (bool, String, String) {
-    node.run_command(&["status"])
 }
 
 #[test]
@@ -50,7 +48,8 @@ fn status_shows_leader_holder_and_traffic() {
         );
         assert!(json.peers.iter().all(|p| p.can_hold(vip.address)), "{json:?}");
         assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
-        let (ok, table, error) = status_text(node);
+        let CommandOutput { success: ok, stdout: table, stderr: error } =
+            node.run_command(&["status"]);
         assert!(ok, "{error}");
         for word in [cluster.nodes[holder].id(), "10.99.0.100", "shop", "n1", "n2", "n3"] {
             assert!(table.contains(word), "no {word:?} in\n{table}");
@@ -82,7 +81,7 @@ fn status_without_a_daemon_says_so() {
     let node = Node::start(&host, &NodeConfig::single(&host));
     node.wait_status();
     assert!(node.stop(Signal::SIGTERM).success());
-    let (ok, out, error) = status_text(&node);
+    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(&["status"]);
     assert!(!ok, "{out}");
     assert!(
         error.contains("n1") && error.to_lowercase().contains("running"),
@@ -120,7 +119,7 @@ fn commands_work_while_the_configuration_file_is_invalid() {
                 "{words:?}: {out:?}\n{bad}"
             );
         }
-        let (ok, _, error) = node.run_command(&["reload"]);
+        let CommandOutput { success: ok, stderr: error, .. } = node.run_command(&["reload"]);
         assert!(!ok && error.contains("n1.yaml:"), "what needs the file refuses it: {error}");
     }
     let by_socket = |words: &[&str]| {
@@ -255,7 +254,7 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
     });
     let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
     assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
-    let (_, table, _) = node.run_command(&["status"]);
+    let CommandOutput { stdout: table, .. } = node.run_command(&["status"]);
     assert!(
         table.contains("ERROR     n1: another machine") && table.contains(&mac_text(mac)),
         "{table}"

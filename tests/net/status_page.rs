@@ -6,7 +6,7 @@
 use kube_vip_status::Problem;
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
-use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
+use lab::{Backend, Browser, CommandOutput, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -84,7 +84,7 @@ fn a_taken_port_turns_off_only_the_page() {
         &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
     );
     wait_until("the address is held", LONG, || node.has_vip() && node.held());
-    let status = node.run_command(&["status"]).1;
+    let status = node.run_command(&["status"]).stdout;
     assert!(
         status.contains("ERROR     n1: the status page is off: `statusPage` can't listen"),
         "{status}"
@@ -108,13 +108,13 @@ fn a_reload_starts_moves_and_ends_the_page() {
         [("statusPage: 80", [true, false]), ("statusPage: 81", [false, true]), ("", [false; 2])]
     {
         std::fs::write(node.file(), node.config.yaml() + line).expect("writable");
-        let (has_worked, _, why) = node.run_command(&["reload"]);
+        let CommandOutput { success: has_worked, stderr: why, .. } = node.run_command(&["reload"]);
         assert!(has_worked, "{why}");
         wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
     }
     let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
     std::fs::write(node.file(), node.config.yaml() + "statusPage: 82").expect("writable");
-    let (has_worked, _, why) = node.run_command(&["reload"]);
+    let CommandOutput { success: has_worked, stderr: why, .. } = node.run_command(&["reload"]);
     assert!(!has_worked && why.contains("`sudo ss -ltnp 'sport = :82'`"), "{why}");
 }
 
@@ -295,7 +295,8 @@ fn prometheus_understands_metrics_rules_and_dashboard() {
     let (nodes, desk) = nodes(&lab, |config| config.balancer("web", 80, true, &[web.yaml()]));
     wait_until("the page is served", LONG, || get(&desk, &nodes[0], "/healthz").0 == "200");
     let metrics = lab::wait_for("the VIP has a holder", LONG, || {
-        Some(get(&desk, &nodes[0], "/metrics").1).filter(|it| it.contains("survives_failure"))
+        Some(get(&desk, &nodes[0], "/metrics").1)
+            .filter(|metrics| metrics.contains("survives_failure"))
     });
     promtool(&["check", "metrics"], &metrics);
     promtool(&["test", "rules", "tests/alerts.yaml"], "");

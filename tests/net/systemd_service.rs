@@ -165,7 +165,9 @@ fn three_nodes_work_with_only_the_units_privileges() {
     signal_both(&nodes[second], Signal::SIGSTOP);
     let pids = children(nodes[second].pid());
     nodes[second].signal(Signal::SIGKILL);
-    pids.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("it runs"));
+    for pid in pids.iter() {
+        kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("it runs");
+    }
     nodes[second].wait_exit(secs(5));
     run(&hosts[second], "ExecStopPost", &files[second]);
     assert!(!hosts[second].has(VIP4), "swept");

@@ -3,7 +3,7 @@
 
 use crate::net::vip_health_checks::{answering_node, dnsmasq};
 use lab::net::VIP4;
-use lab::{Cluster, Host, Lab, Process, secs, wait_until};
+use lab::{Cluster, CommandOutput, Host, Lab, Process, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -44,7 +44,8 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
         "each question has an answer at once"
     );
 
-    let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
+    let CommandOutput { success: moved, stdout: said, stderr: errors } =
+        cluster.nodes[holder].run_command(&["handover"]);
     assert!(moved, "{said}{errors}");
     let other = cluster.wait_holder_other_than(holder);
     wait_until("the next holder answers", secs(10), || {
@@ -133,7 +134,8 @@ fn sessions_survive_a_move_of_their_address() {
         .count();
     assert!(used > 1, "they are spread");
     for _ in 0..3 {
-        let (moved, said, errors) = cluster.nodes[holder].run_command(&["handover"]);
+        let CommandOutput { success: moved, stdout: said, stderr: errors } =
+            cluster.nodes[holder].run_command(&["handover"]);
         assert!(moved, "{said}{errors}");
         let longest = clients.iter_mut().map(Client::ask).max();
         println!("the longest wait of a client over the move: {longest:?}");

@@ -5,7 +5,7 @@ use super::secrets::keygen;
 use lab::net::VIP4;
 use lab::node::{binary, write_config};
 use lab::{
-    ArpWatch, Backend, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, Users,
+    ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, Prober, STEADY, Users,
     isolated_program, secs, wait_until,
 };
 use nix::sys::signal::Signal;
@@ -67,7 +67,7 @@ fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
 
 #[track_caller]
 fn run(node: &Node, words: &[&str]) {
-    let (has_worked, _, why) = node.run_command(words);
+    let CommandOutput { success: has_worked, stderr: why, .. } = node.run_command(words);
     assert!(has_worked, "{words:?} on {}: {why}", node.id());
 }
 
@@ -100,7 +100,10 @@ fn work_together(cluster: &Cluster, index: usize) {
     node.restart();
     cluster.wait_settled();
     wait_until("each node understands the reports of the others", secs(20), || {
-        cluster.nodes.iter().all(|node| node.wait_status().redundancy.is_some_and(|it| it.is_safe))
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.wait_status().redundancy.is_some_and(|redundancy| redundancy.is_safe))
     });
 }
 

@@ -2,8 +2,8 @@
 
 use lab::net::VIP4;
 use lab::{
-    ArpWatch, Backend, Cluster, Dns, Host, Kind, Lab, Node, NodeConfig, Process, never_within,
-    secs, wait_for, wait_until,
+    ArpWatch, Backend, Cluster, CommandOutput, Dns, Host, Kind, Lab, Node, NodeConfig, Process,
+    never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -86,7 +86,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
     never_within("it moves to a node that is no better", secs(2), || {
         (cluster.holders() != [other]).then_some(())
     });
-    let (_, table, _) = cluster.nodes[other].run_command(&["status"]);
+    let CommandOutput { stdout: table, .. } = cluster.nodes[other].run_command(&["status"]);
     let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
         words.contains("NO ANSWER") && words.contains("its health check fails: dns"),
@@ -195,7 +195,7 @@ fn listen(node: &Node, ip: Ipv4Addr) -> TcpListener {
 #[needs(Namespaces)]
 fn a_service_may_listen_only_on_the_shared_address() {
     let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 200ms}"]);
-    let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
+    let mut services: Vec<_> = cluster.nodes.iter().map(|node| listen(node, VIP4)).collect();
     let first = cluster.wait_settled();
     wait_until("all is well", MOVE, || exit_code(&cluster.nodes[first]) == 0);
     let first = cluster.wait_settled();
@@ -210,8 +210,9 @@ fn a_service_may_listen_only_on_the_shared_address() {
 #[needs(Namespaces)]
 fn an_address_does_not_circle_among_services_that_ignore_it() {
     let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 100ms}", "prefer: n1"]);
-    let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
-    let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("VIP"));
+    let _services: Vec<_> =
+        cluster.nodes.iter().map(|node| listen(node, node.host.ip4())).collect();
+    let is_deaf = |i| problem(&cluster, i).is_some_and(|problem| problem.contains("VIP"));
     wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
     let last = cluster.wait_settled();
     never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
@@ -223,7 +224,7 @@ fn with_strict_a_failing_standby_is_normal() {
     let cluster = follow_with(&["healthCheck: {tcp: 80, localhost: true, strict: true}"]);
     let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
     assert_eq!(cluster.wait_settled(), 1);
-    wait_until("all is well", MOVE, || cluster.nodes.iter().all(|it| exit_code(it) == 0));
+    wait_until("all is well", MOVE, || cluster.nodes.iter().all(|node| exit_code(node) == 0));
 }
 
 #[test]
@@ -231,7 +232,8 @@ fn with_strict_a_failing_standby_is_normal() {
 fn prefer_counts_again_after_a_handover() {
     let cluster = follow_with(&["prefer: [n1, n2]"]);
     wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
-    let (_, text, _) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+    let CommandOutput { stdout: text, .. } =
+        cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
     assert!(text.contains("kube-vip cordon n1"), "{text}");
     never_within("it returns at once", secs(3), || (cluster.holders() != [2]).then_some(()));
     assert_eq!(cluster.wait_holder_other_than(2), 0);

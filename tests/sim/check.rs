@@ -185,9 +185,10 @@ impl Check {
         let held_up = deleted || now > until && stalled;
         let lifetime = LIFETIMES[usize::from(!deleted)];
         let bound = until.max(stall) + host.clock.span(lifetime).max(lifetime) + MAX_REMOVAL_DELAY;
-        match host.kernel.is_guarded(vip) {
-            true => unable && now <= host.kernel.late_timer_end,
-            false => held_up && now <= bound,
+        if host.kernel.is_guarded(vip) {
+            unable && now <= host.kernel.late_timer_end
+        } else {
+            held_up && now <= bound
         }
     }
 

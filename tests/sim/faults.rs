@@ -23,7 +23,7 @@ use std::rc::Rc;
 enum ActiveFault {
     Net,
     Off { node: usize },
-    Stopped { node: usize, daemon: bool, keeper: bool },
+    Stopped { node: usize, whom: Whom },
     LinkDown { node: usize },
     NoInterface { node: usize },
     OtherTiming { node: usize },
@@ -156,7 +156,9 @@ impl World {
     /// Repairs everything immediately.
     pub fn repair_all(&mut self) {
         let all: Vec<u64> = self.faults.active.keys().copied().collect();
-        all.into_iter().for_each(|fault| self.heal(fault));
+        for fault in all {
+            self.heal(fault);
+        }
         self.hosts.iter_mut().for_each(|host| host.disk.stalled_until = 0);
         self.faults.healthy.fill(true);
     }
@@ -172,8 +174,8 @@ impl World {
             match self.faults.rng.below(5) {
                 0 => self.network_fault(NetworkFault::Alone { node }, Time::MAX),
                 1 => self.lose_links(node, [false; 2], Time::MAX),
-                2 => self.stop(node, true, true, Time::MAX),
-                3 => self.stop(node, true, false, Time::MAX),
+                2 => self.stop(node, Whom::Both, Time::MAX),
+                3 => self.stop(node, Whom::Daemon, Time::MAX),
                 _ => drop(self.off(node, Time::MAX)),
             }
         }
@@ -221,9 +223,9 @@ impl World {
                 }
             }
             "disk lost" | "bit rot" => return self.lose_state(name, node, short),
-            "daemon stopped" => self.stop(node, true, false, short),
-            "keeper stopped" => self.stop(node, false, true, short),
-            "both stopped" => self.stop(node, true, true, short),
+            "daemon stopped" => self.stop(node, Whom::Daemon, short),
+            "keeper stopped" => self.stop(node, Whom::Keeper, short),
+            "both stopped" => self.stop(node, Whom::Both, short),
             "daemon killed" => self.kill_daemon(node),
             "keeper killed" => self.kill_keeper(node),
             "both killed" => self.kill_both(node),
@@ -404,19 +406,23 @@ impl World {
     }
 
     /// Suspends the processes with SIGSTOP, a daemon often in the middle of its work.
-    pub fn stop(&mut self, node: usize, daemon: bool, keeper: bool, lasts: Time) {
+    pub fn stop(&mut self, node: usize, whom: Whom, lasts: Time) {
         let after = self.faults.rng.chance(0.5).then(|| self.faults.rng.below(12) as u32);
         let host = &mut self.hosts[node];
-        if let Some(d) = host.daemon.as_mut().filter(|_| daemon) {
+        if whom.includes(Whom::Daemon)
+            && let Some(d) = &mut host.daemon
+        {
             match after {
                 Some(_) if lasts < Time::MAX => d.pause_after = after,
                 _ => d.paused = true,
             }
         }
-        if let Some(k) = host.keeper.as_mut().filter(|_| keeper) {
+        if whom.includes(Whom::Keeper)
+            && let Some(k) = &mut host.keeper
+        {
             k.paused = true;
         }
-        self.begin(ActiveFault::Stopped { node, daemon, keeper }, lasts);
+        self.begin(ActiveFault::Stopped { node, whom }, lasts);
     }
 
     pub fn terminate(&mut self, node: usize) {
@@ -518,7 +524,7 @@ impl World {
         match what {
             ActiveFault::Net => {}
             ActiveFault::Off { node } => self.power_on(node),
-            ActiveFault::Stopped { node, daemon, keeper } => self.go_on(node, daemon, keeper),
+            ActiveFault::Stopped { node, whom } => self.go_on(node, whom),
             ActiveFault::LinkDown { node } => self.set_links(node, [true; 2]),
             ActiveFault::NoInterface { node } => {
                 self.hosts[node].kernel.has_interface = true;
@@ -539,24 +545,40 @@ impl World {
     }
 
     /// Continues the processes with SIGCONT.
-    fn go_on(&mut self, node: usize, daemon: bool, keeper: bool) {
-        let stays = |which: fn(bool, bool) -> bool| {
-            let stopped = |l: &ActiveFault| matches!(l, ActiveFault::Stopped { node: n, daemon, keeper } if *n == node && which(*daemon, *keeper));
-            self.faults.active.values().any(stopped)
-        };
-        let (daemon_stays, keeper_stays) = (stays(|daemon, _| daemon), stays(|_, keeper| keeper));
+    fn go_on(&mut self, node: usize, whom: Whom) {
+        let daemon_goes_on = whom.includes(Whom::Daemon) && !self.is_stopped(node, Whom::Daemon);
+        let keeper_goes_on = whom.includes(Whom::Keeper) && !self.is_stopped(node, Whom::Keeper);
+
         let now = self.hub.now();
         let host = &mut self.hosts[node];
         let run = host.runs;
-        if let Some(d) = host.daemon.as_mut().filter(|_| daemon && !daemon_stays) {
+        if daemon_goes_on && let Some(d) = &mut host.daemon {
             (d.paused, d.pause_after) = (false, None);
         }
-        if let Some(k) = host.keeper.as_mut().filter(|k| keeper && !keeper_stays && k.paused) {
+        if let Some(k) = host.keeper.as_mut().filter(|k| keeper_goes_on && k.paused) {
             (k.paused, k.awake_since) = (false, now);
         }
         // Either process may run first after SIGCONT.
         let (first, second) = (self.faults.rng.below(MS), self.faults.rng.below(MS));
         self.hub.after(first, SimEvent::Keeper { node, run });
         self.hub.after(second, SimEvent::Daemon { node, run });
+    }
+
+    fn is_stopped(&self, host: usize, process: Whom) -> bool {
+        self.faults.active.values().any(|fault| matches!(fault, ActiveFault::Stopped { node, whom } if *node == host && whom.includes(process)))
+    }
+}
+
+/// The processes of a node that a fault hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Whom {
+    Daemon,
+    Keeper,
+    Both,
+}
+
+impl Whom {
+    fn includes(self, process: Whom) -> bool {
+        self == process || self == Whom::Both
     }
 }

@@ -117,9 +117,10 @@ impl Host {
             let prefer = prefer
                 .map_or(String::new(), |first| format!(", prefer: [{}]", ids(first).join(", ")));
             let group = if setup.is_grouped(vip) { ", group: router" } else { "" };
-            let hooks = match setup.hooks {
-                true => format!(", hooks: {{gained: on {vip}, lost: off {vip}}}"),
-                false => String::new(),
+            let hooks = if setup.hooks {
+                format!(", hooks: {{gained: on {vip}, lost: off {vip}}}")
+            } else {
+                String::new()
             };
             let _ = writeln!(text, "- {{address: '{address}'{prefer}{group}{hooks}}}");
         }

@@ -205,7 +205,8 @@ impl Keeper {
             if self.work_for_all(local, kernel) {
                 continue;
             }
-            match self.process.next_action(local, || self.rows.all.iter().all(|it| it.is_gone())) {
+            match self.process.next_action(local, || self.rows.all.iter().all(|row| row.is_gone()))
+            {
                 KeeperAction::SendReport(report) => {
                     self.reporter = None;
                     return KeeperRequest::Report(report);
@@ -311,9 +312,10 @@ impl Keeper {
             return;
         };
         let creates_tables = !self.has_tables || next.kind == TransactionKind::Recreate;
-        let rows: Vec<usize> = match creates_tables {
-            true => (0..self.rows.all.len()).collect(),
-            false => needing(next.kind).iter().copied().collect(),
+        let rows: Vec<usize> = if creates_tables {
+            (0..self.rows.all.len()).collect()
+        } else {
+            needing(next.kind).iter().copied().collect()
         };
         let entry = |&row: &usize| {
             self.rows.all[row].start_fence_change(next.kind);
@@ -342,7 +344,9 @@ impl Keeper {
         let must_repeat = errno == libc::ENOENT || errno == 0 && self.are_tables_deleted;
         self.has_tables = errno == 0 && !must_repeat;
         let state = self.deadlines.finish_transaction((!must_repeat).then_some(errno), local);
-        state.into_iter().for_each(|errno| self.process.on_fence_changed(errno));
+        if let Some(errno) = state {
+            self.process.on_fence_changed(errno);
+        }
         for row in self.transaction.take().unwrap_or_default() {
             self.rows.change(row, |address| address.finish_fence_change(self.has_tables));
         }

@@ -209,11 +209,13 @@ impl Kernel {
                 self.put(*vip, *lifetime);
                 (0, event)
             }
-            KernelRequest::Change(vip, AddressChange::Remove, _) => match self.remove_address(*vip)
-            {
-                true => (0, Some(Event::Gone(*vip))),
-                false => (libc::EADDRNOTAVAIL, None),
-            },
+            KernelRequest::Change(vip, AddressChange::Remove, _) => {
+                if self.remove_address(*vip) {
+                    (0, Some(Event::Gone(*vip)))
+                } else {
+                    (libc::EADDRNOTAVAIL, None)
+                }
+            }
             KernelRequest::Dump => (0, None),
             KernelRequest::Sweep => {
                 self.remove_all();
@@ -237,7 +239,9 @@ impl Kernel {
                     self.vips[*vip].entry = *entry;
                     self.changed.push(*vip);
                 }
-                timer.iter().for_each(|time| _ = self.start_timer(*time));
+                for time in timer.iter() {
+                    _ = self.start_timer(*time)
+                }
                 (self.has_tables, self.fence_deleted, self.told) = (true, false, None);
                 (0, None)
             }

@@ -246,9 +246,12 @@ impl World {
 
     fn any_event(&mut self) {
         // With only one of two nodes, no address can be held.
-        let is_possible = |name: &&str| match DECISIONS.contains(name) {
-            true => self.can_decide(),
-            false => self.hosts.len() > 2 || *name == SERVICE_FAILS,
+        let is_possible = |name: &&str| {
+            if DECISIONS.contains(name) {
+                self.can_decide()
+            } else {
+                self.hosts.len() > 2 || *name == SERVICE_FAILS
+            }
         };
         let names: Vec<&str> = EVENTS.into_iter().filter(is_possible).collect();
         let name = *self.faults.rng.pick(&names);
@@ -386,7 +389,7 @@ impl World {
             "both killed" => self.kill_both(node),
             CABLE_CUT => self.lose_links(node, ONE_CABLE_CUT, Time::MAX),
             "cut off" => self.network_fault(NetworkFault::Alone { node }, Time::MAX),
-            "both frozen" => self.stop(node, true, true, Time::MAX),
+            "both frozen" => self.stop(node, super::faults::Whom::Both, Time::MAX),
             "stopped" => self.terminate(node),
             "cordoned" => self.cordon(node, true, false),
             _ => drop(self.off(node, Time::MAX)),

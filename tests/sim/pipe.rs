@@ -76,7 +76,8 @@ impl KeeperConnection {
         }
         while let Some(message) = self.reports.borrow_mut().pop_front() {
             match message {
-                FromKeeper::Vip(address, it) if !view.handle_report(address, it, now()) => {}
+                FromKeeper::Vip(address, report) if !view.handle_report(address, report, now()) => {
+                }
                 _ => return Some(message),
             }
         }
@@ -84,7 +85,7 @@ impl KeeperConnection {
             view.on_keeper_ended();
         }
         if view.next_check().is_some_and(|due| due <= now()) {
-            let ended = view.take_kernel_removals(now(), |it| self.present.borrow()[vip_of(it)]);
+            let ended = view.take_kernel_removals(now(), |vip| self.present.borrow()[vip_of(vip)]);
             removals.extend(ended.into_iter().map(|(at, report)| FromKeeper::Vip(at, report)));
         }
         removals.pop_front()

@@ -281,7 +281,9 @@ impl World {
             return;
         };
         self.drop_daemon(node);
-        packets.into_iter().for_each(|packet| self.net.send(packet));
+        for packet in packets {
+            self.net.send(packet);
+        }
         let mut rng = self.hub.rng();
         self.hosts[node].disk.killed(&mut rng);
         drop(rng);
@@ -389,9 +391,9 @@ impl World {
         };
         let known = match (&packet.content, daemon) {
             (Content::Datagram { bytes }, daemon) => {
-                daemon
-                    .into_iter()
-                    .for_each(|daemon| daemon.inside.sockets.datagram(bytes.clone(), packet.from));
+                for daemon in daemon.into_iter() {
+                    daemon.inside.sockets.datagram(bytes.clone(), packet.from);
+                }
                 true
             }
             (Content::Syn, Some(_)) => return self.net.send(answer(Content::SynAck)),

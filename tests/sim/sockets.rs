@@ -211,7 +211,9 @@ impl PeerStream for ConnectionEnd {
         loop {
             let all = std::mem::take(&mut *self.socket.inbox.borrow_mut());
             if !all.is_empty() {
-                all.iter().for_each(|bytes| into.extend_from_slice(bytes));
+                for bytes in all.iter() {
+                    into.extend_from_slice(bytes);
+                }
                 return Ok(());
             }
             if let State::Ended(kind) = self.socket.state.get() {

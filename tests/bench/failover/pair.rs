@@ -75,7 +75,7 @@ struct Seen {
 pub fn measure(options: &Options) -> bool {
     let trials = options.trials;
     let is_chosen =
-        |name: &str| options.only.is_empty() || options.only.iter().any(|it| name.contains(it));
+        |name: &str| options.only.is_empty() || options.only.iter().any(|word| name.contains(word));
     let lab = Lab::new();
     let (router, observer) = (lab.host("router"), lab.host("observer"));
     let mut stage = Stage {
@@ -121,9 +121,10 @@ impl Stage {
         let mut all_doubles = 0;
         for (name, lost, also) in FAULTS {
             let seen: Vec<Seen> = (0..trials).map(|_| self.trial(lost, also)).collect();
-            let doubles = seen.iter().filter(|it| it.is_double).count();
-            let failovers: Vec<Duration> = seen.iter().filter_map(|it| it.failover).collect();
-            let (moved, gaps) = (failovers.len(), seen.iter().map(|it| it.longest_gap).collect());
+            let doubles = seen.iter().filter(|trial| trial.is_double).count();
+            let failovers: Vec<Duration> = seen.iter().filter_map(|trial| trial.failover).collect();
+            let (moved, gaps) =
+                (failovers.len(), seen.iter().map(|trial| trial.longest_gap).collect());
             let (failovers, gaps) = (median_and_max(failovers), median_and_max(gaps));
             println!(
                 "| {name} | {program} | {doubles} of {trials} | {moved} | {failovers} | {gaps} |"
@@ -168,7 +169,7 @@ impl Stage {
         let time = |round: u32| asked[(round as usize - 1).min(asked.len() - 1)];
         let by_standby = answers.iter().find(|reply| reply.mac == self.hosts[1 - holder].mac());
         let rounds: BTreeSet<u32> =
-            answers.iter().map(|it| it.round).chain([watch.rounds()]).collect();
+            answers.iter().map(|reply| reply.round).chain([watch.rounds()]).collect();
         let gaps = rounds.iter().zip(rounds.iter().skip(1)).map(|(a, b)| QUESTIONS * (b - a - 1));
         Seen {
             is_double: watch.doubles().iter().any(|(round, _)| *round >= first_round),
@@ -181,7 +182,7 @@ impl Stage {
     fn settle(&self) -> usize {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|s| {
-                s.tiebreaker.is_some_and(|it| it.router.is_some())
+                s.tiebreaker.is_some_and(|vote| vote.router.is_some())
                     && s.quorum
                     && s.raft_role != RaftRole::Quiet
                     && s.vips[0].holder.is_some()

@@ -126,15 +126,21 @@ pub fn measure(trials: usize) -> bool {
             // At another time between two heartbeats.
             sleep(ms(1000 * trial as u64 / trials as u64));
             for (n, outcome) in field.meet(trouble, ms(millis)).into_iter().enumerate() {
-                [&mut sums[n], &mut total[n]].into_iter().for_each(|sum| sum.add(outcome));
+                for sum in [&mut sums[n], &mut total[n]] {
+                    sum.add(outcome);
+                }
                 has_doubles |= n >= 2 && outcome.doubles > 0;
             }
         }
         print_row(&format!("{trials} × {}", trouble.describe(ms(millis))), sums.map(Outcome::cell));
     };
-    HICCUPS.into_iter().for_each(|hiccup| run(hiccup, &mut total));
+    for hiccup in HICCUPS {
+        run(hiccup, &mut total);
+    }
     print_row(&format!("all {} hiccups", trials * HICCUPS.len()), total.map(Outcome::cell));
-    LONG_TROUBLES.into_iter().for_each(|pause| run(pause, &mut total));
+    for pause in LONG_TROUBLES {
+        run(pause, &mut total);
+    }
     field.wait_calm();
     field.print_failovers(trials.max(MIN_POWER_CUTS));
     !has_doubles
@@ -213,7 +219,7 @@ impl Contender {
     fn calm_holder(&self) -> Option<usize> {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|status| {
-                status.quorum && status.tiebreaker.is_none_or(|it| it.router.is_some())
+                status.quorum && status.tiebreaker.is_none_or(|vote| vote.router.is_some())
             }),
             Program::Theirs(_) => true,
         };
@@ -232,19 +238,22 @@ impl Contender {
 
 impl Observers {
     fn start(field: &Field, address: Ipv4Addr) -> Self {
-        let pings = [&field.client, &field.router].map(|it| Prober::start_every(it, address, TICK));
+        let pings =
+            [&field.client, &field.router].map(|host| Prober::start_every(host, address, TICK));
         Self { watch: ArpWatch::start_every(&field.client, address, TICK), pings }
     }
 
     /// Returns for how long the client or the router got no answer.
     fn silence(&self) -> Duration {
-        let lost = |pings: &Prober| pings.outages().iter().map(|it| it.length - TICK).sum();
+        let lost = |pings: &Prober| pings.outages().iter().map(|host| host.length - TICK).sum();
         self.pings.iter().map(lost).max().unwrap_or_default()
     }
 }
 
 fn signal(pids: &[i32], signal: Signal) {
-    pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
+    for pid in pids.iter() {
+        _ = kill(Pid::from_raw(*pid), signal)
+    }
 }
 
 fn stall(pids: &[i32], time: Duration) {
@@ -269,7 +278,9 @@ fn drop_frames<'a>(set: &str, hosts: impl IntoIterator<Item = &'a Host>, time: D
 impl Field {
     /// Returns the holder of each contender.
     fn wait_calm(&self) -> [usize; 4] {
-        self.contenders.each_ref().map(|it| wait_for("one holder", secs(90), || it.calm_holder()))
+        self.contenders
+            .each_ref()
+            .map(|contender| wait_for("one holder", secs(90), || contender.calm_holder()))
     }
 
     fn print_idle_costs(&self) {
@@ -277,7 +288,10 @@ impl Field {
         let pids = [0, 1, 2, 3].map(|n| self.contenders[n].processes(holders[n]));
         let read = |n: usize| {
             let all = || pids[n].iter().map(|pid| spent(*pid));
-            [all().map(|it| it.nanoseconds).sum::<u64>(), all().map(|it| it.sleeps).sum()]
+            [
+                all().map(|spent| spent.nanoseconds).sum::<u64>(),
+                all().map(|spent| spent.sleeps).sum(),
+            ]
         };
         sleep(secs(20)); // for the announcements of the start, and the trial of the router
         let before = [0, 1, 2, 3].map(read);
@@ -291,15 +305,18 @@ impl Field {
     }
 
     fn observe(&self) -> [Observers; 4] {
-        let all = self.contenders.each_ref().map(|it| Observers::start(self, it.address));
-        all.iter().flat_map(|it| &it.pings).for_each(|pings| pings.wait_answer(secs(10)));
+        let all =
+            self.contenders.each_ref().map(|contender| Observers::start(self, contender.address));
+        all.iter()
+            .flat_map(|observers| &observers.pings)
+            .for_each(|pings| pings.wait_answer(secs(10)));
         all
     }
 
     fn meet(&self, trouble: Trouble, time: Duration) -> [Outcome; 4] {
         let (holders, observers) = (self.wait_calm(), self.observe());
-        let connections = self.contenders.each_ref().map(|it| {
-            let to = (it.address, ECHO_PORT);
+        let connections = self.contenders.each_ref().map(|contender| {
+            let to = (contender.address, ECHO_PORT);
             self.client.enter(move || TcpStream::connect(to)).expect("it answers")
         });
         let (mut hosts, mut pids) = (Vec::new(), Vec::new());
@@ -339,7 +356,9 @@ impl Field {
         sleep(REST);
         [0, 1, 2, 3].map(|n| {
             let (Observers { watch, pings }, mut connection) = (&observers[n], &connections[n]);
-            pings.iter().for_each(|pings| pings.wait_answer(secs(20)));
+            for pings in pings.iter() {
+                pings.wait_answer(secs(20));
+            }
             let first = self.contenders[n].hosts[holders[n]].mac();
             connection.set_read_timeout(Some(secs(2))).expect("it is not zero");
             let echo = connection.write_all(b"?").and_then(|()| connection.read_exact(&mut [0]));

@@ -72,8 +72,9 @@ fn run(options: &Options) -> i32 {
             let done =
                 catch_unwind(AssertUnwindSafe(|| bench.contestant(who, &jobs, &mut results)));
             if done.is_err() {
-                jobs.iter()
-                    .for_each(|job| results.fail(who, *job, "the bench itself failed, see above"));
+                for job in jobs.iter() {
+                    results.fail(who, *job, "the bench itself failed, see above");
+                }
             }
         }
         eprintln!(

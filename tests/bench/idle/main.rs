@@ -69,7 +69,8 @@ fn count(cluster: &Cluster, holder: usize) {
     let to: Vec<u64> = traces.iter().map(length).collect();
     println!("per second: instructions, system calls, those that read the clock");
     for (n, trace) in traces.iter().enumerate() {
-        let [instructions, calls, clock] = executed(trace, from[n], to[n]).map(|it| it / SECONDS);
+        let [instructions, calls, clock] =
+            executed(trace, from[n], to[n]).map(|count| count / SECONDS);
         println!("  {:8} {instructions:9} {calls:6} {clock:6}", role(n, holder));
     }
 }
@@ -86,7 +87,7 @@ fn executed(trace: &File, from: u64, to: u64) -> [u64; 3] {
         if line.trim_end().ends_with("IN:") {
             block = None;
         } else if let Some(at) =
-            line.strip_prefix("0x").and_then(|it| address(it.split(':').next()?))
+            line.strip_prefix("0x").and_then(|rest| address(rest.split(':').next()?))
         {
             let size = sizes.entry(*block.get_or_insert(at)).or_default();
             *size = if block == Some(at) { 1 } else { *size + 1 };

@@ -52,26 +52,15 @@ impl Backend {
     pub fn start_on(host: &Host, ip: IpAddr, port: u16, kind: Kind) -> Backend {
         let listener = host
             .enter(|| TcpListener::bind((ip, port)).unwrap_or_else(|e| panic!("{ip}:{port}: {e}")));
-        let address = listener.local_addr().expect("a bound socket has a VIP");
+        let address = listener.local_addr().expect("a bound socket has an address");
         let shared = Arc::new(Shared {
             name: host.name().to_owned(),
             health: 200.into(),
             ..Shared::default()
         });
+
         let for_thread = shared.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming() {
-                if for_thread.closing.load(Ordering::SeqCst) {
-                    return;
-                }
-                let Ok(stream) = stream else { continue };
-                for_thread.accepted.fetch_add(1, Ordering::SeqCst);
-                let stream = Arc::new(stream);
-                for_thread.open.lock().expect("not poisoned").push(Arc::downgrade(&stream));
-                let shared = for_thread.clone();
-                std::thread::spawn(move || drop(serve(&stream, kind, &shared)));
-            }
-        });
+        std::thread::spawn(move || accept_clients(&listener, kind, &for_thread));
         Backend { address, shared }
     }
 
@@ -111,13 +100,30 @@ impl Backend {
         self.shared.closing.store(true, Ordering::SeqCst);
         // The accept loop checks the flag after each connection, so make one.
         let _ = host.enter(|| TcpStream::connect(self.address));
-        for stream in
-            self.shared.open.lock().expect("not poisoned").drain(..).filter_map(|s| s.upgrade())
-        {
+
+        let open = std::mem::take(&mut *self.shared.open.lock().expect("not poisoned"));
+        for stream in open.iter().filter_map(Weak::upgrade) {
             let _ = stream.shutdown(Shutdown::Both);
         }
+
         let refused = || host.enter(|| TcpStream::connect(self.address)).is_err();
         super::wait_until("a killed backend refuses connections", super::secs(5), refused);
+    }
+}
+
+fn accept_clients(listener: &TcpListener, kind: Kind, shared: &Arc<Shared>) {
+    for stream in listener.incoming() {
+        if shared.closing.load(Ordering::SeqCst) {
+            return;
+        }
+        let Ok(stream) = stream else { continue };
+
+        shared.accepted.fetch_add(1, Ordering::SeqCst);
+        let stream = Arc::new(stream);
+        shared.open.lock().expect("not poisoned").push(Arc::downgrade(&stream));
+
+        let shared = shared.clone();
+        std::thread::spawn(move || drop(serve(&stream, kind, &shared)));
     }
 }
 
@@ -130,32 +136,38 @@ fn serve(mut stream: &TcpStream, kind: Kind, shared: &Shared) -> std::io::Result
             stream.write_all(sum.text().as_bytes())
         }
         Kind::Source(bytes) => std::io::copy(&mut Pattern::new(bytes), &mut stream).map(drop),
-        Kind::Web => answer(stream, shared),
+        Kind::Web => answer_http(stream, shared),
     }
 }
 
-fn answer(mut stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
-    let (mut request, mut byte) = (Vec::new(), [0]);
+fn answer_http(mut stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
+    let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
+        let mut byte = [0];
         stream.read_exact(&mut byte)?;
-        request.push(byte[0]);
+        request.extend(byte);
     }
-    let of_host = |host: &String| {
-        String::from_utf8_lossy(&request).contains(&format!("\r\nHost: {host}\r\n"))
+
+    let status = if request.starts_with(b"GET /healthz ") {
+        health_status(&String::from_utf8_lossy(&request), shared)
+    } else {
+        shared.served.fetch_add(1, Ordering::SeqCst);
+        200
     };
-    let status = match request.starts_with(b"GET /healthz ") {
-        true if shared.failing.lock().expect("not poisoned").as_ref().is_some_and(of_host) => 503,
-        true => shared.health.load(Ordering::SeqCst),
-        false => {
-            shared.served.fetch_add(1, Ordering::SeqCst);
-            200
-        }
-    };
-    let (name, len) = (&shared.name, shared.name.len());
+
+    let name = &shared.name;
     write!(
         stream,
-        "HTTP/1.1 {status} x\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n{name}"
+        "HTTP/1.1 {status} x\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{name}",
+        name.len()
     )
+}
+
+fn health_status(request: &str, shared: &Shared) -> u16 {
+    match &*shared.failing.lock().expect("not poisoned") {
+        Some(host) if request.contains(&format!("\r\nHost: {host}\r\n")) => 503,
+        _ => shared.health.load(Ordering::SeqCst),
+    }
 }
 
 /// Length and CRC-32 of a stream.
@@ -168,14 +180,16 @@ pub struct Checksum {
 impl Checksum {
     /// Reads the stream to its end.
     pub fn of(reader: &mut impl Read) -> std::io::Result<Checksum> {
-        let (mut bytes, mut hasher, mut buffer) = (0, crc32fast::Hasher::new(), vec![0; 256 << 10]);
+        let mut bytes = 0;
+        let mut hasher = crc32fast::Hasher::new();
+        let mut buffer = vec![0; 256 << 10];
         loop {
-            let n = reader.read(&mut buffer)?;
-            if n == 0 {
+            let length = reader.read(&mut buffer)?;
+            if length == 0 {
                 return Ok(Checksum { bytes, crc: hasher.finalize() });
             }
-            bytes += n as u64;
-            hasher.update(&buffer[..n]);
+            bytes += length as u64;
+            hasher.update(&buffer[..length]);
         }
     }
 
@@ -216,13 +230,14 @@ impl Read for Pattern {
             self.at = 0;
             self.stamp();
         }
-        let n = buffer
-            .len()
-            .min(self.block.len() - self.at)
-            .min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        buffer[..n].copy_from_slice(&self.block[self.at..self.at + n]);
-        self.at += n;
-        self.left -= n as u64;
-        Ok(n)
+
+        let left_in_stream = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let left_in_block = self.block.len() - self.at;
+        let length = buffer.len().min(left_in_block).min(left_in_stream);
+
+        buffer[..length].copy_from_slice(&self.block[self.at..self.at + length]);
+        self.at += length;
+        self.left -= length as u64;
+        Ok(length)
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// A DNS server on a host.
+#[derive(Clone)]
 pub struct Dns {
     answer: Arc<Mutex<Option<Vec<Ipv4Addr>>>>,
     asked: Arc<AtomicUsize>,
@@ -24,24 +25,30 @@ impl Dns {
             asked: Arc::default(),
             ignores_ipv6: Arc::default(),
         };
-        let (answer, asked) = (dns.answer.clone(), dns.asked.clone());
-        let ignores_ipv6 = dns.ignores_ipv6.clone();
-        std::thread::spawn(move || {
-            let mut question = [0; 512];
-            while let Ok((len, from)) = socket.recv_from(&mut question) {
-                asked.fetch_add(1, Ordering::SeqCst);
-                if ignores_ipv6.load(Ordering::SeqCst) && !wants_ipv4(&question) {
-                    continue;
-                }
-                let answer = answer.lock().expect("not poisoned").clone();
-                answer.iter().for_each(|answer| reply(&socket, from, &question[..len], answer));
-            }
-        });
-        let (file, ip) = (format!("{LAB_DIR}/resolv.conf"), host.ip4());
+        let server = dns.clone();
+        std::thread::spawn(move || server.serve(&socket));
+
+        let file = format!("{LAB_DIR}/resolv.conf");
+        let ip = host.ip4();
         std::fs::write(&file, format!("nameserver {ip}\noptions timeout:1 attempts:2\n"))
             .expect("the lab's directory is writable");
         sh(&format!("mount --bind {file} /etc/resolv.conf"));
         dns
+    }
+
+    fn serve(&self, socket: &UdpSocket) {
+        let mut question = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut question) {
+            self.asked.fetch_add(1, Ordering::SeqCst);
+            if self.ignores_ipv6.load(Ordering::SeqCst) && !wants_ipv4(&question) {
+                continue;
+            }
+
+            let answer = self.answer.lock().expect("not poisoned").clone();
+            if let Some(addresses) = answer {
+                reply(socket, from, &question[..length], &addresses);
+            }
+        }
     }
 
     /// Changes the answer. With `None` the server stops responding.
@@ -66,9 +73,14 @@ impl Dns {
     }
 }
 
+/// Returns the offset after the header, the name, and the question's type and class.
 fn question_end(question: &[u8]) -> usize {
-    let name = question[12..].iter().position(|&b| b == 0).expect("a name ends");
-    12 + name + 5
+    const HEADER_LEN: usize = 12;
+    const TYPE_AND_CLASS_LEN: usize = 4;
+
+    let name_len =
+        question[HEADER_LEN..].iter().position(|&byte| byte == 0).expect("a name ends") + 1;
+    HEADER_LEN + name_len + TYPE_AND_CLASS_LEN
 }
 
 /// Returns true if the question has the type A and the class IN.
@@ -76,7 +88,7 @@ fn wants_ipv4(question: &[u8]) -> bool {
     question[..question_end(question)].ends_with(&[0, 1, 0, 1])
 }
 
-/// Replies as in RFC 1035 section 4.1: the question, followed by an A record for each VIP.
+/// Replies as in RFC 1035 section 4.1: the question, followed by an A record for each address.
 /// Queries for other types get no records.
 fn reply(socket: &UdpSocket, to: SocketAddr, question: &[u8], addresses: &[Ipv4Addr]) {
     let end = question_end(question);

@@ -41,18 +41,8 @@ impl Kubernetes {
         let hosts: Vec<Host> = (1..=count).map(|n| lab.host(&format!("n{n}"))).collect();
         let database = lab.host("etcd");
         write_certificates(&hosts, &database);
-        let url = format!("http://{}:2379", database.ip4());
-        let mut etcd = Command::new("etcd");
-        etcd.args([
-            "--data-dir",
-            "/run/lab/etcd",
-            "--unsafe-no-fsync",
-            "--listen-client-urls",
-            &url,
-            "--advertise-client-urls",
-            &url,
-        ]);
-        let etcd = database.spawn("etcd", &etcd);
+
+        let etcd = start_etcd(&database);
         let servers = hosts.iter().map(serve).collect();
         let mut cluster = Kubernetes { hosts, servers, etcd, proxies: Vec::new() };
         for host in &cluster.hosts {
@@ -60,13 +50,16 @@ impl Kubernetes {
                 is_ready(host)
             });
         }
+
+        // What a kubelet gives to a Pod.
         cluster.kubectl_ok(&format!("apply -f {MANIFESTS}/rbac.yaml"));
         let token = cluster.kubectl_ok("-n kube-system create token kube-vip");
         sh(&format!("mkdir -p {ACCOUNT_DIR} && echo kube-system > {ACCOUNT_DIR}/namespace"));
         cluster.publish_authority();
         std::fs::write(format!("{ACCOUNT_DIR}/token"), token).expect("/run is the test's own");
-        for n in 0..count {
-            cluster.register(n, "node-role.kubernetes.io/control-plane: \"\"");
+
+        for host in 0..count {
+            cluster.register(host, "node-role.kubernetes.io/control-plane: \"\"");
         }
         cluster
     }
@@ -79,7 +72,9 @@ impl Kubernetes {
 
     /// Registers a node, as its kubelet does, and starts kube-proxy there.
     fn register(&mut self, host: usize, labels: &str) {
-        let server = self.hosts[if host < self.servers.len() { host } else { 0 }].ip4();
+        let is_worker = host >= self.servers.len();
+        let server = self.hosts[if is_worker { 0 } else { host }].ip4();
+
         let host = &self.hosts[host];
         self.create(&format!(
             "{{apiVersion: v1, kind: Node, metadata: {{name: {}, labels: {{{labels}}}}},
@@ -87,7 +82,7 @@ impl Kubernetes {
             host.name(),
             host.ip4()
         ));
-        self.proxies.push(proxy(host, server));
+        self.proxies.push(start_proxy(host, server));
     }
 
     /// Restarts the API server of a host after it has exited.
@@ -147,8 +142,8 @@ impl Kubernetes {
     /// Creates Services without endpoints, as fast as the API server can. `kubectl` needs longer.
     #[track_caller]
     pub fn create_services(&self, prefix: &str, count: usize) {
-        let text = |path: &str| std::fs::read_to_string(path).expect("kubeadm wrote it");
-        let account = text("/run/lab/super-admin.conf");
+        let account =
+            std::fs::read_to_string("/run/lab/super-admin.conf").expect("kubeadm wrote it");
         for (key, file) in
             [("client-certificate-data: ", "admin.crt"), ("client-key-data: ", "admin.key")]
         {
@@ -158,6 +153,8 @@ impl Kubernetes {
                 data.expect("it has a certificate")
             ));
         }
+
+        // In the format of `curl --config`.
         let requests: Vec<String> = (0..count)
             .map(|n| {
                 let server = self.hosts[n % self.servers.len()].ip4();
@@ -174,6 +171,7 @@ data = \"{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec:
                 )
             })
             .collect();
+
         let file = Path::new(LAB_DIR).join("services.curl");
         std::fs::write(&file, requests.join("next\n")).expect("the lab's directory is writable");
         self.hosts[0].sh(&format!(
@@ -201,7 +199,8 @@ pub fn service(name: &str, more: &str, server: &Host, pod: Option<&Host>) -> Str
 /// Creates certificates as `kubeadm init` does, but for a floating control plane address and for
 /// all hosts.
 fn write_certificates(hosts: &[Host], database: &Host) {
-    let (first, database) = (hosts[0].ip4(), database.ip4());
+    let first = hosts[0].ip4();
+    let database = database.ip4();
     let all = hosts.iter().map(|host| host.ip4().to_string()).collect::<Vec<_>>().join(", ");
     let yaml = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4
@@ -231,6 +230,14 @@ fn make_certificates(host: &Host) {
         kubeadm init phase kubeconfig all --config kubeadm.yaml --kubeconfig-dir /run/lab");
 }
 
+fn start_etcd(host: &Host) -> Process {
+    let url = format!("http://{}:2379", host.ip4());
+    let mut command = Command::new("etcd");
+    command.args(["--data-dir", "/run/lab/etcd", "--unsafe-no-fsync"]);
+    command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+    host.spawn("etcd", &command)
+}
+
 /// Starts an API server with the flags of the static Pod that kubeadm writes.
 pub fn serve(host: &Host) -> Process {
     let pod = std::fs::read_to_string("/run/lab/kube-apiserver.yaml").expect("kubeadm wrote it");
@@ -248,7 +255,7 @@ fn is_ready(host: &Host) -> bool {
     host.run(Command::new("curl").args(["-sk", "-m", "2", &url])).stdout == b"ok"
 }
 
-fn proxy(host: &Host, server: Ipv4Addr) -> Process {
+fn start_proxy(host: &Host, server: Ipv4Addr) -> Process {
     // What kubelets expect, and a route to the addresses of Services, which any machine with a
     // default route has.
     host.sh("echo 1 >/proc/sys/net/ipv4/ip_forward; ip route add 10.96.0.0/16 dev eth0");

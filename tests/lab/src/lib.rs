@@ -44,7 +44,7 @@ pub use browser::Browser;
 pub use dns::Dns;
 pub use namespaces::{Users, isolated_program};
 pub use net::{Host, Lab};
-pub use node::{Cluster, Node, NodeConfig, STEADY};
+pub use node::{Cluster, CommandOutput, Node, NodeConfig, STEADY};
 pub use observe::{ArpWatch, Capture, Prober};
 pub use process::Process;
 pub use runner::{Need, run_tests};

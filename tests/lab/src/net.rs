@@ -122,7 +122,8 @@ impl Host {
 
     /// Creates its namespace and connects it to the bridge: at first, and after [`Self::power_off`].
     pub fn power_on(&self) {
-        let (name, number) = (self.name(), self.inner.number);
+        let name = self.name();
+        let number = self.inner.number;
         sh(&format!("exec ip netns add {name}"));
 
         // Set before eth0 arrives, so that addresses are usable immediately, even link-local ones.
@@ -278,7 +279,7 @@ impl Host {
     /// Returns the MAC address for `ip` in this host's neighbour table, or an empty string.
     pub fn neighbour(&self, ip: impl Into<IpAddr>) -> String {
         let text = self.sh(&format!("ip neigh show to {} dev eth0", ip.into()));
-        let mut words = text.split_whitespace().skip_while(|w| *w != "lladdr").skip(1);
+        let mut words = text.split_whitespace().skip_while(|word| *word != "lladdr").skip(1);
         words.next().unwrap_or_default().to_owned()
     }
 
@@ -312,7 +313,9 @@ impl Host {
     /// The frames are redirected to a bridge without ports, because some kernels have tc's `mirred`
     /// action but not `drop`.
     pub fn block_frames_from(&self, other: &Host) {
-        let (port, [a, b, c, d, e, f]) = (self.inner.number, other.mac());
+        let port = self.inner.number;
+        // The source MAC begins 8 bytes before the network header.
+        let [a, b, c, d, e, f] = other.mac();
         sh(&format!(
             "ip link show void >/dev/null 2>&1 || ip link add void type bridge; ip link set void up
              tc qdisc show dev p{port} | grep -q clsact || tc qdisc add dev p{port} clsact

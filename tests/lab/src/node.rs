@@ -28,7 +28,7 @@ pub const SECRET_FILE: &str = "/run/lab-secret";
 /// The lease in most tests. It is shorter than the default one, so that they wait less.
 pub const STEADY: &str = "2s";
 /// For long tests that allow no move but their own. An overloaded machine stalls for a second now
-/// and then, and with [`STEADY`] a holder then has to give up its address.
+/// and then, and with [`STEADY`] a holder then has to give up its VIP.
 pub const LONG_LEASE: &str = "5s";
 
 /// Configuration of one node.
@@ -42,7 +42,7 @@ pub struct NodeConfig {
     pub vip: IpAddr,
     /// Value of `interface`. If it is empty, the file doesn't have that key.
     pub interface: String,
-    /// Flow-style entries of `vip`, used instead of the single address.
+    /// Flow-style entries of `vip`, used instead of the single VIP.
     pub vips: Vec<String>,
     /// Writes a separate file with `localPeer` for this node, the format of 2020. Otherwise all
     /// nodes share the same file.
@@ -80,11 +80,12 @@ impl NodeConfig {
 
     /// Configures one of the cluster's `members`, with IPv4 or (`v6`) IPv6.
     pub fn member(host: &Host, members: &[Host], v6: bool) -> NodeConfig {
-        let address = |h: &Host| if v6 { IpAddr::V6(h.ip6()) } else { IpAddr::V4(h.ip4()) };
-        let others = members.iter().filter(|h| h.name() != host.name());
+        let address =
+            |host: &Host| if v6 { IpAddr::V6(host.ip6()) } else { IpAddr::V4(host.ip4()) };
+        let others = members.iter().filter(|other| other.name() != host.name());
         NodeConfig {
             address: address(host),
-            peers: others.map(|h| (h.name().to_owned(), address(h), RAFT_PORT)).collect(),
+            peers: others.map(|host| (host.name().to_owned(), address(host), RAFT_PORT)).collect(),
             vip: if v6 { VIP6.into() } else { VIP4.into() },
             ..NodeConfig::single(host)
         }
@@ -92,36 +93,49 @@ impl NodeConfig {
 
     /// Adds a TCP balancer. `backends` are flow-style entries (see `Backend::yaml`).
     pub fn balancer(&mut self, name: &str, port: u16, bind_to_vip: bool, backends: &[String]) {
-        let (backends, host) = (backends.join(", "), if bind_to_vip { "vip:" } else { "" });
+        let backends = backends.join(", ");
+        let host = if bind_to_vip { "vip:" } else { "" };
         self.balancers
             .push(format!("{{name: {name}, listen: {host}{port}, backends: [{backends}]}}"));
     }
 
-    /// Returns the text of the configuration file.
-    pub fn yaml(&self) -> String {
-        let peer = |id: &str, ip: &IpAddr, port: u16| {
-            let witness = if self.witness && id == self.id { ", witness: true" } else { "" };
-            format!("{{id: {id}, address: \"{}\"{witness}}}", std::net::SocketAddr::new(*ip, port))
-        };
-        let mut nodes = self.peers.clone();
-        let mut text = if self.own_file && !nodes.is_empty() {
-            format!("localPeer: {}\nremotePeers:\n", peer(&self.id, &self.address, self.port))
+    fn node_entry(&self, id: &str, ip: IpAddr, port: u16) -> String {
+        let witness = if self.witness && id == self.id { ", witness: true" } else { "" };
+        format!("{{id: {id}, address: \"{}\"{witness}}}", std::net::SocketAddr::new(ip, port))
+    }
+
+    /// Returns the part of the file that lists the nodes.
+    fn nodes_yaml(&self) -> String {
+        let mut listed = self.peers.clone();
+        let mut text = if self.own_file && !self.peers.is_empty() {
+            format!(
+                "localPeer: {}\nremotePeers:\n",
+                self.node_entry(&self.id, self.address, self.port)
+            )
         } else {
-            nodes.push((self.id.clone(), self.address, self.port));
-            nodes.sort();
+            listed.push((self.id.clone(), self.address, self.port));
+            listed.sort();
             "nodes:\n".to_owned()
         };
-        for (id, ip, port) in &nodes {
-            let _ = writeln!(text, "- {}", peer(id, ip, *port));
+
+        for (id, ip, port) in listed {
+            let _ = writeln!(text, "- {}", self.node_entry(&id, ip, port));
         }
         if self.peers.is_empty() {
             text += "singleNode: true\n"; // it keeps its node address that way
         }
+        text
+    }
+
+    /// Returns the text of the configuration file.
+    pub fn yaml(&self) -> String {
+        let mut text = self.nodes_yaml();
         if self.vips.is_empty() {
             let _ = writeln!(text, "vip: \"{}\"", self.vip);
         } else {
             let _ = writeln!(text, "vip: [{}]", self.vips.join(", "));
         }
+
         if !self.interface.is_empty() {
             let _ = writeln!(text, "interface: {}", self.interface);
         }
@@ -131,6 +145,7 @@ impl NodeConfig {
         if let Some(file) = &self.secret_file {
             let _ = writeln!(text, "secretFile: {}", file.display());
         }
+
         if !self.balancers.is_empty() {
             text += "loadBalancers:\n";
         }
@@ -160,9 +175,10 @@ pub fn set_built_binary(path: &'static str) {
 /// Returns the program to test: the one in `$KUBE_VIP_BIN` or `$KUBE_VIP_KUBERNETES_BIN`, or else the
 /// one of [`set_built_binary`].
 pub fn binary() -> OsString {
-    let variable = match NEEDS_KUBERNETES.load(Ordering::Relaxed) {
-        true => "KUBE_VIP_KUBERNETES_BIN",
-        false => "KUBE_VIP_BIN",
+    let variable = if NEEDS_KUBERNETES.load(Ordering::Relaxed) {
+        "KUBE_VIP_KUBERNETES_BIN"
+    } else {
+        "KUBE_VIP_BIN"
     };
     let built = || BUILT_BINARY.get().map(OsString::from);
     std::env::var_os(variable).or_else(built).unwrap_or_else(|| panic!("${variable} is not set"))
@@ -177,6 +193,15 @@ fn command_for(program: &OsStr) -> Command {
     let mut command = built_program(program);
     command.envs(kubernetes::environment());
     command
+}
+
+/// What a command has printed, and how it has ended.
+#[derive(Debug)]
+pub struct CommandOutput {
+    /// `status` succeeds whatever it has to say.
+    pub success: bool,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 /// A running `kube-vip start` on a host.
@@ -243,8 +268,9 @@ impl Node {
     pub fn reload_with(&self, edit: impl FnOnce(String) -> String) -> Result<String, String> {
         let text = std::fs::read_to_string(&self.file).expect("it has a file");
         std::fs::write(&self.file, edit(text)).expect("the lab's directory is writable");
-        let (is_applied, out, error) = self.run_command(&["reload"]);
-        if is_applied { Ok(out) } else { Err(error) }
+
+        let reload = self.run_command(&["reload"]);
+        if reload.success { Ok(reload.stdout) } else { Err(reload.stderr) }
     }
 
     /// Returns the exit code and the output of `kube-vip status`, with each paragraph in one line.
@@ -326,15 +352,7 @@ impl Node {
     pub fn daemon_pid(&self) -> i32 {
         wait_for(&format!("the keeper of {} has a child", self.id()), secs(10), || {
             // The other children only read the file, and have no event loop.
-            let is_daemon = |pid: &i32| {
-                std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|mut all| {
-                    all.any(|fd| {
-                        fd.and_then(|fd| std::fs::read_link(fd.path()))
-                            .is_ok_and(|it| it.ends_with("anon_inode:[eventpoll]"))
-                    })
-                })
-            };
-            children(self.keeper_pid()).into_iter().find(is_daemon)
+            children(self.keeper_pid()).into_iter().find(|&pid| has_event_loop(pid))
         })
     }
 
@@ -397,16 +415,18 @@ impl Node {
         self.keeper.borrow().output()
     }
 
-    /// Runs a command for this node, e.g. `["handover", "--to", "n2"]`. Returns true if it
-    /// succeeded, its output and its errors. `status` succeeds whatever it has to say.
-    pub fn run_command(&self, words: &[&str]) -> (bool, String, String) {
-        let out = self.host.run(self.kube_vip().args(words).arg("-c").arg(&self.file));
-        let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
-        let has_shown =
-            words[0] == "status" && !words.contains(&"--holder") && !out.stdout.is_empty();
-        let is_table = words == ["status"];
-        let output = if is_table { unwrap_lines(&text(&out.stdout)) } else { text(&out.stdout) };
-        (out.status.success() || has_shown, output, text(&out.stderr))
+    /// Runs a command for this node, e.g. `["handover", "--to", "n2"]`.
+    pub fn run_command(&self, words: &[&str]) -> CommandOutput {
+        let output = self.host.run(self.kube_vip().args(words).arg("-c").arg(&self.file));
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+
+        let has_shown_status =
+            words[0] == "status" && !words.contains(&"--holder") && !stdout.is_empty();
+        CommandOutput {
+            success: output.status.success() || has_shown_status,
+            stdout: if words == ["status"] { unwrap_lines(&stdout) } else { stdout },
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
     }
 
     /// Returns what `kube-vip status --json` prints, or `None` if the node doesn't respond.
@@ -443,6 +463,13 @@ impl Node {
     pub fn has_vip(&self) -> bool {
         self.host.has(self.config.vip)
     }
+}
+
+fn has_event_loop(pid: i32) -> bool {
+    let Ok(descriptors) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
+    let mut targets =
+        descriptors.flatten().filter_map(|entry| std::fs::read_link(entry.path()).ok());
+    targets.any(|target| target.ends_with("anon_inode:[eventpoll]"))
 }
 
 /// Writes [`SECRET_FILE`]. As after `init`, only root and the daemon's group may read it.
@@ -487,7 +514,7 @@ impl Cluster {
         Self::start_with(lab, count, false, |_| {})
     }
 
-    /// Like [`Self::start`], and applies `change` to each configuration.
+    /// Like [`Self::start`], and applies `edit` to each configuration.
     pub fn start_with(
         lab: &Lab,
         count: usize,
@@ -544,18 +571,24 @@ impl Cluster {
         let views: Vec<NodeStatus> =
             running.iter().map(|node| node.status()).collect::<Option<_>>()?;
         let holder = views[0].vips[0].holder.clone()?;
-        let stays = |v: &NodeStatus| v.vips[0].moves.last().is_some_and(|last| last.to == holder);
-        let agree = |v: &NodeStatus| {
-            v.vips[0].holder.as_ref() == Some(&holder) && v.leader == views[0].leader && stays(v)
-        };
-        let takes_part = |v: &NodeStatus| {
-            v.leader.is_some() && v.raft_role != RaftRole::Quiet && v.raft_role != RaftRole::Joining
-        };
         let index = self.nodes.iter().position(|node| holder == node.id())?;
-        let heard =
-            views.iter().all(|v| v.peers.iter().all(|p| p.problem.is_none() || !self.runs(&p.id)));
-        (heard && views.iter().all(|v| agree(v) && takes_part(v)) && self.holders() == [index])
-            .then_some(index)
+
+        let all_agree =
+            views.iter().all(|view| view.leader == views[0].leader && self.is_calm(view, &holder));
+        (all_agree && self.holders() == [index]).then_some(index)
+    }
+
+    /// Returns true if a node votes, reaches all running peers, and knows how the VIP came to `holder`.
+    fn is_calm(&self, view: &NodeStatus, holder: &str) -> bool {
+        let vip = &view.vips[0];
+        let knows_holder = vip.holder.as_deref() == Some(holder);
+        let knows_move = vip.moves.last().is_some_and(|last| last.to == holder);
+
+        let votes =
+            view.leader.is_some() && !matches!(view.raft_role, RaftRole::Quiet | RaftRole::Joining);
+        let reaches_all =
+            view.peers.iter().all(|peer| peer.problem.is_none() || !self.runs(&peer.id));
+        knows_holder && knows_move && votes && reaches_all
     }
 
     fn runs(&self, id: &str) -> bool {

@@ -3,7 +3,10 @@
 //! namespace until it is dropped.
 
 use super::net::mac_text;
-use super::packet::{Arp, BROADCAST, PacketSocket, icmp6_type, solicitation, wait_readable};
+use super::packet::{
+    ARP_REPLY, ARP_REQUEST, Arp, BROADCAST, NEIGHBOUR_ADVERTISEMENT, PacketSocket, icmp6_type,
+    internet_checksum, solicitation, wait_readable,
+};
 use super::{Host, ms, wait_for};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
@@ -27,13 +30,20 @@ impl<T: Default + Send + 'static> Watcher<T> {
         host: &Host,
         body: impl FnOnce(&Mutex<T>, &AtomicBool, &dyn Fn()) + Send + 'static,
     ) -> Watcher<T> {
-        let (shared, stop) = (Arc::new(Mutex::new(T::default())), Arc::new(AtomicBool::new(false)));
+        let shared = Arc::new(Mutex::new(T::default()));
+        let stop = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let (host, s, st) = (host.clone(), shared.clone(), stop.clone());
-        let thread = std::thread::spawn(move || {
-            host.join_namespace();
-            body(&s, &st, &|| ready.send(()).unwrap_or_default());
+
+        let thread = std::thread::spawn({
+            let host = host.clone();
+            let shared = shared.clone();
+            let stop = stop.clone();
+            move || {
+                host.join_namespace();
+                body(&shared, &stop, &|| _ = ready.send(()));
+            }
         });
+
         is_ready.recv().expect("the observer opens its sockets");
         Watcher { shared, stop, thread: Some(thread) }
     }
@@ -150,7 +160,7 @@ impl ArpWatch {
     pub fn wait_answer_by(&self, host: &Host, limit: Duration) {
         let since = self.rounds();
         wait_for(&format!("{} answers ARP for the VIP", host.name()), limit, || {
-            self.last().filter(|a| a.round > since && a.mac == host.mac()).map(|_| ())
+            self.last().filter(|reply| reply.round > since && reply.mac == host.mac())
         });
     }
 
@@ -159,7 +169,7 @@ impl ArpWatch {
     pub fn wait_answer(&self, limit: Duration) -> [u8; 6] {
         let since = self.rounds();
         wait_for("somebody answers ARP for the VIP", limit, || {
-            self.last().filter(|a| a.round > since).map(|a| a.mac)
+            self.last().filter(|reply| reply.round > since).map(|reply| reply.mac)
         })
     }
 
@@ -169,7 +179,7 @@ impl ArpWatch {
         let since = self.rounds();
         wait_for("nobody answers ARP for the VIP", limit, || {
             let log = self.watcher.get();
-            let last = log.answers.last().map_or(0, |a| a.round);
+            let last = log.answers.last().map_or(0, |reply| reply.round);
             (log.rounds() >= since + questions && log.rounds() - last > questions).then_some(())
         });
     }
@@ -178,11 +188,13 @@ impl ArpWatch {
     pub fn story(&self) -> String {
         let answers = self.answers();
         let Some(first) = answers.first() else { return "nobody ever answered".to_owned() };
+
+        // One lost reply doesn't end a period.
         let mut lines = Vec::new();
         for stretch in answers.chunk_by(|a, b| a.mac == b.mac && b.round <= a.round + 2) {
-            let (a, z) = (stretch[0], stretch[stretch.len() - 1]);
-            let at = |t: Instant| t.duration_since(first.at).as_millis();
-            lines.push(format!("{:>7} … {:>7} ms  {}", at(a.at), at(z.at), mac_text(a.mac)));
+            let from_ms = (stretch[0].at - first.at).as_millis();
+            let to_ms = (stretch[stretch.len() - 1].at - first.at).as_millis();
+            lines.push(format!("{from_ms:>7} … {to_ms:>7} ms  {}", mac_text(stretch[0].mac)));
         }
         lines.join("\n")
     }
@@ -192,6 +204,8 @@ impl ArpWatch {
 const ARP_SENDER_OFFSET: u32 = 28;
 /// Where it has the target address of a neighbour advertisement (RFC 4861 section 4.4).
 const NDP_TARGET_OFFSET: u32 = 62;
+/// Begins the MAC addresses from which requests come. The rest is the number of the request.
+const ASKER_PREFIX: [u8; 2] = [0x0a, 0x51];
 
 /// Sends the requests as ARP probes (RFC 5227: sender IP 0), with the request's number as the
 /// sender MAC. A late reply can therefore still be matched to its request, and hosts don't add us
@@ -222,44 +236,52 @@ fn watch_arp(
             log.asked.push(Instant::now());
             log.rounds()
         };
-        let n = round.to_be_bytes();
-        let asker = [0x0a, 0x51, n[0], n[1], n[2], n[3]];
-        socket.send(&question(vip, socket.mac, asker));
+        socket.send(&question(vip, socket.mac, asker_of(round)));
+
         next = (next + every).max(Instant::now());
         while let Some(length) = socket.receive(&mut buffer, next) {
-            if let Some((mac, [0x0a, 0x51, round @ ..])) = answer(vip, &buffer[..length]) {
-                let reply = ArpReply { at: Instant::now(), round: u32::from_be_bytes(round), mac };
+            if let Some(reply) = parse_reply(vip, &buffer[..length]) {
                 log.lock().expect("not poisoned").answers.push(reply);
             }
         }
     }
 }
 
+/// Returns the made-up MAC address from which the request with this number comes.
+fn asker_of(round: u32) -> [u8; 6] {
+    let [a, b, c, d] = round.to_be_bytes();
+    [ASKER_PREFIX[0], ASKER_PREFIX[1], a, b, c, d]
+}
+
 /// Asks once by ARP for each VIP, and returns how many of them answer.
-pub fn count_answering(host: &Host, addresses: &[Ipv4Addr]) -> usize {
-    let ask = || {
-        host.join_namespace();
-        let (socket, mut buffer, mut answered) =
-            (PacketSocket::open(), [0u8; 2048], BTreeSet::new());
-        // More answers at once might not fit into the socket's buffer.
-        for some in addresses.chunks(50) {
-            some.iter().for_each(|it| socket.send(&question((*it).into(), socket.mac, socket.mac)));
-            let end = Instant::now() + ms(5);
-            while let Some(length) = socket.receive(&mut buffer, end) {
-                let reply = Arp::parse(&buffer[..length]).filter(|arp| arp.op == 2);
-                answered.extend(reply.map(|arp| arp.spa));
+pub fn count_answering(host: &Host, vips: &[Ipv4Addr]) -> usize {
+    let socket = host.enter(PacketSocket::open);
+    let mut buffer = [0u8; 2048];
+    let mut answered = BTreeSet::new();
+
+    // More answers at once might not fit into the socket's buffer.
+    for batch in vips.chunks(50) {
+        for &vip in batch {
+            socket.send(&question(vip.into(), socket.mac, socket.mac));
+        }
+
+        let end = Instant::now() + ms(5);
+        while let Some(length) = socket.receive(&mut buffer, end) {
+            if let Some(Arp { op: ARP_REPLY, spa, .. }) = Arp::parse(&buffer[..length]) {
+                answered.insert(spa);
             }
         }
-        addresses.iter().filter(|it| answered.contains(*it)).count()
-    };
-    std::thread::scope(|scope| scope.spawn(ask).join().expect("it can ask"))
+    }
+    vips.iter().filter(|vip| answered.contains(*vip)).count()
 }
 
 /// Builds the frame that asks who has `vip`. The answer goes to the MAC address `asker`.
 fn question(vip: IpAddr, src: [u8; 6], asker: [u8; 6]) -> Vec<u8> {
     match vip {
-        IpAddr::V4(tpa) => Arp { op: 1, sha: asker, spa: Ipv4Addr::UNSPECIFIED, tha: [0; 6], tpa }
-            .frame(BROADCAST, src),
+        IpAddr::V4(tpa) => {
+            Arp { op: ARP_REQUEST, sha: asker, spa: Ipv4Addr::UNSPECIFIED, tha: [0; 6], tpa }
+                .frame(BROADCAST, src)
+        }
         IpAddr::V6(target) => {
             // The holder remembers the last asker for each source, so each VIP has its own source.
             let [.., a, b] = target.segments();
@@ -268,18 +290,26 @@ fn question(vip: IpAddr, src: [u8; 6], asker: [u8; 6]) -> Vec<u8> {
     }
 }
 
-/// If the frame says who has `vip`, returns the MAC addresses of that host and of the asker.
-fn answer(vip: IpAddr, frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
-    match vip {
+/// Returns `None` unless the frame answers one of our requests for `vip`.
+fn parse_reply(vip: IpAddr, frame: &[u8]) -> Option<ArpReply> {
+    let (holder, asker) = match vip {
         IpAddr::V4(vip) => {
-            let arp = Arp::parse(frame)?;
-            (arp.op == 2 && arp.spa == vip).then_some((arp.sha, arp.tha))
+            let arp = Arp::parse(frame).filter(|arp| arp.op == ARP_REPLY && arp.spa == vip)?;
+            (arp.sha, arp.tha)
         }
         IpAddr::V6(vip) => {
-            (icmp6_type(frame)? == 136 && frame.get(62..78)? == vip.octets()).then_some(())?;
-            Some((frame[6..12].try_into().ok()?, frame[..6].try_into().ok()?))
+            let target = frame.get(NDP_TARGET_OFFSET as usize..)?;
+            if icmp6_type(frame)? != NEIGHBOUR_ADVERTISEMENT || !target.starts_with(&vip.octets()) {
+                return None;
+            }
+
+            let (destination, rest) = frame.split_first_chunk()?;
+            (*rest.first_chunk()?, *destination)
         }
-    }
+    };
+
+    let round = u32::from_be_bytes(asker.strip_prefix(&ASKER_PREFIX)?.try_into().ok()?);
+    Some(ArpReply { at: Instant::now(), round, mac: holder })
 }
 
 /// Pings an address every 2 ms and records which pings were answered.
@@ -359,22 +389,28 @@ impl Prober {
     /// Returns when the first answered probe at or after `since` was sent.
     pub fn first_answer_after(&self, since: Instant) -> Option<Instant> {
         let log = self.watcher.get();
-        let tail = &log[log.partition_point(|p| p.sent < since)..];
-        tail.iter().find(|p| p.answered.is_some()).map(|p| p.sent)
+        let tail = &log[log.partition_point(|probe| probe.sent < since)..];
+        tail.iter().find(|probe| probe.answered.is_some()).map(|probe| probe.sent)
     }
 
     /// Returns all periods in which at least one probe was lost, between two answered ones.
     pub fn outages(&self) -> Vec<Outage> {
         let log = self.watcher.get();
         let answered: Vec<usize> = (0..log.len()).filter(|&i| log[i].answered.is_some()).collect();
-        let gaps = answered.windows(2).filter(|w| w[1] - w[0] > 1);
-        gaps.map(|w| Outage { from: log[w[0]].sent, length: log[w[1]].sent - log[w[0]].sent })
-            .collect()
+
+        let mut outages = Vec::new();
+        for (&before, &after) in answered.iter().zip(answered.iter().skip(1)) {
+            if after > before + 1 {
+                let from = log[before].sent;
+                outages.push(Outage { from, length: log[after].sent - from });
+            }
+        }
+        outages
     }
 
     /// Returns the length of the longest outage, or zero if every probe was answered.
     pub fn longest_outage(&self) -> Duration {
-        self.outages().iter().map(|o| o.length).max().unwrap_or_default()
+        self.outages().iter().map(|outage| outage.length).max().unwrap_or_default()
     }
 }
 
@@ -393,10 +429,12 @@ fn probe(
         Socket::new(domain, Type::RAW, Some(protocol)).expect("root opens raw sockets");
     socket.set_nonblocking(true).expect("a socket can be non-blocking");
     ready();
+
     let to = SockAddr::from(SocketAddr::new(target, 0));
     // A raw socket also receives the replies to all other probers of its host.
     static PROBERS: AtomicU32 = AtomicU32::new(0);
     let mark = (std::process::id() << 10 ^ PROBERS.fetch_add(1, Ordering::Relaxed)).to_be_bytes();
+
     let mut next = Instant::now();
     let mut buffer = [0u8; 2048];
     while !stop.load(Ordering::Relaxed) {
@@ -407,12 +445,13 @@ fn probe(
         };
         // Unreachable, queue full or link down: the probe counts as lost, which is what we measure.
         let _ = socket.send_to(&echo_request(target, mark, number), &to);
+
         next = (next + every).max(Instant::now());
         while wait_readable(&socket, next) {
             let Ok(length) = socket.read(&mut buffer) else { continue };
             let Some(number) = echo_reply(target, mark, &buffer[..length]) else { continue };
-            if let Some(p) = log.lock().expect("not poisoned").get_mut(number as usize) {
-                p.answered.get_or_insert_with(Instant::now);
+            if let Some(probe) = log.lock().expect("not poisoned").get_mut(number as usize) {
+                probe.answered.get_or_insert_with(Instant::now);
             }
         }
     }
@@ -431,13 +470,17 @@ fn call(to: SocketAddr, log: &Mutex<Vec<Probe>>, stop: &AtomicBool, ready: &dyn 
             log.push(Probe { sent, answered: None });
             log.len() - 1
         };
+
         let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)
             .expect("a socket can be opened");
         socket.set_nonblocking(true).expect("a socket can be non-blocking");
         let _ = socket.connect(&to.into()); // in progress or failed
         calls.push((number, socket));
+
         next = (next + EVERY).max(sent);
         std::thread::sleep(next.saturating_duration_since(Instant::now())); // paces connections
+
+        // Keep the connections that still wait for their first byte.
         let mut log = log.lock().expect("not poisoned");
         calls.retain_mut(|(number, socket)| match socket.read(&mut [0]) {
             Ok(0) => false,
@@ -458,11 +501,8 @@ fn echo_request(target: IpAddr, mark: [u8; 4], number: u32) -> Vec<u8> {
     let mut message =
         [&[kind, 0, 0, 0, 0x4b, 0x56, hi, lo][..], &mark, &number.to_be_bytes()].concat();
     if target.is_ipv4() {
-        let mut sum: u32 =
-            message.chunks(2).map(|c| u32::from(u16::from_be_bytes([c[0], c[1]]))).sum();
-        sum = (sum & 0xffff) + (sum >> 16);
-        sum = (sum & 0xffff) + (sum >> 16);
-        message[2..4].copy_from_slice(&(!(sum as u16)).to_be_bytes());
+        let sum = internet_checksum(&message);
+        message[2..4].copy_from_slice(&sum.to_be_bytes());
     }
     message
 }
@@ -474,7 +514,9 @@ fn echo_reply(target: IpAddr, mark: [u8; 4], packet: &[u8]) -> Option<u32> {
         IpAddr::V4(_) => (packet.get(usize::from(packet.first()? & 15) * 4..)?, 0),
         IpAddr::V6(_) => (packet, 129),
     };
-    (*icmp.first()? == kind && icmp.get(8..12)? == mark).then_some(())?;
+    if *icmp.first()? != kind || icmp.get(8..12)? != mark {
+        return None;
+    }
     Some(u32::from_be_bytes(icmp.get(12..16)?.try_into().ok()?))
 }
 
@@ -505,7 +547,9 @@ impl Capture {
                         continue;
                     };
                     let bytes = &buffer[..length];
-                    if Arp::parse(bytes).is_some() || icmp6_type(bytes) == Some(136) {
+                    if Arp::parse(bytes).is_some()
+                        || icmp6_type(bytes) == Some(NEIGHBOUR_ADVERTISEMENT)
+                    {
                         log.lock()
                             .expect("not poisoned")
                             .push(Frame { at: Instant::now(), bytes: bytes.to_vec() });
@@ -525,15 +569,15 @@ impl Capture {
     pub fn wait_frame(&self, what: &str, bytes: &[u8], limit: Duration) -> Frame {
         let end = Instant::now() + limit;
         loop {
-            if let Some(frame) = self.frames().into_iter().find(|f| f.bytes == bytes) {
+            if let Some(frame) = self.frames().into_iter().find(|frame| frame.bytes == bytes) {
                 return frame;
             }
             if Instant::now() > end {
                 let near: Vec<String> = self
                     .frames()
                     .iter()
-                    .filter(|f| f.bytes.len() == bytes.len())
-                    .map(|f| hex(&f.bytes))
+                    .filter(|frame| frame.bytes.len() == bytes.len())
+                    .map(|frame| hex(&frame.bytes))
                     .collect();
                 panic!(
                     "no {what} within {limit:?}; wanted\n  {}\nseen of that length:\n  {}",

@@ -16,6 +16,18 @@ use std::time::{Duration, Instant};
 /// The Ethernet broadcast address.
 pub const BROADCAST: [u8; 6] = [0xff; 6];
 
+pub const ARP_REQUEST: u16 = 1;
+pub const ARP_REPLY: u16 = 2;
+/// Types of ICMPv6 (RFC 4861).
+pub const NEIGHBOUR_SOLICITATION: u8 = 135;
+pub const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+
+const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
+const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+/// The types and lengths of the addresses in an ARP packet.
+const ETHERNET_AND_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ICMPV6: u8 = 58;
+
 /// A raw socket on this namespace's eth0 that sees all incoming and outgoing frames.
 pub struct PacketSocket {
     fd: OwnedFd,
@@ -32,8 +44,8 @@ impl PacketSocket {
         // getifaddrs returns links as packet addresses, so we don't have to build a sockaddr_ll.
         let links = getifaddrs().expect("interfaces can be listed");
         let eth0 = links
-            .filter(|i| i.interface_name == "eth0")
-            .find_map(|i| i.address?.as_link_addr().copied());
+            .filter(|link| link.interface_name == "eth0")
+            .find_map(|link| link.address?.as_link_addr().copied());
         let eth0 = eth0.expect("this host has eth0");
         bind(fd.as_raw_fd(), &eth0).expect("a packet socket can be bound to eth0");
         PacketSocket { fd, mac: eth0.addr().expect("eth0 has a MAC") }
@@ -84,13 +96,15 @@ pub fn wait_readable(fd: &impl AsFd, deadline: Instant) -> bool {
         return false;
     }
     let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
-    matches!(ppoll(&mut fds, Some(TimeSpec::from_duration(left.min(Duration::from_secs(3600)))), None), Ok(n) if n > 0)
+    let timeout = TimeSpec::from_duration(left.min(Duration::from_secs(3600)));
+    ppoll(&mut fds, Some(timeout), None).is_ok_and(|ready| ready > 0)
 }
 
-/// An ARP packet (RFC 826) for Ethernet and IPv4.
+/// An ARP packet (RFC 826) for Ethernet and IPv4, with the hardware and protocol addresses of
+/// sender and target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arp {
-    /// 1 request, 2 reply.
+    /// [`ARP_REQUEST`] or [`ARP_REPLY`].
     pub op: u16,
     pub sha: [u8; 6],
     pub spa: Ipv4Addr,
@@ -101,15 +115,15 @@ pub struct Arp {
 impl Arp {
     /// Returns the 42 bytes of the frame.
     pub fn frame(&self, dst: [u8; 6], src: [u8; 6]) -> Vec<u8> {
-        let mut f = [&dst[..], &src, &[8, 6, 0, 1, 8, 0, 6, 4], &self.op.to_be_bytes()].concat();
-        f.extend([&self.sha[..], &self.spa.octets(), &self.tha, &self.tpa.octets()].concat());
-        f
+        let header =
+            [&dst[..], &src, &ETHERTYPE_ARP, &ETHERNET_AND_IPV4, &self.op.to_be_bytes()].concat();
+        [&header[..], &self.sha, &self.spa.octets(), &self.tha, &self.tpa.octets()].concat()
     }
 
     /// Parses a frame. Returns `None` if it isn't ARP for Ethernet and IPv4.
     pub fn parse(frame: &[u8]) -> Option<Arp> {
         let arp = frame.get(14..42)?;
-        if frame[12..14] != [8, 6] || arp[..6] != [0, 1, 8, 0, 6, 4] {
+        if frame[12..14] != ETHERTYPE_ARP || arp[..6] != ETHERNET_AND_IPV4 {
             return None;
         }
         let ip = |at: usize| Ipv4Addr::new(arp[at], arp[at + 1], arp[at + 2], arp[at + 3]);
@@ -128,18 +142,14 @@ impl Arp {
 /// the Override flag.
 pub fn unsolicited_na(src: [u8; 6], from: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-    let mut icmp = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
-    icmp.extend(target.octets());
-    icmp.extend([2, 1]);
-    icmp.extend(src);
-    let sum = icmp6_checksum(from, all_nodes, &icmp);
-    icmp[2..4].copy_from_slice(&sum.to_be_bytes());
-    let mut f = [&[0x33, 0x33, 0, 0, 0, 1], &src[..], &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 32, 58, 255]]
-        .concat();
-    f.extend(from.octets());
-    f.extend(all_nodes.octets());
-    f.extend(icmp);
-    f
+    let header = [NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, 0x20, 0, 0, 0];
+    let target_mac_option = [2, 1];
+    multicast_icmp6(
+        src,
+        from,
+        all_nodes,
+        [&header[..], &target.octets(), &target_mac_option, &src].concat(),
+    )
 }
 
 /// Builds a neighbour solicitation (86 bytes, RFC 4861 section 4.3) that asks for the answer to be
@@ -147,20 +157,36 @@ pub fn unsolicited_na(src: [u8; 6], from: Ipv6Addr, target: Ipv6Addr) -> Vec<u8>
 pub fn solicitation(src: [u8; 6], asker: [u8; 6], from: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = target.octets();
     let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
-    let mut icmp = [&[135, 0, 0, 0, 0, 0, 0, 0], &target.octets()[..], &[1, 1], &asker].concat();
-    let sum = icmp6_checksum(from, group, &icmp);
-    icmp[2..4].copy_from_slice(&sum.to_be_bytes());
-    let ethernet = [&[0x33, 0x33, 0xff, a, b, c], &src[..], &[0x86, 0xdd]].concat();
-    let ip = [&[0x60, 0, 0, 0, 0, 32, 58, 255], &from.octets()[..], &group.octets()].concat();
-    [ethernet, ip, icmp].concat()
+
+    let header = [NEIGHBOUR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
+    let source_mac_option = [1, 1];
+    multicast_icmp6(
+        src,
+        from,
+        group,
+        [&header[..], &target.octets(), &source_mac_option, &asker].concat(),
+    )
 }
 
-/// Computes the checksum of an ICMPv6 message whose checksum field is zero (RFC 4443 section 2.3).
-fn icmp6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
-    let length = u32::try_from(message.len()).expect("short").to_be_bytes();
-    let all = [&from.octets()[..], &to.octets(), &length, &[0, 0, 0, 58], message].concat();
-    let mut sum: u32 =
-        all.chunks(2).map(|c| u32::from(u16::from_be_bytes([c[0], *c.get(1).unwrap_or(&0)]))).sum();
+/// Builds the frame for an ICMPv6 message to a group, and fills in its checksum (RFC 4443 section 2.3).
+fn multicast_icmp6(src: [u8; 6], from: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
+    let length = u8::try_from(message.len()).expect("a short message");
+    let addresses = [from.octets(), group.octets()].concat();
+    let sum = internet_checksum(
+        &[&addresses[..], &[0, 0, 0, length, 0, 0, 0, ICMPV6], &message].concat(),
+    );
+    message[2..4].copy_from_slice(&sum.to_be_bytes());
+
+    // RFC 2464 section 7 has the group's MAC address. NDP needs the hop limit 255.
+    let ethernet = [&[0x33, 0x33], &group.octets()[12..], &src, &ETHERTYPE_IPV6].concat();
+    let ip = vec![0x60, 0, 0, 0, 0, length, ICMPV6, 255];
+    [ethernet, ip, addresses, message].concat()
+}
+
+/// Computes the checksum of RFC 1071 for an even number of bytes.
+pub(crate) fn internet_checksum(bytes: &[u8]) -> u16 {
+    let (words, _) = bytes.as_chunks();
+    let mut sum: u32 = words.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
@@ -170,5 +196,6 @@ fn icmp6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
 /// Returns the ICMPv6 type of a frame, or `None` if it isn't IPv6 with ICMPv6 directly after the
 /// header.
 pub fn icmp6_type(frame: &[u8]) -> Option<u8> {
-    (frame.get(12..14)? == [0x86, 0xdd] && *frame.get(20)? == 58).then(|| frame.get(54).copied())?
+    let is_icmp6 = frame.get(12..14)? == ETHERTYPE_IPV6 && *frame.get(20)? == ICMPV6;
+    if is_icmp6 { frame.get(54).copied() } else { None }
 }

@@ -55,7 +55,7 @@ impl Process {
     #[track_caller]
     pub fn wait_for_log(&self, pattern: &str, limit: Duration) -> String {
         wait_for(&format!("{} contains {pattern:?}", self.log.display()), limit, || {
-            self.output().lines().find(|l| l.contains(pattern)).map(str::to_owned)
+            self.output().lines().find(|line| line.contains(pattern)).map(str::to_owned)
         })
     }
 
@@ -158,7 +158,7 @@ fn stat(pid: i32) -> Option<(char, i32)> {
 pub fn proc_status(pid: i32, key: &str) -> String {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status"))
         .unwrap_or_else(|e| panic!("process {pid}: {e}"));
-    let line = text.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix(':'));
+    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
     line.unwrap_or_else(|| panic!("no {key} in /proc/{pid}/status")).trim().to_owned()
 }
 
@@ -204,19 +204,16 @@ pub fn rss_kib(pid: i32) -> u64 {
 /// Prints the last lines of every log in this lab, for the reader of a failed test.
 pub fn print_logs() {
     let Ok(entries) = std::fs::read_dir(LAB_DIR) else { return };
-    let mut files: Vec<PathBuf> = entries.filter_map(|e| Some(e.ok()?.path())).collect();
-    files.retain(|f| f.extension().is_some_and(|x| x == "log"));
+    let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
     files.sort();
+
     for file in files {
         let text = String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        eprintln!(
-            "---- {} (last {} of {} lines)",
-            file.display(),
-            lines.len().min(60),
-            lines.len()
-        );
-        for line in &lines[lines.len().saturating_sub(60)..] {
+        let last = &lines[lines.len().saturating_sub(60)..];
+        eprintln!("---- {} (last {} of {} lines)", file.display(), last.len(), lines.len());
+        for line in last {
             eprintln!("     {line}");
         }
     }
@@ -243,5 +240,5 @@ pub fn spent(pid: i32) -> Spent {
 pub fn sum(file: &str, key: &str) -> u64 {
     let text = std::fs::read_to_string(file).expect("the process runs");
     let lines = text.lines().filter(|line| line.starts_with(key));
-    lines.filter_map(|line| line.split_whitespace().find_map(|it| it.parse::<u64>().ok())).sum()
+    lines.filter_map(|line| line.split_whitespace().find_map(|word| word.parse::<u64>().ok())).sum()
 }

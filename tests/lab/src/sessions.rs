@@ -6,11 +6,12 @@ use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// A TCP server that answers each byte with the last letter of its host's name.
+#[derive(Clone)]
 pub struct NameService {
     listener: Arc<TcpListener>,
     streams: Arc<Mutex<Vec<std::sync::Weak<TcpStream>>>>,
@@ -25,22 +26,22 @@ impl NameService {
     pub fn start(host: &Host, port: u16) -> Self {
         let bind = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("a free port");
         let service = Self { listener: Arc::new(host.enter(bind)), streams: Arc::default() };
-        let (listener, streams) = (service.listener.clone(), service.streams.clone());
-        let name = letter(host);
-        thread::spawn(move || {
-            while let Ok((stream, _)) = listener.accept() {
-                let stream = Arc::new(stream);
-                let mut streams = streams.lock().expect("no panic");
-                streams.retain(|stream| stream.strong_count() > 0);
-                streams.push(Arc::downgrade(&stream));
-                thread::spawn(move || {
-                    let mut stream = &*stream;
-                    while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[name]).is_ok() {
-                    }
-                });
-            }
-        });
+
+        let server = service.clone();
+        let letter = letter(host);
+        thread::spawn(move || server.accept_clients(letter));
         service
+    }
+
+    fn accept_clients(&self, letter: u8) {
+        while let Ok((stream, _)) = self.listener.accept() {
+            let stream = Arc::new(stream);
+            let mut streams = self.streams.lock().expect("no panic");
+            streams.retain(|stream| stream.strong_count() > 0);
+            streams.push(Arc::downgrade(&stream));
+
+            thread::spawn(move || answer_each_byte(&stream, letter));
+        }
     }
 
     /// Stops listening, and resets all connections.
@@ -50,6 +51,13 @@ impl NameService {
             let _ = SockRef::from(&*stream).set_linger(Some(Duration::ZERO));
             let _ = stream.shutdown(Shutdown::Read);
         }
+    }
+}
+
+fn answer_each_byte(mut stream: &TcpStream, letter: u8) -> std::io::Result<()> {
+    loop {
+        stream.read_exact(&mut [0])?;
+        stream.write_all(&[letter])?;
     }
 }
 
@@ -73,13 +81,18 @@ pub fn crowd_address(like: IpAddr, number: u8) -> IpAddr {
 
 /// Makes a host the router of many clients, for these servers.
 pub fn add_crowd<'a>(host: &Host, servers: impl IntoIterator<Item = &'a Host>) {
-    let add = |n| {
-        let [ipv4, ipv6] =
-            [host.ip4().into(), host.ip6().into()].map(|like| crowd_address(like, n));
-        format!("addr replace {ipv4} dev lo\naddr replace {ipv6} dev lo preferred_lft 0\n")
-    };
-    host.sh(&format!("ip -batch - <<E\n{}E", (0..CROWD).map(add).collect::<String>()));
-    servers.into_iter().for_each(|server| route_to_crowd(server, host, ""));
+    let mut lines = String::new();
+    for number in 0..CROWD {
+        let ipv4 = crowd_address(host.ip4().into(), number);
+        let ipv6 = crowd_address(host.ip6().into(), number);
+        lines +=
+            &format!("addr replace {ipv4} dev lo\naddr replace {ipv6} dev lo preferred_lft 0\n");
+    }
+    host.sh(&format!("ip -batch - <<E\n{lines}E"));
+
+    for server in servers {
+        route_to_crowd(server, host, "");
+    }
 }
 
 /// Sets the routes to the crowd, with `more` options of ip(8).
@@ -128,7 +141,8 @@ impl Session {
 
     pub fn ask(&mut self) -> std::io::Result<u8> {
         let mut answer = [0];
-        self.stream.write_all(b"?").and_then(|()| self.stream.read_exact(&mut answer))?;
+        self.stream.write_all(b"?")?;
+        self.stream.read_exact(&mut answer)?;
         Ok(answer[0])
     }
 }
@@ -156,32 +170,12 @@ impl SessionLoad {
     pub fn add(&mut self, host: &Host, to: impl Into<SocketAddr>, count: usize, length: Duration) {
         let to = to.into();
         for _ in 0..count {
-            let (host, counts, is_over) = (host.clone(), self.counts.clone(), self.is_over.clone());
+            let host = host.clone();
+            let client =
+                Client { to, length, counts: self.counts.clone(), is_over: self.is_over.clone() };
             self.threads.push(thread::spawn(move || {
                 host.join_namespace();
-                let counts = || counts.lock().expect("no panic");
-                while !is_over.load(SeqCst) {
-                    let (opened, since) = (Session::open_here(to), Instant::now());
-                    let Ok(mut session) =
-                        opened.map_err(|e| counts().refused.push(format!("{to}: {e}")))
-                    else {
-                        thread::sleep(ms(50));
-                        continue;
-                    };
-                    counts().opened += 1;
-                    loop {
-                        thread::sleep(ms(20));
-                        let is_last = since.elapsed() >= length || is_over.load(SeqCst);
-                        if let Err(e) = session.ask() {
-                            let from = session.stream.local_addr().expect("a socket");
-                            break counts()
-                                .broken
-                                .push((session.node, format!("{from} to {to}: {e}")));
-                        } else if is_last {
-                            break;
-                        }
-                    }
-                }
+                client.run();
             }));
         }
     }
@@ -193,7 +187,58 @@ impl SessionLoad {
     /// Lets each client ask once more, and returns the result.
     pub fn finish(mut self) -> SessionCounts {
         self.is_over.store(true, SeqCst);
-        self.threads.drain(..).for_each(|thread| thread.join().expect("no panic"));
+        for thread in self.threads.drain(..) {
+            thread.join().expect("no panic");
+        }
         self.counts()
+    }
+}
+
+/// One client of a [`SessionLoad`].
+struct Client {
+    to: SocketAddr,
+    /// How long each of its connections lasts.
+    length: Duration,
+    counts: Arc<Mutex<SessionCounts>>,
+    is_over: Arc<AtomicBool>,
+}
+
+impl Client {
+    fn counts(&self) -> MutexGuard<'_, SessionCounts> {
+        self.counts.lock().expect("no panic")
+    }
+
+    fn run(&self) {
+        while !self.is_over.load(SeqCst) {
+            match Session::open_here(self.to) {
+                Ok(session) => {
+                    self.counts().opened += 1;
+                    self.keep_asking(session);
+                }
+                Err(error) => {
+                    self.counts().refused.push(format!("{}: {error}", self.to));
+                    thread::sleep(ms(50));
+                }
+            }
+        }
+    }
+
+    fn keep_asking(&self, mut session: Session) {
+        let opened_at = Instant::now();
+        loop {
+            thread::sleep(ms(20));
+            let is_last = opened_at.elapsed() >= self.length || self.is_over.load(SeqCst);
+
+            if let Err(error) = session.ask() {
+                let from = session.stream.local_addr().expect("a socket");
+                self.counts()
+                    .broken
+                    .push((session.node, format!("{from} to {}: {error}", self.to)));
+                return;
+            }
+            if is_last {
+                return;
+            }
+        }
     }
 }

@@ -69,9 +69,8 @@ pub fn run_tests(longest: &[&str]) -> ExitCode {
     // libtest-mimic only takes one filter.
     let CommandLine { options, filters } = CommandLine::read();
     let mut arguments = Arguments::from_iter(options);
-    let matches = |name: &str, filter: &str| match arguments.exact {
-        true => name == filter,
-        false => name.contains(filter),
+    let matches = |name: &str, filter: &str| {
+        if arguments.exact { name == filter } else { name.contains(filter) }
     };
     if !filters.is_empty() {
         tests.retain(|test| filters.iter().any(|filter| matches(test.name(), filter)));
