@@ -13,6 +13,7 @@ const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount
 pub enum ApiAccessSource {
     /// The service account of the Pod that kube-vip runs in.
     Pod,
+    /// The current context of this file.
     Kubeconfig(PathBuf),
 }
 
@@ -27,33 +28,45 @@ impl ApiAccessSource {
     /// # Errors
     /// There is neither.
     pub fn from_kubeconfig_or_pod(kubeconfig: Option<&Path>) -> Result<Self, NoApiAccess> {
-        let pod = std::env::var_os("KUBERNETES_SERVICE_HOST").map(|_| Self::Pod);
-        kubeconfig.map(|path| Self::Kubeconfig(path.to_owned())).or(pod).ok_or(NoApiAccess)
+        match kubeconfig {
+            Some(path) => Ok(Self::Kubeconfig(path.to_owned())),
+            None if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() => Ok(Self::Pod),
+            None => Err(NoApiAccess),
+        }
     }
 
     /// Reads the credentials. Tokens and certificates on disk are replaced while kube-vip runs.
     pub(crate) async fn read(&self) -> Result<Config, ApiError> {
-        let Self::Kubeconfig(path) = self else {
-            return Config::incluster().map_err(|e| {
-                ApiError::no_response(format!(
-                    "can't use the account in {SERVICE_ACCOUNT_DIR}: {e}"
-                ))
-            });
-        };
-        // A syntax error would quote the file, which has a key.
-        let file = Kubeconfig::read_from(path).map_err(|_| {
-            let why =
-                read_to_string(path).err().map_or("it is not valid".into(), |e| e.to_string());
-            ApiError::no_response(format!("can't use the kubeconfig {}: {why}", path.display()))
-        })?;
-        let mut config =
-            Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
-        // kube would keep the end of the line.
-        if let Some(file) = config.auth_info.token_file.take() {
-            config.auth_info.token = Some(read_to_string(file)?.trim().into());
+        match self {
+            Self::Pod => read_service_account(),
+            Self::Kubeconfig(path) => read_kubeconfig(path).await,
         }
-        Ok(config)
     }
+}
+
+fn read_service_account() -> Result<Config, ApiError> {
+    Config::incluster().map_err(|error| {
+        ApiError::no_response(format!("can't use the account in {SERVICE_ACCOUNT_DIR}: {error}"))
+    })
+}
+
+async fn read_kubeconfig(path: &Path) -> Result<Config, ApiError> {
+    let Ok(file) = Kubeconfig::read_from(path) else {
+        // kube's error may quote the file, which has a private key. So find the reason again.
+        let why = match read_to_string(path) {
+            Ok(_) => "it is not valid".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let message = format!("can't use the kubeconfig {}: {why}", path.display());
+        return Err(ApiError::no_response(message));
+    };
+    let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
+
+    // Read the token here, because kube would take the line break for a part of it.
+    if let Some(token_file) = config.auth_info.token_file.take() {
+        config.auth_info.token = Some(read_to_string(token_file)?.trim().into());
+    }
+    Ok(config)
 }
 
 /// Returns the namespace of this Pod. `None` without a service account.

@@ -4,6 +4,7 @@
 
 use super::access::ApiAccessSource;
 use super::error::ApiError;
+use super::status::{FIRST_SERVER_ERROR, UNAUTHORIZED};
 use async_compat::Compat;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use kube::{Client, Config};
@@ -14,13 +15,13 @@ use std::time::Duration;
 
 /// How long to wait for a connection before trying the next server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-const UNAUTHORIZED: u16 = 401;
 /// The certificate of every API server is valid for this name too.
 const API_SERVER_NAME: &str = "kubernetes";
-/// It works even before the cluster's node addresses do. On workers, some distributions have a proxy
-/// there.
+/// This machine's API server, which works even before the cluster's node addresses do. On workers,
+/// some distributions have a proxy there.
 const LOCAL_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 6443);
 
+/// An HTTP request, for whichever API server the [`ApiClient`] chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {
     /// GET, POST, PUT, PATCH, or APPLY: a PATCH that creates the object if it doesn't exist.
@@ -32,6 +33,7 @@ pub struct ApiRequest {
 }
 
 impl ApiRequest {
+    /// Returns a request that reads `path`, which may include a query.
     pub fn get(path: impl Into<String>) -> Self {
         Self::with_body("GET", path, String::new())
     }
@@ -46,18 +48,25 @@ impl ApiRequest {
             "APPLY" => ("PATCH", "application/apply-patch+yaml"),
             method => (method, "application/json"),
         };
-        let request = http::Request::builder().method(method).uri(&self.path);
-        let request =
-            request.header(CONTENT_TYPE, media_type).body(self.body.clone().into_bytes().into())?;
+        let request = http::Request::builder()
+            .method(method)
+            .uri(&self.path)
+            .header(CONTENT_TYPE, media_type)
+            .body(self.body.clone().into_bytes().into())?;
+
         let (head, body) = client.send(request).await?.into_parts();
-        let retry_after =
-            head.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
         Ok(ApiResponse {
             status: head.status.as_u16(),
-            retry_after: Duration::from_secs(retry_after.unwrap_or_default()),
+            retry_after: parse_retry_after(&head.headers).unwrap_or(Duration::ZERO),
             body: body.collect_bytes().await?.into(),
         })
     }
+}
+
+fn parse_retry_after(headers: &http::HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let seconds = text.parse().ok()?;
+    Some(Duration::from_secs(seconds))
 }
 
 /// A complete response.
@@ -67,14 +76,18 @@ pub struct ApiResponse {
     pub status: u16,
     /// How long to wait before the next request, if the server says so.
     pub retry_after: Duration,
+    /// JSON: the object, or a `Status` that describes an error.
     pub body: Vec<u8>,
 }
 
 impl ApiResponse {
+    /// Returns true for a status code of 2xx.
     pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
 
+    /// Decodes the body.
+    ///
     /// # Errors
     /// The server has returned an error, or something else than a `T`.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
@@ -115,19 +128,25 @@ impl ApiClient {
         request: &ApiRequest,
         limit: Duration,
     ) -> Result<ApiResponse, ApiError> {
-        let attempts = async {
-            let first = self.try_request(request).await;
-            let is_worth_repeating = match &first {
-                Ok(response) => response.status == UNAUTHORIZED,
-                // The second attempt gets a new connection, and the other server if there is one.
-                Err(error) => !error.is_closed || self.own_server.is_none(),
-            };
-            if is_worth_repeating { self.try_request(request).await } else { first }
-        };
-        runtime::timeout(limit, Compat::new(attempts)).await.unwrap_or_else(|_| {
+        let attempts = Compat::new(self.try_up_to_twice(request));
+        let Ok(result) = runtime::timeout(limit, attempts).await else {
             self.switch_server();
-            Err(ApiError::timed_out(limit))
-        })
+            return Err(ApiError::timed_out(limit));
+        };
+        result
+    }
+
+    /// A second attempt has a new connection, new credentials, and perhaps another server.
+    async fn try_up_to_twice(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+        let first = self.try_request(request).await;
+
+        let is_worth_repeating = match &first {
+            Ok(response) => response.status == UNAUTHORIZED,
+            // After a closed port, only another server can help.
+            Err(error) if error.is_closed => self.own_server.is_none(),
+            Err(_) => true,
+        };
+        if is_worth_repeating { self.try_request(request).await } else { first }
     }
 
     async fn try_request(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
@@ -139,7 +158,7 @@ impl ApiClient {
         match result.as_ref().map(|response| response.status) {
             // The next connection reads the credentials again.
             Ok(UNAUTHORIZED) => self.client = None,
-            Ok(500..) | Err(_) => self.switch_server(),
+            Ok(FIRST_SERVER_ERROR..) | Err(_) => self.switch_server(),
             Ok(_) => {}
         }
         result
@@ -149,7 +168,8 @@ impl ApiClient {
     fn follow_own_server(&mut self) -> Result<(), ApiError> {
         let Some(server) = &mut self.own_server else { return Ok(()) };
         let old = server.ip();
-        if old.is_loopback() || host::source_address_for(old) == Some(old) {
+        let is_still_local = old.is_loopback() || host::source_address_for(old) == Some(old);
+        if is_still_local {
             return Ok(());
         }
 
@@ -172,22 +192,33 @@ impl ApiClient {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
+
         let mut config = self.source.read().await?;
-        (config.connect_timeout, config.proxy_url) = (Some(CONNECT_TIMEOUT), None);
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.proxy_url = None;
         config.default_retry = false; // callers have deadlines
-        if self.own_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await {
-            config.cluster_url =
-                format!("https://{}", self.own_server.unwrap_or(LOCAL_SERVER)).parse()?;
+
+        let stays_on_this_machine =
+            self.own_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await;
+        if stays_on_this_machine {
+            let server = self.own_server.unwrap_or(LOCAL_SERVER);
+            config.cluster_url = format!("https://{server}").parse()?;
             config.tls_server_name = Some(API_SERVER_NAME.to_owned());
         }
-        Ok(self.client.insert(config.try_into()?).clone())
+
+        let client = Client::try_from(config)?;
+        self.client = Some(client.clone());
+        Ok(client)
     }
 
+    /// Returns true if the configured server is known to resolve to one of the VIPs.
     async fn is_at_vip(&self, config: &Config) -> bool {
-        let host =
-            config.cluster_url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
-        found.into_iter().flatten().flatten().any(|ip| self.vips.contains(&ip.to_canonical()))
+        let host = config.cluster_url.host().unwrap_or_default();
+        let host = host.trim_matches(['[', ']']).to_owned(); // brackets enclose an IPv6 address
+
+        let lookup = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
+        let Ok(Ok(addresses)) = lookup else { return false };
+        addresses.iter().any(|address| self.vips.contains(&address.to_canonical()))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Errors from the API server. All threads share one log limit, so each problem is logged only once.
 
 use super::client::ApiResponse;
+use super::status::TOO_MANY_REQUESTS;
 use kube::core::Status;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_sys::runtime::now;
@@ -12,7 +13,7 @@ use std::{fmt, io};
 
 /// A problem has ended if it hasn't occurred for this long. Some requests are only sent once a minute.
 const ERROR_MEMORY: Duration = Duration::from_secs(120);
-/// Maximum number of different problems that are logged in that time.
+/// Maximum number of different problems that are logged within [`ERROR_MEMORY`].
 const MAX_LOGGED_API_ERRORS: usize = 100;
 /// Longest pause after an overloaded server asks for one.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(20);
@@ -23,6 +24,7 @@ static LOGGED_API_ERRORS: Mutex<LogOnce<String>> =
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
+    /// The reason, in the words of the server or of the innermost error.
     pub message: String,
     /// The status code of the response, or 0 if there was none.
     pub status: u16,
@@ -35,13 +37,15 @@ pub struct ApiError {
 impl<E: Error + 'static> From<E> for ApiError {
     fn from(error: E) -> Self {
         let mut result = Self::no_response("");
-        for cause in std::iter::successors(Some(&error as &dyn Error), |&it| it.source()) {
+        let causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+        for cause in causes {
             if let Some(kube::Error::Api(status)) = cause.downcast_ref() {
                 return Self { status: status.code, ..Self::no_response(&status.message) };
             }
+
             let kind = cause.downcast_ref().map(io::Error::kind);
             result.is_closed |= kind == Some(io::ErrorKind::ConnectionRefused);
-            result.message = cause.to_string(); // the innermost one says the most
+            result.message = cause.to_string(); // the innermost cause says the most
         }
         result
     }
@@ -59,7 +63,11 @@ impl ApiError {
 
     /// The server returned an error.
     pub(crate) fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
-        let text = serde_json::from_slice::<Status>(body).map(|it| it.message).unwrap_or_default();
+        let text = match serde_json::from_slice::<Status>(body) {
+            Ok(explanation) => explanation.message,
+            Err(_) => String::new(),
+        };
+
         Self {
             status: *status,
             retry_after: MAX_RETRY_AFTER.min(*retry_after),
@@ -69,8 +77,12 @@ impl ApiError {
 
     /// Returns true if the server refused the request. Otherwise it is down or overloaded.
     pub fn is_refusal(&self) -> bool {
+        let is_client_error = (400..500).contains(&self.status);
+        let is_overloaded = self.status == TOO_MANY_REQUESTS;
         // A server that has just started doesn't know the roles yet, and then mentions RBAC.
-        matches!(self.status, 400..=428 | 430..=499) && !self.message.contains(": RBAC: ")
+        let is_starting = self.message.contains(": RBAC: ");
+
+        is_client_error && !is_overloaded && !is_starting
     }
 
     /// Logs that kube-vip can't do `task`, unless the same problem has lasted since it was logged.
@@ -78,15 +90,17 @@ impl ApiError {
     /// Each missing permission is one problem, and so is a server that doesn't answer, whatever the
     /// task was.
     pub fn log_error(&self, task: &str) {
-        let problem = match self.is_refusal() {
-            false => String::new(),
-            true => grant_command(&self.message).unwrap_or_else(|| self.message.clone()),
+        let problem = if self.is_refusal() {
+            grant_command(&self.message).unwrap_or_else(|| self.message.clone())
+        } else {
+            String::new() // stands for every kind of outage
         };
-        if LOGGED_API_ERRORS
+
+        let is_new = LOGGED_API_ERRORS
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .should_log(now(), problem)
-        {
+            .should_log(now(), problem);
+        if is_new {
             warn!("can't {task}: {self}");
         }
     }
@@ -104,30 +118,40 @@ impl fmt::Display for ApiError {
 }
 
 /// Returns the shell command that grants the missing permission.
+///
+/// `refusal` looks like this:
+/// `… is forbidden: User "USER" cannot VERB resource "RESOURCE" in API group "GROUP" …`
 fn grant_command(refusal: &str) -> Option<String> {
-    let mut quoted = refusal.split(" is forbidden: ").nth(1)?.split('"').skip(1).step_by(2);
-    let (user, resource) = (quoted.next()?, quoted.next()?);
+    let details = refusal.split(" is forbidden: ").nth(1)?;
+    let mut quoted = details.split('"').skip(1).step_by(2);
+    let user = quoted.next()?;
+    let resource = quoted.next()?;
+    let group = quoted.next();
+
     if resource == "secrets" {
-        // Nobody needs to read other Secrets.
+        // Grant access to kube-vip's own Secret only.
         return Some(format!(
             "kubectl create namespace kube-vip-nodes; kubectl -n kube-vip-nodes create role kube-vip-nodes --verb=create,get,list,watch,patch --resource=secrets --resource-name=kube-vip && kubectl -n kube-vip-nodes create rolebinding kube-vip-nodes --role=kube-vip-nodes --user={user}"
         ));
     }
-    let group = quoted
-        .next()
-        .filter(|group| !group.is_empty())
-        .map(|group| format!(".{group}"))
-        .unwrap_or_default();
+
     let verb = refusal.split(" cannot ").nth(1)?.split(' ').next()?;
     let name = format!("kube-vip-{verb}-{}", resource.replace('/', "-"));
-    // a program that lists objects also watches them
-    let verb = if matches!(verb, "list" | "watch") { "list,watch" } else { verb };
+    // kube-vip watches whatever it lists.
+    let verbs = if matches!(verb, "list" | "watch") { "list,watch" } else { verb };
+    let resource = qualify_resource(resource, group);
     Some(format!(
-        "kubectl create clusterrole {name} --verb={verb} --resource={} && kubectl create clusterrolebinding {name} --clusterrole={name} --user={user}",
-        resource
-            .split_once('/')
-            .map_or(format!("{resource}{group}"), |(whole, part)| format!("{whole}{group}/{part}"))
+        "kubectl create clusterrole {name} --verb={verbs} --resource={resource} && kubectl create clusterrolebinding {name} --clusterrole={name} --user={user}"
     ))
+}
+
+/// Returns a resource as kubectl names it: `resource[.group][/subresource]`.
+fn qualify_resource(resource: &str, group: Option<&str>) -> String {
+    let Some(group) = group.filter(|group| !group.is_empty()) else { return resource.to_owned() };
+    match resource.split_once('/') {
+        Some((parent, subresource)) => format!("{parent}.{group}/{subresource}"),
+        None => format!("{resource}.{group}"),
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod access; // the servers' addresses and this node's credentials
 mod client; // sends requests
 mod error; // explains and logs errors
 mod objects; // fields that all objects have
+pub(crate) mod status; // HTTP status codes
 pub mod thread_channel; // passes messages between threads
 mod watch; // follows the changes in a collection
 

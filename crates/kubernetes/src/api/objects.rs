@@ -7,8 +7,11 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ObjectMeta {
+    /// Unique among the objects of one kind in one namespace.
     pub name: String,
+    /// Empty for objects of the whole cluster, such as Nodes.
     pub namespace: String,
+    /// Tells the object from earlier and later ones of the same name.
     pub uid: String,
     /// Changes with every write to the object.
     pub resource_version: String,

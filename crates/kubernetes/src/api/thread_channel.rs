@@ -26,32 +26,47 @@ pub fn start_thread<Out: Send + 'static, In: Send + 'static>(
     name: &str,
     main: impl FnOnce(Queue<In>, ThreadInbox<Out>) + Send + 'static,
 ) -> io::Result<ThreadLink<Out, In>> {
-    let (outgoing, incoming) = (Queue::new()?, Queue::new()?);
-    let (keeps_running, dropped) = oneshot::channel();
-    let queue = AsyncFd::new(incoming.clone())?;
-    let link = (outgoing.clone(), ThreadInbox { queue, _keeps_running: Some(keeps_running) });
+    let to_thread = Queue::new()?;
+    let from_thread = Queue::new()?;
+    let (keeps_running, inbox_dropped) = oneshot::channel();
+
+    let outbox = to_thread.clone();
+    let inbox = ThreadInbox {
+        queue: AsyncFd::new(from_thread.clone())?,
+        _keeps_running: Some(keeps_running),
+    };
+
     std::thread::Builder::new().name(name.into()).spawn(move || {
-        let run = async {
-            main(incoming, ThreadInbox { queue: AsyncFd::new(outgoing)?, _keeps_running: None });
-            _ = reactor::relay(dropped).await;
+        let result = runtime::block_on(async {
+            let thread_inbox =
+                ThreadInbox { queue: AsyncFd::new(to_thread)?, _keeps_running: None };
+            main(from_thread, thread_inbox);
+
+            // The tasks that `main` has spawned run during this wait.
+            _ = reactor::relay(inbox_dropped).await;
             Ok(())
-        };
-        if let Err(e) = runtime::block_on(run).flatten() {
-            log::error!("the thread for the API server has stopped: {e}");
+        });
+        if let Err(error) = result.flatten() {
+            log::error!("the thread for the API server has stopped: {error}");
         }
     })?;
-    Ok(link)
+    Ok((outbox, inbox))
 }
 
 impl<T> ThreadInbox<T> {
-    /// Waits for at least one message.
+    /// Waits for at least one message. Returns none only if the reactor fails.
     pub async fn receive(&self) -> Vec<T> {
-        let take = |queue: &Queue<T>| match queue.take_all() {
-            all if all.is_empty() => Err(ErrorKind::WouldBlock.into()),
-            all => Ok(all),
-        };
-        self.queue.read_with(take).await.unwrap_or_default()
+        self.queue.read_with(take_messages).await.unwrap_or_default()
     }
+}
+
+/// Reads `queue` like a non-blocking socket, which is what the reactor expects.
+fn take_messages<T>(queue: &Queue<T>) -> io::Result<Vec<T>> {
+    let messages = queue.take_all();
+    if messages.is_empty() {
+        return Err(ErrorKind::WouldBlock.into());
+    }
+    Ok(messages)
 }
 
 #[cfg(test)]
@@ -64,11 +79,10 @@ mod tests {
             let echo = start_thread("echo", |outbox, inbox| {
                 runtime::spawn(async move {
                     loop {
-                        inbox
-                            .receive()
-                            .await
-                            .into_iter()
-                            .for_each(|number: u32| outbox.push(number));
+                        let numbers: Vec<u32> = inbox.receive().await;
+                        for number in numbers {
+                            outbox.push(number);
+                        }
                     }
                 });
             });

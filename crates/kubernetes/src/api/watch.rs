@@ -37,7 +37,9 @@ const LIST_PAGE_SIZE: u32 = 50;
 /// Objects of one kind, in version `v1` of their API group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Collection {
+    /// The API group. Empty for the core group.
     pub group: &'static str,
+    /// The singular with a capital letter, such as `Service`.
     pub kind: &'static str,
     /// The namespace and the name, for only one object.
     pub only: Option<(&'static str, &'static str)>,
@@ -53,7 +55,8 @@ impl Collection {
 
     fn requests(&self) -> Request {
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(self.group, "v1", self.kind));
-        Request::new(DynamicObject::url_path(&resource, self.only.map(|(namespace, _)| namespace)))
+        let namespace = self.only.map(|(namespace, _)| namespace);
+        Request::new(DynamicObject::url_path(&resource, namespace))
     }
 
     fn field_selector(&self) -> Option<String> {
@@ -86,7 +89,19 @@ pub enum ObjectEvent<T> {
     Listed(Vec<T>),
     /// The object is new or has changed.
     Changed(T),
+    /// The object is gone, and this was its last state.
     Deleted(T),
+}
+
+impl<T> ObjectEvent<T> {
+    /// For a collection with [`Collection::only`]: returns the object, if it exists after the event.
+    pub(crate) fn into_only_object(self) -> Option<T> {
+        match self {
+            Self::Listed(objects) => objects.into_iter().next(),
+            Self::Changed(object) => Some(object),
+            Self::Deleted(_) => None,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -110,7 +125,8 @@ impl ApiClient {
                 Ok(version) => {
                     let listed_at = now();
                     let error = self.follow_changes(collection, version, &mut on_event).await;
-                    if now() - listed_at > WATCH_TIME + ANSWER_TIMEOUT * 2 {
+                    let has_outlasted_a_watch = now() - listed_at > WATCH_TIME + ANSWER_TIMEOUT * 2;
+                    if has_outlasted_a_watch {
                         failures = 0;
                     }
                     error
@@ -203,10 +219,12 @@ async fn watch_once<T: DeserializeOwned>(
     Ok(())
 }
 
-/// A server that has lost etcd still serves watches, but they stay silent. A list needs etcd.
+/// Checks that the server still reaches etcd, by listing one object. Without etcd it would go on
+/// serving watches, but they would stay silent.
 async fn check_database(client: &Client, collection: Collection) -> Result<(), ApiError> {
     let request = collection.list_request(1, None)?;
-    within(ANSWER_TIMEOUT, request.send(client)).await??.parse::<IgnoredAny>()?;
+    let response = within(ANSWER_TIMEOUT, request.send(client)).await??;
+    response.parse::<IgnoredAny>()?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@
 use super::go_program::{LeaseObserver, LeaseState};
 use super::thread::{LEASE_API, LeaseObject, lease_path, send_lease_request};
 use super::{LeaseRecord, LeaseRequest, LeaseVersion};
-use crate::api::{ApiClient, ApiError, ApiRequest};
+use crate::api::{ApiClient, ApiError, ApiRequest, status};
 use kube_vip_config::{GoLease, LEASE_PER_SERVICE, LeaseName, ServiceClasses};
 use kube_vip_sys::runtime::{self, now};
 use log::info;
@@ -39,6 +39,7 @@ pub(super) async fn wait_until_abandoned(
     let mut services = OwnServices { classes, is_own: BTreeMap::new() };
     let mut observers = BTreeMap::new();
     let mut has_logged = false;
+
     loop {
         match list_leftovers(client, awaited, &mut services).await {
             Ok(leftovers) => {
@@ -51,7 +52,7 @@ pub(super) async fn wait_until_abandoned(
                 }
             }
             Err(error) => {
-                // Its Pods may have been unable to write, too.
+                // The Go program may have been unable to write, too, so the wait begins again.
                 observers.clear();
                 error.log_error("see if the Go program is still running");
                 runtime::sleep(error.retry_after).await;
@@ -69,14 +70,15 @@ fn find_taken(
     let mut taken = None;
     for Leftover { name, version, record } in leases {
         let observer = observers.entry(name.clone()).or_default();
-        if observer.observe(now(), Some((version.clone(), record.clone()))) == LeaseState::Taken {
+        let state = observer.observe(now(), Some((version.clone(), record.clone())));
+        if state == LeaseState::Taken {
             taken = Some(name.clone());
         }
     }
     taken
 }
 
-/// If a write fails, the next start only waits once more.
+/// Releases the Go program's Leases. If a write fails, the next start only waits once more.
 pub(super) async fn release_all(client: &mut ApiClient, leftovers: Vec<Leftover>) {
     for Leftover { name, version, .. } in leftovers {
         let release =
@@ -94,7 +96,10 @@ async fn list_leftovers(
     for lease in awaited {
         match lease {
             GoLease::Named(name) => {
-                leftovers.extend(read_named(client, name).await?.and_then(to_leftover))
+                let object = read_named(client, name).await?;
+                if let Some(leftover) = object.and_then(to_leftover) {
+                    leftovers.push(leftover);
+                }
             }
             GoLease::PerService => leftovers.extend(services.list_leftovers(client).await?),
         }
@@ -135,7 +140,7 @@ impl OwnServices {
             ApiRequest::get(format!("/api/v1/namespaces/{}/services/{name}", lease.namespace));
         let response = client.send_request(&request, ANSWER_TIMEOUT).await?;
         let is_own = match response.status {
-            403 | 404 => true,
+            status::FORBIDDEN | status::NOT_FOUND => true,
             _ => {
                 let service: serde_json::Value = response.parse()?;
                 self.classes.contains(service["spec"]["loadBalancerClass"].as_str())
@@ -151,6 +156,7 @@ fn service_name(lease: &str) -> Option<&str> {
     lease.strip_prefix(LEASE_PER_SERVICE.trim_end_matches('*'))
 }
 
+/// Returns `None` unless the last writer of the Lease was the Go program.
 fn to_leftover(lease: LeaseObject) -> Option<Leftover> {
     let name = LeaseName {
         namespace: lease.metadata.namespace.clone(),
@@ -167,14 +173,14 @@ async fn read_named(
     name: &LeaseName,
 ) -> Result<Option<LeaseObject>, ApiError> {
     let response = client.send_request(&ApiRequest::get(lease_path(name)), ANSWER_TIMEOUT).await?;
-    if response.status == 404 {
+    if response.status == status::NOT_FOUND {
         return Ok(None);
     }
     response.parse()
 }
 
 async fn list_per_service(client: &mut ApiClient) -> Result<Vec<LeaseObject>, ApiError> {
-    // Each Node has a Lease in that namespace.
+    // Skip kube-node-lease, which has a Lease for each Node. `!%3D` is `!=`.
     let path = format!("{LEASE_API}/leases?fieldSelector=metadata.namespace!%3Dkube-node-lease");
     let mut list: LeaseList =
         client.send_request(&ApiRequest::get(path), ANSWER_TIMEOUT).await?.parse()?;

@@ -1,24 +1,34 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
+//!
+//! The numbers of the rules refer to the proof in [`crate::lease`].
 
 use super::{FoundLease, LeaseRecord, LeaseVersion, VipNote};
-use kube_vip_holds::{Deadline, NodeId, Reason};
+use kube_vip_holds::{Deadline, NodeId, Reason, time_to_outlast, usable_part};
 use kube_vip_sys::clock::Instant;
 use std::net::IpAddr;
 use std::time::Duration;
 
-const SECOND: Duration = Duration::from_secs(1);
-/// Between two writes that name this node.
-const RENEWAL_INTERVAL: Duration = SECOND;
-/// Between an answer and the next read.
+/// The least time between two writes that name this node (rule 1).
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// A hold ends this much earlier than it must, to leave time for removing the VIPs (rule 1).
+const REMOVAL_TIME: Duration = Duration::from_millis(10);
+/// The time between an answer and the next read (rule 2).
 const READ_PAUSE: Duration = Duration::from_millis(500);
-/// The duration grows up to this while writes are slow.
+/// The duration of a Lease grows up to this while writes are slow.
 pub const MAX_DURATION: Duration = Duration::from_secs(15);
-/// How long a slow write makes the duration longer.
+/// How long a slow write makes the duration longer (rule 4).
 const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(20);
+/// How many of the slowest writes fit into the duration. A renewal is only sent after the answer to
+/// the one before, so a hold has to last for two writes. The rest is a reserve.
+const WRITES_PER_DURATION: u32 = 4;
+/// How long the Go program may still have its VIPs after its release (rule 5).
+const GO_RELEASE_WAIT: Duration = Duration::from_secs(1);
+/// How long a node that has never seen the Lease waits before it creates one (rule 6).
+const CREATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a node counts as connected after an answer.
 const CONTACT_TIME: Duration = Duration::from_secs(5);
 
-/// How this node takes part.
+/// How this node competes for a Lease.
 #[derive(Clone, Debug)]
 pub struct LeaseSettings {
     /// `holderIdentity`: names the node and this very run.
@@ -34,25 +44,30 @@ pub struct LeaseSettings {
 impl LeaseSettings {
     /// Returns how long the others must wait for a hold of this duration.
     fn duration_for_others(&self, duration: Duration, is_fenced: bool) -> Duration {
-        if is_fenced { duration } else { duration + self.kernel_removal_delay * 5 / 4 }
+        if is_fenced { duration } else { duration + time_to_outlast(self.kernel_removal_delay) }
     }
 }
 
 /// What is asked of the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseRequest {
+    /// Read the Lease.
     Get,
-    /// Replace this version of it, or make it where there is none.
+    /// Replace or create the Lease.
     Write {
+        /// The version to replace. `None`: the Lease must not exist yet.
         expected: Option<LeaseVersion>,
-        /// What it is to say.
+        /// The new content.
         record: LeaseRecord,
     },
 }
 
+/// The outcome of a [`LeaseRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseResponse {
+    /// The Lease was read.
     Found(FoundLease),
+    /// The write was accepted, and has this version.
     Written(LeaseVersion),
     /// Somebody else wrote first.
     Conflict,
@@ -72,7 +87,22 @@ pub(crate) struct LeasePreference {
     pub has_no_holds: bool,
     /// The kernel silences the VIPs at the end of a hold.
     pub is_fenced: bool,
-    pub addresses: VipNote,
+    pub vip_note: VipNote,
+}
+
+/// What the caller of [`LeaseClaim::next_step`] has to do.
+#[derive(Debug)]
+pub(crate) enum NextStep {
+    Send(LeaseRequest),
+    /// Call again at this time, or earlier after a response or a change of the preference.
+    WaitUntil(Instant),
+}
+
+/// How long a recent write has taken.
+#[derive(Debug)]
+struct WriteTime {
+    ended_at: Instant,
+    took: Duration,
 }
 
 /// The write that is under way.
@@ -80,20 +110,26 @@ pub(crate) struct LeasePreference {
 struct PendingWrite {
     sent_at: Instant,
     record: LeaseRecord,
-    /// What it allows if it is accepted. `None` for a release.
+    /// The hold that the write allows if it is accepted. `None` for a release.
     hold: Option<Deadline>,
 }
 
 /// The newest record. A missing Lease has the default version.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct SeenLease {
     version: LeaseVersion,
     record: LeaseRecord,
     seen_at: Instant,
-    /// How long it must stay unchanged before this node may replace it.
+    /// How long the record must stay unchanged before this node may replace it.
     wait: Duration,
-    /// The sum of the pauses between reads that found it unchanged.
+    /// The sum of the pauses between reads that found the record unchanged.
     waited: Duration,
+}
+
+impl SeenLease {
+    fn new(version: LeaseVersion, record: LeaseRecord, seen_at: Instant, wait: Duration) -> Self {
+        Self { version, record, seen_at, wait, waited: Duration::ZERO }
+    }
 }
 
 /// A node that had a VIP.
@@ -101,7 +137,7 @@ struct SeenLease {
 pub(crate) struct LastHolder {
     pub node: NodeId,
     pub reason: Reason,
-    /// When its hold ends at the latest.
+    /// When the node's hold ends at the latest.
     pub until: Instant,
 }
 
@@ -110,18 +146,21 @@ pub(crate) struct LastHolder {
 pub(crate) struct LeaseClaim {
     settings: LeaseSettings,
     seen: Option<SeenLease>,
+    /// What the last accepted write allows. The deadline may have passed.
     hold: Option<Deadline>,
     /// Until then, this node's last record makes the others wait.
     promised_until: Instant,
+    /// A request is under way.
     is_asking: bool,
     pending_write: Option<PendingWrite>,
     /// The last request has failed, so `seen` may be outdated.
     must_read: bool,
+    /// The earliest time for the next read.
     read_at: Instant,
+    /// The earliest time for the next write that names this node.
     renew_at: Instant,
     answered_at: Option<Instant>,
-    /// When recent writes ended, and how long each took.
-    write_times: Vec<(Instant, Duration)>,
+    write_times: Vec<WriteTime>,
     /// The other process that had the VIPs, by the last change that this node has followed.
     last_holder: Option<LastHolder>,
     /// When a write of another process was last found.
@@ -179,10 +218,14 @@ impl LeaseClaim {
             && self.record_of_other_holder().is_some_and(|record| record.classes != self.classes)
     }
 
-    /// The Go program's doesn't count, because it keeps the annotations of the holder before it.
+    /// Returns the record if another process of this program has the Lease. The Go program doesn't
+    /// count, because it keeps the annotations of the holder before it.
     fn record_of_other_holder(&self) -> Option<&LeaseRecord> {
         let record = &self.seen.as_ref()?.record;
-        (record.holder.is_some() && !self.is_mine() && !record.is_of_go_program()).then_some(record)
+        if record.holder.is_none() || self.is_mine() || record.is_of_go_program() {
+            return None;
+        }
+        Some(record)
     }
 
     /// Returns the other process that is known to have had the VIPs last, or to have them.
@@ -200,157 +243,275 @@ impl LeaseClaim {
         self.answered_at.is_some_and(|at| now < at + CONTACT_TIME)
     }
 
-    /// Returns the request to send now.
-    ///
-    /// # Errors
-    /// None is due. Call again at this time, or after a change.
-    pub(crate) fn next_request(
-        &mut self,
-        now: Instant,
-        wants: LeasePreference,
-    ) -> Result<LeaseRequest, Instant> {
+    /// Decides whether to release, claim or read the Lease now, or to wait.
+    pub(crate) fn next_step(&mut self, now: Instant, wants: LeasePreference) -> NextStep {
         if self.is_asking {
-            return Err(Instant::NEVER);
+            return NextStep::WaitUntil(Instant::NEVER);
         }
-        let is_due = |seen: &SeenLease| match self.is_mine() {
-            true => wants.keep,
-            false => wants.take_after.is_some_and(|delay| seen.waited >= seen.wait + delay),
+        let seen = match &self.seen {
+            Some(seen) if !self.must_read => seen,
+            _ => return self.read_when_due(now),
         };
-        let request = match self.seen.as_ref().filter(|_| !self.must_read) {
-            Some(_) if self.is_mine() && !wants.keep && wants.has_no_holds => {
-                self.make_write(now, None, wants)
-            }
-            Some(seen) if is_due(seen) && now < self.renew_at => return Err(self.renew_at),
-            Some(seen) if is_due(seen) => {
-                self.renew_at = now + RENEWAL_INTERVAL;
-                let duration = self.choose_duration(now);
-                self.make_write(now, Some(duration), wants)
-            }
-            _ if now < self.read_at => return Err(self.read_at),
-            _ => LeaseRequest::Get,
-        };
+
+        // Rule 3: a release is written only after the VIPs are gone.
+        if self.is_mine() && !wants.keep && wants.has_no_holds {
+            return self.release(now, seen.clone(), wants);
+        }
+
+        if !self.should_claim(seen, wants) {
+            return self.read_when_due(now);
+        }
+        if now < self.renew_at {
+            return NextStep::WaitUntil(self.renew_at);
+        }
+        self.claim(now, seen.clone(), wants)
+    }
+
+    /// Returns true if this node wants to renew or take the Lease, and may do so.
+    fn should_claim(&self, seen: &SeenLease, wants: LeasePreference) -> bool {
+        if self.is_mine() {
+            return wants.keep;
+        }
+
+        // Rule 2: only the pauses between reads count, not the time on the clock.
+        let Some(extra_delay) = wants.take_after else { return false };
+        seen.waited >= seen.wait + extra_delay
+    }
+
+    fn read_when_due(&mut self, now: Instant) -> NextStep {
+        if now < self.read_at {
+            return NextStep::WaitUntil(self.read_at);
+        }
+
         self.is_asking = true;
-        Ok(request)
+        NextStep::Send(LeaseRequest::Get)
     }
 
-    /// A renewal is sent after the answer to the one before, so a hold has to last for two writes.
+    /// Starts a write that takes or renews the Lease.
+    fn claim(&mut self, now: Instant, seen: SeenLease, wants: LeasePreference) -> NextStep {
+        self.renew_at = now + RENEWAL_INTERVAL;
+
+        let duration = self.choose_duration(now);
+        let promised = self.extend_promise(now, duration, wants.is_fenced);
+        let holder = Some(self.settings.holder_identity.clone());
+        let record = self.next_record(seen.record, holder, promised, wants.vip_note);
+
+        // Rule 1: the hold counts from the sending, because nobody can see the write earlier.
+        let until = now + usable_part(duration) - REMOVAL_TIME;
+        let hold = Some(Deadline { until, is_fenced: wants.is_fenced });
+        self.start_write(seen.version, PendingWrite { sent_at: now, record, hold })
+    }
+
+    /// Starts a write that frees the Lease.
+    fn release(&mut self, now: Instant, seen: SeenLease, wants: LeasePreference) -> NextStep {
+        self.hold = None; // another node may have the Lease before the answer is here
+
+        let promised = self.extend_promise(now, self.settings.lease, wants.is_fenced);
+        let record = self.next_record(seen.record, None, promised, wants.vip_note);
+        self.start_write(seen.version, PendingWrite { sent_at: now, record, hold: None })
+    }
+
+    /// Returns the duration for the next hold, which grows while writes are slow (rule 4).
     fn choose_duration(&mut self, now: Instant) -> Duration {
-        self.write_times.retain(|(at, _)| now < *at + SLOW_WRITE_MEMORY);
-        let slowest = self.write_times.iter().map(|(_, took)| *took).max().unwrap_or_default();
-        round_up(slowest * 4).min(MAX_DURATION).max(self.settings.lease)
+        self.write_times.retain(|write| now < write.ended_at + SLOW_WRITE_MEMORY);
+        let Some(slowest) = self.write_times.iter().map(|write| write.took).max() else {
+            return self.settings.lease;
+        };
+
+        let needed = round_up_to_seconds(slowest * WRITES_PER_DURATION);
+        needed.min(MAX_DURATION).max(self.settings.lease)
     }
 
-    /// Without a `duration`, it is a release.
-    fn make_write(
-        &mut self,
-        now: Instant,
-        duration: Option<Duration>,
-        wants: LeasePreference,
-    ) -> LeaseRequest {
-        let (version, old) = self
-            .seen
-            .as_ref()
-            .map(|seen| (seen.version.clone(), seen.record.clone()))
-            .unwrap_or_default();
-        let (is_new, is_fenced) = (!self.is_mine(), wants.is_fenced);
-        let needed =
-            self.settings.duration_for_others(duration.unwrap_or(self.settings.lease), is_fenced);
-        let time = format_timestamp((self.settings.wall_clock)());
-        let record = LeaseRecord {
-            holder: duration.map(|_| self.settings.holder_identity.clone()),
-            duration: round_up(needed.max(self.promised_until - now)),
-            acquired_at: if is_new { time.clone() } else { old.acquired_at },
-            transitions: old.transitions.saturating_add(is_new.into()),
-            renewed_at: time,
-            addresses: wants.addresses,
+    /// Returns how long the next record must make the others wait, so that it covers a hold of
+    /// `duration` and all earlier holds (rule 4). Remembers that time for later records.
+    fn extend_promise(&mut self, now: Instant, duration: Duration, is_fenced: bool) -> Duration {
+        let needed = self.settings.duration_for_others(duration, is_fenced);
+        let promised = needed.max(self.promised_until - now);
+
+        self.promised_until = self.promised_until.max(now + needed);
+        round_up_to_seconds(promised)
+    }
+
+    /// Returns the record that replaces `old`.
+    fn next_record(
+        &self,
+        old: LeaseRecord,
+        holder: Option<String>,
+        duration: Duration,
+        vip_note: VipNote,
+    ) -> LeaseRecord {
+        let mut record = LeaseRecord {
+            holder,
+            duration,
+            renewed_at: format_timestamp((self.settings.wall_clock)()),
+            acquired_at: old.acquired_at,
+            transitions: old.transitions,
+            addresses: vip_note,
             vips: self.listed_vips.clone(),
             classes: self.classes.clone(),
         };
-        self.promised_until = self.promised_until.max(now + needed);
-        // A fifth allows for clocks that run up to 10 % fast or slow. 10 ms are for the removal.
-        let hold = duration
-            .map(|it| Deadline { until: now + it * 4 / 5 - Duration::from_millis(10), is_fenced });
-        // After a release, another node may have the Lease before the answer is here.
-        self.hold = self.hold.filter(|_| hold.is_some());
-        self.pending_write = Some(PendingWrite { sent_at: now, record: record.clone(), hold });
-        LeaseRequest::Write { expected: Some(version).filter(LeaseVersion::exists), record }
+
+        if !self.is_mine() {
+            record.acquired_at = record.renewed_at.clone();
+            record.transitions = record.transitions.saturating_add(1);
+        }
+        record
+    }
+
+    fn start_write(&mut self, replaced: LeaseVersion, write: PendingWrite) -> NextStep {
+        debug_assert!(self.pending_write.is_none(), "only one request is under way at a time");
+
+        // Of two writes that name the same version, the API server refuses one.
+        let expected = replaced.exists().then_some(replaced);
+        let request = LeaseRequest::Write { expected, record: write.record.clone() };
+
+        self.is_asking = true;
+        self.pending_write = Some(write);
+        NextStep::Send(request)
     }
 
     /// Takes the answer to the last request.
     pub(crate) fn on_response(&mut self, now: Instant, response: LeaseResponse) {
+        self.is_asking = false;
+        self.read_at = now + READ_PAUSE;
+
         let write = self.pending_write.take();
-        self.write_times.extend(write.as_ref().map(|write| (now, now - write.sent_at)));
-        (self.is_asking, self.must_read, self.read_at) = (false, true, now + READ_PAUSE);
-        match (response, write) {
-            (LeaseResponse::Found(found), _) => self.on_read(now, found),
-            (LeaseResponse::Written(version), Some(PendingWrite { record, hold, .. })) => {
-                let (wait, waited) = Default::default();
-                (self.seen, self.hold) =
-                    (Some(SeenLease { version, record, seen_at: now, wait, waited }), hold);
-            }
-            (LeaseResponse::Unknown(rest), _) => {
-                return self.read_at = now + rest.clamp(READ_PAUSE, RENEWAL_INTERVAL);
-            }
-            _ => return,
+        if let Some(write) = &write {
+            self.write_times.push(WriteTime { ended_at: now, took: now - write.sent_at });
         }
-        (self.must_read, self.answered_at) = (false, Some(now));
+
+        match (response, write) {
+            (LeaseResponse::Found(found), _) => {
+                self.on_read(now, found);
+                self.mark_up_to_date(now);
+            }
+            (LeaseResponse::Written(version), Some(write)) => {
+                self.hold = write.hold;
+                self.seen = Some(SeenLease::new(version, write.record, now, Duration::ZERO));
+                self.mark_up_to_date(now);
+            }
+            (LeaseResponse::Unknown(retry_after), _) => {
+                self.must_read = true;
+                self.read_at = now + retry_after.clamp(READ_PAUSE, RENEWAL_INTERVAL);
+            }
+            (LeaseResponse::Conflict, _) | (LeaseResponse::Written(_), None) => {
+                self.must_read = true
+            }
+        }
+    }
+
+    /// Notes that an API server has just confirmed `self.seen`.
+    fn mark_up_to_date(&mut self, now: Instant) {
+        self.must_read = false;
+        self.answered_at = Some(now);
     }
 
     fn on_read(&mut self, now: Instant, found: FoundLease) {
+        // The default version stands for a Lease that doesn't exist.
         let (version, record) = found.unwrap_or_default();
-        if let Some(seen) =
-            self.seen.as_mut().filter(|it| it.version == version && it.record == record)
+
+        // Rule 2: each answer without a change counts as one pause.
+        if let Some(seen) = &mut self.seen
+            && seen.version == version
+            && seen.record == record
         {
             seen.waited += READ_PAUSE;
             return;
         }
-        let is_mine = record.holder.as_ref() == Some(&self.settings.holder_identity);
-        let wait = match (&record.holder, &self.seen) {
-            _ if is_mine || !version.exists() && self.current_hold(now).is_some() => Duration::ZERO,
-            // It was deleted, or the database was restored. Its last holder may not know yet.
-            (_, Some(seen)) if version.number <= seen.version.number => {
-                let longest = MAX_DURATION.max(self.settings.lease);
-                self.settings.duration_for_others(longest, false).max(record.duration)
-            }
-            (None, _) if !version.exists() || record.is_of_go_program() => SECOND,
-            (None, _) => Duration::ZERO,
-            (Some(_), _) if record.is_of_go_program() => record.time_until_abandoned(),
-            (Some(_), _) => record.duration,
-        };
-        if !is_mine && version.exists() {
-            self.last_holder =
-                self.find_last_holder(&record, now, wait).filter(|_| self.has_contact(now));
-            (self.hold, self.other_wrote_at) = (None, now);
+
+        let wait = self.wait_before_replacing(now, &version, &record);
+        if version.exists() && !self.is_named_in(&record) {
+            self.hold = None;
+            self.other_wrote_at = now;
+
+            // Without recent contact, this node can't tell how old the change is.
+            self.last_holder = if self.has_contact(now) {
+                self.find_last_holder(&record, now, wait)
+            } else {
+                None
+            };
         }
-        self.seen = Some(SeenLease { version, record, seen_at: now, wait, waited: Duration::ZERO });
+        self.seen = Some(SeenLease::new(version, record, now, wait));
     }
 
+    fn is_named_in(&self, record: &LeaseRecord) -> bool {
+        record.holder.as_ref() == Some(&self.settings.holder_identity)
+    }
+
+    /// Returns how long a newly read `record` must stay unchanged until no other process can have
+    /// the VIPs.
+    fn wait_before_replacing(
+        &self,
+        now: Instant,
+        version: &LeaseVersion,
+        record: &LeaseRecord,
+    ) -> Duration {
+        // Rule 3: a process needn't wait for itself.
+        if self.is_named_in(record) {
+            return Duration::ZERO;
+        }
+
+        // Rule 6: the holder writes a deleted Lease again at once.
+        if !version.exists() && self.current_hold(now).is_some() {
+            return Duration::ZERO;
+        }
+
+        // Rule 6: the Lease was deleted, or the database was restored. The last holder may not know
+        // that yet, and may have the longest hold, without a fence.
+        if let Some(seen) = &self.seen
+            && version.number <= seen.version.number
+        {
+            let longest = MAX_DURATION.max(self.settings.lease);
+            let is_fenced = false;
+            return self.settings.duration_for_others(longest, is_fenced).max(record.duration);
+        }
+
+        match record.holder {
+            None if !version.exists() => CREATION_WAIT,
+            None if record.is_of_go_program() => GO_RELEASE_WAIT,
+            None => Duration::ZERO,
+            Some(_) if record.is_of_go_program() => record.time_until_abandoned(),
+            Some(_) => record.duration,
+        }
+    }
+
+    /// Returns who has or had the VIPs according to `new`, which is about to replace `self.seen`.
+    /// A hold that `new` names ends within `wait`.
     fn find_last_holder(
         &self,
         new: &LeaseRecord,
         now: Instant,
         wait: Duration,
     ) -> Option<LastHolder> {
-        let (identity, reason, until) = match (&new.holder, new.addresses) {
-            (_, VipNote::Incomplete) => return None,
-            (Some(holder), _) => (holder.as_str(), Reason::Lost, now + wait),
-            (None, VipNote::Left(reason)) => (self.holder()?, reason, now),
-            (None, VipNote::Present) => (self.holder()?, Reason::Stopped, now),
+        let release_reason = match new.addresses {
+            VipNote::Incomplete => return None,
+            VipNote::Left(reason) => reason,
+            VipNote::Present => Reason::Stopped,
         };
-        Some(LastHolder { node: node_of(identity)?, reason, until })
+
+        if let Some(holder) = &new.holder {
+            // If this node ever replaces the record, then because its holder has fallen silent.
+            let node = node_of(holder)?;
+            return Some(LastHolder { node, reason: Reason::Lost, until: now + wait });
+        }
+
+        // A release names nobody, but the record before it does.
+        let node = node_of(self.holder()?)?;
+        Some(LastHolder { node, reason: release_reason, until: now })
     }
 }
 
-fn round_up(time: Duration) -> Duration {
+fn round_up_to_seconds(time: Duration) -> Duration {
     Duration::from_secs(time.as_secs() + u64::from(time.subsec_nanos() > 0))
 }
 
 /// Returns the node of a `holderIdentity`. This program appends its run to the name. Others don't.
 pub(crate) fn node_of(identity: &str) -> Option<NodeId> {
-    NodeId::new(identity.rsplit_once('_').map_or(identity, |(name, _)| name)).ok()
+    let name = identity.rsplit_once('_').map_or(identity, |(name, _run)| name);
+    NodeId::new(name).ok()
 }
 
 /// Formats a `MicroTime` of Kubernetes, which must have exactly six decimals.
-fn format_timestamp(since: Duration) -> String {
-    humantime::format_rfc3339_micros(std::time::UNIX_EPOCH + since).to_string()
+fn format_timestamp(since_epoch: Duration) -> String {
+    humantime::format_rfc3339_micros(std::time::UNIX_EPOCH + since_epoch).to_string()
 }

@@ -1,9 +1,9 @@
-//! Waits until the Go program kube-vip has given up the addresses, and keeps it from taking them
+//! Waits until the Go program kube-vip has given up the VIPs, and keeps it from taking them
 //! again.
 //!
-//! That program holds addresses while it has a Lease. If none of its Pods takes a free Lease, they are
+//! That program holds VIPs while it has a Lease. If none of its Pods takes a free Lease, they are
 //! all gone. Then a node writes into the Lease that the nodes decide from now on, for years: the
-//! Go program respects that. The nodes bootstrap their cluster only after that, so no address ever has
+//! Go program respects that. The nodes bootstrap their cluster only after that, so no VIP ever has
 //! split brain. Pure.
 
 use crate::lease::{FoundLease, LeaseRecord};
@@ -12,17 +12,17 @@ use std::time::Duration;
 
 /// The holder of a Lease that no program needs any more.
 pub const CLOSED_BY: &str = "nodes-decide";
-/// Ten years. Versions before 0.6.1 (2023) don't respect it.
+/// Ten years. The Go program respects the duration of a record since version 0.6.1 (2023).
 const CLOSED_DURATION: Duration = Duration::from_secs(10 * 365 * 86400);
 
 /// What a Lease says about the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
-    /// It may hold addresses.
+    /// The Go program may hold VIPs.
     Taken,
-    /// It isn't running any more.
+    /// The Go program isn't running any more.
     Abandoned,
-    /// It respects that the nodes decide.
+    /// The Go program can't take the Lease, because the nodes decide.
     Closed,
 }
 
@@ -34,20 +34,22 @@ pub(crate) struct LeaseObserver {
 }
 
 impl LeaseObserver {
-    /// Returns what the Lease says now. `found`: its content, if it exists.
+    /// Takes the result of a read, and returns what follows from all reads so far.
     pub(crate) fn observe(&mut self, now: Instant, found: FoundLease) -> LeaseState {
         let Some((_, record)) = &found else { return LeaseState::Abandoned };
         if record.holder.as_deref() == Some(CLOSED_BY) {
             return LeaseState::Closed;
         }
-        // The Pods also count from when they have seen the last change.
+
+        // The Go program's Pods also count from when they have seen the last change.
         let wait = record.time_until_abandoned();
-        let since = match &self.seen {
+        let unchanged_since = match &self.seen {
             Some((known, since)) if *known == found => *since,
             _ => now,
         };
-        self.seen = Some((found, since));
-        if now < since + wait { LeaseState::Taken } else { LeaseState::Abandoned }
+        self.seen = Some((found, unchanged_since));
+
+        if now < unchanged_since + wait { LeaseState::Taken } else { LeaseState::Abandoned }
     }
 }
 
@@ -112,7 +114,7 @@ mod tests {
 
     /// Simulates a migration with random failures, in steps of 100 ms. Three Pods of the Go program
     /// stop one after the other, while two nodes observe the Lease. Returns true if a Pod had the
-    /// address when a node closed the Lease, or got it later. `is_impatient`: the nodes close a Lease
+    /// VIP when a node closed the Lease, or got it later. `is_impatient`: the nodes close a Lease
     /// as soon as it is released.
     fn has_split_brain(seed: u64, is_impatient: bool) -> bool {
         let mut random = fastrand::Rng::with_seed(seed);

@@ -1,6 +1,6 @@
 //! A source of holds: gives all VIPs to this node while it has the Lease.
 
-use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
+use super::claim::{LastHolder, LeaseClaim, LeasePreference, NextStep, node_of};
 use super::{LeaseRequest, LeaseResponse, LeaseSettings, VipNote};
 use kube_vip_holds::{
     Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
@@ -20,14 +20,14 @@ pub struct LeaseHolds {
     claim: LeaseClaim,
     lease: Duration,
     me: NodeId,
-    addresses: BTreeMap<IpAddr, Address>,
-    /// The last one that was given out.
+    vips: BTreeMap<IpAddr, Vip>,
+    /// The deadline of the last [`HoldEvent::Deadline`].
     deadline: Deadline,
     /// The kernel silences the VIPs at the end of a hold.
-    fenced: bool,
-    /// Its service failed already when this node took the addresses: there was no better one.
+    is_fenced: bool,
+    /// This node's fitness was already poor when it took the Lease, so there was no fitter node.
     accepts_poor_fitness: bool,
-    /// Others go first until then, or until one of them has it.
+    /// Other nodes go first until then, or until one of them has the Lease.
     step_aside_until: Option<Instant>,
     /// This node takes the Lease even while it has no VIPs.
     pub is_always_wanted: bool,
@@ -36,15 +36,21 @@ pub struct LeaseHolds {
 }
 
 #[derive(Debug)]
-struct Address {
-    /// `None` once it isn't offered any more.
+struct Vip {
+    /// `None` once the VIP isn't offered any more.
     fitness: Option<Fitness>,
     offered_at: Instant,
     hold: Hold,
-    /// It has reached its interface during this hold.
+    /// The VIP has reached its interface during this hold.
     is_added: bool,
-    /// When and why it last left this node's interface.
-    left: Option<(Instant, Reason)>,
+    /// When and why the VIP last left this node's interface.
+    last_removal: Option<Removal>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Removal {
+    at: Instant,
+    reason: Reason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +67,9 @@ impl LeaseHolds {
             lease: settings.lease,
             me: node_of(&settings.holder_identity).unwrap_or_default(),
             claim: LeaseClaim::new(settings, now),
-            addresses: BTreeMap::new(),
+            vips: BTreeMap::new(),
             deadline: Deadline::default(),
-            fenced: false,
+            is_fenced: false,
             accepts_poor_fitness: false,
             step_aside_until: None,
             is_always_wanted: false,
@@ -75,25 +81,28 @@ impl LeaseHolds {
     /// Takes news about a VIP. Of an offer, only the fitness counts.
     pub fn handle(&mut self, input: HoldInput, now: Instant) {
         let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
-        let address = self.addresses.entry(ip).or_insert_with(|| Address::new(now));
+        let vip = self.vips.entry(ip).or_insert_with(|| Vip::new(now));
+
         match input {
             HoldInput::Offer(_, offer) => {
-                address.fitness = offer.map(|offer| offer.fitness);
-                if let Some(reason) = address.obstacle() {
-                    self.events.extend(address.release(ip, reason));
+                vip.fitness = offer.map(|offer| offer.fitness);
+                if let Some(reason) = vip.obstacle() {
+                    vip.release(ip, reason, &mut self.events);
                 }
             }
-            HoldInput::Added(_) => address.is_added = address.hold != Hold::Absent,
-            HoldInput::Removed(_) => address.on_removed(now, self.deadline),
+            HoldInput::Added(_) => vip.is_added = vip.hold != Hold::Absent,
+            HoldInput::Removed(_) => vip.on_removed(now, self.deadline),
         }
-        if address.fitness.is_none() && address.hold == Hold::Absent {
-            self.addresses.remove(&ip);
+
+        let is_offered = vip.fitness.is_some();
+        if !is_offered && vip.hold == Hold::Absent {
+            self.vips.remove(&ip);
         }
     }
 
     /// Sets whether the kernel silences the VIPs at the end of a hold.
-    pub fn set_fenced(&mut self, fenced: bool) {
-        self.fenced = fenced;
+    pub fn set_fenced(&mut self, is_fenced: bool) {
+        self.is_fenced = is_fenced;
     }
 
     /// Sets the VIPs of this node's file, which its records name.
@@ -121,101 +130,139 @@ impl LeaseHolds {
         self.claim.on_response(now, response);
     }
 
-    /// Gives the Lease to whoever takes it by then.
+    /// Releases the Lease, and leaves it to the other nodes up to the time `until`.
     pub fn step_aside(&mut self, until: Instant) {
         self.step_aside_until = Some(until);
     }
 
     /// Does what is due, and returns when to call again at the latest.
     pub fn tick(&mut self, now: Instant) -> Instant {
-        let taken = self.is_taken();
-        self.step_aside_until = self.step_aside_until.filter(|until| now < *until && !taken);
+        if let Some(until) = self.step_aside_until
+            && (now >= until || self.is_taken())
+        {
+            self.step_aside_until = None;
+        }
+
+        // A holder whose fitness becomes poor gives the Lease up. If the node gets the Lease
+        // while its fitness is poor, there was no fitter one, so it stays.
         let fitness = self.common_fitness();
-        self.accepts_poor_fitness =
-            fitness == Fitness::Poor && (self.accepts_poor_fitness || !self.claim.is_mine());
-        let keep = fitness == Fitness::Fit || self.accepts_poor_fitness;
+        if fitness != Fitness::Poor {
+            self.accepts_poor_fitness = false;
+        } else if !self.claim.is_mine() {
+            self.accepts_poor_fitness = true;
+        }
+        let wants_to_keep = fitness == Fitness::Fit || self.accepts_poor_fitness;
+
         let allowed = self.claim.current_hold(now);
+        self.update_holds(now, allowed, wants_to_keep);
+        let next_request_at = self.ask_server(now, fitness, wants_to_keep);
+
+        let timers =
+            [allowed.map(|hold| hold.until), Some(self.deadline.until), self.step_aside_until];
+        let running_timers = timers.into_iter().flatten().filter(|end| now < *end);
+        running_timers.fold(next_request_at, Instant::min)
+    }
+
+    /// Acquires, extends or releases the holds. `allowed` is the deadline that the Lease permits.
+    fn update_holds(&mut self, now: Instant, allowed: Option<Deadline>, wants_to_keep: bool) {
+        // A hold that has expired ends, even if a renewal has arrived since (docs/safety.md:
+        // "An expired fence can't be renewed").
         if allowed.is_none() || now >= self.deadline.until {
             self.release_all(Reason::NoQuorum);
         }
-        match allowed {
-            Some(deadline) if keep => self.hold_all(now, deadline),
-            _ if self.step_aside_until.is_some() => self.release_all(Reason::Handover),
-            _ => self.release_all(Reason::Fitter),
+
+        if wants_to_keep && let Some(deadline) = allowed {
+            self.hold_all(now, deadline);
+        } else if self.step_aside_until.is_some() {
+            self.release_all(Reason::Handover);
+        } else {
+            self.release_all(Reason::Fitter);
         }
-        let next = self.ask_server(now, fitness, keep);
-        let ends = [allowed.map(|it| it.until), Some(self.deadline.until)];
-        let ends = ends.into_iter().chain([self.step_aside_until]).flatten();
-        ends.filter(|end| now < *end).fold(next, Instant::min)
     }
 
     /// Returns how well this node could serve all VIPs that it can have.
     ///
     /// The VIPs move together, so the worst one counts.
     fn common_fitness(&self) -> Fitness {
-        let offered = || self.addresses.values().filter_map(|address| address.fitness);
         if self.step_aside_until.is_some() {
-            Fitness::Unable
-        } else if self.is_always_wanted && offered().next().is_none() {
-            Fitness::Fit
-        } else {
-            offered().filter(|fitness| *fitness >= Fitness::Poor).min().unwrap_or(Fitness::Unable)
+            return Fitness::Unable;
         }
+        let has_offers = self.vips.values().any(|vip| vip.fitness.is_some());
+        if self.is_always_wanted && !has_offers {
+            return Fitness::Fit;
+        }
+
+        let offered = self.vips.values().filter_map(|vip| vip.fitness);
+        let able = offered.filter(|fitness| *fitness >= Fitness::Poor);
+        able.min().unwrap_or(Fitness::Unable)
     }
 
     fn release_all(&mut self, reason: Reason) {
-        let all = self.addresses.iter_mut();
-        self.events.extend(all.filter_map(|(ip, address)| address.release(*ip, reason)));
+        for (ip, vip) in &mut self.vips {
+            vip.release(*ip, reason, &mut self.events);
+        }
     }
 
     /// Extends the hold, and acquires all VIPs that this node is fit for.
     fn hold_all(&mut self, now: Instant, deadline: Deadline) {
+        debug_assert!(now < deadline.until, "only an unexpired hold allows VIPs");
+
         // A new deadline would bring the VIPs of an expired hold back to life.
-        if self.addresses.values().any(|address| address.hold == Hold::Leaving(Reason::NoQuorum)) {
+        if self.vips.values().any(|vip| vip.hold == Hold::Leaving(Reason::NoQuorum)) {
             return;
         }
-        if std::mem::replace(&mut self.deadline, deadline) != deadline {
+
+        // The deadline comes first: the keeper must have it before it adds a VIP.
+        if self.deadline != deadline {
+            self.deadline = deadline;
             self.events.push_back(HoldEvent::Deadline(deadline));
         }
+
+        // A hold outlives a deletion of the Lease, but gets no further VIPs.
         if !self.claim.is_mine() {
             return;
         }
-        for (ip, address) in &mut self.addresses {
-            if address.hold == Hold::Absent && address.obstacle().is_none() {
-                address.hold = Hold::Acquired;
-                let departure = address.departure(now, &self.me, &self.claim);
+        for (ip, vip) in &mut self.vips {
+            if vip.hold == Hold::Absent && vip.obstacle().is_none() {
+                vip.hold = Hold::Acquired;
+                let departure = vip.last_departure(now, &self.me, &self.claim);
                 self.events.push_back(HoldEvent::Acquire(*ip, departure));
             }
         }
     }
 
-    /// Makes the request that is due, and returns when the next one may be.
-    fn ask_server(&mut self, now: Instant, fitness: Fitness, keep: bool) -> Instant {
-        let wants = LeasePreference {
-            keep,
-            take_after: match fitness {
-                Fitness::Fit => Some(Duration::ZERO),
-                Fitness::Poor => Some(self.lease),
-                _ => None,
-            },
-            has_no_holds: self.addresses.values().all(|address| address.hold == Hold::Absent),
-            is_fenced: self.fenced,
-            addresses: self.address_note(now),
+    /// Queues the request that is due, if any. Returns when to call again at the latest.
+    fn ask_server(&mut self, now: Instant, fitness: Fitness, wants_to_keep: bool) -> Instant {
+        let take_after = match fitness {
+            Fitness::Fit => Some(Duration::ZERO),
+            Fitness::Poor => Some(self.lease), // a fit node goes first
+            _ => None,
         };
-        match self.claim.next_request(now, wants) {
-            Ok(request) => {
+        let wants = LeasePreference {
+            keep: wants_to_keep,
+            take_after,
+            has_no_holds: self.vips.values().all(|vip| vip.hold == Hold::Absent),
+            is_fenced: self.is_fenced,
+            vip_note: self.vip_note(now),
+        };
+
+        match self.claim.next_step(now, wants) {
+            NextStep::Send(request) => {
                 self.requests.push(request);
                 now + self.lease
             }
-            Err(at) => at,
+            NextStep::WaitUntil(at) => at,
         }
     }
 
-    fn address_note(&self, now: Instant) -> VipNote {
+    /// Returns whether this node has all VIPs, had them until just now, or lacks one.
+    fn vip_note(&self, now: Instant) -> VipNote {
         let mut note = VipNote::Present;
-        for address in self.addresses.values().filter(|address| !address.is_added) {
-            match address.left {
-                Some((at, reason)) if now - at <= JUST_NOW => note = VipNote::Left(reason),
+        for missing in self.vips.values().filter(|vip| !vip.is_added) {
+            match missing.last_removal {
+                Some(Removal { at, reason }) if now - at <= JUST_NOW => {
+                    note = VipNote::Left(reason)
+                }
                 _ => return VipNote::Incomplete,
             }
         }
@@ -232,24 +279,26 @@ impl LeaseHolds {
         std::mem::take(&mut self.requests)
     }
 
-    /// Returns until when no other node can have the Lease.
+    /// Returns until when no other node can have the Lease. Without a hold, that time is in the
+    /// past.
     pub fn hold_end(&self, now: Instant) -> Instant {
-        self.claim.current_hold(now).map(|it| it.until).unwrap_or_default()
+        self.claim.current_hold(now).map(|hold| hold.until).unwrap_or_default()
     }
 
-    /// The Lease names this run.
+    /// Returns true if the Lease names this run.
     pub fn is_mine(&self) -> bool {
         self.claim.is_mine()
     }
 
-    /// The Lease names another process.
+    /// Returns true if the Lease names another process.
     pub fn is_taken(&self) -> bool {
         !self.claim.is_mine() && self.claim.holder().is_some()
     }
 
     /// Returns true if this node is in contact with an API server.
     pub fn has_api_server(&self, now: Instant) -> bool {
-        self.claim.has_contact(now) || self.claim.is_mine() && now < self.deadline.until
+        let is_holding = self.claim.is_mine() && now < self.deadline.until;
+        self.claim.has_contact(now) || is_holding
     }
 
     /// Returns the `holderIdentity` of the Lease, even if it has expired.
@@ -262,13 +311,22 @@ impl LeaseHolds {
         if self.is_mine() {
             return (now < self.deadline.until).then(|| self.me.clone());
         }
-        self.holder().filter(|_| !self.claim.has_expired(now)).and_then(node_of)
+        if self.claim.has_expired(now) {
+            return None;
+        }
+        node_of(self.holder()?)
     }
 }
 
-impl Address {
+impl Vip {
     fn new(now: Instant) -> Self {
-        Self { fitness: None, offered_at: now, hold: Hold::Absent, is_added: false, left: None }
+        Self {
+            fitness: None,
+            offered_at: now,
+            hold: Hold::Absent,
+            is_added: false,
+            last_removal: None,
+        }
     }
 
     /// Returns why this node can't have the VIP.
@@ -282,35 +340,51 @@ impl Address {
         }
     }
 
-    fn release(&mut self, ip: IpAddr, reason: Reason) -> Option<HoldEvent> {
-        let is_news = match self.hold {
-            Hold::Absent => false,
+    /// Asks for the removal of the VIP, if this node has it.
+    fn release(&mut self, ip: IpAddr, reason: Reason, events: &mut VecDeque<HoldEvent>) {
+        let must_report = match self.hold {
+            Hold::Absent | Hold::Leaving(Reason::NoQuorum) => false,
             Hold::Acquired => true,
-            Hold::Leaving(earlier) => reason == Reason::NoQuorum && earlier != reason,
+            // The end of the hold overrides an orderly release that is under way.
+            Hold::Leaving(_) => reason == Reason::NoQuorum,
         };
-        is_news.then(|| {
+
+        if must_report {
             self.hold = Hold::Leaving(reason);
-            HoldEvent::Release(ip, Release { reason, to: None })
-        })
+            events.push_back(HoldEvent::Release(ip, Release { reason, to: None }));
+        }
     }
 
     fn on_removed(&mut self, now: Instant, deadline: Deadline) {
-        let reason = match std::mem::replace(&mut self.hold, Hold::Absent) {
+        let reason = match self.hold {
             Hold::Leaving(reason) => reason,
             _ if now >= deadline.until => Reason::NoQuorum,
             _ => Reason::Unable,
         };
-        if std::mem::take(&mut self.is_added) {
-            self.left = Some((now.min(deadline.until), reason));
+        if self.is_added {
+            self.last_removal = Some(Removal { at: now.min(deadline.until), reason });
         }
+
+        self.hold = Hold::Absent;
+        self.is_added = false;
     }
 
-    /// Returns the later of this node's own last hold and that of the other one. `None` leads to a probe.
-    fn departure(&self, now: Instant, me: &NodeId, claim: &LeaseClaim) -> Option<Departure> {
-        let own = self.left.filter(|(until, _)| *until > claim.other_wrote_at);
-        let own = own.map(|(until, reason)| LastHolder { node: me.clone(), reason, until });
-        let other = claim.last_holder().filter(|other| self.offered_at <= other.until).cloned();
-        let last = own.into_iter().chain(other).max_by_key(|last| last.until)?;
+    /// Returns which node had the VIP last, this one or another. `None` leads to a probe
+    /// (docs/safety.md: "A node only takes a VIP that had a holder a moment ago").
+    fn last_departure(&self, now: Instant, me: &NodeId, claim: &LeaseClaim) -> Option<Departure> {
+        // This node's hold only counts if no other process has written the Lease since.
+        let this_node = match self.last_removal {
+            Some(Removal { at, reason }) if at > claim.other_wrote_at => {
+                Some(LastHolder { node: me.clone(), reason, until: at })
+            }
+            _ => None,
+        };
+        // A hold that ended before the VIP was offered here may not have included the VIP.
+        let other_node =
+            claim.last_holder().filter(|other| self.offered_at <= other.until).cloned();
+
+        let last =
+            [this_node, other_node].into_iter().flatten().max_by_key(|holder| holder.until)?;
         Some(Departure { node: last.node, reason: last.reason, ago: now - last.until })
     }
 }

@@ -18,7 +18,8 @@
 //!
 //! **Why two nodes never hold at once.** B replaces version v, so nothing was written after v. Every
 //! hold therefore rests on a write that was sent before B first saw v. B has paused for D since then,
-//! which outlasts 0.8 D even if both clocks are 10 % wrong. The database must not lose confirmed writes.
+//! which outlasts 0.8 D even if both clocks are 10 % wrong. The database must not lose confirmed writes
+//! (docs/safety.md, "In a Kubernetes cluster").
 //!
 //! For the control plane's VIP, a node takes and renews the Lease only through its own API server.
 //! So a renewal is the health check, which a worker can't pass.

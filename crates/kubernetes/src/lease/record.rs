@@ -27,26 +27,27 @@ impl LeaseVersion {
     }
 }
 
-/// What the Lease says; none: there is no such Lease.
+/// The result of reading a Lease. `None`: there is no such Lease.
 pub type FoundLease = Option<(LeaseVersion, LeaseRecord)>;
 
-/// `spec` of a Lease, and two annotations.
+/// The `spec` of a Lease, and kube-vip's annotations.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LeaseRecord {
-    /// `holderIdentity`: a run of a node. None: it was released.
+    /// `holderIdentity`: one run of a node. `None`: the Lease was released.
     pub holder: Option<String>,
     /// `leaseDurationSeconds`: how long everybody else waits after the last change.
     pub duration: Duration,
     /// `renewTime`, as written: tells one write from another, and people the time.
     pub renewed_at: String,
-    /// `acquireTime`: since when this holder has it.
+    /// `acquireTime`: since when this holder has had the Lease.
     pub acquired_at: String,
     /// `leaseTransitions`: how often the holder has changed.
     pub transitions: u32,
+    /// Whether the writer really has the VIPs: the annotation `kube-vip.io/addresses`.
     pub addresses: VipNote,
-    /// The VIPs in the file of its writer. They reveal two installations that use one Lease.
+    /// The VIPs in the writer's file. They reveal two installations that use one Lease.
     pub vips: Vec<IpAddr>,
-    /// The same for Services: its writer's `loadBalancerClass`, if this Lease is for them.
+    /// The writer's `loadBalancerClass`, if this Lease is for Services.
     pub classes: Option<String>,
 }
 
@@ -56,6 +57,7 @@ impl LeaseRecord {
         Self { duration: GO_PROGRAM_MARGIN, ..Self::default() }
     }
 
+    /// Returns true if the Go program has written this record.
     pub(crate) fn is_of_go_program(&self) -> bool {
         match &self.holder {
             // Names of nodes have no underscore, and the Go program adds nothing to them.
@@ -79,11 +81,11 @@ impl LeaseRecord {
 /// really had it. Having the Lease isn't enough: that node may have found such a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum VipNote {
-    /// It has all of them. Other programs write no note, which means this.
+    /// The writer has all VIPs. A missing note means this, because other programs write none.
     #[default]
     Present,
-    /// It lacks at least one.
+    /// The writer lacks at least one VIP.
     Incomplete,
-    /// It had all of them until a moment ago.
+    /// The writer had all VIPs until a moment ago.
     Left(Reason),
 }

@@ -1,13 +1,13 @@
 //! A thread that reads and writes one Lease.
 
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
-use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
+use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta, status};
 use crate::lease::{
-    FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION, VipNote,
-    awaited,
+    LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION, VipNote, awaited,
 };
 use kube_vip_common::text::join_all;
 use kube_vip_config::{GoLease, LeaseName, LeaseNames, ServiceClasses};
+use kube_vip_holds::usable_part;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
 use serde::Deserialize;
@@ -21,14 +21,15 @@ const LISTED_VIPS: &str = "kube-vip.io/vips";
 /// The annotation that contains [`LeaseRecord::classes`].
 const CLASSES: &str = "kube-vip.io/classes";
 /// The annotation that contains the [`VipNote`].
-const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
-/// A request may take as long as the longest hold.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(MAX_DURATION.as_secs() * 4 / 5);
-/// The same for other servers while the own one is off. It may return at any moment.
+const VIP_NOTE: &str = "kube-vip.io/addresses";
+/// How long to wait for other API servers while this machine's is off. It may return at any moment.
 const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The arguments of [`start_lease_thread`].
 pub struct LeaseThreadSettings {
+    /// An unused client, which the thread clones for each of its tasks.
     pub client: ApiClient,
+    /// The Lease to use, and those of the Go program to wait for.
     pub names: LeaseNames,
     /// Only the Leases of these Services are awaited.
     pub classes: ServiceClasses,
@@ -39,6 +40,7 @@ pub struct LeaseThreadSettings {
 /// A message from the thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
+    /// The outcome of the oldest [`LeaseRequest`] that had none yet.
     Response(LeaseResponse),
     /// True if [`LeaseThreadSettings::own_server`] has answered, false if its port is closed.
     OwnServer(bool),
@@ -51,18 +53,18 @@ pub enum LeaseEvent {
 /// # Errors
 /// No thread can be started.
 pub fn start_lease_thread(
-    spec: LeaseThreadSettings,
+    settings: LeaseThreadSettings,
 ) -> io::Result<ThreadLink<LeaseRequest, LeaseEvent>> {
     thread_channel::start_thread("kubernetes", move |out, inbox| {
-        if !spec.names.awaited.is_empty() {
+        if !settings.names.awaited.is_empty() {
             runtime::spawn(await_go_program(
-                spec.client.clone(),
-                spec.names.awaited.clone(),
-                spec.classes.clone(),
+                settings.client.clone(),
+                settings.names.awaited.clone(),
+                settings.classes.clone(),
                 out.clone(),
             ));
         }
-        runtime::spawn(send_lease_requests(spec, inbox, out));
+        runtime::spawn(send_lease_requests(settings, inbox, out));
     })
 }
 
@@ -81,33 +83,52 @@ pub(super) fn lease_path(LeaseName { namespace, name }: &LeaseName) -> String {
     format!("{LEASE_API}/namespaces/{namespace}/leases/{name}")
 }
 
+/// Sends the requests from `inbox` one after the other, and reports one response for each.
 async fn send_lease_requests(
-    LeaseThreadSettings { mut client, names, own_server, .. }: LeaseThreadSettings,
+    settings: LeaseThreadSettings,
     inbox: ThreadInbox<LeaseRequest>,
     out: Queue<LeaseEvent>,
 ) {
-    let name = names.own;
-    let mut other = client.clone();
-    client.own_server = own_server;
+    let name = settings.names.own;
+    let mut fallback_client = settings.client.clone();
+    let mut client = settings.client;
+    client.own_server = settings.own_server;
+    let needs_own_server = settings.own_server.is_some();
+
+    // A request may take as long as the longest hold.
+    let timeout = usable_part(MAX_DURATION);
     loop {
         for request in inbox.receive().await {
-            let result = try_request(&mut client, &name, &request, ANSWER_TIMEOUT).await;
-            let is_off = own_server.is_some() && result.as_ref().is_err_and(|it| it.is_closed);
-            if is_off || own_server.is_some() && result.is_ok() {
-                out.push(LeaseEvent::OwnServer(!is_off));
-            }
-            let is_claim =
-                matches!(&request, LeaseRequest::Write { record, .. } if record.holder.is_some());
-            out.push(LeaseEvent::Response(match result {
-                Err(_) if is_off && is_claim => LeaseResponse::Unknown(Duration::ZERO),
-                // Any server will do for `status`, and for a release.
-                Err(_) if is_off => {
-                    send_lease_request(&mut other, &name, &request, OTHER_SERVER_TIMEOUT).await
+            let response = match try_request(&mut client, &name, &request, timeout).await {
+                Ok(response) => {
+                    if needs_own_server {
+                        out.push(LeaseEvent::OwnServer(true));
+                    }
+                    response
                 }
-                result => result.unwrap_or_else(|error| log_failure(&name, &error)),
-            }));
+                Err(error) if needs_own_server && error.is_closed => {
+                    out.push(LeaseEvent::OwnServer(false));
+                    send_without_own_server(&mut fallback_client, &name, &request).await
+                }
+                Err(error) => log_failure(&name, &error),
+            };
+            out.push(LeaseEvent::Response(response));
         }
     }
+}
+
+/// Sends a read or a release through any API server. A claim fails instead, because a node whose
+/// own server is off must not hold the VIP.
+async fn send_without_own_server(
+    client: &mut ApiClient,
+    name: &LeaseName,
+    request: &LeaseRequest,
+) -> LeaseResponse {
+    let is_claim = matches!(request, LeaseRequest::Write { record, .. } if record.holder.is_some());
+    if is_claim {
+        return LeaseResponse::Unknown(Duration::ZERO);
+    }
+    send_lease_request(client, name, request, OTHER_SERVER_TIMEOUT).await
 }
 
 /// Sends a request about the Lease `name`, and waits up to `limit`. Logs why there is no clear answer.
@@ -141,30 +162,45 @@ async fn try_request(
             ApiRequest::with_body("PUT", path, lease_json(name, expected.as_ref(), record))
         }
     };
+
     let response = client.send_request(&http, limit).await?;
     parse_response(request, &response).ok_or_else(|| ApiError::from_response(&response))
 }
 
+/// Returns `None` if `response` is no clear answer to `request`.
 fn parse_response(request: &LeaseRequest, response: &ApiResponse) -> Option<LeaseResponse> {
-    let lease = || serde_json::from_slice::<LeaseObject>(&response.body).ok()?.into_record();
-    match (request, response.status) {
-        (LeaseRequest::Get, 200) => lease().map(|found| LeaseResponse::Found(Some(found))),
-        (LeaseRequest::Get, 404) => Some(LeaseResponse::Found(None)),
-        (LeaseRequest::Write { .. }, 200 | 201) => {
-            lease().map(|(version, _)| LeaseResponse::Written(version))
-        }
-        // The namespace is missing.
-        (LeaseRequest::Write { expected: None, .. }, 404) => None,
-        // 422: it exists, and the write names no version.
-        (LeaseRequest::Write { .. }, 404 | 409)
-        | (LeaseRequest::Write { expected: None, .. }, 422) => Some(LeaseResponse::Conflict),
-        _ => None,
+    match request {
+        LeaseRequest::Get => match response.status {
+            status::OK => {
+                let lease = parse_lease(&response.body)?;
+                Some(LeaseResponse::Found(Some(lease)))
+            }
+            status::NOT_FOUND => Some(LeaseResponse::Found(None)),
+            _ => None,
+        },
+        LeaseRequest::Write { expected, .. } => match response.status {
+            status::OK | status::CREATED => {
+                let (version, _) = parse_lease(&response.body)?;
+                Some(LeaseResponse::Written(version))
+            }
+            status::CONFLICT => Some(LeaseResponse::Conflict),
+            // The Lease was deleted. For a new Lease, this status means a missing namespace.
+            status::NOT_FOUND if expected.is_some() => Some(LeaseResponse::Conflict),
+            // The Lease exists, and the write names no version.
+            status::UNPROCESSABLE if expected.is_none() => Some(LeaseResponse::Conflict),
+            _ => None,
+        },
     }
+}
+
+fn parse_lease(json: &[u8]) -> Option<(LeaseVersion, LeaseRecord)> {
+    let lease: LeaseObject = serde_json::from_slice(json).ok()?;
+    lease.into_record()
 }
 
 /// A Lease as the API server has it.
 #[derive(Debug, Deserialize)]
-pub struct LeaseObject {
+pub(super) struct LeaseObject {
     pub metadata: ObjectMeta,
     #[serde(default)]
     spec: LeaseSpec,
@@ -181,37 +217,54 @@ struct LeaseSpec {
 }
 
 impl LeaseObject {
-    /// Returns the version and the content.
-    pub(crate) fn into_record(self) -> FoundLease {
+    /// Returns the version and the content. `None` if the version isn't a number.
+    pub(crate) fn into_record(self) -> Option<(LeaseVersion, LeaseRecord)> {
         let Self { metadata, spec } = self;
-        let vips =
-            metadata.annotations.get(LISTED_VIPS).into_iter().flat_map(|list| list.split(','));
+        let number = metadata.resource_version.parse().ok()?;
+        let version = LeaseVersion { uid: metadata.uid, number };
+
+        let vips = match metadata.annotations.get(LISTED_VIPS) {
+            Some(list) => list.split(',').filter_map(|vip| vip.trim().parse().ok()).collect(),
+            None => Vec::new(),
+        };
+        let vip_note = match metadata.annotations.get(VIP_NOTE) {
+            Some(note) => parse_vip_note(note),
+            None => VipNote::Present,
+        };
+
+        // As in client-go, a missing field counts as zero or empty.
         let record = LeaseRecord {
-            classes: metadata.annotations.get(CLASSES).cloned(),
-            vips: vips.filter_map(|vip| vip.trim().parse().ok()).collect(),
             holder: spec.holder_identity.filter(|name| !name.is_empty()),
             duration: Duration::from_secs(spec.lease_duration_seconds.unwrap_or_default().into()),
             renewed_at: spec.renew_time.unwrap_or_default(),
             acquired_at: spec.acquire_time.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
-            addresses: match metadata.annotations.get(ADDRESS_NOTE) {
-                None => VipNote::Present,
-                Some(note) => serde_json::from_value(note.as_str().into())
-                    .map_or(VipNote::Incomplete, VipNote::Left),
-            },
+            addresses: vip_note,
+            vips,
+            classes: metadata.annotations.get(CLASSES).cloned(),
         };
-        let number = metadata.resource_version.parse().ok()?;
-        Some((LeaseVersion { uid: metadata.uid, number }, record))
+        Some((version, record))
     }
+}
+
+/// Any text but a known reason counts as [`VipNote::Incomplete`], which only costs a probe.
+fn parse_vip_note(text: &str) -> VipNote {
+    match serde_json::from_value(text.into()) {
+        Ok(reason) => VipNote::Left(reason),
+        Err(_) => VipNote::Incomplete,
+    }
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 /// Returns the JSON text of a Lease. `version`: the one that it replaces.
 fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
-    let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let mut annotations = match record.addresses {
         VipNote::Present => serde_json::json!({}),
-        VipNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
-        VipNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
+        VipNote::Incomplete => serde_json::json!({ VIP_NOTE: "Incomplete" }),
+        VipNote::Left(reason) => serde_json::json!({ VIP_NOTE: reason }),
     };
     if let Some(classes) = &record.classes {
         annotations[CLASSES] = classes.as_str().into();
@@ -233,8 +286,8 @@ fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRe
         "spec": {
             "holderIdentity": record.holder.as_deref().unwrap_or_default(),
             "leaseDurationSeconds": record.duration.as_secs(),
-            "acquireTime": time(&record.acquired_at),
-            "renewTime": time(&record.renewed_at),
+            "acquireTime": non_empty(&record.acquired_at),
+            "renewTime": non_empty(&record.renewed_at),
             "leaseTransitions": record.transitions,
         },
     })

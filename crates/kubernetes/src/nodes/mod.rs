@@ -3,7 +3,7 @@
 //! ```text
 //! data:
 //!   secret: the nodes' secret, as in the file of `kube-vip sample secret`
-//!   bootstrap: 5be3a1c09f7d2e46               a random number for the log that the nodes share
+//!   bootstrap: 5be3a1c09f7d2e46               a random number for the Raft log that the nodes share
 //!   voters: 12 n1,n2,n3                      a copy of its voters, with the index of their entry
 //!   node.n1: 10.0.0.1:10000 node=n1 member   one for each node, which writes it itself
 //! ```
@@ -19,4 +19,4 @@ mod writer; // what a node writes into the Secret, and when (pure)
 
 pub use node_list::{FoundNode, FoundNodes, LogState, Voters};
 pub use thread::{NodesEvent, NodesInput, NodesThreadSettings, start_nodes_thread};
-pub use writer::{Fresh, OwnLog, SecretWriter};
+pub use writer::{Fresh, NextWrite, OwnLog, SecretWriter};

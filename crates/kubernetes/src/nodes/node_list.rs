@@ -23,99 +23,129 @@ pub(crate) type SecretData = BTreeMap<String, String>;
 /// A node that has registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundNode {
-    /// Where it listens for other nodes.
+    /// Where the node listens for other nodes.
     pub address: SocketAddr,
-    /// The name of its Node, if it has found one.
+    /// The name of the machine's Node in Kubernetes, if the node has found one.
     pub node_name: Option<String>,
-    /// It should vote if possible, because it belongs to the control plane.
+    /// The node should vote if possible, because it belongs to the control plane.
     pub is_preferred: bool,
+    /// What the node has last said about its Raft log.
     pub log: LogState,
-    /// Its Pod has ended in order. It takes no part until it has taken that back.
+    /// The node's Pod has ended in order. The node takes no part until it has cleared this flag.
     pub has_left: bool,
 }
 
-/// Whether a node has the log of this bootstrap.
+/// Whether a node has the Raft log of the current bootstrap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogState {
+    /// The node hasn't got the Raft log yet.
     #[default]
     Never,
+    /// The node has the Raft log on its disk.
     Kept,
-    /// It doesn't know how it has voted, so it has to lose its vote before it gets the log again.
+    /// The node doesn't know how it has voted, so it has to lose its vote before it gets the Raft
+    /// log again.
     Lost,
 }
 
 /// A list of voters that a quorum has stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// The index of its entry in the log. 0: the bootstrap nodes.
+    /// The index of the list's entry in the Raft log. 0: the bootstrap nodes.
     pub index: u64,
+    /// The ids of the voters.
     pub names: BTreeSet<String>,
 }
 
 /// The valid part of a Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FoundNodes {
+    /// The registered nodes, by their ids.
     pub nodes: BTreeMap<String, FoundNode>,
-    /// Tells the log that the nodes share from earlier ones.
+    /// A random number that tells the Raft log that the nodes share from earlier ones.
     pub bootstrap: Option<u64>,
-    /// The real list differs by one voter at most, because it only changes when this one is current.
+    /// A copy from the Raft log. The real list differs by one voter at most, because it only
+    /// changes while this copy is current.
     pub voters: Voters,
+    /// The secrets by which the nodes recognize each other.
     pub secrets: Vec<ClusterSecret>,
 }
 
 impl FoundNodes {
     /// Reads the texts of a Secret. Ignores invalid ones: they may come from a newer version.
     pub fn parse(data: &SecretData) -> Self {
-        let nodes = data.iter().filter_map(|(key, text)| {
-            Some((parse_id(key.strip_prefix(NODE_PREFIX)?)?, FoundNode::parse(text)?))
-        });
-        let text = |key| data.get(key).map_or("", String::as_str);
-        Self {
-            nodes: nodes.collect(),
-            bootstrap: u64::from_str_radix(text(BOOTSTRAP_KEY), 16).ok(),
-            voters: Voters::parse(text(VOTERS_KEY)).unwrap_or_default(),
-            secrets: secret::parse_secrets(text(SECRET_KEY), SECRET_KEY).unwrap_or_default(),
+        let mut found = Self::default();
+        for (key, text) in data {
+            if let Some(id) = key.strip_prefix(NODE_PREFIX).and_then(parse_id)
+                && let Some(node) = FoundNode::parse(text)
+            {
+                found.nodes.insert(id, node);
+            }
         }
+
+        if let Some(text) = data.get(BOOTSTRAP_KEY) {
+            found.bootstrap = u64::from_str_radix(text, 16).ok();
+        }
+        if let Some(text) = data.get(VOTERS_KEY)
+            && let Some(voters) = Voters::parse(text)
+        {
+            found.voters = voters;
+        }
+        if let Some(text) = data.get(SECRET_KEY)
+            && let Ok(secrets) = secret::parse_secrets(text, SECRET_KEY)
+        {
+            found.secrets = secrets;
+        }
+        found
     }
 
     /// Returns the texts that [`FoundNodes::parse`] reads.
     pub(crate) fn to_data(&self) -> SecretData {
-        let nodes =
-            self.nodes.iter().map(|(id, node)| (format!("{NODE_PREFIX}{id}"), node.to_text()));
-        let voters: Vec<&str> = self.voters.names.iter().map(String::as_str).collect();
-        let secrets: Vec<String> = self.secrets.iter().map(ClusterSecret::to_hex).collect();
-        let others = [
-            (BOOTSTRAP_KEY, self.bootstrap.map(|it| format!("{it:016x}"))),
-            (
-                VOTERS_KEY,
-                voters.first().map(|_| format!("{} {}", self.voters.index, voters.join(","))),
-            ),
-            (SECRET_KEY, secrets.first().map(|_| secrets.join("\n"))),
-        ];
-        let others = others.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?)));
-        nodes.chain(others).collect()
+        let mut data = SecretData::new();
+        for (id, node) in &self.nodes {
+            data.insert(format!("{NODE_PREFIX}{id}"), node.to_text());
+        }
+
+        if let Some(bootstrap) = self.bootstrap {
+            data.insert(BOOTSTRAP_KEY.to_owned(), format!("{bootstrap:016x}"));
+        }
+        if !self.voters.names.is_empty() {
+            data.insert(VOTERS_KEY.to_owned(), self.voters.to_text());
+        }
+        if !self.secrets.is_empty() {
+            let lines: Vec<String> = self.secrets.iter().map(ClusterSecret::to_hex).collect();
+            data.insert(SECRET_KEY.to_owned(), lines.join("\n"));
+        }
+        data
     }
 
-    /// Returns true if the nodes can work with it. Until then, it may lack some of them.
+    /// Returns true if the Secret describes a bootstrapped cluster. Until then, nodes may be
+    /// missing.
     pub fn is_complete(&self) -> bool {
         self.bootstrap.is_some() && !self.voters.names.is_empty() && !self.secrets.is_empty()
     }
 
-    /// Returns true if this node may use the log of this bootstrap, vote and hold addresses.
+    /// Returns true if the node `id` may use the Raft log of this bootstrap, vote and hold VIPs.
     pub fn takes_part(&self, id: &str) -> bool {
         self.is_complete() && self.nodes.get(id).is_some_and(|node| !node.has_left)
     }
 
-    /// Returns true if this node has a vote, or could use one.
+    /// Returns true if the node `id` has a vote, or could use one.
     pub fn can_vote(&self, id: &str) -> bool {
         self.nodes.get(id).is_some_and(|node| !node.has_left && node.log != LogState::Lost)
     }
 
-    /// Returns the voters with which this node may start the log, or accept it. A node that has lost
-    /// it gets none: it could elect a leader together with one that doesn't know the newest voters.
+    /// Returns the voters with which the node `id` may start or accept the Raft log.
+    ///
+    /// A node that has lost its Raft log gets none: it could elect a leader together with a node
+    /// that doesn't know the newest voters.
     pub fn bootstrap_nodes_for(&self, id: &str) -> BTreeSet<String> {
         let is_new = self.nodes.get(id).is_some_and(|node| node.log == LogState::Never);
-        self.voters.names.iter().filter(|_| is_new && self.voters.index == 0).cloned().collect()
+        if is_new && self.voters.are_bootstrap_nodes() {
+            self.voters.names.clone()
+        } else {
+            BTreeSet::new()
+        }
     }
 }
 
@@ -123,13 +153,24 @@ fn parse_id(text: &str) -> Option<String> {
     NodeId::new(text).is_ok().then(|| text.to_owned())
 }
 
-/// It becomes part of a request, and of a command that people copy.
+/// Only accepts harmless characters, because the name becomes part of a request, and of a command
+/// that people copy.
 fn parse_node_name(text: &str) -> Option<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
     (is_valid && !text.is_empty()).then(|| text.to_owned())
 }
 
 impl Voters {
+    pub(super) fn are_bootstrap_nodes(&self) -> bool {
+        self.index == 0
+    }
+
+    fn to_text(&self) -> String {
+        let names: Vec<&str> = self.names.iter().map(String::as_str).collect();
+        format!("{} {}", self.index, names.join(","))
+    }
+
+    /// Parses a text like `12 n1,n2,n3`.
     fn parse(text: &str) -> Option<Self> {
         let (index, names) = text.split_once(' ')?;
         Some(Self {
@@ -140,34 +181,51 @@ impl Voters {
 }
 
 impl FoundNode {
+    /// Parses a text like `10.0.0.1:10000 node=n1 member`. Ignores unknown words.
     fn parse(text: &str) -> Option<Self> {
-        let (address, words) = text.split_once(' ').unwrap_or((text, ""));
-        let has_word = |wanted| words.split(' ').any(|word| word == wanted);
-        let address: SocketAddr = address.parse().ok()?;
-        let ip = address.ip();
-        let is_usable = !ip.is_unspecified() && !ip.is_multicast() && address.port() > 0;
-        let log = match (has_word(LOST), has_word(MEMBER)) {
-            (true, _) => LogState::Lost,
-            (false, true) => LogState::Kept,
-            (false, false) => LogState::Never,
-        };
-        let (is_preferred, has_left) = (has_word(PREFERRED), has_word(LEFT));
+        let mut words = text.split(' ');
+        let address: SocketAddr = words.next()?.parse().ok()?;
+        if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
+            return None;
+        }
+
+        let words: Vec<&str> = words.collect();
         let node_name =
-            words.split(' ').find_map(|word| parse_node_name(word.strip_prefix(NODE_NAME)?));
-        is_usable.then_some(Self { address, node_name, is_preferred, log, has_left })
+            words.iter().filter_map(|word| word.strip_prefix(NODE_NAME)).find_map(parse_node_name);
+        let log = if words.contains(&LOST) {
+            LogState::Lost
+        } else if words.contains(&MEMBER) {
+            LogState::Kept
+        } else {
+            LogState::Never
+        };
+
+        Some(Self {
+            address,
+            node_name,
+            is_preferred: words.contains(&PREFERRED),
+            log,
+            has_left: words.contains(&LEFT),
+        })
     }
 
     fn to_text(&self) -> String {
-        let words = [
-            (self.is_preferred, PREFERRED),
-            (self.log == LogState::Kept, MEMBER),
-            (self.log == LogState::Lost, LOST),
-            (self.has_left, LEFT),
-        ];
-        let words = words.into_iter().filter(|(applies, _)| *applies);
-        let name =
-            self.node_name.as_ref().map_or(String::new(), |name| format!(" {NODE_NAME}{name}"));
-        words.fold(format!("{}{name}", self.address), |text, (_, word)| format!("{text} {word}"))
+        let mut words = vec![self.address.to_string()];
+        if let Some(name) = &self.node_name {
+            words.push(format!("{NODE_NAME}{name}"));
+        }
+        if self.is_preferred {
+            words.push(PREFERRED.to_owned());
+        }
+        match self.log {
+            LogState::Never => {}
+            LogState::Kept => words.push(MEMBER.to_owned()),
+            LogState::Lost => words.push(LOST.to_owned()),
+        }
+        if self.has_left {
+            words.push(LEFT.to_owned());
+        }
+        words.join(" ")
     }
 }
 

@@ -26,7 +26,7 @@ impl FoundNodes {
     }
 
     fn to_json(&self) -> String {
-        serde_json::to_string(&self.to_data()).unwrap_or_default() // it only has texts
+        serde_json::to_string(&self.to_data()).unwrap_or_default() // can't fail for strings
     }
 
     /// Saves the nodes, so that this one can restart without an API server. Only its owner can read
@@ -42,7 +42,7 @@ impl FoundNodes {
 }
 
 /// Tells the state of one Kubernetes cluster from that of the next one on the same machine. `kubeadm
-/// reset` leaves it behind, and a node with an old log would hold the VIPs whatever the others do.
+/// reset` leaves it behind, and a node with an old Raft log would hold the VIPs whatever the others do.
 ///
 /// Only the Secret proves that it is the same cluster. Until an API server answers, it is enough that
 /// the certificate authority is the same. All methods block.
@@ -56,23 +56,31 @@ impl StateOwner {
     /// Returns true if the cluster has none of the authorities that it had when the state was saved.
     pub(crate) fn has_other_authority(&self) -> bool {
         let saved = read_owner(&self.state_dir);
-        // While an authority is replaced, the cluster has both.
-        let is_same = |current: String| saved.lines().any(|line| current.contains(line));
-        !saved.is_empty() && !self.read_authorities().is_none_or(is_same)
+        if saved.is_empty() {
+            return false;
+        }
+        let Some(current) = self.read_authorities() else { return false };
+
+        // While an authority is replaced, the cluster has both the old and the new one.
+        let has_common_authority = saved.lines().any(|line| current.contains(line));
+        !has_common_authority
     }
 
     /// Saves that the state belongs to the current cluster.
     pub(crate) fn confirm(&self) {
-        let is_new = |text: &String| *text != read_owner(&self.state_dir);
-        if let Some(text) = self.read_authorities().filter(is_new) {
-            // raft reports a bad disk
-            let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), text.as_bytes());
+        let Some(current) = self.read_authorities() else { return };
+        if current == read_owner(&self.state_dir) {
+            return;
         }
+
+        // The Raft log is on the same disk, and reports its errors.
+        let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), current.as_bytes());
     }
 
     /// Returns a line with a fingerprint for each certificate.
     fn read_authorities(&self) -> Option<String> {
-        let roots = smol::future::block_on(self.source.read()).ok()?.root_cert?;
+        let config = smol::future::block_on(self.source.read()).ok()?;
+        let roots = config.root_cert?;
         Some(roots.iter().map(|root| authority_line(root)).collect())
     }
 }
@@ -81,6 +89,7 @@ fn authority_line(certificate: &[u8]) -> String {
     format!("{:016x}\n", fingerprint(certificate.iter().copied()))
 }
 
+/// Returns the saved fingerprints, or an empty text if there are none.
 fn read_owner(state_dir: &Path) -> String {
     std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
 }

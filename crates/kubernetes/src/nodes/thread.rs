@@ -2,15 +2,15 @@
 
 use super::node_list::{FoundNode, FoundNodes, LogState};
 use super::saved::StateOwner;
-use super::writer::{Fresh, OwnLog, SecretWriter};
+use super::writer::{Fresh, NextWrite, OwnLog, SecretWriter};
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
-use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta};
+use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta, status};
 use crate::lease::go_program::{LeaseObserver, LeaseState, closed_record};
 use crate::lease::thread::send_lease_request;
 use crate::lease::{LeaseRequest, LeaseResponse};
 use crate::services::machines::{KubernetesNode, Machines};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::LeaseName;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::ipc::Queue;
@@ -26,7 +26,8 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Whoever may write a Secret can get the token of any account in its namespace, so this one has none.
+/// The Secret has a namespace without accounts, because whoever may write a Secret can get the
+/// token of any account in its namespace.
 const NAMESPACE: &str = "kube-vip-nodes";
 const SECRET_NAME: &str = "kube-vip";
 const SECRET: Collection =
@@ -37,22 +38,29 @@ const INSTALLATION_KEY: &str = "installation";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node that restarts waits for an API server before it may hold addresses.
+/// How long a node that restarts waits for an API server before it may hold VIPs.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check if the Go program kube-vip has its Lease, before and after the nodes have closed it.
-const LEASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// How often to check if the Go program has its Lease.
+const OPEN_LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check the Go program's Lease after the nodes have closed it.
+const CLOSED_LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Nodes that start together write at different moments, so that fewer writes are in vain.
 const WRITE_JITTER: Duration = Duration::from_millis(100);
 
+/// The arguments of [`start_nodes_thread`].
 #[derive(Clone)]
 pub struct NodesThreadSettings {
+    /// An unused client, which the thread clones for each of its tasks.
     pub client: ApiClient,
+    /// This node's id.
     pub me: String,
-    /// The same on all nodes that belong together. A cluster has one Secret, and it is the first installation's.
+    /// A text that all nodes of one installation share. A cluster has only one Secret, which
+    /// belongs to the first installation.
     pub installation: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
-    /// The Go program's Lease for Services. `None` if this node serves none, so that it may keep them.
+    /// The Go program's Lease for Services. `None` if this node serves no Services, so that the Go
+    /// program may keep them.
     pub services_lease: Option<LeaseName>,
     /// Contains what this node found before it was restarted.
     pub state_dir: PathBuf,
@@ -63,6 +71,7 @@ pub struct NodesThreadSettings {
 pub enum NodesInput {
     /// This node listens for the others. Until then, the thread only reads. Sent once.
     Register,
+    /// The new state of this node's Raft log.
     Log(OwnLog),
     /// This node has stopped voting, and ends. The answer is [`NodesEvent::Left`].
     Leave,
@@ -87,16 +96,29 @@ pub enum NodesEvent {
 struct Registry {
     settings: NodesThreadSettings,
     out: Queue<NodesEvent>,
-    /// `None` until it has been read.
+    /// `None` until the Secret has been read.
     secret: RefCell<Option<SeenSecret>>,
-    /// `None` until they have been read. There are none if that is forbidden.
+    /// `None` until the Nodes have been listed. Empty if that is forbidden.
     machines: RefCell<Option<Machines>>,
 
     log: RefCell<OwnLog>,
     is_leaving: Cell<bool>,
     changed: Notify,
-    /// For each [`Task`].
-    problems: RefCell<[Option<String>; 2]>,
+    problems: RefCell<Problems>,
+}
+
+/// Why the Secret can't be used at the moment.
+#[derive(Default)]
+struct Problems {
+    reading: Option<String>,
+    writing: Option<String>,
+}
+
+#[derive(PartialEq, Eq)]
+enum WriteOutcome {
+    Written,
+    /// Somebody else has written first.
+    Conflict,
 }
 
 enum Task {
@@ -107,7 +129,7 @@ enum Task {
 #[derive(Clone)]
 struct SeenSecret {
     found: FoundNodes,
-    /// `None`: it doesn't exist.
+    /// `None`: the Secret doesn't exist.
     version: Option<String>,
     /// When this version was first seen.
     since: Instant,
@@ -144,6 +166,7 @@ pub fn start_nodes_thread(
             changed: Notify::default(),
             problems: RefCell::default(),
         });
+
         runtime::spawn(registry.clone().watch_secret());
         runtime::spawn(registry.clone().watch_machines());
         runtime::spawn(registry.receive_inputs(inbox));
@@ -151,11 +174,20 @@ pub fn start_nodes_thread(
 }
 
 impl Registry {
+    /// Sets or clears the problem of a task. After a change, reports the most basic problem left.
     fn report_problem(&self, task: Task, problem: Option<String>) {
         let mut problems = self.problems.borrow_mut();
-        if std::mem::replace(&mut problems[task as usize], problem.clone()) != problem {
-            self.out.push(NodesEvent::Problem(problems.iter().flatten().next().cloned()));
+        let known = match task {
+            Task::Reading => &mut problems.reading,
+            Task::Writing => &mut problems.writing,
+        };
+        if *known == problem {
+            return;
         }
+        *known = problem;
+
+        let most_basic = problems.reading.as_ref().or(problems.writing.as_ref());
+        self.out.push(NodesEvent::Problem(most_basic.cloned()));
     }
 
     async fn receive_inputs(self: Rc<Self>, inbox: ThreadInbox<NodesInput>) {
@@ -174,63 +206,76 @@ impl Registry {
     }
 
     async fn watch_secret(self: Rc<Self>) {
-        let on_event = |event| {
-            self.record_secret(match event {
-                ObjectEvent::Listed(all) => all.into_iter().next(),
-                ObjectEvent::Changed(object) => Some(object),
-                ObjectEvent::Deleted(_) => None,
-            });
-        };
-        let on_error = |error: &ApiError| {
-            error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
-            self.report_problem(Task::Reading, Some(error.to_string()));
-        };
-        self.settings.client.clone().watch(SECRET, on_event, on_error).await;
+        let client = self.settings.client.clone();
+        client
+            .watch(SECRET, |event| self.on_secret_event(event), |error| self.on_secret_error(error))
+            .await;
     }
 
-    fn record_secret(&self, object: Option<SecretObject>) {
+    fn on_secret_error(&self, error: &ApiError) {
+        error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
+        self.report_problem(Task::Reading, Some(error.to_string()));
+    }
+
+    fn on_secret_event(&self, event: ObjectEvent<SecretObject>) {
+        let object = event.into_only_object();
         if let Some(other) = object.as_ref().and_then(SecretObject::installation)
             && other != self.settings.installation
         {
-            return self.leave_secret_to(&other);
+            self.leave_secret_to(&other);
+            return;
         }
         self.report_problem(Task::Reading, None);
 
-        let (found, version) = object.map(SecretObject::into_nodes).unzip();
+        let seen = match object {
+            Some(object) => object.into_seen(),
+            None => SeenSecret { found: FoundNodes::default(), version: None, since: now() },
+        };
+
         let mut secret = self.secret.borrow_mut();
         if secret.is_none() {
             self.out.push(NodesEvent::MayRegister);
         }
-        if secret.as_ref().is_none_or(|old| old.version != version) {
-            *secret = Some(SeenSecret { found: found.unwrap_or_default(), version, since: now() });
+        // An unchanged version keeps the time at which it was first seen.
+        if secret.as_ref().is_none_or(|old| old.version != seen.version) {
+            *secret = Some(seen);
         }
         self.changed.notify();
     }
 
+    /// Stops using the Secret, because it belongs to the installation `other`.
     fn leave_secret_to(&self, other: &str) {
         self.secret.take();
 
         let problem = format!(
             "the list of nodes belongs to the installation with the Leases {other:?}. Give this one `election: lease`, and its own `servicesLeaseName` and `loadBalancerClass`. If the other one is gone, run `kubectl -n {NAMESPACE} delete secret {SECRET_NAME}`"
         );
-        if self.problems.borrow()[Task::Reading as usize].as_ref() != Some(&problem) {
+        if self.problems.borrow().reading.as_ref() != Some(&problem) {
             warn!("{problem}");
         }
         self.report_problem(Task::Reading, Some(problem));
     }
 
     async fn watch_machines(self: Rc<Self>) {
-        let on_event = |event| {
-            self.machines.borrow_mut().get_or_insert_default().handle_event(event);
-            self.changed.notify();
-        };
-        let on_error = |error: &ApiError| {
-            error.log_error("see which Nodes there are");
-            if error.is_refusal() {
-                self.machines.borrow_mut().get_or_insert_default();
-            }
-        };
-        self.settings.client.clone().watch(Collection::core("Node"), on_event, on_error).await;
+        let client = self.settings.client.clone();
+        let nodes = Collection::core("Node");
+        client
+            .watch(nodes, |event| self.on_node_event(event), |error| self.on_node_error(error))
+            .await;
+    }
+
+    fn on_node_event(&self, event: ObjectEvent<KubernetesNode>) {
+        self.machines.borrow_mut().get_or_insert_default().handle_event(event);
+        self.changed.notify();
+    }
+
+    fn on_node_error(&self, error: &ApiError) {
+        error.log_error("see which Nodes there are");
+
+        // Without the permission to list Nodes, go on as if there were none.
+        if error.is_refusal() {
+            self.machines.borrow_mut().get_or_insert_default();
+        }
     }
 
     /// Returns the nodes whose Nodes are deleted or out of service.
@@ -240,31 +285,80 @@ impl Registry {
         found: &FoundNodes,
     ) -> Result<BTreeSet<String>, ApiError> {
         let mut deleted = BTreeSet::new();
-        for (id, FoundNode { node_name, .. }) in &found.nodes {
-            let Some(name) = node_name.as_ref().filter(|name| !machines.is_in_service(name)) else {
+        for (id, node) in &found.nodes {
+            let Some(name) = &node.node_name else { continue };
+            if machines.is_in_service(name) {
                 continue;
-            };
+            }
+
             // The watch may be late, and may lack a Node that is new.
-            let request =
-                ApiRequest::get(format!("/api/v1/nodes?fieldSelector=metadata.name%3D{name}"));
-            let response =
-                self.settings.client.clone().send_request(&request, RESPONSE_TIMEOUT).await?;
-            let list: NodeList = serde_json::from_slice(&response.body)
-                .map_err(|_| ApiError::from_response(&response))?;
-            let mut current = Machines::default();
-            current.handle_event(ObjectEvent::Listed(list.items));
-            deleted.extend((!current.is_in_service(name)).then(|| id.clone()));
+            let current = self.fetch_machine(name).await?;
+            if !current.is_in_service(name) {
+                deleted.insert(id.clone());
+            }
         }
         Ok(deleted)
     }
 
+    /// Asks the API server for one Node. The result is empty if the Node doesn't exist.
+    async fn fetch_machine(&self, name: &str) -> Result<Machines, ApiError> {
+        let request =
+            ApiRequest::get(format!("/api/v1/nodes?fieldSelector=metadata.name%3D{name}"));
+        let response =
+            self.settings.client.clone().send_request(&request, RESPONSE_TIMEOUT).await?;
+        let list: NodeList = serde_json::from_slice(&response.body)
+            .map_err(|_| ApiError::from_response(&response))?;
+
+        let mut machines = Machines::default();
+        machines.handle_event(ObjectEvent::Listed(list.items));
+        Ok(machines)
+    }
+
     /// Reports each new content of the Secret, and makes the changes that are up to this node.
     async fn keep_registered(self: Rc<Self>) {
-        let NodesThreadSettings { me, address, state_dir, client, .. } = self.settings.clone();
-        let mut writer = SecretWriter {
-            me,
+        let mut client = self.settings.client.clone();
+        let mut writer = self.new_writer();
+        let owner = StateOwner {
+            state_dir: self.settings.state_dir.clone(),
+            source: client.source.clone(),
+        };
+
+        // The node holds nothing before the first check of the Lease, so this wait keeps it from
+        // acting on saved nodes that are outdated.
+        if writer.last.is_complete() {
+            self.wait_for_secret(&owner).await;
+        }
+
+        let mut go_lease =
+            LeaseChecks { name: self.settings.services_lease.clone(), ..LeaseChecks::default() };
+        while !self.is_leaving.get() {
+            self.report_found(&mut writer, &owner);
+            go_lease.check(&mut client, &self.out).await;
+
+            let pause = match self.write_next(&mut client, &mut writer, go_lease.is_closed).await {
+                Ok(pause) => pause.min(go_lease.interval()),
+                Err(error) => {
+                    error.log_error(&format!("write to the Secret {SECRET_NAME}"));
+                    self.report_problem(Task::Writing, Some(error.to_string()));
+                    rest_after(&error).await;
+                    Duration::ZERO
+                }
+            };
+            self.changed.wait().or(runtime::sleep(pause)).await;
+        }
+
+        if let Err(error) = self.leave(&mut client, writer).await {
+            error.log_error("tell the other nodes that this one leaves");
+        }
+        self.out.push(NodesEvent::Left);
+    }
+
+    /// Returns a writer that only knows the nodes that the previous process has saved.
+    fn new_writer(&self) -> SecretWriter {
+        SecretWriter {
+            me: self.settings.me.clone(),
             own: FoundNode {
-                address,
+                address: self.settings.address,
                 node_name: None,
                 is_preferred: false,
                 log: LogState::Never,
@@ -273,50 +367,35 @@ impl Registry {
             log: OwnLog::default(),
             deleted: BTreeSet::new(),
             was_registered: false,
-            last: FoundNodes::read(&state_dir),
-        };
-        let owner = StateOwner { state_dir, source: client.source };
-        // The node holds nothing before the first check of the Lease.
-        let patience = now() + FIRST_CHECK_TIMEOUT;
-        while writer.last.is_complete()
-            && self.secret.borrow().is_none()
-            && (now() < patience || owner.has_other_authority())
-        {
-            self.changed.wait().or(runtime::sleep(FIRST_CHECK_TIMEOUT)).await;
+            last: FoundNodes::read(&self.settings.state_dir),
         }
-        let mut leases =
-            LeaseChecks { name: self.settings.services_lease.clone(), ..LeaseChecks::default() };
-        let (mut client, mut limit) = (self.settings.client.clone(), FIRST_CHECK_TIMEOUT);
-        while !self.is_leaving.get() {
-            self.report_found(&mut writer, &owner);
-            // Without an API server, nobody can have a Lease for long.
-            leases.check(&mut client, &self.out, limit).await;
-            limit = RESPONSE_TIMEOUT;
-            let pause = match self.write_next(&mut client, &mut writer, leases.is_closed).await {
-                Ok(pause) => pause,
-                Err(error) => {
-                    error.log_error(&format!("write to the Secret {SECRET_NAME}"));
-                    self.report_problem(Task::Writing, Some(error.to_string()));
-                    rest_after(&error).await;
-                    Duration::ZERO
-                }
-            };
-            self.changed.wait().or(runtime::sleep(pause.min(leases.interval()))).await;
-        }
-        if let Err(error) = self.leave(&mut client, writer).await {
-            error.log_error("tell the other nodes that this one leaves");
-        }
-        self.out.push(NodesEvent::Left);
     }
 
-    /// The last content stays in use while the Secret is incomplete, unless it is another cluster's.
+    /// Waits until the Secret has been read. Gives up soon, unless the saved state seems to be
+    /// another cluster's.
+    async fn wait_for_secret(&self, owner: &StateOwner) {
+        let give_up_at = now() + FIRST_CHECK_TIMEOUT;
+        while self.secret.borrow().is_none() {
+            if now() >= give_up_at && !owner.has_other_authority() {
+                return;
+            }
+            self.changed.wait().or(runtime::sleep(FIRST_CHECK_TIMEOUT)).await;
+        }
+    }
+
+    /// Saves and reports the content of the Secret if it has changed.
     fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
-        let Some(SeenSecret { found, .. }) = self.secret.borrow().clone() else { return };
-        let found = match found.is_complete() {
-            true => found,
-            false if owner.has_other_authority() => FoundNodes::default(),
-            false => writer.last.clone(),
+        let Some(seen) = self.secret.borrow().clone() else { return };
+
+        // While the Secret is incomplete, the last content stays, unless it is another cluster's.
+        let found = if seen.found.is_complete() {
+            seen.found
+        } else if owner.has_other_authority() {
+            FoundNodes::default()
+        } else {
+            writer.last.clone()
         };
+
         if found != writer.last {
             if let Err(why) = found.save(&owner.state_dir) {
                 warn!("{why}. This node can't restart while no API server answers");
@@ -329,7 +408,7 @@ impl Registry {
         owner.confirm();
     }
 
-    /// Makes the change that is due. Returns how long to wait if nothing else happens.
+    /// Makes the change to the Secret that is due. Returns how long to wait if nothing else happens.
     async fn write_next(
         &self,
         client: &mut ApiClient,
@@ -337,56 +416,67 @@ impl Registry {
         may_bootstrap: bool,
     ) -> Result<Duration, ApiError> {
         runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
-        let (Some(seen), Some(machines), Ok(secret)) =
-            (self.secret.borrow().clone(), self.machines.borrow().clone(), secret::random_bytes())
-        else {
-            return Ok(RETRY_INTERVAL);
-        };
-        let obstacle = update_own_entry(writer, &machines, &seen.found);
+        let Ok(secret) = ClusterSecret::random() else { return Ok(RETRY_INTERVAL) };
+        let Some(seen) = self.secret.borrow().clone() else { return Ok(RETRY_INTERVAL) };
+        let Some(machines) = self.machines.borrow().clone() else { return Ok(RETRY_INTERVAL) };
+
+        update_own_entry(writer, &machines, &seen.found);
+        let obstacle = find_registration_obstacle(writer, &machines, &seen.found);
         writer.deleted = self.find_deleted(&machines, &seen.found).await?;
-        writer.deleted.extend(obstacle.as_ref().map(|_| writer.me.clone()));
-        writer.log = self.log.borrow().clone();
-        let unchanged = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
-        let fresh = Fresh { bootstrap: runtime::random_u64(), secret: ClusterSecret::new(secret) };
-        let pause = match writer.next_content(&seen.found, unchanged, fresh) {
-            // The watch shows the result earlier.
-            Ok(new) => write_secret(client, &self.settings.installation, &seen, &new)
-                .await
-                .map(|_| RESPONSE_TIMEOUT)?,
-            Err(pause) => pause,
-        };
-        if let Some(why) =
-            obstacle.as_ref().filter(|_| obstacle != self.problems.borrow()[Task::Writing as usize])
-        {
-            warn!("this node has no vote and no addresses of Services: {why}");
+        if obstacle.is_some() {
+            writer.deleted.insert(writer.me.clone());
         }
-        self.report_problem(Task::Writing, obstacle);
+        writer.log = self.log.borrow().clone();
+
+        // Each bootstrap has a delay, which never ends while no time counts.
+        let unchanged = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
+        let fresh = Fresh { bootstrap: runtime::random_u64(), secret };
+        let pause = match writer.next_write(&seen.found, unchanged, fresh) {
+            NextWrite::Now(new) => {
+                write_secret(client, &self.settings.installation, &seen, &new).await?;
+                RESPONSE_TIMEOUT // the watch shows the result earlier
+            }
+            NextWrite::After(delay) => delay,
+            NextWrite::Nothing => Duration::MAX,
+        };
+
+        self.report_obstacle(obstacle);
         Ok(pause)
     }
 
-    /// The disk has to know first: the next process must not vote while the Secret says that it has
-    /// left. So nothing is written unless an API server answers, which that process needs then.
+    /// Sets or clears the reason why this node must not register. Logs a new one.
+    fn report_obstacle(&self, obstacle: Option<String>) {
+        let is_new = obstacle != self.problems.borrow().writing;
+        if is_new && let Some(why) = &obstacle {
+            warn!("this node has no vote and no addresses of Services: {why}");
+        }
+        self.report_problem(Task::Writing, obstacle);
+    }
+
+    /// Writes to the disk and into the Secret that this node has left.
     async fn leave(
         &self,
         client: &mut ApiClient,
         mut writer: SecretWriter,
     ) -> Result<(), ApiError> {
-        (writer.own.has_left, writer.log) = (true, self.log.borrow().clone());
+        writer.own.has_left = true;
+        writer.log = self.log.borrow().clone();
         writer.deleted.clear();
-        let request = ApiRequest::get(secret_path());
+
         loop {
-            let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
-            let object = serde_json::from_slice::<SecretObject>(&response.body).ok();
-            let object = object.filter(|_| response.is_success());
-            let (found, version) =
-                object.ok_or_else(|| ApiError::from_response(&response))?.into_nodes();
-            let seen = SeenSecret { found, version: Some(version), since: now() };
+            // A node that has left needs an API server to return, so it only leaves if one answers.
+            let seen = read_secret(client).await?;
+
+            // A node that leaves never bootstraps, so it needs no random values.
             let unused = Fresh { bootstrap: 0, secret: ClusterSecret::new([0; 32]) };
-            let Ok(new) = writer.next_content(&seen.found, Duration::ZERO, unused) else {
+            let NextWrite::Now(new) = writer.next_write(&seen.found, Duration::ZERO, unused) else {
                 return Ok(());
             };
+
+            // The disk comes first: the next process must not vote while the Secret says "left".
             new.save(&self.settings.state_dir).map_err(ApiError::no_response)?;
-            if write_secret(client, &self.settings.installation, &seen, &new).await? {
+            let outcome = write_secret(client, &self.settings.installation, &seen, &new).await?;
+            if outcome == WriteOutcome::Written {
                 return Ok(());
             }
             runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
@@ -394,34 +484,54 @@ impl Registry {
     }
 }
 
-/// Finds this machine's Node. Returns why this node must not register.
-fn update_own_entry(
-    writer: &mut SecretWriter,
+/// Tells `writer` what Kubernetes and the Secret know about this machine.
+fn update_own_entry(writer: &mut SecretWriter, machines: &Machines, found: &FoundNodes) {
+    let entry = found.nodes.get(&writer.me);
+    if entry.is_some() {
+        writer.was_registered = true;
+    }
+
+    let own = &mut writer.own;
+    if own.node_name.is_none() {
+        let in_kubernetes = machines.find_name(&writer.me, &[own.address.ip()]);
+        let in_secret = entry.and_then(|entry| entry.node_name.as_ref());
+        own.node_name = in_kubernetes.or(in_secret).cloned();
+    }
+    own.is_preferred = machines.should_vote(own.node_name.as_deref());
+}
+
+/// Returns why this node must not register. `None` if it may, or has done so already.
+fn find_registration_obstacle(
+    writer: &SecretWriter,
     machines: &Machines,
     found: &FoundNodes,
 ) -> Option<String> {
-    let SecretWriter { me, own, was_registered, .. } = writer;
-    let entry = found.nodes.get(me);
-    let name = machines.find_name(me, &[own.address.ip()]).cloned();
-    own.node_name = own.node_name.take().or(name).or_else(|| entry?.node_name.clone());
-    own.is_preferred = machines.should_vote(own.node_name.as_deref());
-    *was_registered |= entry.is_some();
-    // In some clusters, no machine finds its Node. They work together nevertheless.
-    let is_name_needed = !found.nodes.is_empty()
-        && found
-            .nodes
-            .values()
-            .all(|other| other.node_name.as_ref().is_some_and(|name| machines.is_in_service(name)));
-    match &own.node_name {
-        _ if entry.is_some() => None,
+    let me = &writer.me;
+    if found.nodes.contains_key(me) {
+        return None;
+    }
+
+    match &writer.own.node_name {
         Some(name) if !machines.is_in_service(name) => {
             Some(format!("the Node {name} was deleted or is out of service"))
         }
-        None if is_name_needed => {
+        None if is_node_name_needed(machines, found) => {
             Some(format!("there is no Node {me} yet. If it has another name, set NODE_NAME"))
         }
         _ => None,
     }
+}
+
+/// Returns true if machines have registered, and each has a Node. In some clusters no machine
+/// finds its Node, and they work together nevertheless.
+fn is_node_name_needed(machines: &Machines, found: &FoundNodes) -> bool {
+    if found.nodes.is_empty() {
+        return false;
+    }
+    found.nodes.values().all(|node| match &node.node_name {
+        Some(name) => machines.is_in_service(name),
+        None => false,
+    })
 }
 
 async fn rest_after(error: &ApiError) {
@@ -435,23 +545,28 @@ struct LeaseChecks {
     name: Option<LeaseName>,
     observer: LeaseObserver,
     last_check: Option<Instant>,
-    /// The last result that was reported.
+    /// The value of the last [`NodesEvent::GoProgram`].
     reported: Option<bool>,
-    /// That program can't take it any more.
+    /// The Go program can't take the Lease any more.
     is_closed: bool,
 }
 
 impl LeaseChecks {
     fn interval(&self) -> Duration {
-        LEASE_CHECK_INTERVALS[usize::from(self.is_closed)]
+        if self.is_closed { CLOSED_LEASE_CHECK_INTERVAL } else { OPEN_LEASE_CHECK_INTERVAL }
     }
 
     /// Reads the Lease if that is due, and closes an abandoned one. Reports if the result is new.
-    async fn check(&mut self, client: &mut ApiClient, out: &Queue<NodesEvent>, limit: Duration) {
+    async fn check(&mut self, client: &mut ApiClient, out: &Queue<NodesEvent>) {
         if self.last_check.is_some_and(|last| now() < last + self.interval()) {
             return;
         }
+
+        // The node's start waits for the first check. That one may give up soon, because without
+        // an API server nobody can have a Lease for long.
+        let limit = if self.last_check.is_none() { FIRST_CHECK_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.last_check = Some(now());
+
         let state = match &self.name {
             Some(name) => check_lease(client, name, &mut self.observer, limit).await,
             None => Some(LeaseState::Closed),
@@ -459,35 +574,38 @@ impl LeaseChecks {
         if state.is_none() && self.reported.is_some() {
             return; // no answer is no news
         }
+
         self.is_closed = state == Some(LeaseState::Closed);
         let is_taken = state == Some(LeaseState::Taken);
-        if self.reported.replace(is_taken) != Some(is_taken) {
+        if self.reported != Some(is_taken) {
+            self.reported = Some(is_taken);
             out.push(NodesEvent::GoProgram(is_taken));
         }
     }
 }
 
-/// Returns `None` without a clear answer.
+/// Reads the Go program's Lease, and closes it if it is abandoned. Returns `None` without a clear
+/// answer.
 async fn check_lease(
     client: &mut ApiClient,
     name: &LeaseName,
     observer: &mut LeaseObserver,
     limit: Duration,
 ) -> Option<LeaseState> {
-    let LeaseResponse::Found(found) =
-        send_lease_request(client, name, &LeaseRequest::Get, limit).await
-    else {
-        return None;
-    };
+    let response = send_lease_request(client, name, &LeaseRequest::Get, limit).await;
+    let LeaseResponse::Found(found) = response else { return None };
+
     let expected = found.as_ref().map(|(version, _)| version.clone());
     let state = observer.observe(now(), found);
     if state != LeaseState::Abandoned {
         return Some(state);
     }
+
     let close = LeaseRequest::Write { expected, record: closed_record() };
     match send_lease_request(client, name, &close, RESPONSE_TIMEOUT).await {
         LeaseResponse::Written(_) => Some(LeaseState::Closed),
-        LeaseResponse::Conflict => Some(state), // another node may have closed it: the next check shows it
+        // Another node may have closed the Lease. The next check shows that.
+        LeaseResponse::Conflict => Some(LeaseState::Abandoned),
         _ => None,
     }
 }
@@ -496,64 +614,113 @@ fn secret_path() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/secrets/{SECRET_NAME}")
 }
 
-/// Replaces the content, or creates an empty Secret. Returns false if somebody else has written first.
+async fn read_secret(client: &mut ApiClient) -> Result<SeenSecret, ApiError> {
+    let request = ApiRequest::get(secret_path());
+    let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
+
+    let object: SecretObject = response.parse().map_err(|_| ApiError::from_response(&response))?;
+    Ok(object.into_seen())
+}
+
+/// Replaces the content `seen` by `new`. If the Secret doesn't exist, only creates an empty one.
 async fn write_secret(
     client: &mut ApiClient,
     installation: &str,
     seen: &SeenSecret,
     new: &FoundNodes,
-) -> Result<bool, ApiError> {
-    let path = secret_path();
+) -> Result<WriteOutcome, ApiError> {
     let request = match &seen.version {
-        // This form of creating needs only the right to create an object of this name.
+        Some(version) => patch_request(installation, version, &seen.found, new),
         None => {
-            // The manifests have created it. A static Pod has the right to do that itself.
-            let body = format!(r#"{{"metadata": {{"name": "{NAMESPACE}"}}}}"#);
-            client
-                .send_request(
-                    &ApiRequest::with_body("POST", "/api/v1/namespaces", body),
-                    RESPONSE_TIMEOUT,
-                )
-                .await?;
-            let body = format!(
-                r#"{{"apiVersion": "v1", "kind": "Secret", "metadata": {{"name": "{SECRET_NAME}"}}}}"#
-            );
-            ApiRequest::with_body("APPLY", format!("{path}?fieldManager=kube-vip"), body)
-        }
-        Some(version) => {
-            let (old, mut new) = (seen.found.to_data(), new.to_data());
-            let removed = old.keys().filter(|key| !new.contains_key(*key));
-            let removed: BTreeMap<&String, ()> = removed.map(|key| (key, ())).collect();
-            new.retain(|key, text| old.get(key) != Some(text));
-            new.insert(INSTALLATION_KEY.to_owned(), installation.to_owned());
-            let body = serde_json::json!({
-                "metadata": {"resourceVersion": version},
-                "data": removed,
-                "stringData": new,
-            });
-            ApiRequest::with_body("PATCH", path, body.to_string())
+            create_namespace(client).await?;
+            creation_request()
         }
     };
+
     let response = client.send_request(&request, RESPONSE_TIMEOUT).await?;
-    match response.status {
-        409 => Ok(false),
-        _ if response.is_success() => Ok(true),
-        _ => Err(ApiError::from_response(&response)),
+    if response.is_success() {
+        Ok(WriteOutcome::Written)
+    } else if response.status == status::CONFLICT {
+        Ok(WriteOutcome::Conflict)
+    } else {
+        Err(ApiError::from_response(&response))
     }
 }
 
-impl SecretObject {
-    /// Returns the valid part of the content, and the object's version.
-    fn installation(&self) -> Option<String> {
-        let bytes = BASE64_STANDARD.decode(self.data.as_ref()?.get(INSTALLATION_KEY)?).ok()?;
-        String::from_utf8(bytes).ok()
+/// Tries to create the Secret's namespace, which a static Pod may do. A refusal is no error,
+/// because the manifests of other Pods contain the namespace.
+async fn create_namespace(client: &mut ApiClient) -> Result<(), ApiError> {
+    let body = format!(r#"{{"metadata": {{"name": "{NAMESPACE}"}}}}"#);
+    let request = ApiRequest::with_body("POST", "/api/v1/namespaces", body);
+    client.send_request(&request, RESPONSE_TIMEOUT).await?;
+    Ok(())
+}
+
+/// Returns a request that creates the empty Secret. Unlike POST, it only needs the right to create
+/// an object of this name.
+fn creation_request() -> ApiRequest {
+    let body = format!(
+        r#"{{"apiVersion": "v1", "kind": "Secret", "metadata": {{"name": "{SECRET_NAME}"}}}}"#
+    );
+    ApiRequest::with_body("APPLY", format!("{}?fieldManager=kube-vip", secret_path()), body)
+}
+
+/// Returns a request that writes the differences between `old` and `new`, provided that the Secret
+/// still has this `version`.
+fn patch_request(
+    installation: &str,
+    version: &str,
+    old: &FoundNodes,
+    new: &FoundNodes,
+) -> ApiRequest {
+    let old = old.to_data();
+    let new = new.to_data();
+
+    // In a merge patch, null removes a key (RFC 7386).
+    let mut removed = BTreeMap::new();
+    for key in old.keys() {
+        if !new.contains_key(key) {
+            removed.insert(key, serde_json::Value::Null);
+        }
     }
 
-    fn into_nodes(self) -> (FoundNodes, String) {
-        let decode = |(key, text): (String, String)| {
-            Some((key, String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok()?))
-        };
-        let data = self.data.into_iter().flatten().filter_map(decode).collect();
-        (FoundNodes::parse(&data), self.metadata.resource_version)
+    let mut changed = new;
+    changed.retain(|key, text| old.get(key) != Some(text));
+    changed.insert(INSTALLATION_KEY.to_owned(), installation.to_owned());
+
+    let body = serde_json::json!({
+        "metadata": {"resourceVersion": version},
+        "data": removed,
+        "stringData": changed,
+    });
+    ApiRequest::with_body("PATCH", secret_path(), body.to_string())
+}
+
+impl SecretObject {
+    /// Returns the installation that the Secret belongs to, if it names one.
+    fn installation(&self) -> Option<String> {
+        let encoded = self.data.as_ref()?.get(INSTALLATION_KEY)?;
+        decode_base64_text(encoded)
     }
+
+    /// Returns the version and the valid part of the content, as first seen now.
+    fn into_seen(self) -> SeenSecret {
+        let mut data = BTreeMap::new();
+        for (key, encoded) in self.data.into_iter().flatten() {
+            if let Some(text) = decode_base64_text(&encoded) {
+                data.insert(key, text);
+            }
+        }
+
+        SeenSecret {
+            found: FoundNodes::parse(&data),
+            version: Some(self.metadata.resource_version),
+            since: now(),
+        }
+    }
+}
+
+fn decode_base64_text(encoded: &str) -> Option<String> {
+    let bytes = BASE64_STANDARD.decode(encoded).ok()?;
+    String::from_utf8(bytes).ok()
 }

@@ -4,7 +4,7 @@
 //!
 //! # Bootstrap anew
 //!
-//! A voter is *gone* if it has left, has lost its log, or has no entry because its Node was deleted.
+//! A voter is *gone* if it has left, has lost its Raft log, or has no entry because its Node was deleted.
 //! It only returns by a write of its own. If the others are no quorum, one node writes a new
 //! bootstrap, in which it is the only voter. The old one can't have a holder then:
 //!
@@ -19,31 +19,35 @@
 //! they are no quorum of any list that differs by one.
 //!
 //! This believes the administrator: a machine whose Node is deleted, and that can't reach the API
-//! server to learn that, has to be off.
+//! server to learn that, has to be off (docs/safety.md, "In a Kubernetes cluster").
 
 use super::node_list::{FoundNode, FoundNodes, LogState, Voters};
 use kube_vip_common::secret::ClusterSecret;
+use kube_vip_holds::time_to_outlast;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long the first nodes wait for others before they bootstrap a cluster.
 const BOOTSTRAP_DELAY: Duration = Duration::from_secs(2);
-/// The same if the control plane's nodes are still missing.
+/// Replaces [`BOOTSTRAP_DELAY`] while the control plane's nodes are still missing.
 const LONG_BOOTSTRAP_DELAY: Duration = Duration::from_secs(20);
 /// More voters would only make the cluster slower.
 const MAX_BOOTSTRAP_NODES: usize = 5;
-/// How long a gone voter may need to notice that. Most Pods that are replaced are back by then, too.
+/// How long a voter may need to notice that it counts as gone. Most Pods that are replaced are back
+/// by then, too.
 const NOTICE_TIME: Duration = Duration::from_secs(5);
 /// A node that has left is forgotten when the Secret has been the same for this long.
 const FORGET_DELAY: Duration = Duration::from_secs(60);
 
-/// The log on this node's disk.
+/// The Raft log on this node's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnLog {
+    /// The [`FoundNodes::bootstrap`] that the Raft log belongs to.
     pub bootstrap: Option<u64>,
-    /// `None` until it has caught up. While the voters change, `names` is empty.
+    /// `None` until the Raft log has caught up. While the voters change, `names` is empty.
     pub voters: Option<Voters>,
-    /// The voters after the last change in the log, which may never be committed.
+    /// The voters after the last change in the Raft log, which may never be committed.
     pub next_voters: BTreeSet<String>,
     /// The longest lease that any node can have.
     pub longest_lease: Duration,
@@ -52,16 +56,20 @@ pub struct OwnLog {
 /// Random values for a new bootstrap.
 #[derive(Clone, Debug)]
 pub struct Fresh {
+    /// The next [`FoundNodes::bootstrap`].
     pub bootstrap: u64,
+    /// Shuts out the nodes that still belong to the previous bootstrap.
     pub secret: ClusterSecret,
 }
 
 /// Decides what this node writes into the Secret.
 #[derive(Debug)]
 pub struct SecretWriter {
+    /// This node's id.
     pub me: String,
-    /// This node's entry, without regard to its log.
+    /// This node's entry. [`FoundNode::log`] is ignored, and derived from [`Self::log`].
     pub own: FoundNode,
+    /// What this node's Raft log says.
     pub log: OwnLog,
     /// The nodes that Kubernetes has deleted or taken out of service. This one may be among them.
     pub deleted: BTreeSet<String>,
@@ -72,132 +80,225 @@ pub struct SecretWriter {
     pub last: FoundNodes,
 }
 
+/// The decision of [`SecretWriter::next_write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NextWrite {
+    /// Replace the content of the Secret by this.
+    Now(FoundNodes),
+    /// A write is due if the Secret stays unchanged for this much longer.
+    After(Duration),
+    /// There is nothing to write until something changes.
+    Nothing,
+}
+
+impl NextWrite {
+    /// Writes `content` once the Secret, so far `unchanged`, has been so for the whole `delay`.
+    fn delayed(content: FoundNodes, delay: Duration, unchanged: Duration) -> Self {
+        if unchanged < delay { Self::After(delay - unchanged) } else { Self::Now(content) }
+    }
+}
+
 impl SecretWriter {
-    /// Returns what should replace `found`, which has been the same for the time `unchanged`.
-    ///
-    /// # Errors
-    /// There is nothing to write. Returns how much longer to wait if nothing changes.
-    pub fn next_content(
-        &self,
-        found: &FoundNodes,
-        unchanged: Duration,
-        fresh: Fresh,
-    ) -> Result<FoundNodes, Duration> {
-        let mut new = found.clone();
-        if !found.is_complete() && self.last.is_complete() {
-            self.restore(&mut new);
-        }
+    /// Decides what should replace `found`, which the Secret has said for the time `unchanged`.
+    pub fn next_write(&self, found: &FoundNodes, unchanged: Duration, fresh: Fresh) -> NextWrite {
+        // What this node knows better than the Secret is written at once.
+        let mut new = self.restore_if_deleted(found);
         self.update_entries(&mut new);
         self.update_voters(&mut new);
         if new != *found {
-            return Ok(new);
+            return NextWrite::Now(new);
         }
-        let delay = if found.nodes.get(&self.me).is_none_or(|own| own.has_left) {
-            Duration::MAX
-        } else if !found.is_complete() {
+
+        let is_registered = found.nodes.get(&self.me).is_some_and(|own| !own.has_left);
+        if !is_registered {
+            return NextWrite::Nothing;
+        }
+
+        // There is no cluster yet.
+        if !found.is_complete() {
             bootstrap_with(&mut new, choose_bootstrap_nodes(found), fresh);
             let has_preferred = found.nodes.values().any(|node| node.is_preferred);
-            if has_preferred { BOOTSTRAP_DELAY } else { LONG_BOOTSTRAP_DELAY }
-        } else if let Some(delay) = self.delay_before_new_bootstrap(found) {
-            bootstrap_with(&mut new, [self.me.clone()].into(), fresh);
-            delay
-        } else {
+            let delay = if has_preferred { BOOTSTRAP_DELAY } else { LONG_BOOTSTRAP_DELAY };
+            return NextWrite::delayed(new, delay, unchanged);
+        }
+
+        if self.has_this_bootstrap(found) && self.may_bootstrap_anew(found) {
+            bootstrap_with(&mut new, BTreeSet::from([self.me.clone()]), fresh);
+            return NextWrite::delayed(new, self.delay_before_new_bootstrap(found), unchanged);
+        }
+
+        if found.nodes.values().any(|node| node.has_left) {
             new.nodes.retain(|_, node| !node.has_left);
-            if new == *found { Duration::MAX } else { FORGET_DELAY }
-        };
-        if unchanged < delay { Err(delay - unchanged) } else { Ok(new) }
-    }
-
-    /// Somebody has deleted the Secret or a part of it.
-    fn restore(&self, new: &mut FoundNodes) {
-        let registered = std::mem::replace(new, self.last.clone()).nodes;
-        for (id, node) in registered {
-            new.nodes.entry(id).or_insert(node);
+            return NextWrite::delayed(new, FORGET_DELAY, unchanged);
         }
+        NextWrite::Nothing
     }
 
+    /// Returns `found`, unless somebody has deleted the Secret or a part of it. Then returns the
+    /// last complete content, with the nodes that have registered since.
+    fn restore_if_deleted(&self, found: &FoundNodes) -> FoundNodes {
+        let was_deleted = self.last.is_complete() && !found.is_complete();
+        if !was_deleted {
+            return found.clone();
+        }
+
+        let mut restored = self.last.clone();
+        for (id, node) in found.nodes.clone() {
+            restored.nodes.entry(id).or_insert(node);
+        }
+        restored
+    }
+
+    /// Updates this node's entry, and removes the entries of deleted and replaced machines.
     fn update_entries(&self, new: &mut FoundNodes) {
-        let known = new.nodes.get(&self.me).map(|own| own.log);
-        // Only a bootstrap node votes without the log, and a single one has it before anybody else.
-        let Voters { index, names } = &new.voters;
-        let is_shared = new.nodes.values().any(|node| node.log == LogState::Kept);
-        let had_log = known == Some(LogState::Kept)
-            || names.contains(&self.me) && (*index > 0 || names.len() == 1 && is_shared);
-        let log = match (self.has_this_bootstrap(new), &self.log.voters) {
-            (true, Some(_)) => LogState::Kept,
-            (true, None) if had_log => LogState::Lost,
-            _ => known.unwrap_or_default(),
-        };
-        if known.is_some() || !self.own.has_left && !self.deleted.contains(&self.me) {
-            // A machine with the same address was there before.
-            new.nodes.retain(|_, node| self.was_registered || node.address != self.own.address);
-            new.nodes.insert(self.me.clone(), FoundNode { log, ..self.own.clone() });
+        let has_entry = new.nodes.contains_key(&self.me);
+        let may_register = !self.own.has_left && !self.deleted.contains(&self.me);
+        if has_entry || may_register {
+            let entry = FoundNode { log: self.own_log_state(new), ..self.own.clone() };
+            if !self.was_registered {
+                // This machine replaces any that had its address before.
+                new.nodes.retain(|_, node| node.address != self.own.address);
+            }
+            new.nodes.insert(self.me.clone(), entry);
         }
+
         new.nodes.retain(|id, _| !self.deleted.contains(id));
     }
 
+    /// Returns what this node's entry should say about its Raft log.
+    fn own_log_state(&self, found: &FoundNodes) -> LogState {
+        let written = found.nodes.get(&self.me).map_or(LogState::Never, |own| own.log);
+        if !self.has_this_bootstrap(found) {
+            return written;
+        }
+        if self.log.voters.is_some() {
+            return LogState::Kept;
+        }
+
+        let had_log = written == LogState::Kept || self.vote_proves_log(found);
+        if had_log { LogState::Lost } else { written }
+    }
+
+    /// Returns true if this node is a voter that must have had the Raft log.
+    fn vote_proves_log(&self, found: &FoundNodes) -> bool {
+        if !found.voters.names.contains(&self.me) {
+            return false;
+        }
+        // Only a bootstrap node votes without the Raft log.
+        if !found.voters.are_bootstrap_nodes() {
+            return true;
+        }
+
+        // A single bootstrap node has the Raft log before any other node.
+        let log_exists = found.nodes.values().any(|node| node.log == LogState::Kept);
+        found.voters.names.len() == 1 && log_exists
+    }
+
+    /// Returns true if this node's disk belongs to the bootstrap that the Secret names.
     fn has_this_bootstrap(&self, found: &FoundNodes) -> bool {
         found.bootstrap.is_some() && self.log.bootstrap == found.bootstrap
     }
 
-    /// Only voters copy the list, so that fewer writes conflict.
+    /// Copies newer voters from the Raft log. Only voters do that, so that fewer writes conflict.
     fn update_voters(&self, new: &mut FoundNodes) {
-        let is_news = |own: &&Voters| own.index > new.voters.index && own.names.contains(&self.me);
-        if let Some(own) = self.log.voters.as_ref().filter(is_news)
-            && self.has_this_bootstrap(new)
-        {
+        let Some(own) = &self.log.voters else { return };
+
+        let is_newer = own.index > new.voters.index;
+        let is_voter = own.names.contains(&self.me);
+        if is_newer && is_voter && self.has_this_bootstrap(new) {
             new.voters = own.clone();
         }
     }
 
-    /// Returns `None` if a quorum of the voters may still be there, or may return.
-    fn delay_before_new_bootstrap(&self, found: &FoundNodes) -> Option<Duration> {
-        let voters = &found.voters.names;
-        let remaining: Vec<&String> = voters.iter().filter(|id| found.can_vote(id)).collect();
-        let is_remaining = remaining.contains(&&self.me);
-        let is_quorum_lost = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
-        let is_needed = is_remaining && remaining.len() * 2 <= voters.len() + 1;
-        let is_stuck = is_quorum_lost || is_needed && self.is_change_stuck(found);
-        // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
-        // others may not reach it.
-        let turn =
-            BOOTSTRAP_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
-        (is_stuck && self.has_this_bootstrap(found))
-            .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
+    /// Returns true if the cluster is stuck, and the voters that aren't gone can't be a quorum
+    /// without this node. The rules are at the top of this file.
+    fn may_bootstrap_anew(&self, found: &FoundNodes) -> bool {
+        let voters = found.voters.names.len();
+        let remaining = found.voters.names.iter().filter(|id| found.can_vote(id)).count();
+
+        // Rule 2: less than half are no quorum, even of a list that differs by one.
+        if remaining * 2 < voters {
+            return true;
+        }
+
+        // Rule 3: exactly half can only be a quorum all together, so one of them may go ahead.
+        let is_remaining = self.is_remaining_voter(found);
+        if is_remaining && remaining * 2 == voters {
+            return true;
+        }
+
+        // The smallest majority needs this node, too. It is only stuck during a change of voters.
+        let is_needed = is_remaining && remaining * 2 == voters + 1;
+        is_needed && self.is_change_stuck(found)
     }
 
-    /// Returns true if the voters that this node's log leads to have no quorum. A new voter only
-    /// counts with the log: without it, it would accept no leader.
+    fn is_remaining_voter(&self, found: &FoundNodes) -> bool {
+        found.voters.names.contains(&self.me) && found.can_vote(&self.me)
+    }
+
+    /// Returns how long the Secret must stay unchanged before this node bootstraps anew.
+    fn delay_before_new_bootstrap(&self, found: &FoundNodes) -> Duration {
+        let mut turn = Duration::ZERO;
+        // A voter goes first, because it can keep its VIPs.
+        if !self.is_remaining_voter(found) {
+            turn += BOOTSTRAP_DELAY;
+        }
+        // A node without the Raft log goes last, because the others may not reach it.
+        if self.log.voters.is_none() {
+            turn += BOOTSTRAP_DELAY;
+        }
+
+        // Rule 1: by then, no grant of a gone voter is left.
+        time_to_outlast(self.log.longest_lease) + NOTICE_TIME + turn
+    }
+
+    /// Returns true if the voters after the last change in this node's Raft log have no quorum.
     fn is_change_stuck(&self, found: &FoundNodes) -> bool {
-        let has_log = |id| found.voters.names.contains(id) || found.nodes[id].log == LogState::Kept;
-        let next = &self.log.next_voters;
-        let remaining = next.iter().filter(|id| found.can_vote(id) && has_log(*id));
-        !next.is_empty() && remaining.count() * 2 <= next.len()
+        let next_voters = &self.log.next_voters;
+        if next_voters.is_empty() {
+            return false;
+        }
+
+        let remaining = next_voters.iter().filter(|id| can_vote_after_change(found, id)).count();
+        remaining * 2 <= next_voters.len()
     }
 }
 
-fn bootstrap_with(
-    new: &mut FoundNodes,
-    bootstrap_nodes: BTreeSet<String>,
-    Fresh { bootstrap, secret }: Fresh,
-) {
-    // An administrator may have chosen the first secret.
-    if new.is_complete() || new.secrets.is_empty() {
-        new.secrets = vec![secret];
+/// A new voter only counts if it has the Raft log, because otherwise it accepts no leader.
+fn can_vote_after_change(found: &FoundNodes, id: &str) -> bool {
+    let is_old_voter = found.voters.names.contains(id);
+    let has_log = found.nodes.get(id).is_some_and(|node| node.log == LogState::Kept);
+    found.can_vote(id) && (is_old_voter || has_log)
+}
+
+/// Turns `new` into a new cluster, whose Raft log no node has yet.
+fn bootstrap_with(new: &mut FoundNodes, bootstrap_nodes: BTreeSet<String>, fresh: Fresh) {
+    debug_assert!(!bootstrap_nodes.is_empty(), "only a registered node bootstraps");
+
+    // An administrator may have chosen the secret for the first bootstrap.
+    let has_chosen_secret = !new.is_complete() && !new.secrets.is_empty();
+    if !has_chosen_secret {
+        new.secrets = vec![fresh.secret];
     }
-    (new.bootstrap, new.voters) = (Some(bootstrap), Voters { index: 0, names: bootstrap_nodes });
+    new.bootstrap = Some(fresh.bootstrap);
+    new.voters = Voters { index: 0, names: bootstrap_nodes };
+
     new.nodes.retain(|_, node| !node.has_left);
-    new.nodes.values_mut().for_each(|node| node.log = LogState::Never);
+    for node in new.nodes.values_mut() {
+        node.log = LogState::Never;
+    }
 }
 
 /// Chooses an odd number of voters for a new cluster, preferred ones first.
 fn choose_bootstrap_nodes(found: &FoundNodes) -> BTreeSet<String> {
-    let mut ids: Vec<&String> =
-        found.nodes.keys().filter(|id| !found.nodes[*id].has_left).collect();
-    ids.sort_by_key(|id| !found.nodes[*id].is_preferred);
-    let count = ids.len().min(MAX_BOOTSTRAP_NODES);
-    ids.truncate(count.saturating_sub(1) / 2 * 2 + 1); // an odd number
-    ids.into_iter().cloned().collect()
+    let mut candidates: Vec<_> = found.nodes.iter().filter(|(_, node)| !node.has_left).collect();
+    candidates.sort_by_key(|(_, node)| Reverse(node.is_preferred));
+
+    candidates.truncate(MAX_BOOTSTRAP_NODES);
+    if candidates.len().is_multiple_of(2) {
+        candidates.pop();
+    }
+    candidates.into_iter().map(|(id, _)| id.clone()).collect()
 }
 
 #[cfg(test)]
@@ -244,10 +345,17 @@ mod tests {
     #[track_caller]
     fn check(writer: &SecretWriter, old: &str, expected: Option<(u64, &str)>) {
         let fresh = Fresh { bootstrap: 1, secret: ClusterSecret::new([1; 32]) };
-        let next = |unchanged| writer.next_content(&found(old), unchanged, fresh.clone());
-        let delay = next(Duration::ZERO).err().unwrap_or_default();
-        let result = (delay < Duration::MAX).then(|| (delay.as_secs(), next(delay)));
-        assert_eq!(result, expected.map(|(delay, new)| (delay, Ok(found(new)))), "{old}");
+        let next = |unchanged| writer.next_write(&found(old), unchanged, fresh.clone());
+        let result = match next(Duration::ZERO) {
+            NextWrite::Nothing => None,
+            NextWrite::After(delay) => Some((delay.as_secs(), next(delay))),
+            write => Some((0, write)),
+        };
+        assert_eq!(
+            result,
+            expected.map(|(delay, new)| (delay, NextWrite::Now(found(new)))),
+            "{old}"
+        );
     }
 
     #[test]
@@ -331,8 +439,9 @@ mod tests {
         let fresh = Fresh { bootstrap: 2, secret: ClusterSecret::new([2; 32]) };
         for (was_registered, expected) in [(false, "bz"), (true, "abz")] {
             writer.was_registered = was_registered;
-            let new = writer.next_content(&found("a b / 0 b"), Duration::ZERO, fresh.clone());
-            assert_eq!(new.map(|new| new.nodes.into_keys().collect()), Ok(expected.to_owned()));
+            let new = writer.next_write(&found("a b / 0 b"), Duration::ZERO, fresh.clone());
+            let NextWrite::Now(new) = new else { panic!("{new:?}") };
+            assert_eq!(new.nodes.into_keys().collect::<String>(), expected);
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The ConfigMap `kubevip`, in which clusters with kube-vip's cloud provider configure ranges for
-//! each namespace, and where Services may share an address.
+//! each namespace, and where Services may share a VIP.
 
 use kube_vip_config::AddressRange;
 use serde::Deserialize;
@@ -13,12 +13,13 @@ pub struct AddressPools {
 }
 
 impl AddressPools {
+    /// Returns the setting `name` for a namespace, or else the global one.
     fn get(&self, name: &str, namespace: &str) -> Option<&String> {
-        let get = |end| self.data.get(&format!("{name}-{end}"));
-        get(namespace).or_else(|| get("global"))
+        let specific = self.data.get(&format!("{name}-{namespace}"));
+        specific.or_else(|| self.data.get(&format!("{name}-global")))
     }
 
-    /// Returns true if Services in this namespace may share addresses, also with those of other
+    /// Returns true if Services in this namespace may share VIPs, also with those of other
     /// namespaces that may.
     pub(crate) fn allows_sharing(&self, namespace: &str) -> bool {
         self.get("allow-share", namespace)
@@ -33,16 +34,21 @@ impl AddressPools {
 
     /// Returns the ranges that aren't completely within `allowed`, as `key: value`.
     pub(crate) fn ranges_outside(&self, allowed: &[AddressRange]) -> Vec<String> {
-        let is_allowed = |range: &AddressRange| {
-            allowed.iter().any(|other| other.contains(range.first) && other.contains(range.last))
-        };
-        self.data
-            .iter()
-            .filter(|(key, _)| key.starts_with("cidr-") || key.starts_with("range-"))
-            .filter(|(_, text)| {
-                !AddressRange::parse_list(text).is_ok_and(|all| all.iter().all(is_allowed))
-            })
-            .map(|(key, text)| format!("{key}: {text}"))
-            .collect()
+        let mut outside = Vec::new();
+        for (key, text) in &self.data {
+            let lists_ranges = key.starts_with("cidr-") || key.starts_with("range-");
+            if lists_ranges && !is_within(text, allowed) {
+                outside.push(format!("{key}: {text}"));
+            }
+        }
+        outside
     }
+}
+
+/// Returns true if `list` is valid, and each of its ranges is a part of an allowed one.
+fn is_within(list: &str, allowed: &[AddressRange]) -> bool {
+    let Ok(ranges) = AddressRange::parse_list(list) else { return false };
+    ranges.iter().all(|range| {
+        allowed.iter().any(|outer| outer.contains(range.first) && outer.contains(range.last))
+    })
 }

@@ -1,11 +1,11 @@
-//! Watches Services and Nodes on its own thread, and reports the addresses that the nodes should
-//! hold. On one node, the allocator, it also writes to each Service which addresses it has.
+//! Watches Services and Nodes on its own thread, and reports the VIPs that the nodes should
+//! hold. On one node, the allocator, it also writes to each Service which VIPs it has.
 
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink};
 use crate::api::{ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta};
 use crate::services::machines::{KubernetesNode, Machines};
 use crate::services::updates::{
-    STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
+    Notice, STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
 };
 use crate::services::{
     AddressPools, AllocationPlan, EndpointSlice, KubernetesService, LastChoice, ServiceInventory,
@@ -16,8 +16,7 @@ use kube_vip_sys::clock::Instant;
 use kube_vip_sys::host;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
-use log::{Level, warn};
-
+use log::warn;
 use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -27,7 +26,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long to wait after the API server refused a write.
+/// How long to wait after a write has failed.
 const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A Service that is deleted usually doesn't wait longer than this for its cloud provider.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
@@ -35,10 +34,10 @@ const CLEANUP_TIME: Duration = Duration::from_secs(30);
 const MAX_PARALLEL_WRITES: usize = 8;
 /// How long to collect changes before the next plan.
 const PLAN_INTERVAL: Duration = Duration::from_millis(50);
-/// How much longer for each Service. All nodes apply the addresses of each plan, and that takes
-/// longer, too, the more there are.
+/// Added to [`PLAN_INTERVAL`] for each Service, because the nodes need longer to apply a plan with
+/// more VIPs.
 const PLAN_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
-/// Clients of a deleted Service may use its address for this long. Others are given first.
+/// Clients of a deleted Service may use its VIP for this long, so other addresses are given first.
 const REUSE_DELAY: Duration = Duration::from_secs(3600);
 /// Where kube-vip's cloud provider has its settings.
 const POOLS: Collection =
@@ -49,16 +48,18 @@ const ENDPOINTS: Collection = Collection {
     labels: "!service.kubernetes.io/headless",
     ..Collection::core("EndpointSlice")
 };
-/// If more addresses than this arrive at once, their Services get no events about that.
+/// If more VIPs than this arrive at once, their Services get no events about that.
 const MAX_ARRIVAL_EVENTS: usize = 100;
 
+/// The arguments of [`start_service_thread`].
 pub struct ServiceControllerSettings {
     /// No Service gets one of the client's VIPs.
     pub client: ApiClient,
     /// The addresses that Services can get, with the names of their pools.
     pub allowed: Vec<Pool>,
-    /// Those that they had before this process started.
+    /// The VIPs that Services had before this process started.
     pub saved: ServiceVips,
+    /// The values of `loadBalancerClass` that this installation serves.
     pub classes: ServiceClasses,
     /// One Lease elects one holder for all Services, wherever their Pods are.
     pub has_one_holder: bool,
@@ -66,21 +67,21 @@ pub struct ServiceControllerSettings {
 
 /// A message to the thread.
 pub enum ServiceControllerInput {
-    /// True if this node is the one that gives addresses to Services.
+    /// True if this node is the one that gives VIPs to Services.
     IsAllocator(bool),
-    /// How many addresses the nodes can hold, and the names of the other ones.
+    /// How many VIPs the nodes can hold, and the names of the other nodes.
     Nodes(usize, Vec<String>),
-    /// Another machine, described by the text, uses an address that belongs to this node.
+    /// Another machine, described by the text, uses a VIP that belongs to this node.
     Conflict(IpAddr, String),
-    /// This node has got these addresses.
+    /// This node has got these VIPs.
     Arrived(Vec<IpAddr>),
-    /// If any node has a ready Pod for these addresses. Contains all for which none had one.
+    /// Whether any node has a ready Pod for a VIP. Contains all VIPs for which none had one.
     HasPod(BTreeMap<IpAddr, bool>),
     /// The nodes can't work together: the reason and the text for an event of this machine's Node.
     NodeProblem(&'static str, String),
 }
 
-/// Starts the thread. It reports the addresses of all Services whenever they change.
+/// Starts the thread. It reports the VIPs of all Services whenever they change.
 ///
 /// # Errors
 /// The thread can't be started.
@@ -97,71 +98,16 @@ fn run_service_thread(
     outbox: Queue<ServiceVips>,
     inbox: ThreadInbox<ServiceControllerInput>,
 ) {
-    let inventory = ServiceInventory {
-        allowed: settings.allowed.clone(),
-        classes: settings.classes.clone(),
-        has_one_holder: settings.has_one_holder,
-        ..ServiceInventory::default()
-    };
-    let controller = Rc::new(ServiceController {
-        settings,
-        outbox,
-        inventory: RefCell::new(inventory),
-        machines: RefCell::default(),
-        peers: RefCell::default(),
-        reserved: super::networks::reserved_addresses(),
-        own_name: OnceCell::new(),
-        follows_pods: Cell::new(false),
-        unlisted_collections: Cell::new(3),
-        is_allocator: Cell::new(false),
-        plan: RefCell::default(),
-        events: RefCell::default(),
-        is_idle: Notify::default(),
-        inventory_changed: Notify::default(),
-        plan_changed: Notify::default(),
-    });
-    let watch = || controller.clone();
-    runtime::spawn(
-        watch().watch_collection(Collection::core("Service"), ServiceController::on_service_event),
-    );
-    runtime::spawn(
-        watch().watch_collection(Collection::core("Node"), ServiceController::on_node_event),
-    );
-    runtime::spawn(watch().watch_collection(POOLS, ServiceController::on_pools_event));
+    let controller = Rc::new(ServiceController::new(settings, outbox));
+
+    controller.spawn_watch(Collection::core("Service"), ServiceController::on_service_event);
+    controller.spawn_watch(Collection::core("Node"), ServiceController::on_node_event);
+    controller.spawn_watch(POOLS, ServiceController::on_pools_event);
+
     runtime::spawn(controller.clone().run_planner());
     runtime::spawn(controller.clone().run_status_writer());
     runtime::spawn(controller.clone().run_event_writer());
-    runtime::spawn(async move {
-        loop {
-            for message in inbox.receive().await {
-                match message {
-                    ServiceControllerInput::IsAllocator(is_allocator) => {
-                        controller.is_allocator.set(is_allocator)
-                    }
-                    ServiceControllerInput::Nodes(capacity, peers) => {
-                        controller.inventory.borrow_mut().capacity = capacity;
-                        controller.peers.replace(peers);
-                    }
-                    ServiceControllerInput::Conflict(address, machine) => {
-                        let mut inventory = controller.inventory.borrow_mut();
-                        inventory.last_choices.insert(address, LastChoice::InUse);
-                        drop(inventory);
-                        controller.report_claim(address, &machine);
-                    }
-                    ServiceControllerInput::Arrived(addresses) => {
-                        controller.report_arrivals(&addresses)
-                    }
-                    ServiceControllerInput::NodeProblem(reason, text) => {
-                        controller.report_on_node(reason, &text)
-                    }
-                    ServiceControllerInput::HasPod(addresses) => {
-                        controller.inventory.borrow_mut().has_pod = addresses
-                    }
-                }
-            }
-            controller.inventory_changed.notify();
-        }
-    });
+    runtime::spawn(controller.receive_inputs(inbox));
 }
 
 /// The state of the thread.
@@ -177,14 +123,14 @@ struct ServiceController {
     /// This machine's name in the cluster. Empty until it has a Node.
     own_name: OnceCell<String>,
     follows_pods: Cell<bool>,
-    /// Number of collections that haven't been listed yet. Nothing is decided before this is 0.
-    unlisted_collections: Cell<u32>,
+    /// The watched collections whose first list is missing. No plan is made while there are any.
+    unlisted_collections: RefCell<Vec<Collection>>,
     is_allocator: Cell<bool>,
     /// The newest plan.
     plan: RefCell<Option<AllocationPlan>>,
     /// Events for the owners of Services that weren't written yet.
     events: RefCell<VecDeque<ApiRequest>>,
-    /// Notified when no address has to be written. Then events can be.
+    /// Wakes the event writer once no status has to be written.
     is_idle: Notify,
     inventory_changed: Notify,
     plan_changed: Notify,
@@ -193,115 +139,236 @@ struct ServiceController {
 /// The last update that was written to a Service.
 struct WrittenUpdate {
     update: ServiceUpdate,
-    /// How often it was written.
+    /// How often the update was written successfully.
     count: u32,
-    /// When to write it again if it is still necessary. `None`: never.
+    /// When to write the update again if it is still necessary. `None`: never.
     retry_at: Option<Instant>,
 }
 
+/// By the key of the Service.
 type WrittenUpdates = BTreeMap<String, WrittenUpdate>;
 
+/// The updates to write now, and when the next one is due.
+#[derive(Default)]
+struct Batch {
+    writes: Vec<DueWrite>,
+    next_due: Option<Instant>,
+}
+
+struct DueWrite {
+    update: ServiceUpdate,
+    /// How often the same update was written before.
+    earlier_writes: u32,
+}
+
+struct FinishedWrite {
+    write: DueWrite,
+    result: Result<(), ApiError>,
+    /// Has a connection that the next write can use.
+    client: ApiClient,
+}
+
+impl WrittenUpdate {
+    fn after_success(write: DueWrite) -> Self {
+        let retry_at = match write.update {
+            ServiceUpdate::SetStatus(..) => Some(now() + STATUS_REWRITE_INTERVAL),
+            ServiceUpdate::ReportDeletion(_) if write.earlier_writes == 0 => {
+                Some(now() + CLEANUP_TIME)
+            }
+            _ => None,
+        };
+        Self { update: write.update, count: write.earlier_writes.saturating_add(1), retry_at }
+    }
+
+    fn after_failure(write: DueWrite) -> Self {
+        let retry_at = Some(now() + STATUS_RETRY_INTERVAL);
+        Self { update: write.update, count: write.earlier_writes, retry_at }
+    }
+}
+
 impl ServiceController {
-    async fn watch_collection<T: DeserializeOwned>(
+    fn new(settings: ServiceControllerSettings, outbox: Queue<ServiceVips>) -> Self {
+        let inventory = ServiceInventory {
+            allowed: settings.allowed.clone(),
+            classes: settings.classes.clone(),
+            has_one_holder: settings.has_one_holder,
+            ..ServiceInventory::default()
+        };
+
+        Self {
+            settings,
+            outbox,
+            inventory: RefCell::new(inventory),
+            machines: RefCell::default(),
+            peers: RefCell::default(),
+            reserved: super::networks::reserved_addresses(),
+            own_name: OnceCell::new(),
+            follows_pods: Cell::new(false),
+            unlisted_collections: RefCell::default(),
+            is_allocator: Cell::new(false),
+            plan: RefCell::default(),
+            events: RefCell::default(),
+            is_idle: Notify::default(),
+            inventory_changed: Notify::default(),
+            plan_changed: Notify::default(),
+        }
+    }
+
+    async fn receive_inputs(self: Rc<Self>, inbox: ThreadInbox<ServiceControllerInput>) {
+        loop {
+            for input in inbox.receive().await {
+                self.on_input(input);
+            }
+            self.inventory_changed.notify();
+        }
+    }
+
+    fn on_input(&self, input: ServiceControllerInput) {
+        match input {
+            ServiceControllerInput::IsAllocator(is_allocator) => {
+                self.is_allocator.set(is_allocator);
+            }
+            ServiceControllerInput::Nodes(capacity, peers) => {
+                self.inventory.borrow_mut().capacity = capacity;
+                self.peers.replace(peers);
+            }
+            ServiceControllerInput::Conflict(vip, machine) => {
+                self.inventory.borrow_mut().last_choices.insert(vip, LastChoice::InUse);
+                self.report_conflict(vip, &machine);
+            }
+            ServiceControllerInput::Arrived(vips) => self.report_arrivals(&vips),
+            ServiceControllerInput::NodeProblem(reason, text) => {
+                self.report_on_node(&Notice::warning(reason, text));
+            }
+            ServiceControllerInput::HasPod(has_pod) => {
+                self.inventory.borrow_mut().has_pod = has_pod;
+            }
+        }
+    }
+
+    /// Starts to pass the changes of a collection to `handler`. Plans wait for its first list.
+    fn spawn_watch<T: DeserializeOwned + 'static>(
+        self: &Rc<Self>,
+        collection: Collection,
+        handler: fn(&Self, ObjectEvent<T>),
+    ) {
+        self.unlisted_collections.borrow_mut().push(collection);
+        runtime::spawn(self.clone().watch(collection, handler));
+    }
+
+    async fn watch<T: DeserializeOwned>(
         self: Rc<Self>,
         collection: Collection,
-        on_event: fn(&Self, ObjectEvent<T>),
+        handler: fn(&Self, ObjectEvent<T>),
     ) {
-        let is_first = Cell::new(true);
-        let count_first = || {
-            let unlisted = self.unlisted_collections.get();
-            self.unlisted_collections.set(unlisted - u32::from(is_first.take()));
-        };
         let on_event = |event| {
-            count_first();
-            on_event(&self, event);
+            self.stop_waiting_for(collection);
+            handler(&self, event);
             self.inventory_changed.notify();
         };
-        let on_error = |error: &ApiError| {
-            if [POOLS, ENDPOINTS].contains(&collection) && error.is_refusal() {
-                count_first(); // most clusters don't need these
-                self.inventory_changed.notify();
-            }
 
-            // The Go program's Pods may not read the pools. Their cloud provider does that.
-            let chooses_addresses =
-                self.settings.allowed.iter().any(|pool| !pool.range.requested_only);
-            if collection != POOLS || chooses_addresses {
-                error.log_error(&format!("watch {}s", collection.kind));
-            }
-        };
-        self.settings.client.clone().watch(collection, on_event, on_error).await;
+        let client = self.settings.client.clone();
+        client.watch(collection, on_event, |error| self.on_watch_error(collection, error)).await;
+    }
+
+    fn on_watch_error(&self, collection: Collection, error: &ApiError) {
+        let is_optional = collection == POOLS || collection == ENDPOINTS;
+        if is_optional && error.is_refusal() {
+            self.stop_waiting_for(collection);
+            self.inventory_changed.notify();
+        }
+
+        // The Go program's role can't read the pools. That is fine while a cloud provider chooses
+        // the VIPs, and kube-vip only serves requests.
+        let only_serves_requests =
+            self.settings.allowed.iter().all(|pool| pool.range.requested_only);
+        if collection == POOLS && only_serves_requests {
+            return;
+        }
+        error.log_error(&format!("watch {}s", collection.kind));
+    }
+
+    fn stop_waiting_for(&self, collection: Collection) {
+        self.unlisted_collections.borrow_mut().retain(|unlisted| *unlisted != collection);
+    }
+
+    fn has_all_lists(&self) -> bool {
+        self.unlisted_collections.borrow().is_empty()
     }
 
     /// Plans again after each change. Many changes at once need only a few plans.
     async fn run_planner(self: Rc<Self>) {
         loop {
             self.inventory_changed.wait().await;
-            self.clone().follow_pods();
-            if self.unlisted_collections.get() == 0 {
-                self.update_plan();
-                let count = self.inventory.borrow().services.len() as u32;
-                runtime::sleep(PLAN_INTERVAL + PLAN_INTERVAL_PER_SERVICE * count).await;
+            self.follow_pods_if_needed();
+            if !self.has_all_lists() {
+                continue;
             }
+
+            self.update_plan();
+            let service_count = self.inventory.borrow().services.len() as u32;
+            runtime::sleep(PLAN_INTERVAL + PLAN_INTERVAL_PER_SERVICE * service_count).await;
         }
     }
 
-    /// Starts to watch Pods if a Service with `externalTrafficPolicy: Local` exists. In large
-    /// clusters, they change all the time.
-    fn follow_pods(self: Rc<Self>) {
-        let needs_pods = |service: &KubernetesService| {
-            service.is_ours(&self.settings.classes) && service.needs_local_pod()
-        };
-        if self.unlisted_collections.get() == 0
-            && self.own_name.get().is_some()
-            && self.inventory.borrow().services.values().any(needs_pods)
-            && !self.follows_pods.replace(true)
-        {
-            self.unlisted_collections.set(1);
-            runtime::spawn(self.clone().watch_collection(ENDPOINTS, Self::on_endpoints_event));
+    /// Starts to watch Pods, but only once a Service has `externalTrafficPolicy: Local`: in large
+    /// clusters, Pods change all the time.
+    fn follow_pods_if_needed(self: &Rc<Self>) {
+        if self.follows_pods.get() || !self.has_all_lists() || self.own_name.get().is_none() {
+            return;
         }
+
+        if self.has_service_that_needs_pods() {
+            self.follows_pods.set(true);
+            self.spawn_watch(ENDPOINTS, Self::on_endpoints_event);
+        }
+    }
+
+    fn has_service_that_needs_pods(&self) -> bool {
+        let services = &self.inventory.borrow().services;
+        services
+            .values()
+            .any(|service| service.is_ours(&self.settings.classes) && service.needs_local_pod())
     }
 
     fn on_endpoints_event(&self, event: ObjectEvent<EndpointSlice>) {
-        let name = self.own_name.get().map_or("", String::as_str);
+        debug_assert!(
+            self.own_name.get().is_some(),
+            "Pods are only watched once the Node is known"
+        );
+        let Some(name) = self.own_name.get() else { return };
+
         self.inventory.borrow_mut().local_pods.get_or_insert_default().handle_event(event, name);
     }
 
-    /// Makes a new plan. Reports the addresses if they have changed, and wakes the writer.
+    /// Makes a new plan. Reports the VIPs if they have changed, and wakes the status writer.
     fn update_plan(&self) {
         let mut inventory = self.inventory.borrow_mut();
+        if let Some(name) = self.own_name.get() {
+            inventory.own_obstacle =
+                self.machines.borrow().find_obstacle(name, &self.peers.borrow());
+        }
+        inventory.update_other_classes();
+
         let mut current = self.plan.borrow_mut();
         let is_first = current.is_none();
-        let saved = || AllocationPlan {
-            addresses: self.settings.saved.clone(),
-            ..AllocationPlan::default()
+        let previous = match current.take() {
+            Some(plan) => plan,
+            None => AllocationPlan { vips: self.settings.saved.clone(), ..Default::default() },
         };
-        let previous = current.take().unwrap_or_else(saved);
-        let find_obstacle =
-            |name: &String| self.machines.borrow().find_obstacle(name, &self.peers.borrow());
-        inventory.own_obstacle = self.own_name.get().and_then(find_obstacle);
-        inventory.update_other_classes();
+
         let plan = plan_allocation(&inventory, &previous);
-        if is_first || plan.addresses != previous.addresses {
-            self.outbox.push(plan.addresses.clone());
+        if is_first || plan.vips != previous.vips {
+            self.outbox.push(plan.vips.clone());
         }
-        let now = now();
-        let is_recent =
-            |why: &LastChoice| !matches!(why, LastChoice::FreeSince(at) if now - *at > REUSE_DELAY);
-        inventory.last_choices.retain(|_, why| is_recent(why));
-        for address in previous.addresses.keys().filter(|ip| !plan.addresses.contains_key(ip)) {
-            inventory.last_choices.entry(*address).or_insert(LastChoice::FreeSince(now));
-        }
+        delay_reuse(&mut inventory.last_choices, &previous.vips, &plan.vips);
+
         *current = Some(plan);
         self.plan_changed.notify();
     }
 
     fn on_service_event(&self, event: ObjectEvent<KubernetesService>) {
         let services = &mut self.inventory.borrow_mut().services;
-        // Most Services of a cluster are of another type.
-        let is_relevant = |service: &KubernetesService| {
-            service.is_load_balancer() || !service.status_addresses().is_empty()
-        };
         match event {
             ObjectEvent::Listed(list) => {
                 *services = list
@@ -311,34 +378,38 @@ impl ServiceController {
                     .collect();
             }
             ObjectEvent::Changed(service) if is_relevant(&service) => {
-                drop(services.insert(service.key(), service.without_unused_fields()))
+                services.insert(service.key(), service.without_unused_fields());
             }
             ObjectEvent::Changed(service) | ObjectEvent::Deleted(service) => {
-                drop(services.remove(&service.key()))
+                services.remove(&service.key());
             }
         }
     }
 
     fn on_node_event(&self, event: ObjectEvent<KubernetesNode>) {
-        let (mut machines, mut inventory) =
-            (self.machines.borrow_mut(), self.inventory.borrow_mut());
+        let mut machines = self.machines.borrow_mut();
         machines.handle_event(event);
+
+        let listed_vips = &self.settings.client.vips;
         if self.own_name.get().is_none() {
-            let mut local = host::list_addresses();
-            local.retain(|address| !self.settings.client.vips.contains(address));
-            let name = machines.find_name(&host::node_name(), &local);
-            let _ = name.map(|name| self.own_name.set(name.clone()));
+            let mut own_addresses = host::list_addresses();
+            own_addresses.retain(|address| !listed_vips.contains(address));
+            if let Some(name) = machines.find_name(&host::node_name(), &own_addresses) {
+                self.own_name.get_or_init(|| name.clone());
+            }
         }
-        [inventory.taken, inventory.reported] = machines.addresses();
-        inventory.taken.extend(self.settings.client.vips.iter().chain(&self.reserved));
+
+        let mut inventory = self.inventory.borrow_mut();
+        inventory.reported = machines.further_addresses();
+        inventory.taken = machines.node_addresses();
+        inventory.taken.extend(listed_vips);
+        inventory.taken.extend(&self.reserved);
     }
 
     fn on_pools_event(&self, event: ObjectEvent<AddressPools>) {
-        let pools = match event {
-            ObjectEvent::Listed(list) => list.into_iter().next().unwrap_or_default(),
-            ObjectEvent::Changed(pools) => pools,
-            ObjectEvent::Deleted(_) => AddressPools::default(),
-        };
+        // A missing ConfigMap is like an empty one.
+        let pools = event.into_only_object().unwrap_or_default();
+
         let allowed: Vec<_> = self.settings.allowed.iter().map(|pool| pool.range).collect();
         let unused = pools.ranges_outside(&allowed);
         if !unused.is_empty() {
@@ -348,151 +419,163 @@ impl ServiceController {
                 unused.join("; ")
             );
         }
+
         self.inventory.borrow_mut().pools = pools;
     }
 
-    /// Reports that another machine uses an address of a Service.
-    fn report_claim(&self, address: IpAddr, machine: &str) {
+    /// Reports that another machine uses a VIP of a Service.
+    fn report_conflict(&self, vip: IpAddr, machine: &str) {
         let text = format!(
-            "another machine ({machine}) uses {address}: remove the address there, or recreate the Service, \
+            "another machine ({machine}) uses {vip}: remove the address there, or recreate the Service, \
              which then gets another one unless it requests this"
         );
-        self.report_on_address(address, Level::Warn, "AddressInUse", &text);
+        self.report_on_vip(vip, &Notice::warning("AddressInUse", text));
     }
 
-    fn report_arrivals(&self, addresses: &[IpAddr]) {
-        let node = self.own_name.get().cloned().unwrap_or_else(host::node_name);
-        for address in addresses.iter().filter(|_| addresses.len() <= MAX_ARRIVAL_EVENTS) {
-            self.report_on_address(
-                *address,
-                Level::Info,
-                "NodeAssigned",
-                &format!("{address} is on node {node}"),
-            );
+    fn report_arrivals(&self, vips: &[IpAddr]) {
+        if vips.len() > MAX_ARRIVAL_EVENTS {
+            return;
+        }
+
+        let node = self.node_name();
+        for vip in vips {
+            let notice = Notice::info("NodeAssigned", format!("{vip} is on node {node}"));
+            self.report_on_vip(*vip, &notice);
         }
     }
 
-    fn report_on_address(&self, address: IpAddr, level: Level, reason: &str, text: &str) {
+    /// Returns the name of this machine's Node, or the likely one if none was found.
+    fn node_name(&self) -> String {
+        self.own_name.get().cloned().unwrap_or_else(host::node_name)
+    }
+
+    /// Tells the owners of all Services that have `vip`.
+    fn report_on_vip(&self, vip: IpAddr, notice: &Notice) {
         for service in self.inventory.borrow().services.values() {
-            if service.is_ours(&self.settings.classes)
-                && service.status_addresses().contains(&address)
+            if service.is_ours(&self.settings.classes) && service.status_addresses().contains(&vip)
             {
-                self.report(service, level, reason, text);
+                self.report(service, notice);
             }
         }
     }
 
-    /// While this node is the allocator, writes the addresses of Services, several at once, and
-    /// reports problems.
+    /// While this node is the allocator, writes the VIPs of Services and reports their problems.
     async fn run_status_writer(self: Rc<Self>) {
-        let (mut clients, mut written) = (Vec::new(), WrittenUpdates::new());
+        let mut idle_clients = Vec::new();
+        let mut written = WrittenUpdates::new();
         loop {
-            let (updates, next_due) = match self.is_allocator.get() {
-                true => self.due_updates(&written),
-                false => {
-                    written.clear();
-                    (Vec::new(), None)
-                }
+            let batch = if self.is_allocator.get() {
+                self.next_batch(&written)
+            } else {
+                written.clear();
+                Batch::default()
             };
-            if updates.is_empty() {
-                self.is_idle.notify();
-                clients.truncate(1);
-                match next_due {
-                    Some(at) => runtime::sleep_until(at).or(self.plan_changed.wait()).await,
-                    None => self.plan_changed.wait().await,
-                }
+            if !batch.writes.is_empty() {
+                self.write_in_parallel(batch.writes, &mut idle_clients, &mut written).await;
                 continue;
             }
-            let writes: Vec<_> = updates
-                .into_iter()
-                .map(|(update, count)| {
-                    let client = clients.pop().unwrap_or_else(|| self.settings.client.clone());
-                    runtime::spawn(self.clone().write_update(client, update, count))
-                })
-                .collect();
-            let mut is_server_down = false;
-            for write in writes {
-                let Ok((client, update, count, result)) = write.await else { continue };
-                clients.push(client);
-                is_server_down |= result.as_ref().is_err_and(|error| !error.is_refusal());
-                let retry_after = match (&result, &update) {
-                    (Ok(()), ServiceUpdate::SetStatus(..)) => Some(STATUS_REWRITE_INTERVAL),
-                    (Ok(()), ServiceUpdate::ReportDeletion(_)) if count == 0 => Some(CLEANUP_TIME),
-                    (Ok(()), _) => None,
-                    (Err(_), _) => Some(STATUS_RETRY_INTERVAL),
-                };
-                let last = WrittenUpdate {
-                    count: count.saturating_add(u32::from(result.is_ok())),
-                    retry_at: retry_after.map(|time| now() + time),
-                    update,
-                };
-                written.insert(last.update.service().to_owned(), last);
-            }
-            if is_server_down {
-                runtime::sleep(STATUS_RETRY_INTERVAL).await; // other requests would fail too
+
+            self.is_idle.notify();
+            idle_clients.truncate(1); // closes all other connections
+            match batch.next_due {
+                Some(at) => runtime::sleep_until(at).or(self.plan_changed.wait()).await,
+                None => self.plan_changed.wait().await,
             }
         }
     }
 
-    /// Returns the next updates to write, each with the number of times that it was written before.
-    /// Also returns when another one is due.
-    fn due_updates(
-        &self,
-        written: &WrittenUpdates,
-    ) -> (Vec<(ServiceUpdate, u32)>, Option<Instant>) {
-        let (plan, now) = (self.plan.borrow(), now());
-        let (mut due, mut next_due) = (Vec::new(), None);
-        for update in plan.iter().flat_map(|plan| &plan.updates) {
-            let last = written.get(update.service()).filter(|last| last.update == *update);
-            match last.map(|last| last.retry_at) {
-                Some(None) => {}
-                Some(Some(at)) if now < at => {
-                    next_due = Some(next_due.map_or(at, |next: Instant| next.min(at)));
+    /// Makes all `writes`, each with a client of its own, and notes the results in `written`.
+    async fn write_in_parallel(
+        self: &Rc<Self>,
+        writes: Vec<DueWrite>,
+        idle_clients: &mut Vec<ApiClient>,
+        written: &mut WrittenUpdates,
+    ) {
+        let mut tasks = Vec::with_capacity(writes.len());
+        for write in writes {
+            let mut client = idle_clients.pop().unwrap_or_else(|| self.settings.client.clone());
+            let controller = self.clone();
+            tasks.push(runtime::spawn(async move {
+                let result = controller.write_update(&mut client, &write).await;
+                FinishedWrite { write, result, client }
+            }));
+        }
+
+        let mut is_server_down = false;
+        for task in tasks {
+            let Ok(FinishedWrite { write, result, client }) = task.await else { continue };
+            idle_clients.push(client);
+
+            let last = match result {
+                Ok(()) => WrittenUpdate::after_success(write),
+                Err(error) => {
+                    is_server_down |= !error.is_refusal();
+                    WrittenUpdate::after_failure(write)
                 }
-                _ => due.push((update.clone(), last.map_or(0, |last| last.count))),
+            };
+            written.insert(last.update.service().to_owned(), last);
+        }
+
+        if is_server_down {
+            runtime::sleep(STATUS_RETRY_INTERVAL).await; // other requests would fail too
+        }
+    }
+
+    /// Returns the first updates of the plan that are new, or due to be repeated.
+    fn next_batch(&self, written: &WrittenUpdates) -> Batch {
+        let mut batch = Batch::default();
+        let Some(plan) = &*self.plan.borrow() else { return batch };
+
+        let now = now();
+        for update in &plan.updates {
+            let mut earlier_writes = 0;
+            if let Some(last) = written.get(update.service())
+                && last.update == *update
+            {
+                let Some(retry_at) = last.retry_at else { continue };
+                if now < retry_at {
+                    batch.next_due = Some(batch.next_due.map_or(retry_at, |due| due.min(retry_at)));
+                    continue;
+                }
+                earlier_writes = last.count;
             }
-            if due.len() == MAX_PARALLEL_WRITES {
+
+            batch.writes.push(DueWrite { update: update.clone(), earlier_writes });
+            if batch.writes.len() == MAX_PARALLEL_WRITES {
                 break;
             }
         }
-        (due, next_due)
+        batch
     }
 
-    /// Writes an update. `count`: how often the same one was written before. Returns all that the
-    /// caller needs again.
-    async fn write_update(
-        self: Rc<Self>,
-        mut client: ApiClient,
-        update: ServiceUpdate,
-        count: u32,
-    ) -> (ApiClient, ServiceUpdate, u32, Result<(), ApiError>) {
-        let mut result = Ok(());
-        let service = self.inventory.borrow().services.get(update.service()).cloned();
-        if let Some(service) = service {
-            if let ServiceUpdate::SetStatus(_, addresses) = &update {
-                result = write_status(&mut client, &service.metadata, addresses).await;
-            }
-            if result.is_ok()
-                && let Some((level, reason, text)) = describe_update(&service, &update, count)
-            {
-                self.report(&service, level, reason, &text);
-            }
+    /// Carries out an update and tells the owner, unless the Service is gone by now.
+    async fn write_update(&self, client: &mut ApiClient, write: &DueWrite) -> Result<(), ApiError> {
+        let service = self.inventory.borrow().services.get(write.update.service()).cloned();
+        let Some(service) = service else { return Ok(()) };
+
+        if let ServiceUpdate::SetStatus(_, vips) = &write.update {
+            write_status(client, &service.metadata, vips).await?;
         }
-        (client, update, count, result)
+        if let Some(notice) = describe_update(&service, &write.update, write.earlier_writes) {
+            self.report(&service, &notice);
+        }
+        Ok(())
     }
 
-    /// Logs something about a Service, and creates an event for its owner.
-    fn report(&self, service: &KubernetesService, level: Level, reason: &str, text: &str) {
-        log::log!(level, "Service {}: {text}", service.key());
-        let event = event_request("Service", &service.metadata, level, reason, text);
+    /// Logs something about a Service, and queues an event for its owner.
+    fn report(&self, service: &KubernetesService, notice: &Notice) {
+        log::log!(notice.level, "Service {}: {}", service.key(), notice.text);
+        let event = event_request("Service", &service.metadata, notice);
         self.events.borrow_mut().push_back(event);
     }
 
-    fn report_on_node(&self, reason: &'static str, text: &str) {
+    /// Queues an event for this machine's Node, and wakes the event writer.
+    fn report_on_node(&self, notice: &Notice) {
         // Like kubelets, `kubectl describe` takes the name of a Node for its uid.
-        let name = self.own_name.get().cloned().unwrap_or_else(host::node_name);
+        let name = self.node_name();
         let node = ObjectMeta { uid: name.clone(), name, ..ObjectMeta::default() };
-        self.events.borrow_mut().push_back(event_request("Node", &node, Level::Warn, reason, text));
+
+        self.events.borrow_mut().push_back(event_request("Node", &node, notice));
         self.is_idle.notify();
     }
 
@@ -505,10 +588,35 @@ impl ServiceController {
                 self.is_idle.wait().await;
                 continue;
             };
-            if write_event(&mut client, &event).await.is_err_and(|error| !error.is_refusal()) {
+
+            // An event that the server refuses is dropped. After other errors, try it again.
+            let result = write_event(&mut client, &event).await;
+            if result.is_err_and(|error| !error.is_refusal()) {
                 self.events.borrow_mut().push_front(event);
                 runtime::sleep(STATUS_RETRY_INTERVAL).await;
             }
         }
+    }
+}
+
+/// Returns true if a Service may need a VIP, or may still show one. Most Services do neither.
+fn is_relevant(service: &KubernetesService) -> bool {
+    service.is_load_balancer() || !service.status_addresses().is_empty()
+}
+
+/// Makes each VIP that has just become free a last choice, and ends that after [`REUSE_DELAY`].
+fn delay_reuse(
+    last_choices: &mut BTreeMap<IpAddr, LastChoice>,
+    old: &ServiceVips,
+    new: &ServiceVips,
+) {
+    let now = now();
+    last_choices.retain(|_, why| match *why {
+        LastChoice::FreeSince(freed_at) => now - freed_at <= REUSE_DELAY,
+        LastChoice::InUse => true,
+    });
+
+    for freed in old.keys().filter(|vip| !new.contains_key(vip)) {
+        last_choices.entry(*freed).or_insert(LastChoice::FreeSince(now));
     }
 }

@@ -37,45 +37,82 @@ struct EndpointConditions {
     serving: Option<bool>,
 }
 
-/// The keys of Services with a serving Pod on this machine, each with the names of EndpointSlices. The
-/// value is true if one of these Pods is ready.
+/// A Pod that answers requests. The greater state is the better one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PodState {
+    Ending,
+    Ready,
+}
+
+impl Endpoint {
+    /// Returns `None` if the Pod doesn't answer requests.
+    fn state(&self) -> Option<PodState> {
+        match self.conditions.ready {
+            Some(true) | None => Some(PodState::Ready),
+            Some(false) if self.conditions.serving == Some(true) => Some(PodState::Ending),
+            Some(false) => None,
+        }
+    }
+}
+
+/// Names an EndpointSlice. The slices of one Service sort next to each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SliceKey {
+    /// `namespace/name`.
+    service: String,
+    slice: String,
+}
+
+impl SliceMeta {
+    /// Returns `None` if the slice belongs to no Service.
+    fn into_key(self) -> Option<SliceKey> {
+        let service = self.labels.get("kubernetes.io/service-name")?;
+        Some(SliceKey { service: format!("{}/{service}", self.namespace), slice: self.name })
+    }
+}
+
+/// The best Pod on this machine, for each EndpointSlice that has a serving one here.
 #[derive(Clone, Debug, Default)]
-pub struct LocalPods(BTreeMap<(String, String), bool>);
+pub struct LocalPods(BTreeMap<SliceKey, PodState>);
 
 impl LocalPods {
-    /// `node`: the name of this machine in Kubernetes.
+    /// Applies a change of EndpointSlices. `node` is the name of this machine in Kubernetes.
     pub fn handle_event(&mut self, event: ObjectEvent<EndpointSlice>, node: &str) {
-        let (slices, is_deleted) = match event {
+        match event {
             ObjectEvent::Listed(slices) => {
                 self.0.clear();
-                (slices, false)
+                for slice in slices {
+                    self.update(slice, node);
+                }
             }
-            ObjectEvent::Changed(slice) => (vec![slice], false),
-            ObjectEvent::Deleted(slice) => (vec![slice], true),
-        };
-        for EndpointSlice { metadata, endpoints } in slices {
-            let Some(service) = metadata.labels.get("kubernetes.io/service-name") else { continue };
-            let entry = (format!("{}/{service}", metadata.namespace), metadata.name);
-            let here =
-                endpoints.iter().flatten().filter(|pod| pod.node_name.as_deref() == Some(node));
-            let is_ready = here.filter_map(|pod| {
-                let is_ready = pod.conditions.ready != Some(false);
-                (is_ready || pod.conditions.serving == Some(true)).then_some(is_ready)
-            });
-            match is_ready.max().filter(|_| !is_deleted) {
-                Some(is_ready) => self.0.insert(entry, is_ready),
-                None => self.0.remove(&entry),
-            };
+            ObjectEvent::Changed(slice) => self.update(slice, node),
+            ObjectEvent::Deleted(slice) => {
+                if let Some(key) = slice.metadata.into_key() {
+                    self.0.remove(&key);
+                }
+            }
         }
     }
 
-    /// Returns `None` if the Service has a ready Pod here.
+    fn update(&mut self, slice: EndpointSlice, node: &str) {
+        let Some(key) = slice.metadata.into_key() else { return };
+
+        let pods = slice.endpoints.iter().flatten();
+        let local_pods = pods.filter(|pod| pod.node_name.as_deref() == Some(node));
+        match local_pods.filter_map(Endpoint::state).max() {
+            Some(best) => self.0.insert(key, best),
+            None => self.0.remove(&key),
+        };
+    }
+
+    /// Returns `None` if the Service with this key has a ready Pod here.
     pub fn find_obstacle(&self, service: &str) -> Option<Obstacle> {
-        let first = (service.to_owned(), String::new());
-        let slices = self.0.range(first..).take_while(|((key, _), _)| key == service);
-        match slices.map(|(_, is_ready)| *is_ready).max() {
-            Some(true) => None,
-            Some(false) => Some(Obstacle::EndingPod),
+        let first = SliceKey { service: service.to_owned(), slice: String::new() };
+        let slices = self.0.range(first..).take_while(|(key, _)| key.service == service);
+
+        match slices.map(|(_, state)| *state).max() {
+            Some(PodState::Ready) => None,
+            Some(PodState::Ending) => Some(Obstacle::EndingPod),
             None => Some(Obstacle::NoPod),
         }
     }

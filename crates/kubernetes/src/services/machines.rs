@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// kubeadm gives it to the nodes of the control plane.
+/// kubeadm gives this label to the nodes of the control plane.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The administrator's promise that the machine is off.
@@ -63,17 +63,33 @@ struct NodeCondition {
     status: String,
 }
 
+impl NodeCondition {
+    fn is_problem(&self) -> bool {
+        match self.r#type.as_str() {
+            "Ready" => self.status != "True",
+            "NetworkUnavailable" => self.status == "True",
+            _ => false,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct Machine {
-    /// The first of each type and IP version.
+    /// The node addresses: the first of each type and IP version.
     own: Vec<IpAddr>,
     /// Some kubelets report all addresses of their machine, also those that kube-vip has added.
     further: Vec<IpAddr>,
     is_ready: bool,
-    is_cordoned: bool,
-    is_excluded: bool,
+    drawbacks: Drawbacks,
     is_control_plane: bool,
     is_out_of_service: bool,
+}
+
+/// Why a ready machine should rather not hold VIPs. Less is better, and the first field decides.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    is_cordoned: bool,
+    is_excluded: bool,
 }
 
 /// The machines of the cluster, by their names.
@@ -82,28 +98,46 @@ pub(crate) struct Machines(BTreeMap<String, Machine>);
 
 impl Machines {
     pub(crate) fn handle_event(&mut self, event: ObjectEvent<KubernetesNode>) {
-        let entry = |node: KubernetesNode| (node.metadata.name.clone(), Machine::from(node));
         match event {
-            ObjectEvent::Listed(all) => self.0 = all.into_iter().map(entry).collect(),
-            ObjectEvent::Changed(node) => self.0.extend([entry(node)]),
-            ObjectEvent::Deleted(node) => _ = self.0.remove(&node.metadata.name),
+            ObjectEvent::Listed(nodes) => {
+                self.0.clear();
+                for node in nodes {
+                    self.insert(node);
+                }
+            }
+            ObjectEvent::Changed(node) => self.insert(node),
+            ObjectEvent::Deleted(node) => {
+                self.0.remove(&node.metadata.name);
+            }
         }
     }
 
-    /// Returns the machines' node addresses, and the further ones that they report.
-    pub(crate) fn addresses(&self) -> [BTreeSet<IpAddr>; 2] {
-        let own = self.0.values().flat_map(|machine| &machine.own);
-        let further = self.0.values().flat_map(|machine| &machine.further);
-        [own.copied().collect(), further.copied().collect()]
+    fn insert(&mut self, node: KubernetesNode) {
+        self.0.insert(node.metadata.name.clone(), Machine::from(node));
+    }
+
+    pub(crate) fn node_addresses(&self) -> BTreeSet<IpAddr> {
+        self.0.values().flat_map(|machine| &machine.own).copied().collect()
+    }
+
+    /// Returns what the machines report beside their node addresses, which may include VIPs.
+    pub(crate) fn further_addresses(&self) -> BTreeSet<IpAddr> {
+        self.0.values().flat_map(|machine| &machine.further).copied().collect()
     }
 
     /// Returns the name of this machine: `expected` if there is such a Node, or the one with a
     /// local address.
     pub(crate) fn find_name(&self, expected: &str, local: &[IpAddr]) -> Option<&String> {
-        let is_here =
-            |(_, machine): &(_, &Machine)| machine.own.iter().any(|ip| local.contains(ip));
-        let (name, _) = self.0.get_key_value(expected).or_else(|| self.0.iter().find(is_here))?;
-        Some(name)
+        if let Some((name, _)) = self.0.get_key_value(expected) {
+            return Some(name);
+        }
+
+        for (name, machine) in &self.0 {
+            if machine.own.iter().any(|address| local.contains(address)) {
+                return Some(name);
+            }
+        }
+        None
     }
 
     /// Returns true if there is such a Node, and it isn't out of service.
@@ -114,45 +148,46 @@ impl Machines {
     /// Returns true if the machine belongs to the control plane, or if there are no such Nodes. The
     /// latter is the case while `kubeadm init` runs.
     pub(crate) fn should_vote(&self, name: Option<&str>) -> bool {
-        name.and_then(|name| self.0.get(name)).is_some_and(|machine| machine.is_control_plane)
-            || !self.0.values().any(|machine| machine.is_control_plane)
+        let machine = name.and_then(|name| self.0.get(name));
+        let has_control_plane = self.0.values().any(|machine| machine.is_control_plane);
+        !has_control_plane || machine.is_some_and(|machine| machine.is_control_plane)
     }
 
     /// Returns why other machines are a better choice for Services than this one. Only `candidates`
     /// run kube-vip.
     pub(crate) fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<Obstacle> {
         let machine = self.0.get(name)?;
-        let others = || candidates.iter().filter_map(|name| self.0.get(name));
-        let drawbacks = |it: &Machine| (it.is_cordoned, it.is_excluded);
         if !machine.is_ready {
             return Some(Obstacle::NodeNotReady);
         }
-        let has_better = others().any(|it| it.is_ready && drawbacks(it) < drawbacks(machine));
+
+        let mut others = candidates.iter().filter_map(|name| self.0.get(name));
+        let has_better = others.any(|other| other.is_ready && other.drawbacks < machine.drawbacks);
         has_better.then_some(Obstacle::NodeExcluded)
     }
 }
 
 impl From<KubernetesNode> for Machine {
     fn from(KubernetesNode { metadata, spec, status }: KubernetesNode) -> Self {
-        let is_problem = |it: &NodeCondition| match &it.r#type[..] {
-            "Ready" => it.status != "True",
-            "NetworkUnavailable" => it.status == "True",
-            _ => false,
-        };
         let mut machine = Self {
-            is_ready: !status.conditions.iter().any(is_problem),
-            is_cordoned: spec.unschedulable,
-            is_excluded: metadata.labels.contains_key(EXCLUDED_LABEL),
+            is_ready: !status.conditions.iter().any(NodeCondition::is_problem),
+            drawbacks: Drawbacks {
+                is_cordoned: spec.unschedulable,
+                is_excluded: metadata.labels.contains_key(EXCLUDED_LABEL),
+            },
             is_control_plane: metadata.labels.contains_key(CONTROL_PLANE_LABEL),
             is_out_of_service: spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT),
             ..Self::default()
         };
-        let mut kinds = BTreeSet::new();
+
+        let mut seen_kinds = BTreeSet::new();
         for NodeAddress { r#type, address } in status.addresses {
             let Ok(address) = address.parse::<IpAddr>() else { continue };
-            match kinds.insert((r#type, address.is_ipv6())) {
-                true => machine.own.push(address),
-                false => machine.further.push(address),
+            let is_first_of_kind = seen_kinds.insert((r#type, address.is_ipv6()));
+            if is_first_of_kind {
+                machine.own.push(address);
+            } else {
+                machine.further.push(address);
             }
         }
         machine
@@ -185,7 +220,7 @@ mod tests {
                 format!(r#""conditions": [{{"type": "{kind}", "status": "{status}"}}]"#);
             machines.handle_event(ObjectEvent::Changed(node("worker", "other", &conditions)));
             assert_eq!(
-                ["server", "worker"].map(|it| machines.find_obstacle(it, &["worker".into()])),
+                ["server", "worker"].map(|name| machines.find_obstacle(name, &["worker".into()])),
                 expected,
                 "{kind}"
             );
@@ -207,7 +242,7 @@ mod tests {
         let status = format!(r#""addresses": [{}]"#, all.join(","));
         machines.handle_event(ObjectEvent::Listed(vec![node("a", "other", &status)]));
         assert_eq!(
-            format!("{:?}", machines.addresses()),
+            format!("{:?}", [machines.node_addresses(), machines.further_addresses()]),
             "[{10.0.0.1, 10.0.0.2, ::1}, {10.0.0.9}]"
         );
     }

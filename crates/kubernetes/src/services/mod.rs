@@ -1,14 +1,14 @@
-//! Gives addresses to Services of type LoadBalancer.
+//! Gives VIPs to Services of type LoadBalancer.
 //!
-//! The nodes hold the addresses of these Services, and one node chooses them.
+//! The nodes hold the VIPs of these Services, and one node chooses them.
 
 mod address_pools; // ranges and permissions for namespaces
-mod allocation; // decides which Service gets which address (pure)
-pub mod controller; // watches Services and writes their addresses, on its own thread
+mod allocation; // decides which Service gets which VIP (pure)
+pub mod controller; // watches Services and writes their VIPs, on its own thread
 mod local_pods; // which Services have a ready Pod here
 pub(crate) mod machines; // the fields of Nodes that kube-vip uses
 mod networks; // addresses in the networks of this machine
-mod refusal; // why a Service doesn't get an address
+mod refusal; // why a Service doesn't get a VIP
 mod service; // the fields of a Service that kube-vip uses
 mod updates; // writes to Services, and texts for their owners
 
@@ -21,4 +21,4 @@ pub use allocation::{
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use networks::allowed_pools;
 pub use refusal::Refusal;
-pub use service::KubernetesService;
+pub use service::{IpFamily, KubernetesService};

@@ -6,6 +6,7 @@ use kube_vip_config::ServiceClasses;
 use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
 /// Cloud providers add this, and remove it when they have removed their load balancer.
@@ -26,10 +27,39 @@ const KNOWN_ANNOTATIONS: [&str; 9] = [
     "active-endpoint-ipv6",
 ];
 
+/// An entry of a Service's `ipFamilies`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamily {
+    /// `IPv4`, which is the default.
+    V4,
+    /// `IPv6`.
+    V6,
+}
+
+impl IpFamily {
+    pub(crate) fn of(address: IpAddr) -> Self {
+        if address.is_ipv6() { Self::V6 } else { Self::V4 }
+    }
+
+    pub(crate) fn contains(self, address: IpAddr) -> bool {
+        Self::of(address) == self
+    }
+}
+
+impl fmt::Display for IpFamily {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        })
+    }
+}
+
 /// A Service, as the API server describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct KubernetesService {
+    /// The Service's name, age and annotations.
     pub metadata: ObjectMeta,
     spec: ServiceSpec,
     status: ServiceStatus,
@@ -52,7 +82,7 @@ struct ServiceSpec {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct ServicePort {
+pub(crate) struct ServicePort {
     pub port: u16,
     pub protocol: String,
 }
@@ -84,15 +114,17 @@ impl KubernetesService {
     /// Returns the annotation with this name, after any of the known prefixes. MetalLB writes some
     /// names with other capital letters.
     fn annotation(&self, name: &str) -> Option<&str> {
-        self.metadata.annotations.iter().find_map(|(key, text)| {
-            let (prefix, other) = key.split_once('/')?;
-            (ANNOTATION_PREFIXES.contains(&prefix) && other.eq_ignore_ascii_case(name))
-                .then(|| text.trim())
-                .filter(|text| !text.is_empty())
-        })
+        for (key, text) in &self.metadata.annotations {
+            let Some(found_name) = strip_known_prefix(key) else { continue };
+            let text = text.trim();
+            if found_name.eq_ignore_ascii_case(name) && !text.is_empty() {
+                return Some(text);
+            }
+        }
+        None
     }
 
-    /// Returns true if kube-vip should give this Service an address.
+    /// Returns true if kube-vip should give this Service a VIP.
     pub fn is_ours(&self, classes: &ServiceClasses) -> bool {
         self.is_load_balancer()
             && self.annotation("ignore") != Some("true")
@@ -115,26 +147,29 @@ impl KubernetesService {
         self.spec.r#type == "LoadBalancer"
     }
 
-    /// Returns the addresses that the Service's owner has requested.
+    /// Returns the VIPs that the Service's owner has requested, without duplicates.
     ///
     /// # Errors
     /// One of them is invalid.
-    pub(crate) fn requested_addresses(&self) -> Result<Vec<IpAddr>, Refusal> {
-        let text = self.annotation("loadBalancerIPs").or(self.spec.load_balancer_ip.as_deref());
-        let parts = text.unwrap_or_default().split(',').map(str::trim);
-        let mut addresses = Vec::new();
-        for part in parts.filter(|part| !part.is_empty()) {
-            match part.parse::<IpAddr>() {
-                Ok(address) if address.is_unspecified() => return Err(Refusal::Dhcp(address)),
-                Ok(address) if addresses.contains(&address) => {}
-                Ok(address) => addresses.push(address),
-                Err(_) => return Err(Refusal::NotAnAddress(part.into())),
+    pub(crate) fn requested_vips(&self) -> Result<Vec<IpAddr>, Refusal> {
+        let list = self.annotation("loadBalancerIPs").or(self.spec.load_balancer_ip.as_deref());
+        let Some(list) = list else { return Ok(Vec::new()) };
+
+        let mut vips = Vec::new();
+        for text in list.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+            let vip: IpAddr = text.parse().map_err(|_| Refusal::NotAnAddress(text.into()))?;
+            if vip.is_unspecified() {
+                return Err(Refusal::Dhcp(vip));
+            }
+            if !vips.contains(&vip) {
+                vips.push(vip);
             }
         }
-        Ok(addresses)
+        Ok(vips)
     }
 
-    /// Returns the addresses in the Service's status.
+    /// Returns the addresses in the Service's status. They needn't be VIPs: other controllers write
+    /// there, too.
     pub(crate) fn status_addresses(&self) -> Vec<IpAddr> {
         let addresses = self.status.load_balancer.ingress.iter().flatten();
         addresses.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
@@ -146,42 +181,43 @@ impl KubernetesService {
         self.status.load_balancer.ingress = Some(addresses.iter().map(to_ingress).collect());
     }
 
-    /// Returns one element for each IP family of the Service: true for IPv6.
-    pub(crate) fn ip_families(&self) -> Vec<bool> {
+    /// Returns the families in which the Service wants a VIP: at least one.
+    pub(crate) fn ip_families(&self) -> Vec<IpFamily> {
         if self.spec.ip_families.is_empty() {
-            vec![false]
-        } else {
-            self.spec.ip_families.iter().map(|f| f == "IPv6").collect()
+            return vec![IpFamily::V4];
         }
+        let names = self.spec.ip_families.iter();
+        names.map(|name| if name == "IPv6" { IpFamily::V6 } else { IpFamily::V4 }).collect()
     }
 
-    /// Returns true if the Service is useless without an address of each family.
+    /// Returns true if the Service is useless without a VIP of each family.
     pub(crate) fn requires_dual_stack(&self) -> bool {
         self.spec.ip_family_policy == "RequireDualStack"
     }
 
-    /// Returns the name of the pool that its addresses have to be from.
+    /// Returns the name of the pool that the Service's VIPs have to be from.
     pub fn pool(&self) -> Option<&str> {
         self.annotation("address-pool")
     }
 
     /// Returns the annotations for the Go program kube-vip or MetalLB that have no effect.
     pub(crate) fn ignored_annotations(&self) -> Vec<String> {
-        let is_ignored = |key: &&String| {
-            key.split_once('/').is_some_and(|(prefix, name)| {
-                ANNOTATION_PREFIXES.contains(&prefix)
-                    && !KNOWN_ANNOTATIONS.iter().any(|known| known.eq_ignore_ascii_case(name))
-            })
-        };
-        self.metadata.annotations.keys().filter(is_ignored).cloned().collect()
+        let mut ignored = Vec::new();
+        for key in self.metadata.annotations.keys() {
+            let Some(name) = strip_known_prefix(key) else { continue };
+            if !KNOWN_ANNOTATIONS.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+                ignored.push(key.clone());
+            }
+        }
+        ignored
     }
 
-    /// Returns the key that Services of different owners need to share an address.
+    /// Returns the key that Services of different owners need to share a VIP.
     pub(crate) fn sharing_key(&self) -> Option<&str> {
         self.annotation("allow-shared-ip")
     }
 
-    pub fn ports(&self) -> &[ServicePort] {
+    pub(crate) fn ports(&self) -> &[ServicePort] {
         &self.spec.ports
     }
 
@@ -192,12 +228,16 @@ impl KubernetesService {
 
     /// Returns the ports that all nodes with a ready Pod serve.
     pub fn spread_ports(&self) -> impl Iterator<Item = SpreadPort> {
-        // Whenever a node gets its first Pod, some clients would be given to that one.
+        // Spreading would break the affinity: a node that gets its first Pod takes over clients.
         let is_sticky = self.spec.session_affinity == "ClientIP";
         let is_spread =
             self.needs_local_pod() && !is_sticky && self.annotation("spread") != Some("false");
-        let ports = self.spec.ports.iter().filter(move |port| is_spread && port.protocol != "SCTP");
-        ports.map(|port| SpreadPort { port: port.port, is_udp: port.protocol == "UDP" })
+        let ports = if is_spread { self.ports() } else { &[] };
+
+        ports
+            .iter()
+            .filter(|port| port.protocol != "SCTP")
+            .map(|port| SpreadPort { port: port.port, is_udp: port.protocol == "UDP" })
     }
 
     /// Returns true if both Services have the same Pods.
@@ -209,9 +249,13 @@ impl KubernetesService {
     /// Removes fields that kube-vip never uses. With a thousand Services, these are most of their
     /// memory.
     pub(crate) fn without_unused_fields(mut self) -> Self {
-        let is_known =
-            |key: &str| ANNOTATION_PREFIXES.contains(&key.split('/').next().unwrap_or(""));
-        self.metadata.annotations.retain(|key, _| is_known(key));
+        self.metadata.annotations.retain(|key, _| strip_known_prefix(key).is_some());
         self
     }
+}
+
+/// Returns the `name` of an annotation `prefix/name`, if the prefix is kube-vip's or MetalLB's.
+fn strip_known_prefix(key: &str) -> Option<&str> {
+    let (prefix, name) = key.split_once('/')?;
+    ANNOTATION_PREFIXES.contains(&prefix).then_some(name)
 }

@@ -1,7 +1,7 @@
 //! Requests that write to Services, and texts for their owners.
 
 use super::{KubernetesService, ServiceLimit, ServiceUpdate};
-use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
+use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta, status};
 use kube_vip_common::text::join_all;
 use kube_vip_sys::clock::{format_utc, wall_time};
 use kube_vip_sys::runtime;
@@ -14,60 +14,87 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If another controller overwrites a status, it is written again after this time.
 pub(crate) const STATUS_REWRITE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the text for the owner of a Service after an update, with its level and reason.
+/// What an event tells the owner of an object.
+pub(crate) struct Notice {
+    pub level: Level,
+    /// One word in CamelCase, by which programs select events.
+    pub reason: &'static str,
+    pub text: String,
+}
+
+impl Notice {
+    pub(crate) fn info(reason: &'static str, text: String) -> Self {
+        Self { level: Level::Info, reason, text }
+    }
+
+    pub(crate) fn warning(reason: &'static str, text: String) -> Self {
+        Self { level: Level::Warn, reason, text }
+    }
+}
+
+/// Returns what to tell the owner of a Service after an update. `earlier_writes` says how often the
+/// same update was written before.
 pub(crate) fn describe_update(
     service: &KubernetesService,
     update: &ServiceUpdate,
-    count: u32,
-) -> Option<(Level, &'static str, String)> {
+    earlier_writes: u32,
+) -> Option<Notice> {
     let current = join_all(service.status_addresses());
-    Some(match update {
-        ServiceUpdate::SetStatus(_, addresses) => match (count, join_all(addresses)) {
-            (0, list) if list.is_empty() => {
-                (Level::Info, "Address", "its addresses are free again".to_owned())
-            }
-            (0, list) => (Level::Info, "Address", format!("it has {list}")),
-            (1, list) => {
-                let interval = STATUS_REWRITE_INTERVAL.as_secs();
-                let text = format!(
-                    "another program overwrites its status: writing {list} again every {interval} s"
-                );
-                (Level::Warn, "Overwritten", text)
-            }
-            _ => return None, // already reported
-        },
-        ServiceUpdate::ReportDeletion(_) if count == 0 => return None, // not late yet
-        ServiceUpdate::ReportDeletion(_) => {
-            let ObjectMeta { namespace, name, .. } = &service.metadata;
-            let text = format!(
-                "it can't be deleted before a cloud provider has removed its load balancer. If there is \
-                 none any more, run: kubectl -n {namespace} patch service {name} --type=merge -p \
-                 '{{\"metadata\":{{\"finalizers\":null}}}}'"
-            );
-            (Level::Warn, "WaitsForCleanup", text)
-        }
+    match update {
+        ServiceUpdate::SetStatus(_, vips) => describe_new_status(vips, earlier_writes),
+        // The cloud provider has time until the update is repeated.
+        ServiceUpdate::ReportDeletion(_) if earlier_writes == 0 => None,
+        ServiceUpdate::ReportDeletion(_) => Some(describe_stuck_deletion(&service.metadata)),
         ServiceUpdate::ReportRefusal(_, why) if current.is_empty() => {
-            (Level::Warn, "NoAddress", format!("it has no address: {why}"))
+            Some(Notice::warning("NoAddress", format!("it has no address: {why}")))
         }
         ServiceUpdate::ReportRefusal(_, why) => {
-            (Level::Warn, "NoAddress", format!("it keeps {current}: {why}"))
+            Some(Notice::warning("NoAddress", format!("it keeps {current}: {why}")))
         }
-        ServiceUpdate::ReportPod(_, false) => {
+        ServiceUpdate::ReportPod { has_pod: false, .. } => {
             let text = format!(
                 "{current} doesn't answer: its externalTrafficPolicy is Local, but no node that can have \
                  the VIP has a ready Pod of it. Start one, run kube-vip on the nodes that have one \
                  (without `election: lease`), or use externalTrafficPolicy: Cluster"
             );
-            (Level::Warn, "NoReadyPod", text)
+            Some(Notice::warning("NoReadyPod", text))
+        }
+        ServiceUpdate::ReportPod { has_pod: true, .. } => {
+            Some(Notice::info("ReadyPod", format!("{current} answers now: a node has a ready Pod")))
         }
         ServiceUpdate::ReportLimits(_, limits) => {
             let texts: Vec<String> = limits.iter().map(describe_limit).collect();
-            (Level::Warn, "Ignored", texts.join(". Also, "))
+            Some(Notice::warning("Ignored", texts.join(". Also, ")))
         }
-        ServiceUpdate::ReportPod(_, true) => {
-            (Level::Info, "ReadyPod", format!("{current} answers now: a node has a ready Pod"))
+    }
+}
+
+fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
+    let list = join_all(vips);
+    match earlier_writes {
+        0 if vips.is_empty() => {
+            Some(Notice::info("Address", "its addresses are free again".to_owned()))
         }
-    })
+        0 => Some(Notice::info("Address", format!("it has {list}"))),
+        1 => {
+            let interval = STATUS_REWRITE_INTERVAL.as_secs();
+            let text = format!(
+                "another program overwrites its status: writing {list} again every {interval} s"
+            );
+            Some(Notice::warning("Overwritten", text))
+        }
+        _ => None, // already reported
+    }
+}
+
+fn describe_stuck_deletion(service: &ObjectMeta) -> Notice {
+    let ObjectMeta { namespace, name, .. } = service;
+    let text = format!(
+        "it can't be deleted before a cloud provider has removed its load balancer. If there is \
+         none any more, run: kubectl -n {namespace} patch service {name} --type=merge -p \
+         '{{\"metadata\":{{\"finalizers\":null}}}}'"
+    );
+    Notice::warning("WaitsForCleanup", text)
 }
 
 fn describe_limit(limit: &ServiceLimit) -> String {
@@ -84,32 +111,35 @@ fn describe_limit(limit: &ServiceLimit) -> String {
     }
 }
 
-/// Writes the addresses to a Service's status.
+/// Writes the VIPs to a Service's status.
 ///
 /// # Errors
 /// The request should be tried again.
 pub(crate) async fn write_status(
     client: &mut ApiClient,
     service: &ObjectMeta,
-    addresses: &[IpAddr],
+    vips: &[IpAddr],
 ) -> Result<(), ApiError> {
     let ingress: Vec<_> =
-        addresses.iter().map(|ip| serde_json::json!({ "ip": ip.to_string() })).collect();
-    let ingress = Some(ingress).filter(|list| !list.is_empty());
+        vips.iter().map(|vip| serde_json::json!({ "ip": vip.to_string() })).collect();
+    // `None` becomes null, which removes the field.
+    let ingress = if ingress.is_empty() { None } else { Some(ingress) };
     let status = serde_json::json!({ "loadBalancer": { "ingress": ingress } });
+
     let path = format!("/api/v1/namespaces/{}/services/{}", service.namespace, service.name);
-    let patch = serde_json::json!({ "status": status }).to_string();
-    let patch = ApiRequest::with_body("PATCH", format!("{path}/status"), patch);
+    let body = serde_json::json!({ "status": status }).to_string();
+    let patch = ApiRequest::with_body("PATCH", format!("{path}/status"), body);
     let mut result = client.send_request(&patch, WRITE_TIMEOUT).await;
-    if result.as_ref().is_ok_and(|response| response.status == 403)
-        && let Some(response) = replace_status(client, &path, status).await
-    {
+
+    let is_forbidden = result.as_ref().is_ok_and(|response| response.status == status::FORBIDDEN);
+    if is_forbidden && let Some(response) = replace_status(client, &path, status).await {
         result = Ok(response);
     }
     check_response(&patch, result).await
 }
 
-/// Writes the status without the permission to patch it, which the Go program doesn't need.
+/// Writes the status by GET and PUT, because the Go program's role doesn't allow PATCH. Returns
+/// `None` if there is no answer, or PUT is forbidden, too.
 async fn replace_status(
     client: &mut ApiClient,
     path: &str,
@@ -118,9 +148,10 @@ async fn replace_status(
     let found = client.send_request(&ApiRequest::get(path), WRITE_TIMEOUT).await.ok()?;
     let mut service: serde_json::Value = serde_json::from_slice(&found.body).ok()?;
     service.as_object_mut()?.insert("status".into(), status);
+
     let request = ApiRequest::with_body("PUT", format!("{path}/status"), service.to_string());
     let response = client.send_request(&request, WRITE_TIMEOUT).await;
-    response.ok().filter(|response| response.status != 403)
+    response.ok().filter(|response| response.status != status::FORBIDDEN)
 }
 
 /// Creates an event.
@@ -131,7 +162,8 @@ pub(crate) async fn write_event(
     client: &mut ApiClient,
     event: &ApiRequest,
 ) -> Result<(), ApiError> {
-    check_response(event, client.send_request(event, WRITE_TIMEOUT).await).await
+    let result = client.send_request(event, WRITE_TIMEOUT).await;
+    check_response(event, result).await
 }
 
 /// Checks the response to a write. It also succeeded if the object has been deleted or changed,
@@ -144,32 +176,38 @@ async fn check_response(
     result: Result<ApiResponse, ApiError>,
 ) -> Result<(), ApiError> {
     let error = match result {
-        Ok(response) if response.is_success() || matches!(response.status, 404 | 409) => {
-            return Ok(());
-        }
+        Ok(response) if response.is_success() => return Ok(()),
+        Ok(ApiResponse { status: status::NOT_FOUND | status::CONFLICT, .. }) => return Ok(()),
         Ok(response) => ApiError::from_response(&response),
         Err(error) => error,
     };
+
     error.log_error(&format!("write {}", request.path));
     runtime::sleep(error.retry_after).await;
     Err(error)
 }
 
 /// Creates the request for an event, which `kubectl describe` shows. `kind`: that of the object.
-pub(crate) fn event_request(
-    kind: &str,
-    object: &ObjectMeta,
-    level: Level,
-    reason: &str,
-    text: &str,
-) -> ApiRequest {
-    let event_type = if level == Level::Warn { "Warning" } else { "Normal" };
+pub(crate) fn event_request(kind: &str, object: &ObjectMeta, notice: &Notice) -> ApiRequest {
+    let event_type = if notice.level == Level::Warn { "Warning" } else { "Normal" };
     let namespace = if object.namespace.is_empty() { "default" } else { &object.namespace };
     let time = format_utc(wall_time());
+
     let event = serde_json::json!({
         "metadata": { "generateName": format!("{}.", object.name), "namespace": namespace },
-        "involvedObject": { "apiVersion": "v1", "kind": kind, "name": object.name, "namespace": object.namespace, "uid": object.uid },
-        "type": event_type, "reason": reason, "message": text, "count": 1, "firstTimestamp": time, "lastTimestamp": time,
+        "involvedObject": {
+            "apiVersion": "v1",
+            "kind": kind,
+            "name": object.name,
+            "namespace": object.namespace,
+            "uid": object.uid,
+        },
+        "type": event_type,
+        "reason": notice.reason,
+        "message": notice.text,
+        "count": 1,
+        "firstTimestamp": time,
+        "lastTimestamp": time,
         "source": { "component": "kube-vip" },
     });
     ApiRequest::with_body(

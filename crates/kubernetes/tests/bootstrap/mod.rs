@@ -6,7 +6,7 @@
 
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_kubernetes::nodes::{
-    FoundNode, FoundNodes, Fresh, LogState, OwnLog, SecretWriter, Voters,
+    FoundNode, FoundNodes, Fresh, LogState, NextWrite, OwnLog, SecretWriter, Voters,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +25,7 @@ struct Node {
     view: (usize, u64),
     /// Its watch brings nothing until then, while its writes still arrive.
     stale_until: u64,
-    /// The bootstrap that it has granted the address to, and until when. `None`: it doesn't know.
+    /// The bootstrap that it has granted the VIP to, and until when. `None`: it doesn't know.
     grant: (Option<u64>, u64),
 }
 
@@ -39,11 +39,11 @@ struct Log {
 
 impl Log {
     fn has_quorum<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> bool {
-        self.next.iter().chain([&self.voters.names]).all(|it| is_quorum(nodes.clone(), it))
+        self.next.iter().chain([&self.voters.names]).all(|voters| is_quorum(nodes.clone(), voters))
     }
 
     fn has_vote(&self, id: &String) -> bool {
-        self.next.iter().chain([&self.voters.names]).any(|it| it.contains(id))
+        self.next.iter().chain([&self.voters.names]).any(|voters| voters.contains(id))
     }
 }
 
@@ -145,7 +145,7 @@ impl World {
         let (fresh, newest) = (self.fresh(), self.secret[self.secret.len() - 1].clone());
         let node = &mut self.nodes[index];
         (node.runs, node.writer.own.has_left) = (false, true);
-        if let Ok(new) = node.writer.next_content(&newest, Duration::ZERO, fresh) {
+        if let NextWrite::Now(new) = node.writer.next_write(&newest, Duration::ZERO, fresh) {
             node.writer.last = new.clone();
             node.view.0 = self.secret.len();
             self.secret.push(new);
@@ -171,7 +171,7 @@ impl World {
         }
         writer.deleted.clone_from(&self.deleted);
         let unchanged = Duration::from_secs(self.now - node.view.1);
-        if let Ok(new) = writer.next_content(seen, unchanged, fresh)
+        if let NextWrite::Now(new) = writer.next_write(seen, unchanged, fresh)
             && node.view.0 == newest
         {
             self.secret.push(new);
@@ -253,7 +253,9 @@ impl World {
             log.held_until = now + LEASE;
             let is_asked = |node: &Node| may_grant(node) && log.has_vote(&node.writer.me);
             let asked = self.nodes.iter_mut().filter(|node| is_asked(node));
-            asked.for_each(|node| node.grant = (Some(bootstrap), now + LEASE));
+            for node in asked {
+                node.grant = (Some(bootstrap), now + LEASE);
+            }
         }
     }
 

@@ -82,7 +82,7 @@ fn lease(version: u64) -> String {
 #[test]
 fn without_its_own_api_server_a_node_reads_and_releases_but_never_claims() {
     let server = Server::start("lease", |_: &ReceivedRequest| json_reply(&lease(4)));
-    let closed = std::net::TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr());
+    let closed = std::net::TcpListener::bind("127.0.0.77:0").and_then(|socket| socket.local_addr());
     let settings = LeaseThreadSettings {
         classes: kube_vip_config::ServiceClasses::default(),
         client: client(&server),

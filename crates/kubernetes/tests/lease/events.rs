@@ -1,4 +1,4 @@
-//! What a node is told about its addresses, step by step, with an API server that answers at once.
+//! What a node is told about its VIPs, step by step, with an API server that answers at once.
 
 use crate::lease::node::{LEASE, UNFENCED_DELAY};
 use crate::lease::store::Store;
@@ -14,7 +14,7 @@ const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 const A: usize = 0;
 const B: usize = 1;
 
-/// Two nodes that are fit for two addresses.
+/// Two nodes that are fit for two VIPs.
 struct Pair {
     nodes: [LeaseHolds; 2],
     store: Store,
@@ -45,7 +45,9 @@ impl Pair {
     }
 
     fn tell(&mut self, node: usize, inputs: &[HoldInput]) {
-        inputs.iter().for_each(|input| self.nodes[node].handle(*input, self.now));
+        for input in inputs {
+            self.nodes[node].handle(*input, self.now);
+        }
     }
 
     /// Lets one node run, without time passing.
@@ -90,7 +92,7 @@ fn node_a() -> NodeId {
     NodeId::new("a").expect("a name")
 }
 
-/// Returns the departures of the addresses that are acquired.
+/// Returns the departures of the VIPs that are acquired.
 fn departures(events: Vec<HoldEvent>) -> Vec<Option<Departure>> {
     let departure = |event| match event {
         HoldEvent::Acquire(_, departure) => Some(departure),
@@ -143,7 +145,7 @@ fn the_lease_is_released_after_the_last_address_and_says_why() {
     let ago = Duration::ZERO;
     let left = Some(Departure { node: node_a(), reason: Reason::Handover, ago });
     let events = pair.next_events(B);
-    let without_time = |it: Option<Departure>| it.map(|it| Departure { ago, ..it });
+    let without_time = |last: Option<Departure>| last.map(|last| Departure { ago, ..last });
     assert_eq!(
         Vec::from_iter(departures(events).into_iter().map(without_time)),
         [left.clone(), left]

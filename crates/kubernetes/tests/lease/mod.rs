@@ -1,7 +1,7 @@
 //! The rules for holders elected by a Lease, in a simulated cluster: thousands of hours with lost
 //! replies, stalls, slow writes, freezes and wrong clocks.
 
-mod events; // what a node is told about its addresses
+mod events; // what a node is told about its VIPs
 mod node; // a machine: its clock, the rules and its keeper
 mod store; // the API server and its database
 mod world; // all faults, and the check for split brain

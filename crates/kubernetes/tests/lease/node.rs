@@ -37,10 +37,10 @@ pub struct Node {
     rate: u64,
     offset: u64,
     pub fenced: bool,
-    /// When all addresses stop answering, in true time.
+    /// When all VIPs stop answering, in true time.
     deadline: u64,
     pub present: BTreeMap<IpAddr, PresentAddress>,
-    /// The addresses were left by a machine that died, so nothing renews them.
+    /// The VIPs were left by a machine that died, so nothing renews them.
     pub left: bool,
     /// The daemon is frozen until then.
     pub frozen: u64,
@@ -92,7 +92,7 @@ impl Node {
         local.as_nanos().saturating_sub(self.offset).min(1 << 60) / self.rate * 1000
     }
 
-    /// Does what is due. Returns requests for the API server, and addresses that were added or
+    /// Does what is due. Returns requests for the API server, and VIPs that were added or
     /// renewed. A node probes for a VIP without a last holder.
     pub fn turn(&mut self, now: u64, is_probe_answered: bool) -> (Vec<LeaseRequest>, Vec<IpAddr>) {
         self.keep(now);
@@ -165,7 +165,7 @@ impl Node {
         }
     }
 
-    /// Returns the addresses that remain if this machine dies now. They answer for `outlives`
+    /// Returns the VIPs that remain if this machine dies now. They answer for `outlives`
     /// longer than their holds.
     pub fn left_from(&self, now: u64, outlives: u64) -> BTreeMap<IpAddr, PresentAddress> {
         let all = self.present.iter().filter(|(_, present)| present.ends() > now);

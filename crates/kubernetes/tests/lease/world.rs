@@ -24,7 +24,7 @@ pub enum Scene {
     Dies,
     /// After a minute the holder is stopped normally.
     Stops,
-    /// After a minute the holder hands over its addresses.
+    /// After a minute the holder hands over its VIPs.
     Gives,
     /// After a minute, each write takes 3 s for a minute.
     SlowWrites,
@@ -191,7 +191,7 @@ impl World {
         let before = self.nodes[index].present.contains_key(&VIP);
         // At other times, the rules have to be safe without probes.
         let is_answered =
-            self.now < self.probes_until && self.holder().is_some_and(|it| it != index);
+            self.now < self.probes_until && self.holder().is_some_and(|holder| holder != index);
         let (asks, gained) = self.nodes[index].turn(self.now, is_answered);
         if !gained.is_empty() {
             self.outcome.gains += u64::from(!before);

@@ -1,16 +1,16 @@
-//! Decides which Service gets which address, and what to write to the API server. Pure.
+//! Decides which Service gets which VIP, and what to write to the API server. Pure.
 //!
-//! A Service keeps its address. The address is stored in the Service's status, so it is neither
+//! A Service keeps its VIP. The VIP is stored in the Service's status, so it is neither
 //! lost nor given to two Services if all nodes restart.
 //!
-//! Other controllers may replace the status by addresses of machines, or clear it. So it only
-//! counts if kube-vip may give these addresses. Otherwise the Service keeps the address from the
+//! Other controllers may replace the status by addresses of machines, or clear it. So the status
+//! only counts if kube-vip may give these addresses. Otherwise the Service keeps the VIP from the
 //! previous plan.
 
 #[cfg(test)]
 mod tests;
 
-use super::{AddressPools, KubernetesService, LocalPods, Refusal};
+use super::{AddressPools, IpFamily, KubernetesService, LocalPods, Refusal};
 use kube_vip_config::{AddressRange, Pool, ServiceClasses};
 use kube_vip_spread::{MAX_SPREAD_VIPS, SpreadPort};
 use kube_vip_status::Obstacle;
@@ -19,11 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::net::IpAddr;
 
-/// Maximum number of addresses for Services, however many nodes there are: two for each of the 10,000
+/// Maximum number of VIPs for Services, however many nodes there are: two for each of the 10,000
 /// Services that Kubernetes supports (sig-scalability, `thresholds.md`).
 pub const MAX_SERVICE_ADDRESSES: usize = 20_000;
 
-/// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
+/// Maximum number of VIPs of Services that all nodes with a Pod serve. The control plane may need
+/// two more.
 const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_VIPS - 2;
 
 /// Everything that the plan depends on.
@@ -41,52 +42,61 @@ pub struct ServiceInventory {
     pub last_choices: BTreeMap<IpAddr, LastChoice>,
     /// The configured ranges, with the names of their pools. No address outside of them is ever held.
     pub allowed: Vec<Pool>,
+    /// The values of `loadBalancerClass` that this installation serves.
     pub classes: ServiceClasses,
     /// One Lease elects one holder for all Services, wherever their Pods are.
     pub has_one_holder: bool,
     /// The addresses of Services of other classes, which another load balancer serves.
     pub of_other_classes: BTreeSet<IpAddr>,
+    /// What the ConfigMap of kube-vip's cloud provider says about namespaces.
     pub pools: AddressPools,
-    /// Services get no new addresses beyond this number, because the nodes couldn't hold them.
+    /// Services get no new VIPs beyond this number, because the nodes couldn't hold them.
     pub capacity: usize,
-    /// `None`: unknown.
+    /// The Pods on this machine. `None` while they are unknown.
     pub local_pods: Option<LocalPods>,
-    /// If any node has a ready Pod for these addresses. Contains all for which none had one.
+    /// Whether any node has a ready Pod for a VIP. Contains all VIPs for which none had one.
     pub has_pod: BTreeMap<IpAddr, bool>,
 }
 
-/// Why to give other addresses first. The smallest one is given first.
+/// Why other addresses are given before this one. Among last choices, the smallest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LastChoice {
-    /// A Service had it until then. Its clients may still use it.
+    /// A Service had the address until then, and its clients may still use it.
     FreeSince(Instant),
-    /// Another machine in the network uses it. This is known until a restart, because nothing
-    /// checks an address that no Service has.
+    /// Another machine in the network uses the address. This is remembered until a restart, because
+    /// nothing checks an address that no Service has.
     InUse,
 }
 
-/// The addresses of each Service.
-pub(crate) type AssignedAddresses = BTreeMap<String, Vec<IpAddr>>;
+/// The VIPs of each Service, by its key.
+pub(crate) type AssignedVips = BTreeMap<String, Vec<IpAddr>>;
 
+/// What the nodes should hold and write for Services. It is also an input of the next plan.
 #[derive(Debug, Default)]
 pub struct AllocationPlan {
-    pub addresses: ServiceVips,
+    /// The VIPs that the nodes should hold now.
+    pub vips: ServiceVips,
     /// At most one for each Service.
     pub updates: Vec<ServiceUpdate>,
-    /// The addresses that each Service should have. Its status may not have them yet.
-    pub assigned: AssignedAddresses,
+    /// The VIPs that each Service should have. Its status may not have them yet.
+    pub assigned: AssignedVips,
 }
 
-/// A change that the allocating node should write to the API server.
+/// A change that the allocating node should write to the API server. Each begins with the key of a
+/// Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceUpdate {
-    /// Set the addresses in a Service's status.
+    /// Set the VIPs in a Service's status.
     SetStatus(String, Vec<IpAddr>),
-    /// Report why a Service doesn't have the addresses that it should have.
+    /// Report why a Service doesn't have the VIPs that it should have.
     ReportRefusal(String, Refusal),
-    /// Report that no node has a ready Pod of a Service with `externalTrafficPolicy: Local`, or
-    /// that one has it again (true).
-    ReportPod(String, bool),
+    /// Report whether any node has a ready Pod of a Service with `externalTrafficPolicy: Local`.
+    ReportPod {
+        /// The key of the Service.
+        key: String,
+        /// True if a node has a ready Pod again.
+        has_pod: bool,
+    },
     /// Report that the Service can't be deleted because a cloud provider doesn't respond.
     ReportDeletion(String),
     /// Report what works differently than the owner of the Service may expect.
@@ -96,8 +106,9 @@ pub enum ServiceUpdate {
 /// Something that the Go program or MetalLB would do for a Service, and this program doesn't.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceLimit {
+    /// The Service has these annotations, which have no effect.
     IgnoredAnnotations(Vec<String>),
-    /// It has `externalTrafficPolicy: Local`, but its VIP doesn't follow its Pods.
+    /// The Service has `externalTrafficPolicy: Local`, but its VIP doesn't follow its Pods.
     HolderIgnoresPods,
 }
 
@@ -107,133 +118,290 @@ impl ServiceUpdate {
         match self {
             Self::SetStatus(key, _)
             | Self::ReportRefusal(key, _)
-            | Self::ReportPod(key, _)
+            | Self::ReportPod { key, .. }
             | Self::ReportLimits(key, _)
             | Self::ReportDeletion(key) => key,
         }
     }
 }
 
-/// The addresses that the nodes should hold.
+/// The VIPs that the nodes should hold for Services.
 pub type ServiceVips = BTreeMap<IpAddr, ServiceVip>;
 
+/// How this node should serve one VIP of Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceVip {
-    /// Why other nodes should have it.
+    /// Why other nodes should have the VIP.
     pub obstacle: Option<Obstacle>,
     /// The ports that all nodes with a Pod serve.
     pub spread: Vec<SpreadPort>,
 }
 
-/// Decides which addresses to hold and what to write.
+/// A Service that kube-vip serves, while a plan is being made.
+struct Applicant<'a> {
+    key: &'a String,
+    service: &'a KubernetesService,
+    /// The VIPs that the Service had before, and may keep.
+    kept: Vec<IpAddr>,
+}
+
+/// Decides between Services that want the same VIP. The first variant wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Seniority {
+    /// The nodes already hold a VIP for the Service.
+    HasHeldVip,
+    HasStatus,
+    /// New Services get the VIPs that they request before others get any.
+    RequestsVip,
+    TakesAnyVip,
+}
+
+/// A VIP of a Service that all nodes with a Pod could serve. The oldest Service sorts first, so that
+/// a new one breaks no connections.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SpreadCandidate<'a> {
+    created_at: &'a str,
+    key: &'a str,
+    vip: IpAddr,
+}
+
+/// Decides which VIPs to hold and what to write.
 pub(crate) fn plan_allocation(
     inventory: &ServiceInventory,
     previous: &AllocationPlan,
 ) -> AllocationPlan {
-    let mut plan = AllocationPlan::default();
-    let mut allocations =
-        Allocations { inventory, services: BTreeMap::new(), free: BTreeMap::new() };
-    let mut ours: Vec<_> = inventory
-        .services
-        .iter()
-        .filter(|(_, service)| service.is_ours(&inventory.classes))
-        .collect();
-    // If two Services have the same address, the one that had it before the other keeps it. An
-    // address that was chosen but isn't in a status yet counts less, and is kept in a second round.
-    // New Services get what they request before others get any address. Otherwise the older one wins.
-    ours.sort_by_cached_key(|&(key, service)| {
-        let assigned = previous.assigned.get(key).into_iter().flatten();
-        let rank = match assigned.copied().any(|ip| previous.addresses.contains_key(&ip)) {
-            true => 0,
-            false if !service.status_addresses().is_empty() => 1,
-            false if service.requested_addresses().is_ok_and(|all| !all.is_empty()) => 2,
-            false => 3,
-        };
-        (rank, &service.metadata.creation_timestamp)
-    });
-    let mut ours: Vec<_> = ours.into_iter().map(|(key, service)| (key, service, vec![])).collect();
-    for is_first_round in [true, false] {
-        for (key, service, kept) in &mut ours {
-            let assigned = previous.assigned.get(*key).into_iter().flatten().copied();
-            let assigned =
-                assigned.filter(|ip| !is_first_round || previous.addresses.contains_key(ip));
-            for address in service.status_addresses().into_iter().chain(assigned) {
-                let is_allowed =
-                    is_first_round || allocations.find_refusal(service, address).is_none();
-                if !kept.contains(&address)
-                    && is_allowed
-                    && inventory.may_keep(address, previous)
-                    && allocations.keep(service, address)
-                {
-                    kept.push(address);
-                }
-            }
+    let mut applicants = list_applicants(inventory, previous);
+    let mut planner = Planner {
+        inventory,
+        previous,
+        allocations: Allocations { inventory, services: BTreeMap::new(), free: BTreeMap::new() },
+        spread_candidates: BTreeSet::new(),
+        plan: AllocationPlan::default(),
+    };
+
+    // Each round ends for all Services before the next begins, so no weaker claim takes a VIP away.
+    for applicant in &mut applicants {
+        planner.keep_established_vips(applicant);
+    }
+    for applicant in &mut applicants {
+        planner.keep_chosen_vips(applicant);
+    }
+    for applicant in &applicants {
+        planner.assign_vips(applicant);
+    }
+
+    planner.spread_oldest_services();
+    planner.clean_up_former_services();
+    planner.plan
+}
+
+/// Returns the Services that kube-vip serves, by [`Seniority`] and then by age.
+fn list_applicants<'a>(
+    inventory: &'a ServiceInventory,
+    previous: &AllocationPlan,
+) -> Vec<Applicant<'a>> {
+    let mut applicants = Vec::new();
+    for (key, service) in &inventory.services {
+        if service.is_ours(&inventory.classes) {
+            applicants.push(Applicant { key, service, kept: Vec::new() });
         }
     }
-    let mut spread = BTreeSet::new();
-    for (key, service, kept) in ours {
-        let in_status = service.status_addresses();
-        // An address that was chosen a moment ago is held once its Service has it.
-        let is_held = |address: &IpAddr| {
-            in_status.contains(address) || previous.addresses.contains_key(address)
-        };
-        let held = || kept.iter().copied().filter(is_held).collect::<Vec<_>>();
-        let (assigned, problem) = match allocations.choose_addresses(service, &kept) {
-            Ok(addresses) => (addresses, None),
-            Err(why) => (held(), Some(ServiceUpdate::ReportRefusal(key.clone(), why))),
-        };
-        let is_written = assigned == in_status;
-        let needs_pod = service.needs_local_pod();
-        let obstacle = match &inventory.local_pods {
-            // Being where the Pods are counts more than a label.
-            Some(pods) if needs_pod => pods.find_obstacle(key),
-            _ => inventory.own_obstacle,
-        };
-        for address in if is_written { assigned.clone() } else { held() } {
-            let entry = plan.addresses.entry(address).or_default();
-            entry.obstacle = entry.obstacle.into_iter().chain(obstacle).min();
-            // A node that doesn't know its Pods would drop its share of the clients.
-            if needs_pod && inventory.local_pods.is_some() {
-                spread.insert((&service.metadata.creation_timestamp, key, address));
-            }
-        }
-        // An empty status clears one with our addresses first, because the clients would reach the
-        // next Service that gets them. The next plan reports the reason.
-        if !is_written && (!assigned.is_empty() || inventory.is_ours_to_clear(service)) {
-            plan.updates.push(ServiceUpdate::SetStatus(key.clone(), assigned.clone()));
-        } else if let Some(problem) = problem {
-            plan.updates.push(problem);
-        } else if needs_pod
-            && let Some(has_pod) = assigned.iter().find_map(|ip| inventory.has_pod.get(ip))
-        {
-            plan.updates.push(ServiceUpdate::ReportPod(key.clone(), *has_pod));
+
+    applicants
+        .sort_by_cached_key(|applicant| (applicant.seniority(previous), applicant.created_at()));
+    applicants
+}
+
+impl<'a> Applicant<'a> {
+    fn seniority(&self, previous: &AllocationPlan) -> Seniority {
+        if previous.assigned_to(self.key).any(|vip| previous.holds(vip)) {
+            Seniority::HasHeldVip
+        } else if !self.service.status_addresses().is_empty() {
+            Seniority::HasStatus
+        } else if self.service.requested_vips().is_ok_and(|vips| !vips.is_empty()) {
+            Seniority::RequestsVip
         } else {
-            let limits = inventory.list_limits(service);
-            if !limits.is_empty() {
-                plan.updates.push(ServiceUpdate::ReportLimits(key.clone(), limits));
+            Seniority::TakesAnyVip
+        }
+    }
+
+    fn created_at(&self) -> &'a str {
+        &self.service.metadata.creation_timestamp
+    }
+}
+
+impl AllocationPlan {
+    fn holds(&self, vip: IpAddr) -> bool {
+        self.vips.contains_key(&vip)
+    }
+
+    fn assigned_to(&self, key: &str) -> impl Iterator<Item = IpAddr> {
+        self.assigned.get(key).into_iter().flatten().copied()
+    }
+}
+
+/// The state of one call of [`plan_allocation`].
+struct Planner<'a> {
+    inventory: &'a ServiceInventory,
+    previous: &'a AllocationPlan,
+    allocations: Allocations<'a>,
+    spread_candidates: BTreeSet<SpreadCandidate<'a>>,
+    plan: AllocationPlan,
+}
+
+impl<'a> Planner<'a> {
+    /// Lets a Service keep the VIPs in its status, and those that the nodes hold for it.
+    ///
+    /// It needs no permission to share them any more. So nothing breaks if the permission can't be
+    /// read for a while, or in a cluster that used another program before.
+    fn keep_established_vips(&mut self, applicant: &mut Applicant<'a>) {
+        for vip in applicant.service.status_addresses() {
+            self.try_to_keep(applicant, vip);
+        }
+        for vip in self.previous.assigned_to(applicant.key) {
+            if self.previous.holds(vip) {
+                self.try_to_keep(applicant, vip);
             }
         }
-        plan.assigned.insert(key.clone(), assigned);
     }
-    // The oldest Services come first, so that a new one breaks no connections.
-    let mut spread_count = 0;
-    for (_, key, address) in spread {
-        let ports = &mut plan.addresses.entry(address).or_default().spread;
-        let is_new = ports.is_empty();
-        if !is_new || spread_count < MAX_SPREAD_SERVICES {
-            ports.extend(inventory.services[key].spread_ports());
-            ports.sort_unstable();
-            spread_count += usize::from(is_new && !ports.is_empty());
+
+    /// Lets a Service keep the VIPs that the previous plan chose, even if its status lacks them.
+    /// Sharing such a VIP needs a permission.
+    fn keep_chosen_vips(&mut self, applicant: &mut Applicant<'a>) {
+        for vip in self.previous.assigned_to(applicant.key) {
+            if self.allocations.find_refusal(applicant.service, vip).is_none() {
+                self.try_to_keep(applicant, vip);
+            }
         }
     }
-    let others = inventory.services.iter().filter(|(_, service)| !service.is_load_balancer());
-    let to_clear = others.filter(|(_, service)| inventory.is_ours_to_clear(service));
-    plan.updates.extend(to_clear.map(|(key, _)| ServiceUpdate::SetStatus(key.clone(), Vec::new())));
-    let deleted = inventory.services.iter().filter(|(_, service)| {
-        service.has_class(&inventory.classes) && service.waits_for_cleanup()
-    });
-    plan.updates.extend(deleted.map(|(key, _)| ServiceUpdate::ReportDeletion(key.clone())));
-    plan
+
+    fn try_to_keep(&mut self, applicant: &mut Applicant<'a>, vip: IpAddr) {
+        if applicant.kept.contains(&vip) || !self.inventory.may_keep(vip, self.previous) {
+            return;
+        }
+        if self.allocations.find_conflict(applicant.service, vip).is_some() {
+            return;
+        }
+
+        self.allocations.give(applicant.service, vip);
+        applicant.kept.push(vip);
+    }
+
+    /// Decides which VIPs a Service should have, which to hold for it now, and what to write to it.
+    fn assign_vips(&mut self, applicant: &Applicant<'a>) {
+        let in_status = applicant.service.status_addresses();
+        let (assigned, refusal) =
+            match self.allocations.choose_vips(applicant.service, &applicant.kept) {
+                Ok(chosen) => (chosen, None),
+                Err(refusal) => (self.established_vips(applicant, &in_status), Some(refusal)),
+            };
+
+        // A newly chosen VIP is only held once the status has it.
+        let is_written = assigned == in_status;
+        if is_written {
+            self.hold(applicant, &assigned);
+        } else {
+            self.hold(applicant, &self.established_vips(applicant, &in_status));
+        }
+
+        // Former VIPs leave the status before a refusal is reported, because clients would reach
+        // the next Service that gets them. Another controller's status is never cleared.
+        let may_write = !assigned.is_empty() || self.inventory.is_ours_to_clear(applicant.service);
+        let key = applicant.key;
+        if !is_written && may_write {
+            self.plan.updates.push(ServiceUpdate::SetStatus(key.clone(), assigned.clone()));
+        } else if let Some(refusal) = refusal {
+            self.plan.updates.push(ServiceUpdate::ReportRefusal(key.clone(), refusal));
+        } else if let Some(report) = self.find_report(applicant, &assigned) {
+            self.plan.updates.push(report);
+        }
+
+        self.plan.assigned.insert(key.clone(), assigned);
+    }
+
+    /// Returns the VIPs that a Service has kept, without those that were only chosen so far.
+    fn established_vips(&self, applicant: &Applicant, in_status: &[IpAddr]) -> Vec<IpAddr> {
+        let kept = applicant.kept.iter().copied();
+        kept.filter(|vip| in_status.contains(vip) || self.previous.holds(*vip)).collect()
+    }
+
+    /// Makes the nodes hold these VIPs of a Service.
+    fn hold(&mut self, applicant: &Applicant<'a>, vips: &[IpAddr]) {
+        let needs_pod = applicant.service.needs_local_pod();
+        let obstacle = match &self.inventory.local_pods {
+            // Being where the Pods are counts more than a label of the Node.
+            Some(pods) if needs_pod => pods.find_obstacle(applicant.key),
+            _ => self.inventory.own_obstacle,
+        };
+        // A node that doesn't know its Pods would drop its share of the clients.
+        let can_spread = needs_pod && self.inventory.local_pods.is_some();
+
+        for &vip in vips {
+            // If Services share the VIP, the obstacle that sorts first counts.
+            let held = self.plan.vips.entry(vip).or_default();
+            held.obstacle = [held.obstacle, obstacle].into_iter().flatten().min();
+
+            if can_spread {
+                let created_at = applicant.created_at();
+                self.spread_candidates.insert(SpreadCandidate {
+                    created_at,
+                    key: applicant.key,
+                    vip,
+                });
+            }
+        }
+    }
+
+    /// Returns what the owner should know about a Service that has its `vips`.
+    fn find_report(&self, applicant: &Applicant, vips: &[IpAddr]) -> Option<ServiceUpdate> {
+        if applicant.service.needs_local_pod()
+            && let Some(&has_pod) = vips.iter().find_map(|vip| self.inventory.has_pod.get(vip))
+        {
+            return Some(ServiceUpdate::ReportPod { key: applicant.key.clone(), has_pod });
+        }
+
+        let limits = self.inventory.list_limits(applicant.service);
+        if limits.is_empty() {
+            return None;
+        }
+        Some(ServiceUpdate::ReportLimits(applicant.key.clone(), limits))
+    }
+
+    /// Sets the ports that all nodes with a Pod serve, for up to [`MAX_SPREAD_SERVICES`] VIPs.
+    fn spread_oldest_services(&mut self) {
+        let mut spread_vips = 0;
+        for candidate in &self.spread_candidates {
+            debug_assert!(self.plan.holds(candidate.vip), "only held VIPs are candidates");
+            let ports = &mut self.plan.vips.entry(candidate.vip).or_default().spread;
+
+            // A VIP that several Services share counts once.
+            let is_counted = !ports.is_empty();
+            if !is_counted && spread_vips >= MAX_SPREAD_SERVICES {
+                continue;
+            }
+
+            ports.extend(self.inventory.services[candidate.key].spread_ports());
+            ports.sort_unstable();
+            if !is_counted && !ports.is_empty() {
+                spread_vips += 1;
+            }
+        }
+    }
+
+    /// Clears the status of Services that have changed their type, and reports stuck deletions.
+    fn clean_up_former_services(&mut self) {
+        for (key, service) in &self.inventory.services {
+            if !service.is_load_balancer() && self.inventory.is_ours_to_clear(service) {
+                self.plan.updates.push(ServiceUpdate::SetStatus(key.clone(), Vec::new()));
+            }
+        }
+
+        for (key, service) in &self.inventory.services {
+            if service.has_class(&self.inventory.classes) && service.waits_for_cleanup() {
+                self.plan.updates.push(ServiceUpdate::ReportDeletion(key.clone()));
+            }
+        }
+    }
 }
 
 impl ServiceInventory {
@@ -270,10 +438,15 @@ impl ServiceInventory {
         self.allowed.iter().any(|pool| pool.range.contains(address))
     }
 
-    /// A kubelet may even take an address that its node holds for the node's own.
-    fn may_keep(&self, address: IpAddr, previous: &AllocationPlan) -> bool {
-        self.is_in_ranges(address)
-            && (!self.taken.contains(&address) || previous.addresses.contains_key(&address))
+    /// Returns true if a Service that already has `vip` may keep it.
+    fn may_keep(&self, vip: IpAddr, previous: &AllocationPlan) -> bool {
+        // A kubelet may mistake a VIP that its node holds for the node address.
+        let is_taken = self.taken.contains(&vip) && !previous.holds(vip);
+        self.is_in_ranges(vip) && !is_taken
+    }
+
+    fn has_range_for(&self, family: IpFamily) -> bool {
+        self.allowed.iter().any(|pool| family.contains(pool.range.first))
     }
 
     fn is_used_otherwise(&self, address: IpAddr) -> bool {
@@ -298,207 +471,279 @@ impl ServiceInventory {
 
     /// Returns the ranges of the pool that a Service names. `None` if it names none.
     fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, Refusal> {
-        let Some(pool) = service.pool() else { return Ok(None) };
-        let ranges = self.allowed.iter().filter(|allowed| allowed.name == pool);
-        let ranges =
-            ranges.map(|Pool { range, .. }| AddressRange { requested_only: false, ..*range });
-        match ranges.collect::<Vec<_>>() {
-            ranges if ranges.is_empty() => Err(Refusal::UnknownPool(pool.into())),
-            ranges => Ok(Some(ranges)),
+        let Some(name) = service.pool() else { return Ok(None) };
+
+        // Naming a pool counts as a request for any of its addresses.
+        let pools = self.allowed.iter().filter(|pool| pool.name == name);
+        let ranges: Vec<_> =
+            pools.map(|pool| AddressRange { requested_only: false, ..pool.range }).collect();
+        if ranges.is_empty() {
+            return Err(Refusal::UnknownPool(name.into()));
         }
+        Ok(Some(ranges))
     }
 
-    /// Returns the ranges for Services of a namespace.
-    fn ranges(&self, namespace: &str, is_ipv6: bool) -> Vec<AddressRange> {
-        let all = || self.allowed.iter().map(|pool| &pool.range);
-        let allowed = || all().filter(|range| range.first.is_ipv6() == is_ipv6);
-        let pool = self.pools.ranges(namespace);
-        let both: Vec<_> = pool
+    /// Returns the allowed part of the ConfigMap's ranges for a namespace. If there is none, returns
+    /// all allowed ranges.
+    fn ranges(&self, namespace: &str, family: IpFamily) -> Vec<AddressRange> {
+        let allowed = self
+            .allowed
             .iter()
-            .flat_map(|range| allowed().filter_map(|other| range.intersect(other)))
-            .collect();
-        if both.is_empty() { allowed().copied().collect() } else { both }
+            .map(|pool| &pool.range)
+            .filter(|range| family.contains(range.first));
+
+        let mut overlaps = Vec::new();
+        for wanted in self.pools.ranges(namespace) {
+            overlaps.extend(allowed.clone().filter_map(|range| wanted.intersect(range)));
+        }
+        if overlaps.is_empty() { allowed.copied().collect() } else { overlaps }
     }
 
-    /// Returns true if the owners of both Services, or an administrator, allow that they share an
-    /// address.
+    /// Returns true if the owners of both Services, or an administrator, allow them to share a VIP.
     fn can_share(&self, service: &KubernetesService, other: &KubernetesService) -> bool {
-        let has_permission =
-            |service: &KubernetesService| self.pools.allows_sharing(&service.metadata.namespace);
-        (service.sharing_key().is_some() && service.sharing_key() == other.sharing_key())
-            || (has_permission(service) && has_permission(other))
+        if service.sharing_key().is_some() && service.sharing_key() == other.sharing_key() {
+            return true;
+        }
+        self.pools.allows_sharing(&service.metadata.namespace)
+            && self.pools.allows_sharing(&other.metadata.namespace)
+    }
+
+    /// Returns the addresses of `ranges` that Services can get without a request, the best first.
+    fn addresses_by_preference(&self, ranges: &[AddressRange]) -> AddressIterator<'_> {
+        // This is lazy, because a range of IPv6 addresses is practically endless.
+        let first_choices = Vec::from(ranges)
+            .into_iter()
+            .flat_map(AddressRange::addresses)
+            .filter(|address| !self.last_choices.contains_key(address));
+
+        let mut last_choices = Vec::new();
+        for (&address, &why) in &self.last_choices {
+            if ranges.iter().any(|range| range.contains(address) && !range.requested_only) {
+                last_choices.push((why, address));
+            }
+        }
+        last_choices.sort_unstable();
+        let last_choices = last_choices.into_iter().map(|(_, address)| address);
+
+        Box::new(
+            first_choices.chain(last_choices).filter(|address| !self.is_used_otherwise(*address)),
+        )
     }
 }
 
-/// The addresses given so far.
+/// Returns true if `vip` is in the pool that a Service names, or if it names none.
+fn fits_pool(vip: IpAddr, pool: Option<&[AddressRange]>) -> bool {
+    match pool {
+        Some(ranges) => ranges.iter().any(|range| range.contains(vip)),
+        None => true,
+    }
+}
+
+/// The VIPs that were given to Services so far.
 struct Allocations<'a> {
     inventory: &'a ServiceInventory,
+    /// The Services that have each VIP.
     services: BTreeMap<IpAddr, Vec<&'a KubernetesService>>,
-    /// For each list of ranges: the addresses in it, in the order in which they are given. Those
-    /// at the beginning that are no longer free were removed.
+    /// For each list of ranges, how far the search for a free address has come.
     free: BTreeMap<Vec<AddressRange>, Peekable<AddressIterator<'a>>>,
 }
 
 type AddressIterator<'a> = Box<dyn Iterator<Item = IpAddr> + 'a>;
 
 impl<'a> Allocations<'a> {
-    /// Keeps an address that a Service already has. Returns false if it can't.
-    ///
-    /// It needs no permission to share the address any more. So nothing breaks if this can't be
-    /// read for a while, or in a cluster that used another program before.
-    fn keep(&mut self, service: &'a KubernetesService, address: IpAddr) -> bool {
-        let can_keep = self.find_conflict(service, address).is_none();
-        if can_keep {
-            self.services.entry(address).or_default().push(service);
-        }
-        can_keep
+    fn give(&mut self, service: &'a KubernetesService, vip: IpAddr) {
+        self.services.entry(vip).or_default().push(service);
     }
 
-    /// Checks that the nodes can hold these addresses, too.
-    fn check_room(&self, addresses: &[IpAddr]) -> Result<(), Refusal> {
-        let new = addresses.iter().filter(|address| !self.services.contains_key(address)).count();
+    /// Checks that the nodes can hold these VIPs, too.
+    fn check_room(&self, vips: &[IpAddr]) -> Result<(), Refusal> {
+        let added = vips.iter().filter(|vip| !self.services.contains_key(vip)).count();
         let limit = self.inventory.capacity.min(MAX_SERVICE_ADDRESSES);
-        if new == 0 || self.services.len() + new <= limit {
-            return Ok(());
+        if added > 0 && self.services.len() + added > limit {
+            return Err(Refusal::TooMany(limit));
         }
-        Err(Refusal::TooMany(limit))
+        Ok(())
     }
 
-    /// Returns the addresses that a Service should have: those that it requests, and one for each
-    /// other IP family. `kept`: what it has now.
-    fn choose_addresses(
+    /// Gives a Service the VIPs that it requests, and one for each of its other IP families.
+    /// `kept` are the VIPs that it has now.
+    fn choose_vips(
         &mut self,
         service: &'a KubernetesService,
         kept: &[IpAddr],
     ) -> Result<Vec<IpAddr>, Refusal> {
-        let families = service.ip_families();
-        let (mut chosen, pool) =
-            (service.requested_addresses()?, self.inventory.find_pool(service)?);
-        let is_in_pool =
-            |ip: IpAddr| pool.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(ip)));
-        if let Some(address) = chosen.iter().find(|address| !is_in_pool(**address)) {
-            return Err(Refusal::OutsidePool(*address));
-        }
-        let has_range = |ip: &IpAddr| {
-            self.inventory.allowed.iter().any(|pool| pool.range.first.is_ipv6() == ip.is_ipv6())
-        };
-        if !service.requires_dual_stack() && chosen.iter().any(has_range) {
-            chosen.retain(has_range);
-        }
-        for address in chosen.iter().filter(|address| !kept.contains(address)) {
-            if !families.contains(&address.is_ipv6()) {
-                return Err(Refusal::OtherFamily(*address));
-            }
-            // Services that share an address have it on a node already.
-            if !self.services.contains_key(address) {
-                self.inventory.check_allowed(*address)?;
-            }
-            if let Some(why) = self.find_refusal(service, *address) {
-                return Err(why);
-            }
-        }
-        let mut missing = None;
-        for is_ipv6 in families {
-            let is_in_family = |address: &&IpAddr| address.is_ipv6() == is_ipv6;
-            if chosen.iter().any(|address| is_in_family(&address)) {
+        let requested = service.requested_vips()?;
+        let pool = self.inventory.find_pool(service)?;
+        let pool = pool.as_deref();
+        let mut chosen = self.accept_requests(service, requested, kept, pool)?;
+
+        let mut refusal = None;
+        for family in service.ip_families() {
+            if chosen.iter().any(|vip| family.contains(*vip)) {
                 continue;
             }
-            match kept.iter().filter(is_in_family).find(|address| is_in_pool(**address)) {
-                Some(address) => chosen.push(*address),
-                None => match self.find_free(service, is_ipv6, pool.as_deref()) {
-                    Ok(address) => chosen.push(address),
-                    Err(why) => missing = Some(why),
-                },
+            if let Some(&vip) =
+                kept.iter().find(|&&vip| family.contains(vip) && fits_pool(vip, pool))
+            {
+                chosen.push(vip);
+                continue;
+            }
+            match self.find_new_vip(service, family, pool) {
+                Ok(vip) => chosen.push(vip),
+                Err(why) => refusal = Some(why),
             }
         }
-        if let Some(why) = missing
-            && (chosen.is_empty() || service.requires_dual_stack())
+
+        let can_lack_a_family = !chosen.is_empty() && !service.requires_dual_stack();
+        if let Some(refusal) = refusal
+            && !can_lack_a_family
         {
-            return Err(why);
+            return Err(refusal);
         }
         self.check_room(&chosen)?;
-        for address in chosen.iter().filter(|address| !kept.contains(address)) {
-            self.services.entry(*address).or_default().push(service);
+
+        for &vip in chosen.iter().filter(|vip| !kept.contains(vip)) {
+            self.give(service, vip);
         }
         Ok(chosen)
     }
 
-    /// Returns an address for a new Service. If it can share the address of another one, it does.
-    fn find_free(
+    /// Checks the VIPs that a Service requests, and returns those that it should get.
+    fn accept_requests(
+        &self,
+        service: &KubernetesService,
+        mut requested: Vec<IpAddr>,
+        kept: &[IpAddr],
+        pool: Option<&[AddressRange]>,
+    ) -> Result<Vec<IpAddr>, Refusal> {
+        if let Some(&vip) = requested.iter().find(|&&vip| !fits_pool(vip, pool)) {
+            return Err(Refusal::OutsidePool(vip));
+        }
+
+        // If one IP family is enough, ignore requests for a family that has no range.
+        let can_serve_some =
+            requested.iter().any(|vip| self.inventory.has_range_for(IpFamily::of(*vip)));
+        if can_serve_some && !service.requires_dual_stack() {
+            requested.retain(|vip| self.inventory.has_range_for(IpFamily::of(*vip)));
+        }
+
+        for &vip in requested.iter().filter(|vip| !kept.contains(vip)) {
+            self.check_new_request(service, vip)?;
+        }
+        Ok(requested)
+    }
+
+    /// Checks that a Service can get a requested VIP that it doesn't have yet.
+    fn check_new_request(&self, service: &KubernetesService, vip: IpAddr) -> Result<(), Refusal> {
+        if !service.ip_families().contains(&IpFamily::of(vip)) {
+            return Err(Refusal::OtherFamily(vip));
+        }
+
+        // The VIP of another Service is on a node already, which may report it as its own.
+        if !self.services.contains_key(&vip) {
+            self.inventory.check_allowed(vip)?;
+        }
+
+        match self.find_refusal(service, vip) {
+            Some(refusal) => Err(refusal),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns a VIP for a Service that requests none: a shared one if possible, or else a free one.
+    fn find_new_vip(
         &mut self,
         service: &KubernetesService,
-        is_ipv6: bool,
+        family: IpFamily,
         pool: Option<&[AddressRange]>,
     ) -> Result<IpAddr, Refusal> {
-        let (inventory, services) = (self.inventory, &self.services);
-        let mut ranges =
-            pool.map_or_else(|| inventory.ranges(&service.metadata.namespace, is_ipv6), Vec::from);
-        ranges.retain(|range| range.first.is_ipv6() == is_ipv6);
-        let wants_to_share = service.sharing_key().is_some()
-            || inventory.pools.allows_sharing(&service.metadata.namespace);
-        let has_automatic = ranges.iter().any(|range| !range.requested_only);
-        let can_join = |(address, others): &(&IpAddr, &Vec<&KubernetesService>)| {
-            ranges
-                .iter()
-                .any(|range| range.contains(**address) && (!range.requested_only || !has_automatic))
-                && others.iter().all(|other| inventory.can_share(service, other))
-                && self.find_conflict(service, **address).is_none()
+        let mut ranges = match pool {
+            Some(ranges) => ranges.to_vec(),
+            None => self.inventory.ranges(&service.metadata.namespace, family),
         };
-        if let Some((address, _)) = services.iter().filter(|_| wants_to_share).find(can_join) {
-            return Ok(*address);
+        ranges.retain(|range| family.contains(range.first));
+
+        if let Some(vip) = self.find_shared(service, &ranges) {
+            return Ok(vip);
         }
         if ranges.is_empty() {
-            return Err(Refusal::NoRange { is_ipv6 });
+            return Err(Refusal::NoRange(family));
         }
-        if !has_automatic {
+        if ranges.iter().all(|range| range.requested_only) {
             return Err(Refusal::NotRequested);
         }
-        let free = self.free.entry(ranges).or_insert_with_key(|ranges| {
-            let mut last: Vec<_> =
-                inventory.last_choices.iter().map(|(address, why)| (*why, *address)).collect();
-            last.sort_unstable();
-            let last = last.into_iter().map(|(_, address)| address);
-            let (all, in_ranges) = (ranges.clone(), ranges.clone());
-            let first = all
-                .into_iter()
-                .flat_map(AddressRange::addresses)
-                .filter(|address| !inventory.last_choices.contains_key(address));
-            let last = last.filter(move |ip| {
-                in_ranges.iter().any(|range| range.contains(*ip) && !range.requested_only)
-            });
-            let all = first.chain(last).filter(|address| !inventory.is_used_otherwise(*address));
-            let all: AddressIterator<'a> = Box::new(all);
-            all.peekable()
-        });
-        while free.next_if(|address| self.services.contains_key(address)).is_some() {}
-        free.peek().copied().ok_or(Refusal::NoneFree { is_ipv6 })
+        self.find_free(ranges).ok_or(Refusal::NoneFree(family))
     }
 
-    /// Returns why this Service can't get an address that others have, or `None` if it can.
-    fn find_refusal(&self, service: &KubernetesService, address: IpAddr) -> Option<Refusal> {
-        // Its ports and Pods must not affect an address that other people use.
-        let stranger = self.services.get(&address).into_iter().flatten().find(|other| {
-            service.metadata.namespace != other.metadata.namespace
-                && !self.inventory.can_share(service, other)
-        });
-        stranger
-            .map(|other| Refusal::OtherNamespace(address, other.key()))
-            .or_else(|| self.find_conflict(service, address))
+    /// Returns a VIP in `ranges` that `service` can share with the Services that have it.
+    fn find_shared(&self, service: &KubernetesService, ranges: &[AddressRange]) -> Option<IpAddr> {
+        let wants_to_share = service.sharing_key().is_some()
+            || self.inventory.pools.allows_sharing(&service.metadata.namespace);
+        if !wants_to_share {
+            return None;
+        }
+
+        // Ranges that are reserved for requests only count if there are no others.
+        let are_all_reserved = ranges.iter().all(|range| range.requested_only);
+        let usable = ranges.iter().filter(|range| are_all_reserved || !range.requested_only);
+
+        for (&vip, others) in &self.services {
+            if usable.clone().any(|range| range.contains(vip))
+                && others.iter().all(|other| self.inventory.can_share(service, other))
+                && self.find_conflict(service, vip).is_none()
+            {
+                return Some(vip);
+            }
+        }
+        None
     }
 
-    /// Returns why this Service can't use the same address as those that have it, or `None` if it
-    /// can.
-    fn find_conflict(&self, service: &KubernetesService, address: IpAddr) -> Option<Refusal> {
-        self.services.get(&address)?.iter().find_map(|other| {
+    /// Returns the best address in `ranges` that no Service has.
+    fn find_free(&mut self, ranges: Vec<AddressRange>) -> Option<IpAddr> {
+        let candidates = self
+            .free
+            .entry(ranges)
+            .or_insert_with_key(|ranges| self.inventory.addresses_by_preference(ranges).peekable());
+
+        // The result stays among the candidates, because its Service may still be refused.
+        while let Some(&address) = candidates.peek() {
+            if !self.services.contains_key(&address) {
+                return Some(address);
+            }
+            candidates.next();
+        }
+        None
+    }
+
+    /// Returns why `service` may not or can't join the Services that have `vip`.
+    fn find_refusal(&self, service: &KubernetesService, vip: IpAddr) -> Option<Refusal> {
+        let others = self.services.get(&vip)?;
+
+        // The ports and Pods of a Service must not affect a VIP that other people use.
+        for other in others {
+            let is_stranger = service.metadata.namespace != other.metadata.namespace;
+            if is_stranger && !self.inventory.can_share(service, other) {
+                return Some(Refusal::OtherNamespace(vip, other.key()));
+            }
+        }
+        self.find_conflict(service, vip)
+    }
+
+    /// Returns why `service` can't work beside the Services that have `vip`, even with permission.
+    fn find_conflict(&self, service: &KubernetesService, vip: IpAddr) -> Option<Refusal> {
+        let others = self.services.get(&vip)?;
+        for other in others {
             if let Some(port) = service.ports().iter().find(|port| other.ports().contains(port)) {
                 let port = format!("{}/{}", port.port, port.protocol);
-                return Some(Refusal::SamePort(address, other.key(), port));
+                return Some(Refusal::SamePort(vip, other.key(), port));
             }
-            // The address can only be where the Pods of one of them are.
-            let conflicts = service.needs_local_pod()
-                && other.needs_local_pod()
-                && !service.has_same_pods(other);
-            conflicts.then(|| Refusal::OtherPods(address, other.key()))
-        })
+
+            // A VIP can only follow one set of Pods.
+            let both_follow_pods = service.needs_local_pod() && other.needs_local_pod();
+            if both_follow_pods && !service.has_same_pods(other) {
+                return Some(Refusal::OtherPods(vip, other.key()));
+            }
+        }
+        None
     }
 }

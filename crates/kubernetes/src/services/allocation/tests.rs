@@ -46,7 +46,9 @@ impl TestCluster {
             },
             plan: AllocationPlan::default(),
         };
-        services.iter().for_each(|(key, spec, notes)| cluster.set(key, spec, notes, &[]));
+        for (key, spec, notes) in services {
+            cluster.set(key, spec, notes, &[]);
+        }
         cluster
     }
 
@@ -89,7 +91,7 @@ impl TestCluster {
                     }
                     _ => format!(" ({limits:?})"),
                 },
-                Some(ServiceUpdate::ReportPod(_, has_pod)) => format!(" (Pod: {has_pod})"),
+                Some(ServiceUpdate::ReportPod { has_pod, .. }) => format!(" (Pod: {has_pod})"),
                 _ => String::new(),
             };
             shown.push(format!("{key}: {}{report}", list.join(" ")));
@@ -110,7 +112,7 @@ fn each_address_is_given_once_and_kept() {
     assert_eq!(cluster.settle(), "x/b: 10.0.0.200");
     cluster.set("x/a", "", "", &[]);
     assert_eq!(cluster.settle(), "x/a: 10.0.0.201\nx/b: 10.0.0.200");
-    assert_eq!(cluster.plan.addresses.len(), 2);
+    assert_eq!(cluster.plan.vips.len(), 2);
 }
 
 #[test]
@@ -120,7 +122,7 @@ fn a_choice_stays_the_same_until_it_is_written() {
     cluster.set("x/a", "", "", &[]);
     let second = plan_allocation(&cluster.inventory, &first);
     assert_eq!(second.assigned["x/b"], first.assigned["x/b"]);
-    assert!(second.addresses.is_empty(), "no node holds an address before its Service has it");
+    assert!(second.vips.is_empty(), "no node holds an address before its Service has it");
 }
 
 /// Every node plans, but only the choice of one is written.
@@ -132,7 +134,7 @@ fn what_another_node_has_written_replaces_the_own_choice() {
     cluster.set("x/a", "", "", &["10.0.0.201"]);
     cluster.set("x/b", "", "", &["10.0.0.200"]);
     let plan = plan_allocation(&cluster.inventory, &own_choice);
-    assert_eq!((plan.addresses.len(), plan.updates), (2, Vec::new()));
+    assert_eq!((plan.vips.len(), plan.updates), (2, Vec::new()));
 }
 
 #[test]
@@ -151,7 +153,7 @@ fn ip_family_policies() {
     // The second family is added without a change of the first.
     cluster.inventory.allowed.extend(kube_vip_config::parse_pools("fd00::8/125").expect("a range"));
     cluster.step();
-    assert!(cluster.plan.addresses.contains_key(&ip("10.0.0.200")));
+    assert!(cluster.plan.vips.contains_key(&ip("10.0.0.200")));
     assert_eq!(
         cluster.settle(),
         "x/prefer: 10.0.0.200 fd00::8\nx/require: 10.0.0.201 fd00::9\nx/single: fd00::a"
@@ -199,16 +201,13 @@ fn a_service_keeps_its_address_until_it_gets_the_one_it_requests() {
     cluster.edit("x/a", &at("10.0.0.201"), "");
     let why = "(10.0.0.201 is taken: x/b uses port 80/TCP there)";
     assert_eq!(cluster.settle(), format!("x/a: 10.0.0.200 {why}\nx/b: 10.0.0.201"));
-    assert_eq!(cluster.plan.addresses.len(), 2);
+    assert_eq!(cluster.plan.vips.len(), 2);
     cluster.edit("x/a", &at("10.0.0.205"), "");
     cluster.step();
-    assert!(
-        cluster.plan.addresses.contains_key(&ip("10.0.0.200")),
-        "not before it has the new one"
-    );
+    assert!(cluster.plan.vips.contains_key(&ip("10.0.0.200")), "not before it has the new one");
     assert_eq!(cluster.settle(), "x/a: 10.0.0.205\nx/b: 10.0.0.201");
     assert_eq!(
-        cluster.plan.addresses.keys().collect::<Vec<_>>(),
+        cluster.plan.vips.keys().collect::<Vec<_>>(),
         [&ip("10.0.0.201"), &ip("10.0.0.205")]
     );
 }
@@ -300,10 +299,10 @@ fn a_local_service_is_held_where_its_pods_are() {
     let why = "(10.0.0.7 is taken: x/a has other Pods, and both have externalTrafficPolicy: Local)";
     let expected = format!("x/0: 10.0.0.7\nx/a: 10.0.0.7\nx/b: 10.0.0.7\nx/c:  {why}");
     assert_eq!(cluster.settle(), expected);
-    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, None);
+    assert_eq!(cluster.plan.vips[&ip("10.0.0.7")].obstacle, None);
     cluster.inventory.local_pods = Some(LocalPods::default());
     cluster.settle();
-    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, Some(Obstacle::NoPod));
+    assert_eq!(cluster.plan.vips[&ip("10.0.0.7")].obstacle, Some(Obstacle::NoPod));
     cluster.inventory.services.remove("x/c");
     cluster.inventory.has_pod = BTreeMap::from([(ip("10.0.0.7"), false)]);
     assert_eq!(
@@ -343,7 +342,7 @@ fn a_service_keeps_its_address_if_others_change_the_status() {
             cluster.step(),
             [ServiceUpdate::SetStatus("x/a".into(), vec![ip("10.0.0.201")])]
         );
-        assert_eq!(cluster.plan.addresses, [(ip("10.0.0.201"), Default::default())].into());
+        assert_eq!(cluster.plan.vips, [(ip("10.0.0.201"), Default::default())].into());
     }
     // Another Service has the same address in its status, but didn't have it before.
     cluster.set("x/0", "", "", &["10.0.0.201"]);
@@ -362,7 +361,7 @@ fn addresses_from_other_controllers_are_ignored() {
         let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[]);
         cluster.set("x/a", spec, notes, &[status]);
         assert_eq!(cluster.settle(), format!("x/a: {expected}"));
-        assert_eq!(cluster.plan.addresses.len(), usize::from(notes.is_empty() && spec.is_empty()));
+        assert_eq!(cluster.plan.vips.len(), usize::from(notes.is_empty() && spec.is_empty()));
     }
     let deleted = r#"{"metadata": {"namespace": "x", "name": "a", "deletionTimestamp": "2026-12-24T10:00:00Z",
                                    "finalizers": ["service.kubernetes.io/load-balancer-cleanup"]},
@@ -371,7 +370,7 @@ fn addresses_from_other_controllers_are_ignored() {
     let deleted = serde_json::from_str(deleted).expect("a Service");
     cluster.inventory.services.insert("x/a".into(), deleted);
     assert_eq!(cluster.step(), [ServiceUpdate::ReportDeletion("x/a".into())]);
-    assert!(cluster.plan.addresses.is_empty());
+    assert!(cluster.plan.vips.is_empty());
     cluster.set("x/a", r#""type": "ClusterIP""#, "", &["10.0.0.200"]);
     assert_eq!(cluster.settle(), "x/a: ");
 }
@@ -396,7 +395,7 @@ fn only_the_oldest_services_are_served_by_all_nodes_that_know_their_pods() {
     }
     let without_spread = |cluster: &mut TestCluster| {
         cluster.step();
-        let addresses = cluster.plan.addresses.iter().filter(|(_, a)| a.spread.is_empty());
+        let addresses = cluster.plan.vips.iter().filter(|(_, a)| a.spread.is_empty());
         addresses.map(|(address, _)| *address).collect::<Vec<_>>()
     };
     assert_eq!(without_spread(&mut cluster).len(), MAX_SPREAD_SERVICES + 1);
@@ -482,7 +481,7 @@ fn beside_another_load_balancer_only_its_own_class_is_served() {
     cluster.set("x/theirs", "", "", &["10.0.0.200"]);
 
     assert_eq!(cluster.settle(), "x/new: \nx/ours: 10.0.0.201\nx/theirs: 10.0.0.200");
-    assert!(cluster.plan.addresses.keys().eq([&ip("10.0.0.201")]));
+    assert!(cluster.plan.vips.keys().eq([&ip("10.0.0.201")]));
 }
 
 #[test]
