@@ -14,6 +14,7 @@ use smol::LocalExecutor;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -31,6 +32,11 @@ const MAX_PAGE_CONNECTIONS: usize = 64;
 const MAX_PAGE_REQUEST_BYTES: usize = 16 << 10;
 /// How long a response of the daemon is cached.
 const PAGE_CACHE_DURATION: Duration = Duration::from_millis(500);
+/// How long to wait after a connection couldn't be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const LISTEN_BACKLOG: i32 = 128;
+/// The empty line after the header of a request.
+const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 
 /// The page can't be served.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +54,10 @@ pub struct Page(TcpListener);
 /// # Errors
 /// The address can't be used.
 pub fn listen(address: SocketAddr) -> Result<TcpListener, PageError> {
-    Ok(tcp::listen(address, true, 128).map_err(|cause| PageError { address, cause })?.into())
+    let freebind = true; // this machine may not have the address yet
+    let socket = tcp::listen(address, freebind, LISTEN_BACKLOG)
+        .map_err(|cause| PageError { address, cause })?;
+    Ok(socket.into())
 }
 
 /// Starts serving the page, on its own thread with a lower priority than the daemon.
@@ -56,17 +65,20 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener, PageError> {
 /// # Errors
 /// The address can't be used.
 pub fn start(address: SocketAddr, socket: &Path) -> Result<Page, PageError> {
-    let describe_error = |cause| PageError { address, cause };
     let listener = listen(address)?;
-    let page = Page(listener.try_clone().map_err(describe_error)?);
     let server = PageServer { socket: socket.to_owned(), cached: RefCell::default() };
-    let serve = move || {
+    spawn_server(server, listener).map_err(|cause| PageError { address, cause })
+}
+
+fn spawn_server(server: PageServer, listener: TcpListener) -> io::Result<Page> {
+    let page = Page(listener.try_clone()?);
+
+    std::thread::Builder::new().name("page".into()).spawn(move || {
         process::set_normal_priority();
-        if let Err(e) = reactor::block_on(server.serve(listener)) {
-            log::error!("the status page has stopped: {e}. Restart kube-vip to get it back");
+        if let Err(error) = reactor::block_on(server.serve(listener)) {
+            log::error!("the status page has stopped: {error}. Restart kube-vip to get it back");
         }
-    };
-    std::thread::Builder::new().name("page".into()).spawn(serve).map_err(describe_error)?;
+    })?;
     Ok(page)
 }
 
@@ -77,32 +89,87 @@ impl Drop for Page {
     }
 }
 
-type Response = Result<RenderedStatus, ControlError>;
+#[derive(Debug, PartialEq, Eq)]
+struct HttpResponse {
+    /// The code and its phrase, such as `200 OK`.
+    status: &'static str,
+    content_type: &'static str,
+    body: String,
+}
+
+impl HttpResponse {
+    fn ok(content_type: &'static str, body: impl Into<String>) -> Self {
+        Self { status: "200 OK", content_type, body: body.into() }
+    }
+
+    fn error(status: &'static str, reason: impl Display) -> Self {
+        Self { status, content_type: "text/plain", body: format!("{reason}\n") }
+    }
+
+    fn encode(&self) -> String {
+        let Self { status, content_type, body } = self;
+        let length = body.len();
+        format!(
+            "HTTP/1.1 {status}\r\n\
+             Content-Type: {content_type}; charset=utf-8\r\n\
+             Content-Length: {length}\r\n\
+             Connection: close\r\n\
+             Allow: GET\r\n\
+             Cache-Control: no-store\r\n\
+             X-Content-Type-Options: nosniff\r\n\
+             Content-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n\
+             \r\n\
+             {body}"
+        )
+    }
+}
+
+struct CachedStatus {
+    format: OutputFormat,
+    fetched_at: Instant,
+    result: Result<RenderedStatus, ControlError>,
+}
+
+impl CachedStatus {
+    /// Returns the text of the status, or the response that explains why there is none.
+    fn to_text(&self) -> Result<String, HttpResponse> {
+        match &self.result {
+            Ok(status) => Ok(status.text.clone()),
+            Err(reason) => Err(HttpResponse::error("503 Service Unavailable", reason)),
+        }
+    }
+}
 
 struct PageServer {
     /// The daemon's control socket.
     socket: PathBuf,
-    /// The last response of the daemon in each format, and its time.
-    cached: RefCell<Vec<(OutputFormat, Instant, Response)>>,
+    /// The last response of the daemon in each format.
+    cached: RefCell<Vec<CachedStatus>>,
 }
 
 impl PageServer {
+    /// Accepts and serves clients until the [`Page`] is dropped.
     async fn serve(&self, listener: TcpListener) {
         let Ok(listener) = AsyncFd::new(listener) else {
-            return log::error!("can't accept connections to the status page");
+            log::error!("can't accept connections to the status page");
+            return;
         };
-        let (executor, mut open) = (LocalExecutor::new(), VecDeque::new());
+
+        let executor = LocalExecutor::new();
+        let mut tasks = VecDeque::new();
         let accept = async {
             loop {
                 match listener.accept().await {
-                    Ok((stream, _)) => open.push_back(executor.spawn(self.serve_client(stream))),
-                    Err(e) if e.kind() == io::ErrorKind::InvalidInput => return, // it was shut down
+                    Ok((stream, _)) => tasks.push_back(executor.spawn(self.serve_client(stream))),
+                    // The listener was shut down.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
                     // There are too many open files. Try again in a moment.
-                    Err(_) => reactor::sleep(PAGE_CACHE_DURATION).await,
+                    Err(_) => reactor::sleep(ACCEPT_RETRY_INTERVAL).await,
                 }
-                if open.len() > MAX_PAGE_CONNECTIONS {
-                    open.pop_front();
+                if tasks.len() > MAX_PAGE_CONNECTIONS {
+                    tasks.pop_front(); // dropping a task closes its connection
                 }
+
                 // Answer this client before accepting the next one.
                 smol::future::yield_now().await;
             }
@@ -112,78 +179,87 @@ impl PageServer {
 
     /// Serves one client. Gives up if it is too slow.
     async fn serve_client(&self, stream: AsyncFd<TcpStream>) {
-        if let Ok(head) = with_timeout(read_request_head(&stream)).await {
-            let _ = with_timeout((&stream).write_all(self.build_response(&head).as_bytes())).await;
-        }
-    }
+        let Ok(head) = with_timeout(read_request_head(&stream)).await else { return };
 
-    fn build_response(&self, head: &str) -> String {
-        let (status, content_type, text) = match parse_request_path(head) {
-            Err((status, reason)) => (status, "text/plain", reason.to_owned()),
-            Ok("/") => ("200 OK", "text/html", PAGE_HTML.to_owned()),
-            Ok("/status.json") => self.fetch_cached(OutputFormat::Json, "application/json"),
-            Ok("/metrics") => self.fetch_cached(OutputFormat::Metrics, "text/plain; version=0.0.4"),
-            Ok("/healthz") => match self.fetch_cached(OutputFormat::Json, "text/plain") {
-                ("200 OK", content_type, _) => ("200 OK", content_type, "ok\n".to_owned()),
-                failed => failed,
-            },
-            Ok(_) => (
-                "404 Not Found",
-                "text/plain",
-                "not found; there are /, /metrics, /status.json and /healthz\n".to_owned(),
-            ),
+        let text = match self.respond(&head) {
+            Ok(response) | Err(response) => response.encode(),
         };
-        format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\nAllow: GET\r\n\
-             Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nContent-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n\r\n{text}",
-            text.len()
-        )
+        let _ = with_timeout((&stream).write_all(text.as_bytes())).await;
     }
 
-    /// Returns the status from the daemon or from the cache, with the HTTP status and the content
-    /// type.
-    fn fetch_cached(
-        &self,
-        format: OutputFormat,
-        content_type: &'static str,
-    ) -> (&'static str, &'static str, String) {
+    /// Returns the response to a request, as an `Err` if it reports a failure.
+    fn respond(&self, head: &str) -> Result<HttpResponse, HttpResponse> {
+        match parse_request_path(head)? {
+            "/" => Ok(HttpResponse::ok("text/html", PAGE_HTML)),
+            "/status.json" => {
+                let json = self.fetch_cached(OutputFormat::Json)?;
+                Ok(HttpResponse::ok("application/json", json))
+            }
+            "/metrics" => {
+                let metrics = self.fetch_cached(OutputFormat::Metrics)?;
+                Ok(HttpResponse::ok("text/plain; version=0.0.4", metrics))
+            }
+            "/healthz" => {
+                // It is enough that the daemon answers.
+                self.fetch_cached(OutputFormat::Json)?;
+                Ok(HttpResponse::ok("text/plain", "ok\n"))
+            }
+            _ => Err(HttpResponse::error(
+                "404 Not Found",
+                "not found; there are /, /metrics, /status.json and /healthz",
+            )),
+        }
+    }
+
+    /// Returns the status from the cache, or else from the daemon. Failures are cached, too.
+    fn fetch_cached(&self, format: OutputFormat) -> Result<String, HttpResponse> {
         let mut cache = self.cached.borrow_mut();
-        cache.retain(|(_, at, _)| now() < *at + PAGE_CACHE_DURATION);
-        let known = cache.iter().position(|(of, ..)| *of == format);
-        let index = known.unwrap_or_else(|| {
-            let response = query_status(&self.socket, format);
-            cache.push((format, now(), response));
-            cache.len() - 1
-        });
-        match &cache[index].2 {
-            Ok(status) => ("200 OK", content_type, status.text.clone()),
-            Err(reason) => ("503 Service Unavailable", "text/plain", format!("{reason}\n")),
+        cache.retain(|entry| now() < entry.fetched_at + PAGE_CACHE_DURATION);
+        if let Some(entry) = cache.iter().find(|entry| entry.format == format) {
+            return entry.to_text();
         }
+
+        let result = query_status(&self.socket, format);
+        let entry = CachedStatus { format, fetched_at: now(), result };
+        let text = entry.to_text();
+        cache.push(entry);
+        text
     }
 }
 
-/// Reads a request up to the empty line after its header.
+/// Reads a request up to the empty line after its header, or up to the size limit.
 async fn read_request_head(mut stream: &AsyncFd<TcpStream>) -> io::Result<String> {
-    let (mut head, mut part) = (Vec::new(), [0; 1024]);
-    while !head.windows(4).any(|end| end == b"\r\n\r\n") && head.len() < MAX_PAGE_REQUEST_BYTES {
-        match stream.read(&mut part).await? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            n => head.extend_from_slice(&part[..n]),
+    let mut head = Vec::new();
+    let mut buffer = [0; 1024];
+    loop {
+        let length = stream.read(&mut buffer).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        head.extend_from_slice(&buffer[..length]);
+
+        let is_complete = head.windows(END_OF_HEAD.len()).any(|bytes| bytes == END_OF_HEAD);
+        if is_complete || head.len() >= MAX_PAGE_REQUEST_BYTES {
+            return Ok(String::from_utf8_lossy(&head).into_owned());
         }
     }
-    Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-/// Returns the path of a request, or the HTTP status and a message if the request isn't supported.
-fn parse_request_path(head: &str) -> Result<&str, (&'static str, &'static str)> {
+/// Returns the path of a request, or the response if the request isn't supported.
+fn parse_request_path(head: &str) -> Result<&str, HttpResponse> {
     // Headers don't matter here, so there is no room for them, and errors about them are ignored.
     let mut request = httparse::Request::new(&mut []);
     let _ = request.parse(head.as_bytes());
-    match (request.method, request.path, request.version) {
-        (Some("GET"), Some(path), Some(_)) => Ok(path.split('?').next().unwrap_or_default()),
-        (Some(_), Some(_), Some(_)) => Err(("405 Method Not Allowed", "only GET is supported\n")),
-        _ => Err(("400 Bad Request", "this is not an HTTP/1.1 request\n")),
+
+    let httparse::Request { method: Some(method), path: Some(target), version: Some(_), .. } =
+        request
+    else {
+        return Err(HttpResponse::error("400 Bad Request", "this is not an HTTP/1.1 request"));
+    };
+    if method != "GET" {
+        return Err(HttpResponse::error("405 Method Not Allowed", "only GET is supported"));
     }
+    Ok(target.split_once('?').map_or(target, |(path, _query)| path))
 }
 
 #[cfg(test)]
@@ -216,7 +292,7 @@ mod tests {
             [("POST / HTTP/1.1", "405"), ("GET", "400"), ("GET / x HTTP/1.1", "400"), ("", "400")]
         {
             assert!(
-                parse_request_path(line).is_err_and(|(found, _)| found.starts_with(status)),
+                parse_request_path(line).is_err_and(|response| response.status.starts_with(status)),
                 "{line}"
             );
         }

@@ -32,38 +32,50 @@ pub enum ControlRequest {
 /// The daemon's answer. Only people read the texts in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
+    /// The status in the requested format.
     Status(RenderedStatus),
+    /// The VIP has a holder.
     Holder {
+        /// The holder.
         node: NodeId,
+        /// True if the holder is the node that answers.
         is_this_node: bool,
     },
-    /// With the reason.
+    /// No node holds the VIP, for this reason.
     NoHolder(String),
+    /// The node does its part, or could reload, depending on the request.
     Ready,
+    /// One plan for each requested VIP.
     DrillPlans(Vec<DrillPlan>),
-    /// With the changed keys that a reload can't apply.
+    /// A reload can't apply these changed keys.
     NeedsRestart(String),
-    /// With what the command has done.
+    /// The command has finished. The text says what it has done.
     Done(String),
     /// `node recover` only goes on if the administrator promises that these nodes are off.
     NeedsPromise(Vec<NodeId>),
+    /// The request has failed, or isn't allowed.
     Refused(Refusal),
 }
 
+/// A node's status, as the daemon has formatted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenderedStatus {
+    /// The status in the requested [`OutputFormat`].
     pub text: String,
+    /// The overall verdict, so that no caller has to read `text`.
     pub health: Health,
 }
 
 /// Format of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputFormat {
+    /// For people, without escape sequences.
     Table,
     /// For a terminal.
     ColoredTable,
     /// Where the VIPs are, and what happens if a machine fails, in one line.
     Summary,
+    /// The whole [`NodeStatus`](kube_vip_status::NodeStatus), for programs.
     Json,
     /// For Prometheus.
     Metrics,
@@ -86,7 +98,9 @@ pub enum ControlCommand {
         /// Also if no other node can have its VIPs.
         force: bool,
     },
+    /// Let a cordoned node hold VIPs again.
     Uncordon {
+        /// `None`: this node.
         node: Option<NodeId>,
     },
     /// Apply this node's configuration file.
@@ -102,9 +116,11 @@ pub enum ControlCommand {
     },
     /// Take no new clients of ports that all nodes serve, and wait for open connections.
     Drain,
-    /// Have a node that doesn't hold the VIP ask at its ports, or at this one.
+    /// Have a node that doesn't hold a VIP try to reach it, as a client would.
     AskAsClient {
+        /// The VIP.
         address: IpAddr,
+        /// `None`: the VIP's known ports.
         port: Option<u16>,
     },
 }
@@ -115,12 +131,14 @@ pub enum ControlCommand {
 pub struct Refusal(pub String);
 
 impl Refusal {
+    /// Turns an error or a sentence into a refusal.
     pub fn new(reason: impl Display) -> Self {
         Self(reason.to_string())
     }
 }
 
 impl Reply {
+    /// Returns [`Reply::Refused`] with this reason.
     pub fn refused(reason: impl Display) -> Self {
         Self::Refused(Refusal::new(reason))
     }
@@ -145,11 +163,8 @@ impl ControlCommand {
                 format!("handover{}{}", optional_word(" ", address), optional_word(" to ", to))
             }
             Self::Cordon { node, force } => {
-                format!(
-                    "cordon{}{}",
-                    optional_word(" ", node),
-                    if *force { " --force" } else { "" }
-                )
+                let flag = if *force { " --force" } else { "" };
+                format!("cordon{}{flag}", optional_word(" ", node))
             }
             Self::Uncordon { node } => format!("uncordon{}", optional_word(" ", node)),
             Self::Reload { .. } => "reload".to_owned(),

@@ -20,7 +20,6 @@ use std::net::{IpAddr, Shutdown};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-
 use std::time::Duration;
 
 /// Maximum time for a client to send its request, and also to read the response.
@@ -43,6 +42,7 @@ const MAX_CONTROL_CLIENTS: usize = 4;
 
 /// Handles requests from the control socket.
 pub trait ControlHandler {
+    /// Collects the current status, for which the daemon asks the other nodes.
     fn node_status(&self) -> impl Future<Output = NodeStatus>;
     /// Answers [`ControlRequest::PlanReload`].
     fn plan_reload(&self) -> impl Future<Output = Reply>;
@@ -70,12 +70,15 @@ pub struct ControlSocket {
 /// Why a daemon can't have its control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
+    /// Another daemon answers on this socket.
     #[error(
         "kube-vip is already running and uses {0}. Stop it first, or give this node another id"
     )]
     Running(PathBuf),
+    /// Another kind of file has this path, and is left alone.
     #[error("{0} exists, but isn't a socket. Remove it")]
     NotASocket(PathBuf),
+    /// The socket or its directory can't be created, or an old socket can't be removed.
     #[error(transparent)]
     Os(#[from] OsError),
 }
@@ -89,20 +92,29 @@ pub enum BindError {
 /// It can't be created, or the node is already running.
 pub fn bind(path: &Path) -> Result<ControlSocket, BindError> {
     check_not_running(path)?;
-    bind_at(path).or_else(|reason| bind_at(&second_path(path)).map_err(|_| reason))
+
+    match bind_at(path) {
+        Ok(socket) => Ok(socket),
+        Err(first_error) => bind_at(&fallback_path(path)).map_err(|_| first_error),
+    }
 }
 
 fn bind_at(path: &Path) -> Result<ControlSocket, BindError> {
-    let describe_error = |e| OsError::for_file("create", path, e);
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).map_err(describe_error)?;
+        std::fs::create_dir_all(dir).map_err(|error| OsError::for_file("create", path, error))?;
     }
     remove_stale_socket(path)?;
-    let listener = UnixListener::bind(path).map_err(describe_error)?;
+
+    let socket = create_socket(path).map_err(|error| OsError::for_file("create", path, error))?;
+    Ok(socket)
+}
+
+fn create_socket(path: &Path) -> io::Result<ControlSocket> {
+    let listener = UnixListener::bind(path)?;
     // Only for the owner and its group, because the status contains VIPs and counters.
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
-        .map_err(describe_error)?;
-    let inode = std::fs::symlink_metadata(path).map_err(describe_error)?.ino();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
+
+    let inode = std::fs::symlink_metadata(path)?.ino();
     Ok(ControlSocket { listener, path: path.to_owned(), inode })
 }
 
@@ -120,12 +132,12 @@ fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
         return Err(BindError::NotASocket(path.to_owned()));
     }
     std::fs::remove_file(path)
-        .map_err(|e| OsError::for_file("remove the old control socket", path, e).into())
+        .map_err(|error| OsError::for_file("remove the old control socket", path, error).into())
 }
 
 /// Removes the socket when the daemon stops.
 pub fn remove(path: &Path) {
-    for path in [path, &second_path(path)] {
+    for path in [path, &fallback_path(path)] {
         let _ = std::fs::remove_file(path); // only one of them exists
     }
 }
@@ -134,7 +146,7 @@ impl ControlSocket {
     /// Returns a descriptor for each [`serve_clients`].
     pub fn clone_listeners(&self) -> Result<Vec<UnixListener>, OsError> {
         let listeners = (0..MAX_CONTROL_CLIENTS).map(|_| self.listener.try_clone());
-        listeners.collect::<Result<_, _>>().map_err(|e| OsError::new("share it", e))
+        listeners.collect::<Result<_, _>>().map_err(|error| OsError::new("share it", error))
     }
 
     /// Returns false if somebody has removed or replaced the socket.
@@ -157,23 +169,27 @@ impl Drop for ControlSocket {
 pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler) {
     let listener = match AsyncFd::new(listener) {
         Ok(listener) => listener,
-        Err(e) => {
-            return log::error!(
-                "can't accept connections on the control socket: {e}. `kube-vip status` and other commands don't work"
+        Err(error) => {
+            log::error!(
+                "can't accept connections on the control socket: {error}. `kube-vip status` and other commands don't work"
             );
+            return;
         }
     };
+
     loop {
         let stream = match listener.accept().await {
             Ok(stream) => stream,
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => return, // the socket was shut down
+            // The socket was shut down.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Err(_) => {
+                // Probably too many files are open. Try again in a moment.
                 reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
                 continue;
             }
         };
-        if let Err(e) = answer_client(stream, handler).await {
-            log::debug!("control socket: {e}");
+        if let Err(error) = answer_client(stream, handler).await {
+            log::debug!("control socket: {error}");
         }
     }
 }
@@ -202,16 +218,19 @@ async fn answer(request: ControlRequest, handler: &impl ControlHandler) -> Resul
             render(&handler.node_status().await, format).map(Reply::Status)
         }
         ControlRequest::Holder(vip) => find_holder(&handler.node_status().await, vip),
-        ControlRequest::Ready => match explanation::explain_not_ready(&handler.node_status().await)
-        {
-            Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
-            None => Ok(Reply::Ready),
-        },
+        ControlRequest::Ready => check_ready(&handler.node_status().await),
         ControlRequest::PlanDrill(vip) => {
             plan_drill(&handler.node_status().await, vip).map(Reply::DrillPlans)
         }
         ControlRequest::PlanReload => Ok(handler.plan_reload().await),
         ControlRequest::Command(command) => Ok(handler.run_command(command).await),
+    }
+}
+
+fn check_ready(status: &NodeStatus) -> Result<Reply, Refusal> {
+    match explanation::explain_not_ready(status) {
+        Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
+        None => Ok(Reply::Ready),
     }
 }
 
@@ -255,6 +274,7 @@ fn find_vip(status: &NodeStatus, which: Option<IpAddr>) -> Result<&VipStatus, Re
         (None, [only]) => Some(only),
         (None, _) => None,
     };
+
     found.ok_or_else(|| {
         let all: Vec<IpAddr> = status.vips.iter().map(|vip| vip.address).collect();
         Refusal(format!("choose one of these addresses: {}", join_first(&all, ", ")))
@@ -274,26 +294,34 @@ pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -
 /// Why a request to the daemon has failed, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
+    /// The daemon has answered with [`Reply::Refused`].
     #[error(transparent)]
     Refused(#[from] Refusal),
+    /// The socket is missing, or nobody listens on it.
     #[error(
         "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo kube-vip install`, or `kube-vip start -c FILE`"
     )]
     NotRunning(PathBuf),
+    /// This user may not connect to the socket.
     #[error("no permission to use {0}. Try it with sudo")]
     NoPermission(PathBuf),
+    /// The daemon was silent for this number of seconds.
     #[error("no answer on {0} within {1} s. The daemon is busy or hangs")]
     TimedOut(PathBuf, u64),
+    /// The socket has failed in another way.
     #[error("can't use {0}: {1}")]
     Unusable(PathBuf, io::ErrorKind),
+    /// The connection ended without a byte of the reply.
     #[error(
         "the daemon stopped before it could answer. Its log and `kube-vip status` may show why"
     )]
     Stopped,
+    /// The reply can't be decoded.
     #[error(
         "can't read the answer on {0}: it is incomplete. The command may have worked; the log shows that"
     )]
     Incomplete(PathBuf),
+    /// The reply doesn't fit the request, probably because the daemon has another version.
     #[error("the running kube-vip has answered something else. Restart it")]
     Unexpected,
 }
@@ -308,16 +336,13 @@ pub fn query_status(path: &Path, format: OutputFormat) -> Result<RenderedStatus,
 
 /// Like [`query_status`], for a program that decides from the status.
 pub fn query_node_status(path: &Path) -> Result<NodeStatus, ControlError> {
-    serde_json::from_str(&query_status(path, OutputFormat::Json)?.text)
-        .map_err(|_| ControlError::Unexpected)
+    let json = query_status(path, OutputFormat::Json)?.text;
+    serde_json::from_str(&json).map_err(|_| ControlError::Unexpected)
 }
 
 /// Gets the plans for a drill of this VIP, or of all. Blocks; only for the command line.
-pub fn query_drill_plans(
-    path: &Path,
-    address: Option<IpAddr>,
-) -> Result<Vec<DrillPlan>, ControlError> {
-    match send_request(path, &ControlRequest::PlanDrill(address))? {
+pub fn query_drill_plans(path: &Path, vip: Option<IpAddr>) -> Result<Vec<DrillPlan>, ControlError> {
+    match send_request(path, &ControlRequest::PlanDrill(vip))? {
         Reply::DrillPlans(plans) => Ok(plans),
         _ => Err(ControlError::Unexpected),
     }
@@ -337,7 +362,10 @@ pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, Cont
 /// # Errors
 /// There is no reply, or it is [`Reply::Refused`].
 pub fn send_request(path: &Path, request: &ControlRequest) -> Result<Reply, ControlError> {
-    let bytes = exchange(path, request, reply_timeout(request))?;
+    let timeout = reply_timeout(request);
+    let bytes = exchange(path, request, timeout)
+        .map_err(|error| explain_io_error(&error, path, timeout))?;
+
     match protocol::decode_message(&bytes) {
         Some(Reply::Refused(refusal)) => Err(refusal.into()),
         Some(reply) => Ok(reply),
@@ -346,14 +374,17 @@ pub fn send_request(path: &Path, request: &ControlRequest) -> Result<Reply, Cont
     }
 }
 
+/// Returns how long a client waits for the reply to `request`.
 fn reply_timeout(request: &ControlRequest) -> Duration {
     let command = match request {
         ControlRequest::Command(command) => command,
+        // Planning a reload may take as long as the reload itself.
         ControlRequest::PlanReload => &ControlCommand::Reload { fingerprint: None },
         _ => return QUERY_TIMEOUT,
     };
 
-    // The daemon has the real limits: its lease, and those for clients and hooks.
+    // Only the daemon knows its lease, and how long it waits for clients and hooks. So assume the
+    // longest times that can be configured.
     let waiting_time = match command {
         ControlCommand::Handover { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain => {
             MAX_DRAIN_TIMEOUT * 2
@@ -363,23 +394,23 @@ fn reply_timeout(request: &ControlRequest) -> Duration {
     command_timeout(command, MAX_LEASE) + waiting_time + CONTROL_CLIENT_TIMEOUT * 2
 }
 
-fn exchange(
-    path: &Path,
-    request: &ControlRequest,
-    timeout: Duration,
-) -> Result<Vec<u8>, ControlError> {
-    let result = || -> io::Result<Vec<u8>> {
-        let mut stream = connect(path)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
-        stream.write_all(&protocol::encode_message(request))?;
-        stream.shutdown(Shutdown::Write)?;
-        let mut response = Vec::new();
-        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
-        Ok(response)
-    };
-    let (result, path) = (result(), path.to_owned());
-    result.map_err(|e| match e.kind() {
+/// Sends a request on a new connection, and returns the bytes of the reply.
+fn exchange(path: &Path, request: &ControlRequest, timeout: Duration) -> io::Result<Vec<u8>> {
+    let mut stream = connect(path)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+
+    stream.write_all(&protocol::encode_message(request))?;
+    stream.shutdown(Shutdown::Write)?; // marks the end of the request
+
+    let mut reply = Vec::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut reply)?;
+    Ok(reply)
+}
+
+fn explain_io_error(error: &io::Error, path: &Path, timeout: Duration) -> ControlError {
+    let path = path.to_owned();
+    match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             ControlError::NotRunning(path)
         }
@@ -388,17 +419,20 @@ fn exchange(
             ControlError::TimedOut(path, timeout.as_secs())
         }
         kind => ControlError::Unusable(path, kind),
-    })
+    }
 }
 
 /// Returns where the socket is if it can't be at `path`, e.g. `/var/lib/kube-vip/pi1/control.sock`.
-fn second_path(path: &Path) -> PathBuf {
+fn fallback_path(path: &Path) -> PathBuf {
     Path::new(STATE_ROOT).join(path.file_stem().unwrap_or_default()).join("control.sock")
 }
 
 /// Connects to the running daemon.
 fn connect(path: &Path) -> io::Result<UnixStream> {
-    UnixStream::connect(path).or_else(|e| UnixStream::connect(second_path(path)).map_err(|_| e))
+    match UnixStream::connect(path) {
+        Ok(stream) => Ok(stream),
+        Err(first_error) => UnixStream::connect(fallback_path(path)).map_err(|_| first_error),
+    }
 }
 
 #[cfg(test)]
@@ -525,9 +559,9 @@ mod tests {
     }
 
     #[test]
-    fn the_status_of_ten_thousand_addresses_arrives_whole() {
-        let addresses = vec![VipStatus::new([10, 0, 0, 9].into()); 10_000];
-        let status = NodeStatus { vips: addresses, ..NodeStatus::default() };
+    fn the_status_of_ten_thousand_vips_arrives_whole() {
+        let vips = vec![VipStatus::new([10, 0, 0, 9].into()); 10_000];
+        let status = NodeStatus { vips, ..NodeStatus::default() };
         let answer = render(&status, OutputFormat::Json).expect("JSON");
         let bytes = protocol::encode_message(&Reply::Status(answer.clone()));
         let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));
