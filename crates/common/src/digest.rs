@@ -15,6 +15,7 @@ pub struct SettingsDigest {
 }
 
 impl SettingsDigest {
+    /// Takes the hash of each key's value, as this version of kube-vip computes it.
     pub fn new(keys: BTreeMap<String, u64>) -> Self {
         Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
     }
@@ -25,10 +26,14 @@ impl SettingsDigest {
             return Vec::new();
         }
 
-        let differing = self
-            .keys
-            .iter()
-            .filter(|(key, own)| other.keys.get(*key).is_some_and(|theirs| theirs != *own));
-        differing.map(|(key, _)| key.as_str()).collect()
+        let mut differing = Vec::new();
+        for (key, own_hash) in &self.keys {
+            if let Some(other_hash) = other.keys.get(key)
+                && other_hash != own_hash
+            {
+                differing.push(key.as_str());
+            }
+        }
+        differing
     }
 }

@@ -34,7 +34,10 @@ pub fn encode_file(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
 /// Decodes a state file. Returns `None` if it is damaged, or another kind of file.
 pub fn decode_file<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (json, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
-    (checksum == checksum_line(json)).then(|| decode(json.as_bytes()).ok())?
+    if checksum != checksum_line(json) {
+        return None;
+    }
+    decode(json.as_bytes()).ok()
 }
 
 /// The CRC of IEEE 802.3 detects any damage of up to 32 consecutive bits.

@@ -1,9 +1,9 @@
-//! Proof that a daemon has ended, and that all its addresses are gone. It ends its sessions before
-//! they expire.
+//! Proof that a daemon has ended, and that all its VIPs are gone. The proof ends the daemon's
+//! sessions before they expire.
 //!
 //! Keeper and daemon share a secret, and the [`RunId`] of the daemon is the hash of it. The keeper
 //! sends the secret to the other nodes only when it has verified both. So a notice can't be forged,
-//! sent too early, or used for another process.
+//! sent too early, or used for another process (docs/safety.md: "If a daemon dies").
 
 use crate::secret;
 use kube_vip_holds::RunId;
@@ -18,26 +18,34 @@ const MAGIC: &[u8; 8] = b"kvgone\0\x05";
 pub struct ExitSecret(pub [u8; 32]);
 
 impl ExitSecret {
+    /// Creates the secret for a new run.
+    ///
     /// # Errors
-    /// If `/dev/urandom` can't be read.
+    /// `/dev/urandom` can't be read.
     pub fn random() -> io::Result<Self> {
         secret::random_bytes().map(Self)
     }
 
+    /// Returns the public name of the run: the first 16 bytes of the secret's SHA-256 hash.
     pub fn run(&self) -> RunId {
         let hash = Sha256::digest(self.0);
-        let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|n| hash[at + n]));
-        RunId([word(0), word(8)])
+        let (words, _) = hash.as_chunks::<8>();
+        RunId([u64::from_be_bytes(words[0]), u64::from_be_bytes(words[1])])
     }
 
     /// Returns the datagram for the other nodes.
     pub fn notice(&self) -> [u8; 40] {
-        std::array::from_fn(|n| MAGIC.get(n).copied().unwrap_or_else(|| self.0[n - MAGIC.len()]))
+        let mut notice = [0; 40];
+        notice[..MAGIC.len()].copy_from_slice(MAGIC);
+        notice[MAGIC.len()..].copy_from_slice(&self.0);
+        notice
     }
 
     /// Returns the process whose end a datagram proves. `None` if it is no notice.
     pub fn parse_notice(datagram: &[u8]) -> Option<RunId> {
-        Some(Self(*datagram.strip_prefix(MAGIC)?.first_chunk()?).run())
+        let payload = datagram.strip_prefix(MAGIC)?;
+        let secret = Self(*payload.first_chunk()?);
+        Some(secret.run())
     }
 }
 

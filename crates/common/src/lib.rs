@@ -3,7 +3,7 @@
 
 pub mod digest; // compares the files of two nodes
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
-pub mod exit_notice; // proves that a daemon has ended and its addresses are gone
+pub mod exit_notice; // proves that a daemon has ended and its VIPs are gone
 pub mod ip_network; // networks in CIDR notation
 pub mod log_once; // limits repeated log lines
 pub mod os_error; // errors of the operating system that say what was tried

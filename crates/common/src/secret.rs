@@ -18,6 +18,10 @@ pub const DEFAULT_SECRET_PATH: &str = "/etc/kube-vip/secret";
 pub const SECRET_ENV_VAR: &str = "vip_secret";
 /// More than any replacement of secrets needs.
 pub const MAX_SECRETS: usize = 8;
+/// The owner may read and write a secret file, and its group may read it.
+const SECRET_FILE_MODE: u32 = 0o640;
+/// `S_IROTH` in the mode of a file.
+const READABLE_BY_OTHERS: u32 = 0o004;
 
 /// 32 random bytes.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,27 +36,46 @@ pub struct ClusterSecrets {
     pub world_readable_file: Option<PathBuf>,
 }
 
-/// Why the secrets can't be used. `name` is a file or an environment variable.
+/// Why the secrets can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
+    /// The configured file doesn't exist.
     #[error(
         "{0} does not exist: copy it from another node, or create it with `kube-vip sample secret {0}` if this is the first node"
     )]
     Missing(PathBuf),
+    /// This user has no permission to read the file.
     #[error(
         "this user may not read {0}: it should belong to root and to kube-vip's group, with mode 640"
     )]
     Forbidden(PathBuf),
+    /// Reading the file has failed for another reason.
     #[error(transparent)]
     Unreadable(#[from] OsError),
+    /// A line is neither a secret, nor a comment, nor empty.
     #[error(
         "line {line} of {name} is not a secret (64 hex digits): create one with `kube-vip sample secret`"
     )]
-    Invalid { name: String, line: usize },
+    Invalid {
+        /// The file or environment variable.
+        name: String,
+        /// Counted from 1.
+        line: usize,
+    },
+    /// The source exists, but has no secret.
     #[error("{name} is empty: create a secret with `kube-vip sample secret`")]
-    Empty { name: String },
+    Empty {
+        /// The file or environment variable.
+        name: String,
+    },
+    /// The source has more than [`MAX_SECRETS`].
     #[error("{name} has {count} secrets, but {MAX_SECRETS} is the maximum: remove old ones")]
-    TooMany { name: String, count: usize },
+    TooMany {
+        /// The file or environment variable.
+        name: String,
+        /// How many secrets the source has.
+        count: usize,
+    },
 }
 
 /// Returns random bytes from the kernel, suitable for secrets.
@@ -66,15 +89,20 @@ pub fn random_bytes() -> io::Result<[u8; 32]> {
 }
 
 impl ClusterSecret {
+    /// Takes bytes that must be unpredictable, such as those of [`random_bytes`].
     pub const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Creates a new secret.
+    ///
+    /// # Errors
+    /// `/dev/urandom` can't be read.
     pub fn random() -> Result<Self, OsError> {
-        random_bytes().map(Self).map_err(|e| OsError::new("get random numbers", e))
+        random_bytes().map(Self).map_err(|error| OsError::new("get random numbers", error))
     }
 
+    /// Returns the raw secret, which must never be logged or sent.
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -86,8 +114,16 @@ impl ClusterSecret {
 
     fn parse(text: &str) -> Option<Self> {
         let is_valid = text.len() == 64 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        let byte = |n: usize| u8::from_str_radix(&text[2 * n..][..2], 16).unwrap_or_default();
-        is_valid.then(|| Self(std::array::from_fn(byte)))
+        if !is_valid {
+            return None;
+        }
+
+        let mut bytes = [0; 32];
+        for (index, byte) in bytes.iter_mut().enumerate() {
+            let digits = &text[2 * index..2 * index + 2];
+            *byte = u8::from_str_radix(digits, 16).ok()?;
+        }
+        Some(Self(bytes))
     }
 }
 
@@ -117,20 +153,26 @@ impl fmt::Debug for ClusterSecret {
 /// # Errors
 /// They can't be read or used.
 pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, SecretError> {
-    let credential = || Some(Path::new(&env::var_os("CREDENTIALS_DIRECTORY")?).join("secret"));
     if let Some(file) = file {
         return read_secret_file(file)?.ok_or_else(|| SecretError::Missing(file.to_owned()));
     }
-    if let Some(found) = credential().map(|file| read_secret_file(&file)).transpose()?.flatten() {
-        return Ok(found);
+
+    if let Some(directory) = env::var_os("CREDENTIALS_DIRECTORY")
+        && let Some(secrets) = read_secret_file(&Path::new(&directory).join("secret"))?
+    {
+        return Ok(secrets);
     }
-    match env::var(SECRET_ENV_VAR) {
-        Ok(text) if !text.is_empty() => Ok(ClusterSecrets {
-            all: parse_secrets(&text, SECRET_ENV_VAR)?,
-            world_readable_file: None,
-        }),
-        _ => Ok(read_secret_file(Path::new(DEFAULT_SECRET_PATH))?.unwrap_or_default()),
+
+    if let Ok(text) = env::var(SECRET_ENV_VAR)
+        && !text.is_empty()
+    {
+        let all = parse_secrets(&text, SECRET_ENV_VAR)?;
+        return Ok(ClusterSecrets { all, world_readable_file: None });
     }
+
+    // Without any source, the node runs without a secret.
+    let secrets = read_secret_file(Path::new(DEFAULT_SECRET_PATH))?;
+    Ok(secrets.unwrap_or_default())
 }
 
 /// Returns `None` if there is no such file.
@@ -138,15 +180,20 @@ fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> 
     let name = path.display().to_string();
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(e) if e.kind() == ErrorKind::PermissionDenied => {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return Err(SecretError::Forbidden(path.to_owned()));
         }
-        Err(e) => return Err(OsError::for_file("read", path, e).into()),
+        Err(error) => return Err(OsError::for_file("read", path, error).into()),
     };
+
     let all = parse_secrets(&text, &name)?;
-    let exposed = fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o4 != 0);
-    Ok(Some(ClusterSecrets { all, world_readable_file: exposed.then(|| path.to_owned()) }))
+    let is_world_readable =
+        fs::metadata(path).is_ok_and(|meta| meta.mode() & READABLE_BY_OTHERS != 0);
+    Ok(Some(ClusterSecrets {
+        all,
+        world_readable_file: is_world_readable.then(|| path.to_owned()),
+    }))
 }
 
 /// Parses a text with one secret per line.
@@ -155,16 +202,17 @@ fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> 
 /// A line is not a secret, or there are none or too many. `name` is the text's source, for the
 /// message.
 pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, SecretError> {
-    let lines = text
-        .lines()
-        .map(str::trim)
-        .enumerate()
-        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let all = lines.map(|(n, line)| {
-        ClusterSecret::parse(line)
-            .ok_or_else(|| SecretError::Invalid { name: name.into(), line: n + 1 })
-    });
-    let all: Vec<ClusterSecret> = all.collect::<Result<_, _>>()?;
+    let mut all = Vec::new();
+    for (index, line) in text.lines().map(str::trim).enumerate() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let Some(secret) = ClusterSecret::parse(line) else {
+            return Err(SecretError::Invalid { name: name.into(), line: index + 1 });
+        };
+        all.push(secret);
+    }
+
     match all.len() {
         0 => Err(SecretError::Empty { name: name.into() }),
         1..=MAX_SECRETS => Ok(all),
@@ -177,20 +225,20 @@ pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, Secre
 /// # Errors
 /// Also if the file exists, because it may be the only copy of the cluster's secret.
 pub fn create_secret_file(path: &Path, text: &str) -> io::Result<fs::File> {
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o640).open(path)?;
-    // again, because the umask may have removed some bits
-    file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o640))?;
+    let mut file =
+        fs::OpenOptions::new().write(true).create_new(true).mode(SECRET_FILE_MODE).open(path)?;
+    // Set the mode again, because the umask may have removed some bits.
+    file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(SECRET_FILE_MODE))?;
 
-    if let Err(e) = file.write_all(text.as_bytes()).and_then(|()| file.sync_all()) {
+    if let Err(error) = file.write_all(text.as_bytes()).and_then(|()| file.sync_all()) {
         // On a full disk, an empty file would be in the way of the next attempt.
         let _ = fs::remove_file(path);
-        return Err(e);
+        return Err(error);
     }
     Ok(file)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

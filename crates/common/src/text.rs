@@ -8,14 +8,19 @@ pub fn printable_value(value: &str) -> String {
     const MAX_VALUE_CHARS: usize = 80;
     let cut: String = value.chars().take(MAX_VALUE_CHARS).collect();
     let dots = if cut.len() < value.len() { "…" } else { "" };
-    let plain = !cut.is_empty()
-        && cut.chars().all(|c| c.is_alphanumeric() || (c.is_ascii_graphic() && c != '"'));
-    if plain { format!("{cut}{dots}") } else { format!("{cut:?}{dots}") }
+
+    let is_plain = !cut.is_empty() && cut.chars().all(needs_no_quotes);
+    if is_plain { format!("{cut}{dots}") } else { format!("{cut:?}{dots}") }
+}
+
+fn needs_no_quotes(character: char) -> bool {
+    character.is_alphanumeric() || (character.is_ascii_graphic() && character != '"')
 }
 
 /// Makes a text from another node safe to print: on one line, and not endless.
 pub fn to_printable(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(2000).collect()
+    const MAX_TEXT_CHARS: usize = 2000;
+    text.chars().filter(|character| !character.is_control()).take(MAX_TEXT_CHARS).collect()
 }
 
 /// Joins all items with commas.
@@ -45,23 +50,30 @@ pub fn join_with<T: AsRef<str>>(names: impl IntoIterator<Item = T>, word: &str) 
     }
 }
 
-/// Breaks a line between words, so that its parts have at most `max_width` characters unless a word
-/// is longer. The further parts begin with `indent` spaces.
+/// Breaks a line into parts of at most `max_width` characters, between words if possible. The
+/// further parts begin with `indent` spaces.
 pub fn wrap_line(line: &str, max_width: usize, indent: usize) -> String {
-    let (mut wrapped, mut width) = (String::new(), 0);
-    for (n, word) in line.split(' ').enumerate() {
-        let word_width = word.chars().count();
-        if n > 0 && width + 1 + word_width > max_width && width > indent {
-            wrapped += &format!("\n{:indent$}", "");
-            width = indent;
-        } else if n > 0 {
-            wrapped.push(' ');
-            width += 1;
+    let line_break = format!("\n{:indent$}", "");
+    let mut wrapped = String::new();
+    let mut width = 0; // of the last part of `wrapped`
+
+    for (index, word) in line.split(' ').enumerate() {
+        if index > 0 {
+            let is_too_long = width + 1 + word.chars().count() > max_width;
+            let break_gains_room = width > indent;
+            if is_too_long && break_gains_room {
+                wrapped += &line_break;
+                width = indent;
+            } else {
+                wrapped.push(' ');
+                width += 1;
+            }
         }
 
+        // A word that still doesn't fit is split.
         for character in word.chars() {
             if width == max_width {
-                wrapped += &format!("\n{:indent$}", "");
+                wrapped += &line_break;
                 width = indent;
             }
             wrapped.push(character);
@@ -73,18 +85,26 @@ pub fn wrap_line(line: &str, max_width: usize, indent: usize) -> String {
 
 /// Returns the word of `known` that `word` is probably a misspelling of.
 pub fn find_nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let fold = |s: &str| {
-        s.chars()
-            .filter(|c| !matches!(c, '-' | '_'))
-            .flat_map(char::to_lowercase)
-            .take(64)
-            .collect::<String>()
-    };
-    let wanted = fold(word);
-    // Swapping two neighbouring letters counts as one change.
-    let distances = known.into_iter().map(|k| (strsim::osa_distance(&wanted, &fold(k)), k));
-    let (distance, nearest) = distances.min_by_key(|(d, _)| *d)?;
-    (distance <= 1 + wanted.len() / 4).then_some(nearest)
+    let wanted = normalize(word);
+    // Allow one change, and one more for every four letters.
+    let max_distance = 1 + wanted.len() / 4;
+
+    // In this distance, swapping two neighbouring letters counts as one change.
+    let (distance, nearest) = known
+        .into_iter()
+        .map(|candidate| (strsim::osa_distance(&wanted, &normalize(candidate)), candidate))
+        .min_by_key(|(distance, _)| *distance)?;
+    (distance <= max_distance).then_some(nearest)
+}
+
+/// Makes `remote_peers`, `remote-peers` and `remotePeers` equal.
+fn normalize(word: &str) -> String {
+    const MAX_COMPARED_CHARS: usize = 64;
+    word.chars()
+        .filter(|character| !matches!(character, '-' | '_'))
+        .flat_map(char::to_lowercase)
+        .take(MAX_COMPARED_CHARS)
+        .collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 /// The parts of an `http://` or `https://` URL. Host, port and path aren't validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HttpUrl<'a> {
+    /// True for `https://`, false for `http://`.
     pub is_https: bool,
     /// Host and port as written in the URL, which is also the value of the `Host` header.
     pub authority: &'a str,
@@ -22,18 +23,28 @@ impl<'a> HttpUrl<'a> {
         if !is_https && !scheme.eq_ignore_ascii_case("http") {
             return None;
         }
-        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        let with_port = authority
-            .rsplit_once(':')
-            .and_then(|(host, port)| Some((host, port.parse().ok()?)))
-            // without brackets, the last colon may be a part of an IPv6 address
-            .filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
-        let default_port = if is_https { 443 } else { 80 };
-        let (host, port) = with_port.unwrap_or((authority, default_port));
-        let host = host.trim_matches(['[', ']']);
+
+        let authority_end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+        let (authority, path) = rest.split_at(authority_end);
         let path = if path.starts_with('/') { path } else { "/" };
+
+        let default_port = if is_https { 443 } else { 80 };
+        let (host, port) = split_port(authority).unwrap_or((authority, default_port));
+        let host = host.trim_matches(['[', ']']);
         Some(Self { is_https, authority, host, port, path })
     }
+}
+
+/// Splits `host:port`. Returns `None` if there is no valid port.
+fn split_port(authority: &str) -> Option<(&str, u16)> {
+    let (host, port) = authority.rsplit_once(':')?;
+
+    // Without brackets, the last colon of an IPv6 address is a part of the address.
+    let is_bare_ipv6 = host.contains(':') && !host.ends_with(']');
+    if is_bare_ipv6 {
+        return None;
+    }
+    Some((host, port.parse().ok()?))
 }
 
 #[cfg(test)]
