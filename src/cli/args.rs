@@ -90,10 +90,24 @@ macro_rules! command_with_keys {
         impl $name {
             /// Returns the values that the flags set.
             pub(crate) fn flags(&self) -> Vec<KeyOverride> {
-                let values = [&self.vip, &self.nodes, &self.interface, &self.health_check, &self.services, &self.kubeconfig];
-                let given = KEY_FLAGS.into_iter().zip(values);
-                let given = given.filter_map(|(key, value)| Some(KeyOverride::flag(key, value.as_ref()?)));
-                given.chain(self.set.iter().cloned()).collect()
+                // In the order of `KEY_FLAGS`.
+                let values = [
+                    &self.vip,
+                    &self.nodes,
+                    &self.interface,
+                    &self.health_check,
+                    &self.services,
+                    &self.kubeconfig,
+                ];
+
+                let mut flags = Vec::new();
+                for (key, value) in KEY_FLAGS.into_iter().zip(values) {
+                    if let Some(value) = value {
+                        flags.push(KeyOverride::flag(key, value));
+                    }
+                }
+                flags.extend_from_slice(&self.set);
+                flags
             }
         }
     };
@@ -102,12 +116,19 @@ macro_rules! command_with_keys {
 /// The keys that have a flag of their own.
 const KEY_FLAGS: [&str; 6] = ["vip", "nodes", "interface", "healthCheck", "services", "kubeconfig"];
 
-/// Returns the argument that sets a key.
+/// Returns the argument that sets a key, like `--health-check=dns` or `--set=lease=3s`.
 pub(crate) fn format_flag(key: &str, value: &str) -> String {
-    match KEY_FLAGS.contains(&key) {
-        true => format!("{}={value}", KeyOverride::flag(key, value).source),
-        false => format!("--set={key}={value}"),
+    if KEY_FLAGS.contains(&key) {
+        let flag = KeyOverride::flag(key, value).source;
+        format!("{flag}={value}")
+    } else {
+        format!("--set={key}={value}")
     }
+}
+
+/// Returns true if one of the flags sets this key of the configuration.
+pub(crate) fn sets_key(flags: &[KeyOverride], key: &str) -> bool {
+    flags.iter().any(|flag| flag.sets(key))
 }
 
 fn parse_setting(text: &str) -> Result<KeyOverride, String> {
@@ -231,14 +252,16 @@ impl StartArgs {
     }
 }
 
-/// The numbers are those of logrus, which the Go program uses.
+/// Parses the name of a level, or its number in logrus, which the Go program uses.
 pub(crate) fn parse_log_level(text: &str) -> Result<LevelFilter, String> {
     match text.parse::<u8>() {
         Ok(0..=2) => Ok(LevelFilter::Error),
-        Ok(number) => LevelFilter::iter().nth(usize::from(number) - 1).ok_or(()),
-        Err(_) => text.parse().map_err(drop),
+        Ok(3) => Ok(LevelFilter::Warn),
+        Ok(4) => Ok(LevelFilter::Info),
+        Ok(5) => Ok(LevelFilter::Debug),
+        Ok(6) => Ok(LevelFilter::Trace),
+        _ => text.parse().map_err(|_| "write error, warn, info, debug or trace".to_owned()),
     }
-    .map_err(|()| "write error, warn, info, debug or trace".to_owned())
 }
 
 control_command! {
@@ -255,8 +278,8 @@ control_command! {
         #[argh(switch)]
         pub ready: bool,
         /// the VIP. Not needed if there is only one
-        #[argh(positional, from_str_fn(parse_address))]
-        pub address: Option<IpAddr>,
+        #[argh(positional, arg_name = "address", from_str_fn(parse_vip))]
+        pub vip: Option<IpAddr>,
     }
 }
 
@@ -268,8 +291,8 @@ control_command! {
         #[argh(option, arg_name = "id", from_str_fn(parse_node_id))]
         pub to: Option<NodeId>,
         /// the VIP. Not needed if there is only one
-        #[argh(positional, from_str_fn(parse_address))]
-        pub address: Option<IpAddr>,
+        #[argh(positional, arg_name = "address", from_str_fn(parse_vip))]
+        pub vip: Option<IpAddr>,
     }
 }
 
@@ -284,8 +307,8 @@ pub(crate) struct DrillArgs {
     #[argh(option, arg_name = "n")]
     pub port: Option<u16>,
     /// the VIP. Default: all
-    #[argh(positional, from_str_fn(parse_address))]
-    pub address: Option<IpAddr>,
+    #[argh(positional, arg_name = "address", from_str_fn(parse_vip))]
+    pub vip: Option<IpAddr>,
 }
 
 control_command! {
@@ -392,6 +415,6 @@ pub(crate) struct ImportArgs {
     pub files: Vec<PathBuf>,
 }
 
-fn parse_address(text: &str) -> Result<IpAddr, String> {
+fn parse_vip(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| format!("{text:?} is not an IP address. To choose a node, use --to"))
 }

@@ -4,10 +4,10 @@ use super::args::{CheckArgs, default_config_path};
 use super::{Outcome, install, print};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
+use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{self as config, Config, ConfigError};
+use kube_vip_config::{self as config, CheckedFile, Config, ConfigError};
 use kube_vip_preflight::{self as preflight, Runnable, describe_conflict};
-use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -20,75 +20,131 @@ pub(crate) fn run(args: &CheckArgs) -> Outcome {
         preflight::check_file_owner(&args.config)?;
     }
 
-    let summary = check_config(args)?;
+    let checked = config::check_file(&args.config, &preflight::environment())?;
+    for warning in &checked.warnings {
+        eprintln!("{warning}");
+    }
+
+    let summary = if args.here {
+        check_here(&args.config, &checked)?
+    } else {
+        format!("no problems. {}", checked.summarize())
+    };
     Ok(print(&format!("{}: {summary}", args.config.display())))
 }
 
-/// Prints the warnings, and returns a summary.
-fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
-    let has_warned = Cell::new(false);
-    let print_warning = |text: &str| {
-        has_warned.set(true);
-        eprintln!("{}: warning: {text}", args.config.display());
-    };
-    let checked = config::check_file(&args.config, &preflight::environment())?;
-    checked.warnings.iter().for_each(|line| eprintln!("{line}"));
-    if !args.here {
-        return Ok(format!("no problems. {}", checked.summarize()));
+/// Checks whether this machine can run a valid file. Prints warnings, and returns a summary.
+fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError> {
+    let mut findings = Findings { file, has_warnings: false };
+    let mut resolved = preflight::resolve_here(checked)?;
+
+    let is_file_of_unit = file == default_config_path() && install::has_unit();
+    if is_file_of_unit {
+        install::assume_unit_user(&mut resolved.config);
+        findings.check_unit_permission(&resolved.config);
     }
-    let mut resolved = preflight::resolve_here(&checked)?;
-    let is_service = args.config == default_config_path() && install::has_service();
-    if is_service {
-        install::assume_service_user(&mut resolved.config);
-        if install::lacks_permission(&resolved.config) {
-            print_warning(
+    findings.run_health_checks(&resolved.config);
+    findings.check_vip_conflicts(&resolved.config);
+
+    let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
+    // The list begins with the warnings about the file, which were printed already.
+    for warning in warnings.iter().skip(checked.warnings.len()) {
+        eprintln!("{warning}");
+        findings.has_warnings = true;
+    }
+
+    findings.check_firewalld(&config);
+    findings.note_missing_redirects(&config);
+    findings.compare_secrets(&config, &secrets);
+
+    let contents = checked.summarize();
+    let id = &config.local.id;
+    if findings.has_warnings {
+        Ok(format!("{contents}; this machine is {id} and can start, but see the warnings above"))
+    } else {
+        Ok(format!("no problems. {contents}; this machine is {id} and ready"))
+    }
+}
+
+/// Prints what `--here` finds out about this machine, as soon as it is known.
+struct Findings<'a> {
+    file: &'a Path,
+    has_warnings: bool,
+}
+
+impl Findings<'_> {
+    fn warn(&mut self, text: &str) {
+        self.has_warnings = true;
+        eprintln!("{}: warning: {text}", self.file.display());
+    }
+
+    fn check_unit_permission(&mut self, config: &Config) {
+        if install::lacks_permission(config) {
+            self.warn(
                 "the service can't run programs as their `user` yet. Run `sudo kube-vip install`",
             );
         }
     }
-    if !resolved.config.witness {
-        let problems = balancer::health::probe_services_once(&resolved.config);
-        problems.iter().for_each(|problem| print_warning(problem));
-    }
-    let nodes: Vec<IpAddr> = resolved.config.remotes.iter().map(|node| node.address.ip()).collect();
-    for vip in &resolved.config.vips {
-        let interface = preflight::expected_interface(&resolved.config, vip);
-        if let Some(conflict) = describe_conflict(&interface, vip.address, &nodes) {
-            print_warning(&conflict);
+
+    fn run_health_checks(&mut self, config: &Config) {
+        if config.witness {
+            return;
+        }
+        for problem in balancer::health::probe_services_once(config) {
+            self.warn(&problem);
         }
     }
-    let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
-    warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
-    let is_spread = config.vips.iter().any(|vip| !vip.spread.is_empty());
-    if is_spread && Path::new(FIREWALLD_DIRECTORY).exists() {
-        print_warning(
-            "firewalld lets the ports in `spread` pass for everybody who reaches the VIP, whatever its zones say, because it accepts all that NAT has redirected. Only name ports that may be open",
-        );
+
+    fn check_vip_conflicts(&mut self, config: &Config) {
+        let nodes: Vec<IpAddr> = config.remotes.iter().map(|node| node.address.ip()).collect();
+        for vip in &config.vips {
+            let interface = preflight::expected_interface(config, vip);
+            if let Some(conflict) = describe_conflict(&interface, vip.address, &nodes) {
+                self.warn(&conflict);
+            }
+        }
     }
-    if let Some(ports) = find_missing_redirects(&config) {
-        eprintln!(
-            "{}: note: the DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP. With firewalld, that opens the port",
-            args.config.display()
-        );
+
+    fn check_firewalld(&mut self, config: &Config) {
+        let has_spread = config.vips.iter().any(|vip| !vip.spread.is_empty());
+        if has_spread && Path::new(FIREWALLD_DIRECTORY).exists() {
+            self.warn(
+                "firewalld lets the ports in `spread` pass for everybody who reaches the VIP, whatever its zones say, because it accepts all that NAT has redirected. Only name ports that may be open",
+            );
+        }
     }
-    let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
-    for (n, reason) in joining::find_secret_mismatches(&others, &secrets) {
-        print_warning(&format!("{}: {reason}", config.remotes[n].id));
+
+    fn note_missing_redirects(&self, config: &Config) {
+        if let Some(ports) = find_missing_redirects(config) {
+            eprintln!(
+                "{}: note: the DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP. With firewalld, that opens the port",
+                self.file.display()
+            );
+        }
     }
-    let (contents, id) = (checked.summarize(), &config.local.id);
-    let summary = if has_warned.get() || warnings.len() > checked.warnings.len() {
-        format!("{contents}; this machine is {id} and can start, but see the warnings above")
-    } else {
-        format!("no problems. {contents}; this machine is {id} and ready")
-    };
-    Ok(summary)
+
+    /// Connects to the other nodes, and warns about each one that doesn't accept `secrets`.
+    fn compare_secrets(&mut self, config: &Config, secrets: &[ClusterSecret]) {
+        let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
+        for (index, reason) in joining::find_secret_mismatches(&others, secrets) {
+            self.warn(&format!("{}: {reason}", config.remotes[index].id));
+        }
+    }
 }
 
+/// Returns the ports that this machine's DNS server needs in `redirect`, for the first VIP that lacks any.
 fn find_missing_redirects(config: &Config) -> Option<String> {
-    config.vips.iter().filter(|_| config.can_hold()).find_map(|vip| {
+    if !config.can_hold() {
+        return None;
+    }
+
+    for vip in &config.vips {
         let mut ports = preflight::dns_server_redirects(vip.address);
         ports.retain(|port| !vip.redirect.contains(port) && !vip.spread.contains(port));
-        ports.retain(|port| config.balancers.iter().all(|it| it.port != port.port));
-        (!ports.is_empty()).then(|| join_all(ports))
-    })
+        ports.retain(|port| config.balancers.iter().all(|balancer| balancer.port != port.port));
+        if !ports.is_empty() {
+            return Some(join_all(ports));
+        }
+    }
+    None
 }

@@ -2,6 +2,7 @@
 //! `cordon`, `uncordon`, `reload` and `node`.
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
+use super::files::list_directory;
 use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
 use kube_vip_common::text::join_all;
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
@@ -21,7 +22,7 @@ const LISTENING_FLAGS: &str = " 00010000 ";
 
 /// Finds the control socket of the running node.
 ///
-/// `file` is the node's configuration, or the socket itself. Without it, or if it is invalid, only
+/// `file` is the node's configuration, or the socket itself. Without a valid `file`, only
 /// one node may run on this machine.
 fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
     let Some(file) = file else { return choose_socket(&list_running_sockets()) };
@@ -62,6 +63,7 @@ fn explain_no_socket() -> String {
     if std::fs::read_dir(RUNTIME_DIR).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
         return format!("no permission to read {RUNTIME_DIR}. Try it with sudo");
     }
+
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
         "Set up the first machine with `sudo kube-vip init --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
     } else {
@@ -78,36 +80,36 @@ fn is_socket(path: &Path) -> bool {
 
 /// Lists the sockets in the default directories, except those that a killed daemon left behind.
 fn list_running_sockets() -> Vec<PathBuf> {
-    let is_running = |path: &PathBuf| {
-        !UnixStream::connect(path).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
-    };
-    let list = |directory| {
-        std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
-    };
-    let second_paths =
-        list(STATE_ROOT).map(|state| state.join("control.sock")).filter(|path| path.exists());
-    list(RUNTIME_DIR)
-        .filter(|path| is_socket(path))
-        .chain(second_paths)
-        .filter(is_running)
-        .collect()
+    let in_runtime_directory = list_directory(RUNTIME_DIR).filter(|path| is_socket(path));
+    let in_state_directories = list_directory(STATE_ROOT)
+        .map(|directory| directory.join("control.sock"))
+        .filter(|path| path.exists());
+
+    in_runtime_directory.chain(in_state_directories).filter(|path| !is_abandoned(path)).collect()
+}
+
+fn is_abandoned(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Lists the sockets of the nodes in this network namespace. Others have other addresses and VIPs.
 pub(super) fn list_sockets_of_this_network() -> Vec<PathBuf> {
     let sockets = list_running_sockets();
     let Some(table) = host::read_proc("net/unix") else { return sockets };
+    sockets.into_iter().filter(|socket| is_listed_as_listening(socket, &table)).collect()
+}
 
-    let is_listed = |socket: &PathBuf| {
-        let last_column = format!(" {}", socket.display());
-        table.lines().any(|line| line.contains(LISTENING_FLAGS) && line.ends_with(&last_column))
-    };
-    sockets.into_iter().filter(is_listed).collect()
+/// `table` is the text of /proc/net/unix, which only has the sockets of this network namespace.
+fn is_listed_as_listening(socket: &Path, table: &str) -> bool {
+    let last_column = format!(" {}", socket.display());
+    table.lines().any(|line| line.contains(LISTENING_FLAGS) && line.ends_with(&last_column))
 }
 
 /// Sends a command to the running node, and prints the result.
 pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Outcome {
-    Ok(print(&socket::send_command(&find_socket(file.as_deref())?, command)?))
+    let socket = find_socket(file.as_deref())?;
+    let answer = socket::send_command(&socket, command)?;
+    Ok(print(&answer))
 }
 
 /// `node recover`: asks for the administrator's promise, if the node needs one.
@@ -126,20 +128,23 @@ pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
     if answer != "yes" {
         return Err("nothing was changed. In a script, add --yes".into());
     }
-    Ok(print(&socket::send_command(&socket, ControlCommand::Recover { is_promised: true })?))
+
+    let summary = socket::send_command(&socket, ControlCommand::Recover { is_promised: true })?;
+    Ok(print(&summary))
 }
 
 /// `status`: prints what the running node knows.
 pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
     let request = if args.ready {
         ControlRequest::Ready
-    } else if args.holder || args.address.is_some() {
-        ControlRequest::Holder(args.address)
+    } else if args.holder || args.vip.is_some() {
+        ControlRequest::Holder(args.vip)
     } else {
         ControlRequest::Status(choose_format(args))
     };
 
-    match socket::send_request(&find_socket(args.config.as_deref())?, &request)? {
+    let socket = find_socket(args.config.as_deref())?;
+    match socket::send_request(&socket, &request)? {
         Reply::Status(status) => Ok(print_with_code(&status.text, status.health.exit_code())),
         Reply::Holder { node, is_this_node: true } => Ok(print(&node)),
         Reply::Holder { node, is_this_node: false } => {
@@ -164,6 +169,7 @@ fn choose_format(args: &StatusArgs) -> OutputFormat {
     }
 }
 
+/// Prints `text`, and returns the exit `code` unless printing fails.
 fn print_with_code(text: &str, code: u8) -> ProgramExit {
     match print(text) {
         ProgramExit::Success => ProgramExit::from_code(code),
@@ -173,21 +179,28 @@ fn print_with_code(text: &str, code: u8) -> ProgramExit {
 
 /// `reload`: checks the file, then has this node use it.
 pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
-    let default = Some(Path::new(DEFAULT_CONFIG_PATH)).filter(|file| file.exists());
-    let Some(file) = args.config.as_deref().or(default) else {
-        return send_command(None, ControlCommand::Reload { fingerprint: None });
+    let default = Path::new(DEFAULT_CONFIG_PATH);
+    let file = match &args.config {
+        Some(file) => file,
+        None if default.exists() => default,
+        None => return send_command(None, ControlCommand::Reload { fingerprint: None }),
     };
+
     preflight::check_file_owner(file)?;
     let resolved = load_config(file)?;
     let unreachable = preflight::find_unreachable_vips(&resolved);
     let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
-    warnings.iter().chain(&unreachable).for_each(|warning| eprintln!("{warning}"));
+    for warning in warnings.iter().chain(&unreachable) {
+        eprintln!("{warning}");
+    }
+
     let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
     match socket::send_command(&config.control_socket, command) {
+        Ok(answer) => Ok(print(&answer)),
         Err(reason) if !config.control_socket.exists() => {
             Err(format!("{reason}. If you changed this node's id in the file, restart kube-vip")
                 .into())
         }
-        result => Ok(print(&result?)),
+        Err(reason) => Err(reason.into()),
     }
 }

@@ -14,7 +14,6 @@ use kube_vip_preflight::expected_interface;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
 use kube_vip_sys::reactor;
-
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,10 +22,12 @@ use std::time::Duration;
 
 /// How long each node keeps the VIP, so that the client can send some requests to it.
 const TIME_PER_NODE: Duration = Duration::from_secs(1);
-/// If the client has no answer by then, it waits this much longer. After that, the drill has failed.
+/// If the client has no answer after [`TIME_PER_NODE`], it waits this much longer before the drill fails.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A refused move is tried again for this time, because an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prints each move, and then the reports. A signal stops the drill early.
 ///
@@ -36,34 +37,44 @@ pub(crate) fn run(args: &DrillArgs) -> Outcome {
     let config = &load_config(&args.config)?.config;
     let signals =
         SignalReader::open(&CONTROL_SIGNALS).map_err(|e| format!("can't receive signals: {e}"))?;
-    let (mut reports, mut faults) = (Vec::new(), Vec::new());
-    for plan in query_drill_plans(&config.control_socket, args.address)? {
-        // Kubernetes may have thousands of Services.
-        let is_service = || config.vips.iter().all(|vip| vip.address != plan.address);
-        if args.address.is_none() && config.services.is_some() && is_service() {
+
+    let mut reports = Vec::new();
+    let mut faults = Vec::new();
+    for plan in query_drill_plans(&config.control_socket, args.vip)? {
+        // Kubernetes may have thousands of Services, so their VIPs are left out by default.
+        let is_in_file = config.vips.iter().any(|vip| vip.address == plan.address);
+        let is_of_service = config.services.is_some() && !is_in_file;
+        if is_of_service && args.vip.is_none() {
             continue;
         }
+
         faults.extend(plan.faults.iter().cloned());
         if !plan.others.is_empty() {
-            reports.push(AddressDrill::new(plan, args.port, config)?.run(&signals)?);
+            let drill = VipDrill::new(plan, args.port, config)?;
+            reports.push(drill.run(&signals)?);
         }
     }
-    let is_good = faults.is_empty();
-    let text = [faults, reports].concat().join("\n");
-    if is_good { Ok(print(&text)) } else { Err(text.into()) }
+
+    if !faults.is_empty() {
+        return Err([faults, reports].concat().join("\n").into());
+    }
+    Ok(print(&reports.join("\n")))
 }
 
 /// A drill of one VIP.
-struct AddressDrill {
+struct VipDrill {
     socket: PathBuf,
-    address: IpAddr,
-    /// The holder, followed by the nodes that it moves to.
-    nodes: Vec<NodeId>,
+    vip: IpAddr,
+    /// The node that holds the VIP before and after the drill.
+    home: NodeId,
+    /// The nodes that the VIP visits in between.
+    others: Vec<NodeId>,
     /// The port that the user has chosen.
     port: Option<u16>,
-    /// The first of its ports.
+    /// The first port of the VIP, at which the client measures.
     client: ClientPort,
-    owners: Option<OwnerProbe>,
+    /// `None` if this process can't send probes.
+    owner_probe: Option<OwnerProbe>,
     /// How many requests of the client were answered so far.
     answers: AtomicU64,
 }
@@ -75,7 +86,28 @@ struct ClientResults {
     longest_wait: Duration,
 }
 
-impl AddressDrill {
+/// How often the network was asked who has the VIP.
+#[derive(Default)]
+struct OwnerCounts {
+    checks: u64,
+    /// The checks in which two machines had the VIP.
+    doubles: u64,
+}
+
+/// The way of a VIP through all nodes and back.
+struct Tour {
+    moves: u32,
+    result: Result<(), Failure>,
+}
+
+/// What the three threads of a drill have found.
+struct Observations {
+    tour: Tour,
+    client: ClientResults,
+    owners: OwnerCounts,
+}
+
+impl VipDrill {
     fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, Failure> {
         let DrillPlan { address, holder, others, .. } = plan;
         let vip = config.vips.iter().find(|vip| vip.address == address);
@@ -84,71 +116,100 @@ impl AddressDrill {
                 "{address} is not in this configuration. Choose the one of the running node with `-c FILE`"
             )
         })?;
+
         let client = ClientPort::list(config, vip, port).remove(0);
         if client.has_no_service() {
             print(&format!(
                 "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
             ));
         }
-        let owners = OwnerProbe::open(&expected_interface(config, vip), address)
-            .inspect_err(|e| {
-                _ = print(&format!(
-                    "This doesn't test whether two machines answer at once: can't send probes ({e})"
-                ))
-            })
-            .ok();
+
+        let owner_probe = OwnerProbe::open(&expected_interface(config, vip), address);
+        if let Err(e) = &owner_probe {
+            print(&format!(
+                "This doesn't test whether two machines answer at once: can't send probes ({e})"
+            ));
+        }
+
         Ok(Self {
             socket: config.control_socket.clone(),
-            address,
-            nodes: [vec![holder], others].concat(),
+            vip: address,
+            home: holder,
+            others,
             port,
             client,
-            owners,
+            owner_probe: owner_probe.ok(),
             answers: AtomicU64::new(0),
         })
     }
 
+    /// Runs the drill, and returns its report. An error during the moves ends with the report, too.
     fn run(&self, signals: &SignalReader) -> Result<String, Failure> {
         let timeout = self.measure_timeout().map_err(|reason| {
-            format!("{} doesn't answer, even before anything moves: {reason}", self.address)
+            format!("{} doesn't answer, even before anything moves: {reason}", self.vip)
         })?;
-        let is_finished = AtomicBool::new(false);
-        let ((moves, outcome), results, (doubles, checks)) = thread::scope(|scope| {
-            let client = scope.spawn(|| self.measure_waits(timeout, &is_finished));
-            let owners = scope.spawn(|| self.count_owners(&is_finished));
-            let visit = self.visit_nodes(signals);
-            is_finished.store(true, Ordering::Relaxed);
-            (visit, client.join().unwrap_or_default(), owners.join().unwrap_or_default())
-        });
-        let owners = match (doubles, checks) {
-            (_, 0) => String::new(),
-            (0, _) => format!(", never on two machines at once ({checks} checks)"),
-            _ => format!(", ON TWO MACHINES AT ONCE in {doubles} of {checks} checks"),
-        };
-        let report = format!(
-            "{}: {} nodes, {moves} moves, {} requests, longest wait {} ms{owners}",
-            self.address,
-            self.nodes.len(),
-            results.requests,
-            results.longest_wait.as_millis()
-        );
-        let double_owner = (doubles > 0).then(|| {
-            format!(
+
+        let observations = self.observe_tour(timeout, signals);
+        let report = self.describe(&observations);
+
+        let mut failures = Vec::new();
+        if observations.owners.doubles > 0 {
+            failures.push(format!(
                 "two machines answered for {} at once. Look for one that has it as its own address, or that belongs to another cluster",
-                self.address
-            )
-        });
-        let failures: Vec<String> =
-            double_owner.into_iter().chain(outcome.err().map(|it| it.to_string())).collect();
-        if failures.is_empty() {
-            Ok(report)
-        } else {
-            Err(format!("{}\n{report}", failures.join("\n")).into())
+                self.vip
+            ));
         }
+        if let Err(failure) = observations.tour.result {
+            failures.push(failure.to_string());
+        }
+
+        if !failures.is_empty() {
+            return Err(format!("{}\n{report}", failures.join("\n")).into());
+        }
+        Ok(report)
     }
 
+    /// Moves the VIP around, while one thread acts as a client and another looks for a split brain.
+    fn observe_tour(&self, timeout: Duration, signals: &SignalReader) -> Observations {
+        let is_finished = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let client = scope.spawn(|| self.measure_waits(timeout, &is_finished));
+            let owners = scope.spawn(|| self.count_owners(&is_finished));
+
+            let tour = self.make_tour(signals);
+            is_finished.store(true, Ordering::Relaxed);
+
+            Observations {
+                tour,
+                client: client.join().unwrap_or_default(),
+                owners: owners.join().unwrap_or_default(),
+            }
+        })
+    }
+
+    fn describe(&self, observations: &Observations) -> String {
+        let mut report = format!(
+            "{}: {} nodes, {} moves, {} requests, longest wait {} ms",
+            self.vip,
+            self.others.len() + 1,
+            observations.tour.moves,
+            observations.client.requests,
+            observations.client.longest_wait.as_millis()
+        );
+
+        let OwnerCounts { checks, doubles } = observations.owners;
+        if doubles > 0 {
+            report += &format!(", ON TWO MACHINES AT ONCE in {doubles} of {checks} checks");
+        } else if checks > 0 {
+            report += &format!(", never on two machines at once ({checks} checks)");
+        }
+        report
+    }
+
+    /// Sends one request of the client, and waits for the answer.
     fn ask(&self, timeout: Duration) -> Result<(), Failure> {
-        Ok(reactor::block_on(self.client.ask(self.address, timeout))??)
+        let answer = reactor::block_on(self.client.ask(self.vip, timeout))?;
+        Ok(answer?)
     }
 
     /// Returns the time after which a response counts as lost: four times as long as the slowest of
@@ -163,69 +224,81 @@ impl AddressDrill {
         Ok(longest * 4)
     }
 
-    /// Moves the VIP to each other node, and always back to the first one, even if a move
-    /// fails.
-    fn visit_nodes(&self, signals: &SignalReader) -> (u32, Result<(), Failure>) {
-        let (home, mut moves) = (&self.nodes[0], 0);
-        let mut outcome = Ok(());
-        for to in self.nodes[1..].iter().chain([home]) {
-            let step = self.move_to(to, &mut moves).and_then(|()| self.stay_on(to));
-            if step.is_err() || signals.next_signal().is_some() {
-                outcome = step.and(Err("interrupted".into()));
-                break;
-            }
-        }
-        let back = self.move_to(home, &mut moves);
-        (moves, outcome.and(back))
+    /// Moves the VIP to each other node, and always back home, even after a failure.
+    fn make_tour(&self, signals: &SignalReader) -> Tour {
+        let mut moves = 0;
+        let visits = self.visit_nodes(signals, &mut moves);
+        let way_back = self.move_to(&self.home, &mut moves);
+        Tour { moves, result: visits.and(way_back) }
     }
 
-    /// Leaves the VIP on this node for a while. Fails if the client gets no answer there.
+    fn visit_nodes(&self, signals: &SignalReader, moves: &mut u32) -> Result<(), Failure> {
+        for node in self.others.iter().chain([&self.home]) {
+            self.move_to(node, moves)?;
+            self.stay_on(node)?;
+            if signals.next_signal().is_some() {
+                return Err("interrupted".into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the VIP on `node` for a while. Fails if the client gets no answer there.
     fn stay_on(&self, node: &str) -> Result<(), Failure> {
         // The next answer may still come from the previous node.
         let needed = self.answers.load(Ordering::Relaxed) + 2;
         sleep(TIME_PER_NODE);
+
         let end = now() + ANSWER_TIMEOUT;
         while self.answers.load(Ordering::Relaxed) < needed {
             if now() >= end {
                 return Err(format!(
                     "{} doesn't answer while {node} has it. Check the service and the firewall there",
-                    self.address
-).into());
+                    self.vip
+                )
+                .into());
             }
-            sleep(TIME_PER_NODE / 10);
+            sleep(ANSWER_POLL_INTERVAL);
         }
-        // Requests of this machine to itself pass no firewall.
-        let command = ControlCommand::AskAsClient { address: self.address, port: self.port };
+
+        // Requests of this machine to itself pass no firewall, so another machine asks, too.
+        let command = ControlCommand::AskAsClient { address: self.vip, port: self.port };
         send_command(&self.socket, command).map(drop).map_err(|reason| {
             format!(
                 "while {node} has {}, {reason}. Check the service and the firewall there",
-                self.address
+                self.vip
             )
             .into()
         })
     }
 
-    /// Moves the VIP, unless the plan has changed and it isn't safe any more.
+    /// Moves the VIP to a node, unless it is there already. Prints the move, and counts it in `moves`.
     fn move_to(&self, to: &NodeId, moves: &mut u32) -> Result<(), Failure> {
-        let moved = retry_step(|| {
-            let plans = query_drill_plans(&self.socket, Some(self.address))?;
-            if plans.iter().any(|plan| plan.holder == *to) {
-                return Ok(None);
-            }
-            let command =
-                ControlCommand::Handover { address: Some(self.address), to: Some(to.to_owned()) };
-            Ok(Some(send_command(&self.socket, command)?))
-        })?;
-        if let Some(text) = moved {
-            print(text.lines().next().unwrap_or_default()); // ignore a closed pipe: the VIP still has to move back
+        if let Some(answer) = retry_step(|| self.hand_over(to))? {
+            // A closed pipe is ignored, because the VIP still has to move back.
+            print(answer.lines().next().unwrap_or_default());
             *moves += 1;
         }
         Ok(())
     }
 
+    /// Returns the answer to a handover, or `None` if `to` holds the VIP already.
+    fn hand_over(&self, to: &NodeId) -> Result<Option<String>, Failure> {
+        // Asking for the plan also fails if a move isn't safe any more.
+        let plans = query_drill_plans(&self.socket, Some(self.vip))?;
+        if plans.iter().any(|plan| plan.holder == *to) {
+            return Ok(None);
+        }
+
+        let command = ControlCommand::Handover { address: Some(self.vip), to: Some(to.to_owned()) };
+        Ok(Some(send_command(&self.socket, command)?))
+    }
+
     /// Sends one request after the other, and measures the time from one success to the next.
     fn measure_waits(&self, timeout: Duration, is_finished: &AtomicBool) -> ClientResults {
-        let (mut results, mut last_success) = (ClientResults::default(), now());
+        let mut results = ClientResults::default();
+        let mut last_success = now();
+
         while !is_finished.load(Ordering::Relaxed) {
             results.requests += 1;
             if self.ask(timeout).is_ok() {
@@ -237,20 +310,27 @@ impl AddressDrill {
                 sleep(Duration::from_millis(1)); // a refused connection fails immediately
             }
         }
+
+        // The client may still be waiting at the end.
         results.longest_wait = results.longest_wait.max(now() - last_success);
         results
     }
 
-    /// Returns how often two machines had the VIP, and how often that was checked.
-    fn count_owners(&self, is_finished: &AtomicBool) -> (u64, u64) {
-        let (mut doubles, mut checks, mut earlier) = (0, 0, Vec::new());
-        while let (Some(probe), false) = (&self.owners, is_finished.load(Ordering::Relaxed)) {
+    /// Checks again and again whether two machines have the VIP.
+    fn count_owners(&self, is_finished: &AtomicBool) -> OwnerCounts {
+        let mut counts = OwnerCounts::default();
+        let Some(probe) = &self.owner_probe else { return counts };
+
+        let mut previous_owners = Vec::new();
+        while !is_finished.load(Ordering::Relaxed) {
             let owners = probe.find_owners();
-            checks += 1;
-            doubles += u64::from(is_double(&earlier, &owners));
-            earlier = owners;
+            counts.checks += 1;
+            if is_double(&previous_owners, &owners) {
+                counts.doubles += 1;
+            }
+            previous_owners = owners;
         }
-        (doubles, checks)
+        counts
     }
 }
 
@@ -265,7 +345,7 @@ fn retry_step<T>(step: impl Fn() -> Result<T, Failure>) -> Result<T, Failure> {
     let end = now() + RETRY_TIMEOUT;
     loop {
         match step() {
-            Err(_) if now() < end => sleep(TIME_PER_NODE / 4),
+            Err(_) if now() < end => sleep(RETRY_INTERVAL),
             done => return done,
         }
     }

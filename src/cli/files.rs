@@ -1,9 +1,9 @@
 //! Commands that print or create files: `sample` and `import`.
 
-use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag};
+use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag, sets_key};
 use super::compat::with_environment;
-use super::install::SERVICE_USER;
-use super::{Outcome, print, usage_error};
+use super::install::{CONFIG_DIRECTORY, UNIT_USER};
+use super::{Failure, Outcome, print, usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::{
     self as config, ConfigOverrides, DEFAULT_LEASE_NAME, DEFAULT_NAMESPACE,
@@ -11,6 +11,7 @@ use kube_vip_config::{
 };
 use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
+use nix::libc::{S_IRGRP, S_IROTH, S_IRUSR, S_IWUSR};
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
@@ -21,7 +22,7 @@ use std::process::Command;
 const POD_TEMPLATE: &str = include_str!("manifest.yaml");
 const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
 const RBAC: &str = include_str!("../../configs/kubernetes/rbac.yaml");
-/// In [`RBAC`], the end of what the control plane's address needs.
+/// In [`RBAC`], the end of what the control plane's VIP needs.
 const END_OF_LEASE_RBAC: &str = "---\n# The rest";
 const ONLY_CONTROL_PLANE: &str = "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}";
 /// Installed beside this program. It is a program of its own because most people need it only once.
@@ -44,103 +45,141 @@ pub(crate) fn print_config(args: &SampleConfigArgs) -> Outcome {
     Ok(exit)
 }
 
-/// `sample manifest`: prints a Kubernetes static Pod.
+/// `sample manifest`: prints a static Pod, a DaemonSet, or its permissions.
 pub(crate) fn print_manifest(args: &SampleManifestArgs) -> Outcome {
     let default_image = format!("{IMAGE}:{}", env!("CARGO_PKG_VERSION"));
     let image = config::quote_yaml(args.image.as_deref().unwrap_or(&default_image));
     let path = args.config.to_str().filter(|path| path.starts_with('/')).ok_or_else(|| {
         usage_error("--config must be an absolute path on the node, e.g. /etc/kube-vip/config.yaml")
     })?;
-    if args.rbac || args.daemonset || !args.flags().is_empty() {
-        return if !kube_vip_config::HAS_KUBERNETES {
-            Err(usage_error(config::BUILT_WITHOUT_KUBERNETES))
-        } else if args.rbac {
-            Ok(print(RBAC))
-        } else {
-            print_manifest_from_flags(&image, args.flags(), args.daemonset)
-        };
-    }
-    let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
-    let args = format!("\"start\", \"-c\", {}", config::quote_yaml(path));
-    Ok(print(&render_pod(&image, &args, &config::quote_yaml(directory), "Directory", "")))
-}
 
-/// Fills in the template. `path` is what the Pod needs of the node, and `path_type` its hostPath
-/// type.
-fn render_pod(image: &str, args: &str, path: &str, path_type: &str, mount_options: &str) -> String {
-    [
-        ("{IMAGE}", image),
-        ("{ARGS}", args),
-        ("{CONFIG}", path),
-        ("{TYPE}", path_type),
-        ("{ACCESS}", mount_options),
-    ]
-    .into_iter()
-    .fold(POD_TEMPLATE.to_owned(), |text, (placeholder, value)| text.replace(placeholder, value))
-}
-
-/// Prints a manifest in which kube-vip is configured by flags instead of a file.
-fn print_manifest_from_flags(
-    image: &str,
-    mut values: Vec<KeyOverride>,
-    is_daemonset: bool,
-) -> Outcome {
-    let admin_kubeconfig = KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG);
-    if !is_daemonset && !values.iter().any(|item| item.sets("nodes") || item.sets("kubeconfig")) {
-        values.push(admin_kubeconfig.clone());
+    let is_pod_with_file = !args.rbac && !args.daemonset && args.flags().is_empty();
+    if is_pod_with_file {
+        let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
+        let mount = HostMount { path: directory, path_type: "Directory", is_read_only: false };
+        let pod_args = format!("\"start\", \"-c\", {}", config::quote_yaml(path));
+        return Ok(print(&render_pod(&image, &pod_args, mount)));
     }
-    let quoted_flags = values.iter().map(|it| config::quote_yaml(&format_flag(&it.key, &it.value)));
-    let args: String = quoted_flags.map(|flag| format!(", {flag}")).collect();
-    let manifest = if is_daemonset {
-        render_daemonset(image, &format!("start{args}"), &values)
+
+    if !config::HAS_KUBERNETES {
+        return Err(usage_error(config::BUILT_WITHOUT_KUBERNETES));
+    }
+    if args.rbac {
+        Ok(print(RBAC))
+    } else if args.daemonset {
+        print_daemonset(&image, args.flags())
     } else {
-        let kubeconfig = values.iter().find(|item| item.sets("kubeconfig")).map(|item| &item.value);
-        // The directory of a kubeconfig has the keys of the cluster's authority.
-        let (path, path_type) = match kubeconfig {
-            Some(file) => (file.as_str(), "File"),
-            None => ("/etc/kube-vip", "DirectoryOrCreate"), // contains the cluster's secret
-        };
-        let args = format!("\"start\"{args}");
-        render_pod(image, &args, &config::quote_yaml(path), path_type, ", readOnly: true")
-    };
-    let exit = print(&name_after_lease(manifest, &values));
-    if is_daemonset {
-        // It has a service account instead. Without either, the configuration would need `nodes`.
-        values.push(admin_kubeconfig);
+        print_pod_with_flags(&image, args.flags())
     }
-    let overrides = ConfigOverrides { values, ..preflight::environment() };
-    config::check_text(Path::new("flags"), "", &overrides)?;
+}
+
+/// The file or directory of the node that a static Pod needs.
+struct HostMount<'a> {
+    path: &'a str,
+    /// The `type` of the hostPath volume.
+    path_type: &'a str,
+    is_read_only: bool,
+}
+
+/// Fills in the template of a static Pod. `image` and `args` must be quoted for YAML.
+fn render_pod(image: &str, args: &str, mount: HostMount) -> String {
+    POD_TEMPLATE
+        .replace("{IMAGE}", image)
+        .replace("{ARGS}", args)
+        .replace("{CONFIG}", &config::quote_yaml(mount.path))
+        .replace("{TYPE}", mount.path_type)
+        .replace("{ACCESS}", if mount.is_read_only { ", readOnly: true" } else { "" })
+}
+
+/// Prints a static Pod in which kube-vip is configured by flags instead of a file.
+fn print_pod_with_flags(image: &str, mut values: Vec<KeyOverride>) -> Outcome {
+    if !sets_key(&values, "nodes") && !sets_key(&values, "kubeconfig") {
+        values.push(KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG));
+    }
+
+    let mount = match values.iter().find(|flag| flag.sets("kubeconfig")) {
+        // Only the file, because its directory has the keys of the cluster's authority.
+        Some(flag) => HostMount { path: &flag.value, path_type: "File", is_read_only: true },
+        // This directory has the secret of the nodes.
+        None => {
+            HostMount { path: CONFIG_DIRECTORY, path_type: "DirectoryOrCreate", is_read_only: true }
+        }
+    };
+    let manifest = render_pod(image, &list_args("\"start\"", &values), mount);
+    let exit = print(&name_after_lease(manifest, &values));
+
+    check_flags(values)?;
     Ok(exit)
 }
 
-/// Returns the permissions and the DaemonSet of `configs/kubernetes`, with flags instead of a
-/// configuration file.
-fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
-    let has = |key| values.iter().any(|item| item.sets(key));
-    let replace = |text: String, key: &str, value: &str| {
-        let lines = text.lines().map(|line| match line.trim_start().strip_prefix(key) {
-            Some(_) => format!("{}{key} {value}\n", &line[..line.len() - line.trim_start().len()]),
-            None => format!("{line}\n"),
-        });
-        lines.collect()
-    };
-    let text = replace(DAEMONSET.to_owned(), "image:", image);
-    let mut text = replace(text, "args:", &format!("[{args}]"));
-    if !has("services") && values.iter().any(|it| it.value.starts_with("kube-apiserver")) {
-        text = replace(text, "affinity:", ONLY_CONTROL_PLANE);
+fn print_daemonset(image: &str, mut values: Vec<KeyOverride>) -> Outcome {
+    let manifest =
+        format!("{}---\n{}", render_permissions(&values), render_daemonset(image, &values));
+    let exit = print(&name_after_lease(manifest, &values));
+
+    // A kubeconfig stands in for the Pods' service account. Without either, the check would demand `nodes`.
+    values.push(KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG));
+    check_flags(values)?;
+    Ok(exit)
+}
+
+/// Checks that these flags are a valid configuration without any file.
+fn check_flags(values: Vec<KeyOverride>) -> Result<(), Failure> {
+    let overrides = ConfigOverrides { values, ..preflight::environment() };
+    config::check_text(Path::new("flags"), "", &overrides)?;
+    Ok(())
+}
+
+/// Returns `command` and its flags as the items of a YAML list, without the brackets.
+fn list_args(command: &str, values: &[KeyOverride]) -> String {
+    let mut args = vec![command.to_owned()];
+    for flag in values {
+        args.push(config::quote_yaml(&format_flag(&flag.key, &flag.value)));
     }
+    args.join(", ")
+}
+
+/// Returns the DaemonSet of `configs/kubernetes`, with flags instead of a configuration file.
+fn render_daemonset(image: &str, values: &[KeyOverride]) -> String {
+    let mut text = replace_value(DAEMONSET, "image:", image);
+    text = replace_value(&text, "args:", &format!("[{}]", list_args("start", values)));
+
+    let checks_api_server = values.iter().any(|flag| flag.value.starts_with("kube-apiserver"));
+    if checks_api_server && !sets_key(values, "services") {
+        text = replace_value(&text, "affinity:", ONLY_CONTROL_PLANE);
+    }
+
+    replace_value(&text, "configMap:", "{name: kube-vip, optional: true}")
+}
+
+/// Replaces the rest of each line of `yaml` that begins with `key`, however far it is indented.
+fn replace_value(yaml: &str, key: &str, value: &str) -> String {
+    let mut result = String::new();
+    for line in yaml.lines() {
+        if let Some((indent, _old_value)) = line.split_once(key)
+            && indent.trim().is_empty()
+        {
+            result += &format!("{indent}{key} {value}");
+        } else {
+            result += line;
+        }
+        result.push('\n');
+    }
+    result
+}
+
+/// Returns the permissions that a DaemonSet with these flags needs.
+fn render_permissions(values: &[KeyOverride]) -> String {
+    let needs_only_lease = !sets_key(values, "services") && !sets_key(values, "spread");
     let permissions = match RBAC.split_once(END_OF_LEASE_RBAC) {
-        Some((for_lease, _)) if !has("services") && !has("spread") => for_lease,
+        Some((for_lease, _)) if needs_only_lease => for_lease,
         _ => RBAC,
     };
-    let permissions =
-        allow_leases(permissions, DEFAULT_LEASE_NAME, find_leases(values, "leaseName"));
-    let permissions = allow_leases(
-        &permissions,
-        DEFAULT_SERVICES_LEASE_NAME,
-        find_leases(values, "servicesLeaseName"),
-    );
-    format!("{permissions}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
+
+    let vip_leases = find_leases(values, "leaseName");
+    let services_leases = find_leases(values, "servicesLeaseName");
+    let permissions = allow_leases(permissions, DEFAULT_LEASE_NAME, vip_leases);
+    allow_leases(&permissions, DEFAULT_SERVICES_LEASE_NAME, services_leases)
 }
 
 /// Returns the Leases that a flag sets for this key.
@@ -165,11 +204,12 @@ fn allow_leases(permissions: &str, default: &str, leases: Option<LeaseNames>) ->
     permissions
 }
 
+/// Returns a Role and a RoleBinding that give access to one Lease.
 fn render_lease_role(LeaseName { namespace, name }: &LeaseName) -> String {
     let quoted_name = config::quote_yaml(name);
     let mut permissions = String::new();
 
-    // After the account come the Role and the RoleBinding for one Lease.
+    // In `RBAC`, the service account is followed by the Role and the RoleBinding for one Lease.
     let metadata = format!("metadata: {{name: kube-vip-{name}, namespace: {namespace}}}");
     for object in RBAC.split("---\n").skip(1).take(2) {
         permissions += "---\n";
@@ -185,16 +225,17 @@ fn render_lease_role(LeaseName { namespace, name }: &LeaseName) -> String {
 /// beside another one.
 fn name_after_lease(mut manifest: String, values: &[KeyOverride]) -> String {
     let defaults = [DEFAULT_LEASE_NAME, DEFAULT_SERVICES_LEASE_NAME].map(LeaseName::new);
-    let mut leases =
-        ["leaseName", "servicesLeaseName"].into_iter().filter_map(|key| find_leases(values, key));
-    let Some(LeaseNames { own: lease, .. }) = leases.find(|names| !defaults.contains(&names.own))
-    else {
-        return manifest;
-    };
+    let custom_lease = ["leaseName", "servicesLeaseName"]
+        .into_iter()
+        .filter_map(|key| find_leases(values, key))
+        .map(|names| names.own)
+        .find(|lease| !defaults.contains(lease));
+    let Some(lease) = custom_lease else { return manifest };
 
     let has_default_name = defaults.iter().any(|default| default.name == lease.name);
     let distinction = if has_default_name { lease.namespace } else { lease.name };
-    let own = format!("kube-vip-{}", distinction.replace('.', "-"));
+    let own_name = format!("kube-vip-{}", distinction.replace('.', "-"));
+
     for place in [
         "name: kube-vip-services",
         "name: kube-vip\n",
@@ -204,16 +245,17 @@ fn name_after_lease(mut manifest: String, values: &[KeyOverride]) -> String {
         "{path: /var/lib/kube-vip",
         "{path: /run/kube-vip",
     ] {
-        manifest = manifest.replace(place, &place.replace("kube-vip", &own));
+        manifest = manifest.replace(place, &place.replace("kube-vip", &own_name));
     }
     manifest
 }
 
 /// `import`: runs the program that converts files of other programs.
 pub(crate) fn import_config(files: &[PathBuf]) -> Outcome {
-    let error = Command::new(find_importer_nearby().unwrap_or_else(|| IMPORT_PROGRAM.into()))
-        .args(files)
-        .exec();
+    let importer = find_importer_nearby().unwrap_or_else(|| IMPORT_PROGRAM.into());
+
+    // `exec` only returns if it fails.
+    let error = Command::new(importer).args(files).exec();
     let reason = match error.kind() {
         ErrorKind::NotFound => format!(
             "{IMPORT_PROGRAM} is not installed. Copy it from a release to /usr/local/bin, or run scripts/import in a clone of kube-vip's repository"
@@ -238,6 +280,7 @@ fn find_importer_nearby() -> Option<PathBuf> {
 pub(crate) fn create_secret(args: &SampleSecretArgs) -> Outcome {
     let secret = ClusterSecret::random()?;
     let Some(file) = &args.file else { return Ok(print(&secret.to_hex())) };
+
     let name = file.display();
     match write_secret_file(file, &format!("{}\n", secret.to_hex())) {
         Ok(()) => Ok(print(&format!("Created {name}. All nodes need it in the same place. Those that run already use it after `sudo kube-vip reload`."))),
@@ -251,15 +294,22 @@ pub(crate) fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
     kube_vip_sys::file::create_parent(file)?;
     secret::create_secret_file(file, text)?;
     // Without root or the unit's user, the file belongs to the user who runs the node.
-    let _ = share_with_service(file);
+    let _ = share_with_unit(file);
     Ok(())
 }
 
 /// Lets the group of the systemd unit read a file, but not change it.
-pub(crate) fn share_with_service(file: &Path) -> io::Result<()> {
-    let (_, group) = capabilities::find_user(SERVICE_USER)?;
+pub(crate) fn share_with_unit(file: &Path) -> io::Result<()> {
+    let (_, group) = capabilities::find_user(UNIT_USER)?;
     let file = File::open(file)?;
-    let mode = file.metadata()?.mode();
-    file.set_permissions(Permissions::from_mode(mode & 0o604 | 0o040))?;
+
+    let kept_mode = file.metadata()?.mode() & (S_IRUSR | S_IWUSR | S_IROTH);
+    file.set_permissions(Permissions::from_mode(kept_mode | S_IRGRP))?;
     fchown(&file, None, Some(group.as_raw()))
+}
+
+/// Returns the paths in a directory. A directory that is missing or can't be read counts as empty.
+pub(crate) fn list_directory(directory: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten();
+    entries.filter_map(Result::ok).map(|entry| entry.path())
 }

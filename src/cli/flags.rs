@@ -13,6 +13,7 @@ pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
     for arg in args {
         if let Some(long) = arg.strip_prefix("--") {
             let (name, value) = split_value(long);
+            // Folding also removes the one dash that argh expects inside a documented flag.
             let name = fold_flag_name(name).replace("healthcheck", "health-check");
             push_flag(format!("--{name}"), value, &mut out);
         } else if arg.starts_with('-') && arg.len() > 1 {
@@ -26,7 +27,10 @@ pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
 
 /// Splits `name=value`.
 pub(super) fn split_value(flag: &str) -> (&str, Option<&str>) {
-    flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)))
+    match flag.split_once('=') {
+        Some((name, value)) => (name, Some(value)),
+        None => (flag, None),
+    }
 }
 
 /// Adds a flag, except a switch with `=false`.
@@ -43,12 +47,18 @@ fn expand_short_flags(letters: &str, out: &mut Vec<String>) {
     let mut letters = letters.chars();
     while let Some(letter) = letters.next() {
         let rest = letters.as_str();
-        let value = rest.strip_prefix('=').or((letter == 'c' && !rest.is_empty()).then_some(rest));
+        let value = match rest.strip_prefix('=') {
+            Some(value) => Some(value),
+            // Only `-c` takes a value without `=`. After another letter, more flags follow.
+            None if letter == 'c' && !rest.is_empty() => Some(rest),
+            None => None,
+        };
         let flag = match letter {
             'h' => "--help".to_owned(),
             'V' => "--version".to_owned(),
             _ => format!("-{letter}"),
         };
+
         push_flag(flag, value, out);
         if value.is_some() {
             return;
@@ -56,35 +66,48 @@ fn expand_short_flags(letters: &str, out: &mut Vec<String>) {
     }
 }
 
+/// Returns the name in lower case and without dashes.
 pub(super) fn fold_flag_name(name: &str) -> String {
-    name.chars().filter(|c| *c != '-').flat_map(char::to_lowercase).collect()
+    name.chars().filter(|letter| *letter != '-').flat_map(char::to_lowercase).collect()
 }
 
 /// Rewrites an error message of argh, with a suggestion for misspelled words.
 pub(super) fn explain_error(args: &[&str], message: &str) -> String {
-    let unknown = message.strip_prefix("Unrecognized argument: ").map(str::trim_end);
-    let command =
-        args.iter().copied().take_while(|word| Some(*word) != unknown && !word.starts_with('-'));
+    if let Some(unknown) = message.strip_prefix("Unrecognized argument: ") {
+        let unknown = unknown.trim_end();
+        let understood: Vec<&str> =
+            args.iter().copied().take_while(|word| *word != unknown).collect();
+        return explain_unknown_word(unknown, &find_help(&understood));
+    }
+
+    if let Some(missing) = message.strip_prefix("Required positional arguments not provided:") {
+        let first_missing = missing.split_whitespace().next().unwrap_or("word");
+        let help = find_help(args);
+        let usage = help.lines().next().unwrap_or_default();
+        return format!("missing argument: {first_missing}. {usage}");
+    }
+
+    message.to_owned()
+}
+
+/// Returns the help of the command with which `args` begin.
+fn find_help(args: &[&str]) -> String {
+    let command = args.iter().copied().take_while(|word| !word.starts_with('-'));
     let help_args: Vec<&str> = command.chain(["--help"]).collect();
-    let help = CliArgs::from_args(&["kube-vip"], &help_args)
-        .err()
-        .map(|exit| exit.output)
-        .unwrap_or_default();
-    match (unknown, message.strip_prefix("Required positional arguments not provided:")) {
-        (Some(unknown), _) => explain_unknown_word(unknown, &help),
-        (_, Some(missing)) => {
-            let first = missing.split_whitespace().next().unwrap_or("word");
-            format!("missing argument: {first}. {}", help.lines().next().unwrap_or_default())
-        }
-        _ => message.to_owned(),
+
+    // argh returns the help as an early exit.
+    match CliArgs::from_args(&["kube-vip"], &help_args) {
+        Err(exit) => exit.output,
+        Ok(_) => String::new(),
     }
 }
 
 /// Explains an unknown flag or command.
 fn explain_unknown_word(word: &str, help: &str) -> String {
-    let (kind, section) =
-        if word.starts_with('-') { ("flag", "Options:") } else { ("command", "Commands:") };
-    let names = list_help_names(help, section);
+    let is_flag = word.starts_with('-');
+    let kind = if is_flag { "flag" } else { "command" };
+    let names = list_help_names(help, if is_flag { "Options:" } else { "Commands:" });
+
     match find_nearest(word, names.iter().map(String::as_str)) {
         Some(nearest) => format!("unknown {kind} {word}; did you mean {nearest}?"),
         None if word.ends_with(".yaml") => format!("to choose a file, use -c {word}"),
@@ -96,17 +119,21 @@ fn explain_unknown_word(word: &str, help: &str) -> String {
 /// Returns the names in a section of a help text, from lines like `  -c, --config      the
 /// configuration …`.
 fn list_help_names(help: &str, section: &str) -> Vec<String> {
-    let lines = help
-        .lines()
-        .skip_while(|line| *line != section)
-        .skip(1)
-        .take_while(|line| line.starts_with("  "));
-    let names =
-        lines.filter_map(|line| line[2..].split("  ").next().filter(|names| !names.is_empty()));
+    let after_heading = help.lines().skip_while(|line| *line != section).skip(1);
+
+    let mut names = Vec::new();
+    for line in after_heading {
+        let Some(entry) = line.strip_prefix("  ") else { break };
+
+        // The first column is empty if the line continues a description.
+        let first_column = entry.split("  ").next().unwrap_or(entry);
+        if let Some(longest) = first_column.split(", ").max_by_key(|name| name.len())
+            && !longest.is_empty()
+        {
+            names.push(longest.to_owned());
+        }
+    }
     names
-        .filter_map(|names| names.split(", ").max_by_key(|name| name.len()))
-        .map(str::to_owned)
-        .collect()
 }
 
 #[cfg(test)]

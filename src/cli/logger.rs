@@ -51,16 +51,11 @@ impl Log for Logger {
         if !self.enabled(record.metadata()) {
             return;
         }
-        let lost = self.lost_lines.swap(0, Ordering::Relaxed);
-        if lost > 0
-            && !write_record(&self.format_record(
-                Level::Warn,
-                &format!("{lost} log lines were lost because nobody was reading the log"),
-            ))
-        {
-            self.lost_lines.fetch_add(lost, Ordering::Relaxed);
-        }
-        if !write_record(&self.format_record(record.level(), &record.args().to_string())) {
+
+        self.report_lost_lines();
+
+        let line = self.format_record(record.level(), &record.args().to_string());
+        if !write_record(&line) {
             self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -69,15 +64,31 @@ impl Log for Logger {
 }
 
 impl Logger {
+    fn report_lost_lines(&self) {
+        let lost = self.lost_lines.swap(0, Ordering::Relaxed);
+        if lost == 0 {
+            return;
+        }
+
+        let text = format!("{lost} log lines were lost because nobody was reading the log");
+        if !write_record(&self.format_record(Level::Warn, &text)) {
+            self.lost_lines.fetch_add(lost, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns one line of at most [`MAX_LOG_RECORD_BYTES`].
     fn format_record(&self, level: Level, text: &str) -> String {
-        let mut record = match self.is_journal {
-            true => format!("<{}>", syslog_severity(level)),
-            false => format!("{} {level:<5} ", format_utc(wall_time())),
+        let mut record = if self.is_journal {
+            format!("<{}>", syslog_severity(level))
+        } else {
+            format!("{} {level:<5} ", format_utc(wall_time()))
         };
         record.push_str(&text.replace('\n', " "));
+
         if record.len() >= MAX_LOG_RECORD_BYTES {
-            let mut ends = (0..MAX_LOG_RECORD_BYTES - 4).rev();
-            record.truncate(ends.find(|n| record.is_char_boundary(*n)).unwrap_or(0));
+            while record.len() + "...\n".len() >= MAX_LOG_RECORD_BYTES {
+                record.pop();
+            }
             record.push_str("...");
         }
         record.push('\n');
@@ -99,8 +110,8 @@ fn syslog_severity(level: Level) -> u8 {
 fn write_record(record: &str) -> bool {
     let stderr = std::io::stderr();
     let mut fds = [PollFd::new(stderr.as_fd(), PollFlags::POLLOUT)];
-    let ready = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|n| n > 0);
-    ready && nix::unistd::write(&stderr, record.as_bytes()).is_ok()
+    let is_writable = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|count| count > 0);
+    is_writable && nix::unistd::write(&stderr, record.as_bytes()).is_ok()
 }
 
 #[cfg(test)]

@@ -71,6 +71,7 @@ Exit codes: 0 success, 2 clients get no answer, 3 something needs attention,
 /// Runs the command named in argv.
 pub fn main() -> ExitCode {
     let exit = run().unwrap_or_else(|failure| {
+        // The problems of a configuration begin with their source, such as the name of the file.
         let prefix = if failure.is::<ConfigError>() { "" } else { "kube-vip: " };
         eprintln!("{prefix}{failure}");
         ProgramExit::for_failure(&failure)
@@ -83,8 +84,10 @@ fn run() -> Outcome {
     let args: Vec<String> = args
         .collect::<Result<_, _>>()
         .map_err(|_| usage_error("an argument is not valid UTF-8"))?;
+
     compat::run_manager(&args)?;
     let args = compat::translate(&args).map_err(usage_error)?;
+
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words[..] {
         [] => {
@@ -94,7 +97,8 @@ fn run() -> Outcome {
         ["--help", ..] => Ok(print(HELP_TEXT)),
         ["--version", ..] => Ok(print(&version())),
         _ => match CliArgs::from_args(&["kube-vip"], &words) {
-            Ok(top) => run_command(top.command),
+            Ok(parsed) => run_command(parsed.command),
+            // argh returns the help of a command as an early exit.
             Err(exit) if exit.status.is_ok() => Ok(print(&exit.output)),
             Err(exit) => Err(usage_error(flags::explain_error(&words, &exit.output).trim_end())),
         },
@@ -105,10 +109,9 @@ fn run_command(command: CliCommand) -> Outcome {
     match command {
         CliCommand::Start(args) => start::run(&args),
         CliCommand::Status(args) => control::show_status(&args),
-        CliCommand::Handover(args) => send_command(
-            args.config,
-            ControlCommand::Handover { address: args.address, to: args.to },
-        ),
+        CliCommand::Handover(args) => {
+            send_command(args.config, ControlCommand::Handover { address: args.vip, to: args.to })
+        }
         CliCommand::Drill(args) => drill::run(&args),
         CliCommand::Cordon(args) => {
             send_command(args.config, ControlCommand::Cordon { node: args.node, force: args.force })
@@ -179,17 +182,24 @@ fn print(text: &str) -> ProgramExit {
 /// Returns e.g. `kube-vip 0.1.0 (1a2b3c4d5e, aarch64-unknown-linux-musl)`. The commit is missing if
 /// `KUBE_VIP_REVISION` wasn't set at build time.
 pub fn version() -> String {
-    let commit = option_env!("KUBE_VIP_REVISION")
-        .filter(|r| !r.is_empty())
-        .map(|r| format!("{r}, "))
-        .unwrap_or_default();
-    format!("kube-vip {} ({commit}{})", env!("CARGO_PKG_VERSION"), env!("KUBE_VIP_TARGET"))
+    let version = env!("CARGO_PKG_VERSION");
+    let target = env!("KUBE_VIP_TARGET");
+    match revision() {
+        Some(commit) => format!("kube-vip {version} ({commit}, {target})"),
+        None => format!("kube-vip {version} ({target})"),
+    }
+}
+
+/// Returns the commit from which this binary was built, if the build has named one.
+fn revision() -> Option<&'static str> {
+    option_env!("KUBE_VIP_REVISION").filter(|commit| !commit.is_empty())
 }
 
 /// Exit codes. 64, 77 and 78 are from sysexits.h.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ProgramExit {
+    /// The command has done its work. With `status --holder`: this node has the VIP.
     Success = 0,
     /// Any other failure. With `status --holder`: another node has the VIP.
     Failed = 1,
@@ -210,14 +220,24 @@ impl ProgramExit {
         if let Some(ExitError(exit, _)) = failure.downcast_ref() {
             return *exit;
         }
-        let problems = failure.downcast_ref::<ConfigError>();
-        match failure.downcast_ref().map(|error: &KeeperOpenError| error.kind) {
-            Some(KeeperOpenErrorKind::Privileges) => Self::MissingPrivilege,
-            Some(KeeperOpenErrorKind::Interface) => Self::BadConfig,
-            _ if problems.is_some_and(ConfigError::lacks_only_privileges) => Self::MissingPrivilege,
-            _ if problems.is_some() || failure.is::<UntrustedFile>() => Self::BadConfig,
-            _ => Self::Failed,
+
+        if let Some(error) = failure.downcast_ref::<KeeperOpenError>() {
+            return match error.kind {
+                KeeperOpenErrorKind::Privileges => Self::MissingPrivilege,
+                KeeperOpenErrorKind::Interface => Self::BadConfig,
+                _ => Self::Failed,
+            };
         }
+
+        if let Some(problems) = failure.downcast_ref::<ConfigError>() {
+            return if problems.lacks_only_privileges() {
+                Self::MissingPrivilege
+            } else {
+                Self::BadConfig
+            };
+        }
+
+        if failure.is::<UntrustedFile>() { Self::BadConfig } else { Self::Failed }
     }
 
     /// Converts another process's exit code. Unknown codes become [`ProgramExit::Failed`].

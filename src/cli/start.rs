@@ -6,7 +6,7 @@ use super::args::DEFAULT_CONFIG_PATH;
 use super::control::list_sockets_of_this_network;
 use super::{
     CleanupArgs, ExitError, Failure, Outcome, ProgramExit, StartArgs, load_config, logger, print,
-    usage_error,
+    revision, usage_error,
 };
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::os_error::OsError;
@@ -15,7 +15,8 @@ use kube_vip_common::text::join_all;
 use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides};
 use kube_vip_control::socket;
 use kube_vip_keeper::{
-    self as keeper, CleanupReport, DaemonProcess, InterfaceVip, Keeper, KeeperConfig, KeeperLinkEnd,
+    self as keeper, CleanupReport, DaemonProcess, InterfaceVip, Keeper, KeeperConfig, KeeperExit,
+    KeeperLinkEnd,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts, Extension, Inventory, VipList, Voters};
@@ -32,7 +33,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const NODE_ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// As in a shell, the exit code of a killed process is this plus the number of the signal.
+const SIGNAL_EXIT_BASE: u8 = 128;
 
 /// What the keeper and the daemon start from.
 struct Setup {
@@ -59,8 +62,24 @@ impl Setup {
     }
 }
 
+/// The keeper's ends of its two connections to the daemon.
+struct KeeperEnds {
+    /// The keeper writes one byte when the VIPs of an earlier run are gone.
+    ready: PipeWriter,
+    link: KeeperLinkEnd,
+}
+
+/// The daemon's counterparts of [`KeeperEnds`].
+struct DaemonEnds {
+    ready: PipeReader,
+    link: KeeperLinkEnd,
+}
+
+/// `start`: runs this node until it is stopped.
 pub(crate) fn run(args: &StartArgs) -> Outcome {
-    let threads = process::count_threads().unwrap_or(1);
+    // An emulator may have threads of its own. Only those that start later forbid a fork.
+    let initial_threads = process::count_threads().unwrap_or(1);
+
     let overrides = args.overrides();
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let Some(file) = args.config.as_deref().or_else(|| choose_file(default, &overrides)) else {
@@ -68,7 +87,10 @@ pub(crate) fn run(args: &StartArgs) -> Outcome {
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         )));
     };
-    start_processes(choose_config(args, file)?, threads).or_else(|failure| {
+    let setup = prepare(args, file)?;
+
+    // The logger runs now, so failures go through it.
+    start_processes(setup, initial_threads).or_else(|failure| {
         error!("{failure}");
         Ok(ProgramExit::for_failure(&failure))
     })
@@ -77,17 +99,24 @@ pub(crate) fn run(args: &StartArgs) -> Outcome {
 /// Returns the file for a command without `-c`, or `None` if there is no configuration at all. The
 /// path is empty if flags and variables are the whole configuration.
 fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a Path> {
-    let no_file = (!overrides.values.is_empty()).then_some(Path::new(""));
-    if no_file.is_some_and(|name| config::check_text(name, "", overrides).is_ok()) {
-        return no_file;
+    let no_file = Path::new("");
+    let has_flags = !overrides.values.is_empty();
+
+    if has_flags && config::check_text(no_file, "", overrides).is_ok() {
+        return Some(no_file);
     }
-    default.exists().then_some(default).or(no_file)
+    if default.exists() {
+        return Some(default);
+    }
+    // Loading the flags will tell the user what they lack.
+    has_flags.then_some(no_file)
 }
 
-/// Loads the configuration, and checks that this machine can run it.
-fn choose_config(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
+/// Loads the configuration, checks that this machine can run it, and starts the logger.
+fn prepare(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     preflight::check_file_owner(file)?;
-    let resolved = preflight::resolve_here(&wait_for_node_address(file, &args.overrides())?)?;
+    let checked = wait_for_node_address(file, &args.overrides())?;
+    let resolved = preflight::resolve_here(&checked)?;
     socket::check_not_running(&resolved.config.control_socket)?;
     let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
     let setup = Setup::new(config, secrets);
@@ -100,7 +129,7 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     Ok(setup)
 }
 
-/// The variable lets a drop-in of the unit choose the level, without repeating the command line.
+/// `KUBE_VIP_LOG` lets a drop-in of the unit choose the level, without repeating the command line.
 fn choose_log_level(args: &StartArgs) -> Result<log::LevelFilter, String> {
     if let Some(level) = args.log {
         return Ok(level);
@@ -112,8 +141,8 @@ fn choose_log_level(args: &StartArgs) -> Result<log::LevelFilter, String> {
     }
 }
 
-/// Returns the file once this machine has its node address. It is read again and again, because the
-/// remedy may be an edit.
+/// Returns the file once this machine has its node address. The file is read again and again,
+/// because the remedy may be an edit.
 ///
 /// Under systemd, waiting would hold up the boot. There the start fails, and the unit repeats it.
 fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, Failure> {
@@ -128,126 +157,170 @@ fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<Che
         file.display()
     );
     while preflight::awaits_node_address(&checked) {
-        std::thread::sleep(ADDRESS_POLL_INTERVAL);
+        std::thread::sleep(NODE_ADDRESS_POLL_INTERVAL);
         preflight::check_file_owner(file)?;
         checked = config::check_file(file, overrides)?;
     }
     Ok(checked)
 }
 
+/// Returns an argument for `map_err` that says which action has failed.
 fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {
     move |e| OsError::new(what, e).into()
 }
 
 /// Logs the most important settings in one line.
 fn log_summary(Setup { config, inventory, .. }: &Setup) {
-    let peers: Vec<String> =
-        inventory.peers.iter().map(|node| format!("{} ({})", node.id, node.address)).collect();
-    let peers = match inventory.voters {
-        Voters::OnlyThisNode => "single node".to_string(),
-        Voters::Nobody => "holder chosen by a Kubernetes Lease".to_string(),
-        Voters::Chosen(_) if peers.is_empty() => "other nodes not found yet".to_string(),
-        Voters::Chosen(_) | Voters::Listed => {
-            format!("other nodes {}", peers.join(", "))
-        }
-    };
-    let vips: Vec<String> = config
-        .vips
-        .iter()
-        .map(|vip| match &vip.interface[..] {
-            "" => format!("VIP {}", vip.address),
-            interface => format!("VIP {} on {interface}", vip.address),
-        })
-        .chain(config.services.as_ref().map(|_| "VIPs of Services".to_owned()))
-        .collect();
-    let leases = [
-        config.has_lease().then(|| {
-            let names =
-                if config.vips.is_empty() { &config.services_lease } else { &config.vip_lease };
-            format!("Lease {} of {} s", names.own, config.kubernetes_lease.as_secs())
-        }),
-        (inventory.voters != Voters::Nobody).then(|| format!("lease {:?}", config.lease)),
-    ];
     info!(
-        "starting kube-vip {} on {}: {}{}, {peers}, {}, {} load balancer(s)",
+        "starting kube-vip {} on {}: {}, {}, {}, {} load balancer(s)",
         env!("CARGO_PKG_VERSION"),
         config.local.id,
-        vips.join(", "),
-        match (config.disable_vip, config.witness) {
-            (true, _) => " (never on this node: --disableVIP)",
-            (false, true) => " (never on this node: it is a witness)",
-            (false, false) => "",
-        },
-        join_all(leases.into_iter().flatten()),
+        describe_vips(config),
+        describe_peers(inventory),
+        describe_leases(config, inventory),
         config.balancers.len()
     );
 }
 
+fn describe_vips(config: &Config) -> String {
+    let mut vips = Vec::new();
+    for vip in &config.vips {
+        if vip.interface.is_empty() {
+            vips.push(format!("VIP {}", vip.address));
+        } else {
+            vips.push(format!("VIP {} on {}", vip.address, vip.interface));
+        }
+    }
+    if config.services.is_some() {
+        vips.push("VIPs of Services".to_owned());
+    }
+
+    let mut text = vips.join(", ");
+    if config.disable_vip {
+        text += " (never on this node: --disableVIP)";
+    } else if config.witness {
+        text += " (never on this node: it is a witness)";
+    }
+    text
+}
+
+fn describe_peers(inventory: &Inventory) -> String {
+    let peers: Vec<String> =
+        inventory.peers.iter().map(|node| format!("{} ({})", node.id, node.address)).collect();
+
+    match inventory.voters {
+        Voters::OnlyThisNode => "single node".to_string(),
+        Voters::Nobody => "holder chosen by a Kubernetes Lease".to_string(),
+        Voters::Chosen(_) if peers.is_empty() => "other nodes not found yet".to_string(),
+        Voters::Chosen(_) | Voters::Listed => format!("other nodes {}", peers.join(", ")),
+    }
+}
+
+/// Describes the Kubernetes Lease and the lease of heartbeats. A node may use both.
+fn describe_leases(config: &Config, inventory: &Inventory) -> String {
+    let mut leases = Vec::new();
+    if config.has_lease() {
+        let names = if config.vips.is_empty() { &config.services_lease } else { &config.vip_lease };
+        leases.push(format!("Lease {} of {} s", names.own, config.kubernetes_lease.as_secs()));
+    }
+    if inventory.voters != Voters::Nobody {
+        leases.push(format!("lease {:?}", config.lease));
+    }
+    join_all(leases)
+}
+
 /// Becomes the keeper and starts the daemon. A node that never has a VIP is only a daemon.
-fn start_processes(setup: Setup, threads: usize) -> Outcome {
+fn start_processes(setup: Setup, initial_threads: usize) -> Outcome {
     let config = &setup.config;
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
     let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
         log::warn!("{reason}");
         None
     });
+
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| ExitError(ProgramExit::BadConfig, e.to_string()))?;
     preflight::make_directories(config, uid, gid);
+
     if !config.can_hold() {
         return run_daemon(setup, None, &secret, manager);
     }
+
     let (keeper_end, daemon_end) =
         keeper::create_link().map_err(failed_to("create a socket pair"))?;
     let (wait_for_keeper, keeper_is_ready) = io::pipe().map_err(failed_to("create a pipe"))?;
-    match process::fork(threads).map_err(failed_to("start the daemon process"))? {
+
+    // Each process closes the other one's ends. Otherwise it wouldn't notice when the other one exits.
+    match process::fork(initial_threads).map_err(failed_to("start the daemon process"))? {
         ForkSide::Child => {
-            drop((keeper_end, keeper_is_ready));
-            run_daemon(setup, Some((wait_for_keeper, daemon_end)), &secret, manager)
+            drop(keeper_end);
+            drop(keeper_is_ready);
+            let ends = DaemonEnds { ready: wait_for_keeper, link: daemon_end };
+            run_daemon(setup, Some(ends), &secret, manager)
         }
-        ForkSide::Parent(pid) => {
-            drop((daemon_end, wait_for_keeper, manager));
-            run_keeper(setup, (keeper_is_ready, keeper_end), &secret, pid)
+        ForkSide::Parent(daemon_pid) => {
+            drop(daemon_end);
+            drop(wait_for_keeper);
+            drop(manager);
+            let ends = KeeperEnds { ready: keeper_is_ready, link: keeper_end };
+            run_keeper(setup, ends, &secret, daemon_pid)
         }
     }
 }
 
 /// Starts the process that runs programs as their own `user`, if the configuration has any.
-fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, Failure> {
-    let (file, overrides) = (config.file.clone(), config.overrides.clone());
-    let read_programs = move || {
-        preflight::check_file_owner(&file).ok()?;
-        let mut programs = preflight::load(&file, &overrides).ok()?.config.programs_with_user();
-        programs
-            .retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
-        Some(programs)
-    };
+fn start_launcher(config: &Config) -> Result<(), Failure> {
+    if config.programs_with_user().is_empty() {
+        return Ok(());
+    }
+
     let launcher =
-        (!config.programs_with_user().is_empty()).then(|| ProgramLauncher::start(read_programs));
-    launcher.transpose().map_err(failed_to("start the process that runs programs as their `user`"))
+        ProgramLauncher::start(|| read_trusted_programs(&config.file, &config.overrides))
+            .map_err(failed_to("start the process that runs programs as their `user`"))?;
+    launcher.install_global();
+    Ok(())
 }
 
-/// Sends a byte to the daemon when the addresses of an earlier run are gone.
-fn run_keeper(
-    setup: Setup,
-    (mut ready, link): (PipeWriter, KeeperLinkEnd),
-    secret: &ExitSecret,
-    pid: Pid,
-) -> Outcome {
-    let mut first = node::keeper_config(&setup.config, &setup.inventory);
-    first.old_services = setup.read_service_vips(VipList::Saved);
-    let other_user = setup.config.user.is_some();
+/// Returns the user and the command of each program that the launcher may run, or `None` if the file
+/// is invalid or can't be trusted.
+fn read_trusted_programs(
+    file: &Path,
+    overrides: &ConfigOverrides,
+) -> Option<Vec<(String, Vec<String>)>> {
+    preflight::check_file_owner(file).ok()?;
+    let config = preflight::load(file, overrides).ok()?.config;
+
+    let mut programs = config.programs_with_user();
+    programs.retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
+    Some(programs)
+}
+
+/// The main function of the keeper's process.
+fn run_keeper(setup: Setup, ends: KeeperEnds, secret: &ExitSecret, daemon_pid: Pid) -> Outcome {
+    let KeeperEnds { mut ready, link } = ends;
+    let daemon = DaemonProcess { pid: daemon_pid, other_user: setup.config.user.is_some() };
+
+    let mut first_config = node::keeper_config(&setup.config, &setup.inventory);
+    first_config.old_services = setup.read_service_vips(VipList::Saved);
 
     let Config { file, overrides, .. } = setup.config;
     let read_again =
         Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
-    let keeper = Keeper::open(first, secret, read_again)?;
+    let keeper = Keeper::open(first_config, secret, read_again)?;
+
     let _ = ready.write_all(&[0]); // if the daemon has ended, the keeper notices it
     drop(ready);
-    let exit = keeper.run(link, Some(DaemonProcess { pid, other_user }));
-    if let Some(signal) =
-        exit.daemon_exit_code.and_then(|code| code.checked_sub(128)).filter(|signal| *signal > 0)
+
+    let exit = keeper.run(link, Some(daemon));
+    log_exit_problems(&exit);
+    Ok(ProgramExit::from_code(exit.exit_code()))
+}
+
+fn log_exit_problems(exit: &KeeperExit) {
+    if let Some(code) = exit.daemon_exit_code
+        && code > SIGNAL_EXIT_BASE
     {
+        let signal = code - SIGNAL_EXIT_BASE;
         let result = if exit.vips_removed {
             "Its addresses were removed"
         } else {
@@ -255,6 +328,7 @@ fn run_keeper(
         };
         error!("the daemon was killed by signal {signal}. {result}. Stopping");
     }
+
     if let Some(e) = &exit.error {
         error!("the keeper failed: {e}");
     }
@@ -263,36 +337,39 @@ fn run_keeper(
             "the addresses could not be removed. The kernel removes them when their lifetime ends"
         );
     }
-    Ok(ProgramExit::from_code(exit.exit_code()))
 }
 
+/// The main function of the daemon's process. `ends` is `None` if this node has no keeper.
 fn run_daemon(
     Setup { config, extension, inventory }: Setup,
-    keeper: Option<(PipeReader, KeeperLinkEnd)>,
+    ends: Option<DaemonEnds>,
     secret: &ExitSecret,
     service_manager: Option<ServiceManager>,
 ) -> Outcome {
     let signals = SignalReader::open(&CONTROL_SIGNALS).map_err(failed_to("open a signalfd"))?;
-    let link = match keeper {
-        Some((mut ready, link)) => {
+
+    let link = match ends {
+        Some(DaemonEnds { mut ready, link }) => {
             if ready.read_exact(&mut [0]).is_err() {
                 return Ok(ProgramExit::Failed); // the keeper has said why
             }
-            start_launcher(&config)?.into_iter().for_each(ProgramLauncher::install_global);
+            start_launcher(&config)?;
             Some(link)
         }
         None => None,
     };
 
+    // A higher priority and locked memory need privileges, so they come before those are dropped.
     raise_priority();
     let locked = process::lock_growing_memory();
-    let mut kept = CapabilitySet::NET_BIND_SERVICE;
+    let mut kept_capabilities = CapabilitySet::NET_BIND_SERVICE;
     match &locked {
-        Ok(needed) => kept |= *needed,
+        Ok(needed) => kept_capabilities |= *needed,
         Err(e) => log::debug!("can't lock the daemon's memory: {e}"),
     }
-    capabilities::drop_privileges(config.user.as_deref(), kept)
+    capabilities::drop_privileges(config.user.as_deref(), kept_capabilities)
         .map_err(|e| ExitError(ProgramExit::MissingPrivilege, e.to_string()))?;
+
     let keeper_link =
         link.map(KeeperLink::new).transpose().map_err(failed_to("use the socket to the keeper"))?;
     let parts = DaemonParts {
@@ -302,13 +379,10 @@ fn run_daemon(
         run: secret.run(),
         service_manager,
         is_memory_locked: locked.is_ok(),
-        revision: option_env!("KUBE_VIP_REVISION").filter(|commit| !commit.is_empty()),
+        revision: revision(),
     };
-    Ok(if node::run_daemon(config, inventory, parts) {
-        ProgramExit::Success
-    } else {
-        ProgramExit::Failed
-    })
+    let has_succeeded = node::run_daemon(config, inventory, parts);
+    Ok(if has_succeeded { ProgramExit::Success } else { ProgramExit::Failed })
 }
 
 /// Gives the daemon a higher priority than other processes, if this machine allows it.
@@ -326,13 +400,17 @@ fn read_keeper_config(
     text: Option<&str>,
     overrides: &ConfigOverrides,
 ) -> Option<KeeperConfig> {
-    let log_error = |e| error!("can't apply the changed configuration, keeping the addresses: {e}");
     let checked = match text {
         Some(text) => config::check_text(file, text, overrides),
         None => config::check_file(file, overrides),
     };
-    let resolved =
-        checked.and_then(|file| preflight::resolve_here(&file)).map_err(log_error).ok()?;
+    let resolved = match checked.and_then(|checked| preflight::resolve_here(&checked)) {
+        Ok(resolved) => resolved,
+        Err(e) => {
+            error!("can't apply the changed configuration, keeping the addresses: {e}");
+            return None;
+        }
+    };
 
     let setup = Setup::new(resolved.config, Vec::new());
     let mut allowed = node::keeper_config(&setup.config, &setup.inventory);
@@ -344,7 +422,9 @@ fn read_keeper_config(
 /// rules.
 pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     preflight::check_file_owner(&args.config)?;
-    // systemd sets this variable after it has stopped the program. The clients stay connected.
+
+    // systemd sets this variable after it has stopped the unit. The rules of `spread` then stay, so
+    // that clients remain connected.
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
     let config = match load_config(&args.config) {
         Ok(resolved) => resolved.config,
@@ -355,9 +435,9 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     };
 
     let own = node::keeper_config(&config, &Inventory::from_file(&config, Vec::new()));
-    let removed = keeper::remove_leftovers(&own.addresses, &own.state_file, keeps_spread);
+    let report = keeper::remove_leftovers(&own.addresses, &own.state_file, keeps_spread)?;
 
-    let mut lines = describe_cleanup(removed?);
+    let mut lines = describe_cleanup(report);
     if lines.is_empty() {
         let vips = join_all(config.vips.iter().map(|vip| vip.address));
         lines.push(format!("nothing to do: {vips} isn't on this machine"));
@@ -366,15 +446,15 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
 }
 
 /// Removes the VIPs of all keepers that have ended.
-/// Nothing that the daemon's user can write has a say in that.
+/// Nothing that the daemon's user can write decides which addresses are removed.
 fn clean_up_without_config(keeps_spread: bool) -> Outcome {
     if !list_sockets_of_this_network().is_empty() {
         return Err("kube-vip is still running on this machine: stop it first".into());
     }
 
-    let removed = keeper::remove_all_leftovers(keeps_spread);
+    let report = keeper::remove_all_leftovers(keeps_spread)?;
 
-    let mut lines = describe_cleanup(removed?);
+    let mut lines = describe_cleanup(report);
     if lines.is_empty() {
         lines.push("nothing to do: kube-vip has left no VIP on this machine".to_owned());
     }
@@ -384,8 +464,8 @@ fn clean_up_without_config(keeps_spread: bool) -> Outcome {
 /// Returns a line for each address and table.
 pub(super) fn describe_cleanup(report: CleanupReport) -> Vec<String> {
     let mut lines = Vec::new();
-    for address in report.removed {
-        lines.push(format!("removed {address}"));
+    for vip in report.removed {
+        lines.push(format!("removed {vip}"));
     }
     for address in report.foreign {
         lines.push(format!("kept {address}: it was not added by kube-vip"));

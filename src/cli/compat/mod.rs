@@ -9,20 +9,29 @@ use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConf
 use kube_vip_preflight as preflight;
 use std::path::Path;
 
-/// The settings of 2020: the environment variable, the flag, and the key that they set.
-const SETTINGS: [(&str, &str, &str); 12] = [
-    ("vip_address", "address", "vip"),
-    ("vip_interface", "interface", "interface"),
-    ("vip_localpeer", "localpeer", "localPeer"),
-    ("vip_peers", "remotepeers", "remotePeers"),
-    ("vip_singlenode", "singlenode", "singleNode"),
-    ("vip_addpeerstolb", "addpeersasbackends", "addPeersAsBackends"),
-    ("lb_name", "lbname", "loadBalancers.name"),
-    ("lb_type", "lbtype", "loadBalancers.type"),
-    ("lb_port", "lbport", "loadBalancers.port"),
-    ("lb_bindtovip", "lbbindtovip", "loadBalancers.bindToVip"),
-    ("lb_backendport", "lbbackendport", "loadBalancers.backendPort"),
-    ("lb_backends", "lbbackends", "loadBalancers.backends"),
+/// A setting of the Go program of 2020.
+struct OldSetting {
+    variable: &'static str,
+    /// In the form of [`flags::fold_flag_name`].
+    flag: &'static str,
+    /// The key of the configuration that the variable and the flag set.
+    key: &'static str,
+}
+
+#[rustfmt::skip]
+const SETTINGS: [OldSetting; 12] = [
+    OldSetting { variable: "vip_address", flag: "address", key: "vip" },
+    OldSetting { variable: "vip_interface", flag: "interface", key: "interface" },
+    OldSetting { variable: "vip_localpeer", flag: "localpeer", key: "localPeer" },
+    OldSetting { variable: "vip_peers", flag: "remotepeers", key: "remotePeers" },
+    OldSetting { variable: "vip_singlenode", flag: "singlenode", key: "singleNode" },
+    OldSetting { variable: "vip_addpeerstolb", flag: "addpeersasbackends", key: "addPeersAsBackends" },
+    OldSetting { variable: "lb_name", flag: "lbname", key: "loadBalancers.name" },
+    OldSetting { variable: "lb_type", flag: "lbtype", key: "loadBalancers.type" },
+    OldSetting { variable: "lb_port", flag: "lbport", key: "loadBalancers.port" },
+    OldSetting { variable: "lb_bindtovip", flag: "lbbindtovip", key: "loadBalancers.bindToVip" },
+    OldSetting { variable: "lb_backendport", flag: "lbbackendport", key: "loadBalancers.backendPort" },
+    OldSetting { variable: "lb_backends", flag: "lbbackends", key: "loadBalancers.backends" },
 ];
 /// The flags of 2020 that need no value. Those that aren't in [`SETTINGS`] have no effect any more.
 const SWITCHES: [&str; 5] =
@@ -31,13 +40,18 @@ const SWITCHES: [&str; 5] =
 /// Returns the values from the environment variables of 2020, followed by `flags`, which take
 /// precedence.
 pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
-    let read = |(variable, _, key): (&str, &str, &str)| {
-        let text = std::env::var(variable).ok().filter(|text| !text.is_empty())?;
-        // Ports with a leading zero were common in 2020, and meant decimal numbers.
-        let value = text.parse::<u16>().map_or(text, |number| number.to_string());
-        Some(KeyOverride { source: variable.to_owned(), key: key.to_owned(), value })
+    SETTINGS.iter().filter_map(read_variable).chain(flags).collect()
+}
+
+fn read_variable(setting: &OldSetting) -> Option<KeyOverride> {
+    let text = std::env::var(setting.variable).ok().filter(|text| !text.is_empty())?;
+
+    // Ports with a leading zero were common in 2020, and meant decimal numbers.
+    let value = match text.parse::<u16>() {
+        Ok(port) => port.to_string(),
+        Err(_) => text,
     };
-    SETTINGS.into_iter().filter_map(read).chain(flags).collect()
+    Some(KeyOverride { source: setting.variable.to_owned(), key: setting.key.to_owned(), value })
 }
 
 /// If this is the command of a Pod of the Go program, replaces this process by the `start` that
@@ -58,43 +72,60 @@ pub(super) fn run_manager(args: &[String]) -> Result<(), Failure> {
 /// A flag has no value, or this program can't do what the Go program would.
 pub(super) fn translate(args: &[String]) -> Result<Vec<String>, Failure> {
     let args = translate_command(args)?;
-    if !matches!(
+    let takes_settings = matches!(
         as_words(&args)[..],
         ["start" | "init", ..] | ["sample", "config" | "manifest", ..]
-    ) {
+    );
+    if !takes_settings {
         return Ok(flags::normalize_args(&args));
     }
+
     let args = flags::normalize_args(&translate_settings(&args)?);
     Ok(translate_flags(&as_words(&args)))
 }
 
 /// Translates the flags of [`SETTINGS`], and removes those without an effect.
 fn translate_settings(args: &[String]) -> Result<Vec<String>, Failure> {
-    let (mut out, mut rest) = (Vec::new(), args.iter().map(String::as_str).peekable());
+    let mut translated = Vec::new();
+    let mut rest = args.iter().map(String::as_str).peekable();
+
     while let Some(arg) = rest.next() {
-        let (name, value) = flags::split_value(arg.strip_prefix("--").unwrap_or_default());
-        let name = flags::fold_flag_name(name);
-        let key = SETTINGS.iter().find(|(_, flag, _)| *flag == name).map(|(.., key)| key);
-        let value = match SWITCHES.contains(&&*name) {
-            true => value
-                .or_else(|| rest.next_if(|it| ["true", "false"].contains(it)))
-                .unwrap_or("true"),
-            false if key.is_some() => {
-                value.or_else(|| rest.next()).ok_or(format!("{arg} needs a value"))?
-            }
-            false => {
-                out.push(arg.to_owned());
-                continue;
-            }
+        let Some(flag) = arg.strip_prefix("--") else {
+            translated.push(arg.to_owned());
+            continue;
         };
-        out.extend(key.map(|key| format_flag(key, value)));
+        let (name, attached_value) = flags::split_value(flag);
+        let name = flags::fold_flag_name(name);
+
+        let setting = SETTINGS.iter().find(|setting| setting.flag == name);
+        let is_switch = SWITCHES.contains(&name.as_str());
+        if setting.is_none() && !is_switch {
+            translated.push(arg.to_owned());
+            continue;
+        }
+
+        let value = match attached_value {
+            Some(value) => value,
+            None if is_switch => {
+                rest.next_if(|next| ["true", "false"].contains(next)).unwrap_or("true")
+            }
+            None => rest.next().ok_or(format!("{arg} needs a value"))?,
+        };
+        if let Some(setting) = setting {
+            translated.push(format_flag(setting.key, value));
+        }
     }
-    Ok(out)
+    Ok(translated)
 }
 
+/// Replaces a command of the Go program by its counterpart. Other commands stay as they are.
 fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
     Ok(match as_words(args)[..] {
-        ["help", ..] => translate_command(&[&args[1..], &to_args(&["--help"])].concat())?,
+        ["help", ..] => {
+            let mut command = args[1..].to_vec();
+            command.push("--help".to_owned());
+            translate_command(&command)?
+        }
         ["version"] => to_args(&["--version"]),
         ["version", "--help" | "-h"] => to_args(&["--help"]),
         ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_config::HAS_KUBERNETES => {
@@ -110,7 +141,7 @@ fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
     })
 }
 
-/// Returns the `sample manifest` that has these `flags`, and the effect of the Go program's.
+/// Returns the `sample manifest` that has these `flags`, and the effect of `go_flags`.
 fn manifest(flags: &[&str], go_flags: &[String]) -> Result<Vec<String>, Failure> {
     let others = go_program::translate_manifest_args(go_flags)?;
     Ok([to_args(&["sample", "manifest"]), to_args(flags), others].concat())
@@ -119,13 +150,17 @@ fn manifest(flags: &[&str], go_flags: &[String]) -> Result<Vec<String>, Failure>
 /// Translates flags that [`flags::normalize_args`] has separated from each other.
 fn translate_flags(words: &[&str]) -> Vec<String> {
     let is_start = words.first() == Some(&"start");
-    let translate = |word| match word {
-        "-d" | "--disablevip" if is_start => vec!["--never-hold"],
-        "-s" if is_start => vec!["--set", "singleNode=true"],
-        "-l" => Vec::new(), // `startAsLeader` has no effect
-        word => vec![word],
-    };
-    words.iter().copied().flat_map(translate).map(str::to_owned).collect()
+
+    let mut translated = Vec::new();
+    for &word in words {
+        match word {
+            "-d" | "--disablevip" if is_start => translated.push("--never-hold"),
+            "-s" if is_start => translated.extend(["--set", "singleNode=true"]),
+            "-l" => {} // `startAsLeader` has no effect
+            _ => translated.push(word),
+        }
+    }
+    to_args(&translated)
 }
 
 /// Reads a file that is only valid for a node that was started with `-s`.

@@ -1,8 +1,8 @@
-//! Whether the service would start with this binary and a configuration. Changes nothing.
+//! Whether the unit would start with this binary and a configuration. Changes nothing.
 //!
-//! Root runs these checks, but the service has another user, and a sandbox.
+//! Root runs these checks, but the unit has another user, and a sandbox.
 
-use super::{BINARY, SERVICE_USER, has_service_user, is_this_binary, systemd, units};
+use super::{BINARY, UNIT_USER, has_unit_user, is_this_binary, systemd, units};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::DEFAULT_SECRET_PATH;
@@ -11,12 +11,13 @@ use kube_vip_control::socket;
 use kube_vip_preflight::{self as preflight, Runnable, Running, UntrustedFile};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
+use nix::libc::{S_IXGRP, S_IXOTH};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Stands for the user of the service until that exists: `nobody`.
+/// Stands for the user of the unit until that exists: `nobody`.
 const UNPRIVILEGED_UID: &str = "65534";
-/// What `ProtectHome` and `PrivateTmp` hide from the service.
+/// What `ProtectHome` and `PrivateTmp` hide from the unit.
 const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
 /// Checks that the unit will run this binary. `install` replaces no unit of a package or an administrator.
@@ -25,7 +26,7 @@ pub(super) fn check_unit() -> Result<(), Failure> {
         return Err("kube-vip.service is masked. Run `sudo systemctl unmask kube-vip` first".into());
     }
 
-    // It looks like `{ path=/usr/bin/kube-vip ; argv[]=/usr/bin/kube-vip start … }`.
+    // The property looks like `{ path=/usr/bin/kube-vip ; argv[]=/usr/bin/kube-vip start … }`.
     let command = systemd::property("ExecStart");
     let Some(program) = command.split(' ').find_map(|word| word.strip_prefix("path=")) else {
         return Ok(());
@@ -50,7 +51,7 @@ pub(super) fn check_unit() -> Result<(), Failure> {
 }
 
 /// Returns the configuration of this node, and prints its warnings.
-pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
+pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     let mut resolved = preflight::resolve_here(file)?;
     if !systemd::is_running() && socket::check_not_running(&resolved.config.control_socket).is_err()
     {
@@ -63,17 +64,16 @@ pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
         check_keys(&resolved.config)?;
     }
 
-    assume_service_user(&mut resolved.config);
-    // Unlike a start, a reload doesn't insist on a secret that this process can't see.
-    let running = Running { config: &resolved.config, has_secret: false };
-    let Runnable { config, warnings, .. } =
-        preflight::check_machine(resolved.clone(), has_secret_in_unit().then_some(running))?;
+    assume_unit_user(&mut resolved.config);
 
-    for file in [Some(Path::new(DEFAULT_CONFIG_PATH)), secret_file(&config)].into_iter().flatten() {
-        // The service doesn't know who has typed `sudo`, so that user isn't trusted here either.
-        if let Some(place) = find_open_place(file, None) {
-            return Err(UntrustedFile::Open(place).into());
-        }
+    // This process can't see a secret that systemd passes to the unit. In that case, check as for a
+    // reload, which doesn't insist on a secret.
+    let running = Running { config: &resolved.config, has_secret: false };
+    let as_reload = has_secret_in_unit().then_some(running);
+    let Runnable { config, warnings, .. } = preflight::check_machine(resolved.clone(), as_reload)?;
+
+    for file in [Path::new(DEFAULT_CONFIG_PATH)].into_iter().chain(secret_file(&config)) {
+        check_only_root_writes(file)?;
         if has_usual_unit {
             check_reachable(file, &config)?;
         }
@@ -92,21 +92,29 @@ pub(super) fn check_service(file: &CheckedFile) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// Lets checks of `config` apply to the user as whom the daemon of the service runs.
-pub(in crate::cli) fn assume_service_user(config: &mut Config) {
+/// The unit doesn't know who has typed `sudo`, so this check doesn't trust that user either.
+fn check_only_root_writes(file: &Path) -> Result<(), UntrustedFile> {
+    match find_open_place(file, None) {
+        Some(place) => Err(UntrustedFile::Open(place)),
+        None => Ok(()),
+    }
+}
+
+/// Lets checks of `config` apply to the user who runs the daemon under systemd.
+pub(in crate::cli) fn assume_unit_user(config: &mut Config) {
     if !capabilities::can_change_user() {
         return;
     }
 
     if config.user.is_none() && !units::needs_root(config) {
-        let user = if units::is_customized() {
-            systemd::property("User")
-        } else {
-            SERVICE_USER.to_owned()
-        };
-        config.user = Some(user).filter(|user| !user.is_empty());
+        let user =
+            if units::is_customized() { systemd::property("User") } else { UNIT_USER.to_owned() };
+        if !user.is_empty() {
+            config.user = Some(user);
+        }
     }
-    if config.user.as_deref() == Some(SERVICE_USER) && !has_service_user() {
+
+    if config.user.as_deref() == Some(UNIT_USER) && !has_unit_user() {
         config.user = Some(UNPRIVILEGED_UID.to_owned());
     }
 }
@@ -117,9 +125,9 @@ pub(super) fn secret_file(config: &Config) -> Option<&Path> {
     file.exists().then_some(file)
 }
 
-/// Returns true if the service may get its secret as a credential, or in its environment.
+/// Returns true if the unit may get its secret as a credential, or in its environment.
 fn has_secret_in_unit() -> bool {
-    let text = systemd::ask(&["cat", systemd::SERVICE]);
+    let text = systemd::ask(&["cat", systemd::UNIT_NAME]);
     let keys = ["LoadCredential", "SetCredential", "ImportCredential", "Environment"];
     text.lines().any(|line| keys.iter().any(|key| line.starts_with(key)))
 }
@@ -127,9 +135,9 @@ fn has_secret_in_unit() -> bool {
 /// Refuses the values that only work in the foreground.
 fn check_keys(config: &Config) -> Result<(), Failure> {
     let file = config.file.display();
-    if config.user.as_ref().is_some_and(|user| user != SERVICE_USER) {
+    if config.user.as_ref().is_some_and(|user| user != UNIT_USER) {
         return refuse(format!(
-            "{file}: user: the service has a user of its own. Write `user: {SERVICE_USER}`"
+            "{file}: user: the service has a user of its own. Write `user: {UNIT_USER}`"
         ));
     }
     if !config.state_dir.starts_with(STATE_ROOT) && !units::lifts_sandbox(config) {
@@ -173,7 +181,7 @@ fn is_hidden(file: &Path) -> bool {
     HIDDEN_DIRECTORIES.iter().any(|hidden| file.starts_with(hidden))
 }
 
-/// Checks that the service can enter the directories above a file.
+/// Checks that the unit can enter the directories above a file.
 fn check_reachable(file: &Path, config: &Config) -> Result<(), Failure> {
     let file = file.canonicalize().unwrap_or(file.to_owned());
     if is_hidden(&file) && !units::lifts_sandbox(config) {
@@ -181,11 +189,11 @@ fn check_reachable(file: &Path, config: &Config) -> Result<(), Failure> {
         return refuse(format!("the service can't see {file}. Move it to /etc/kube-vip"));
     }
 
-    let group = nix::unistd::Group::from_name(SERVICE_USER).ok().flatten();
+    let group = nix::unistd::Group::from_name(UNIT_USER).ok().flatten();
     for directory in file.ancestors().skip(1) {
         let Ok(meta) = directory.metadata() else { continue };
         let is_of_group = group.as_ref().is_some_and(|group| group.gid.as_raw() == meta.gid());
-        let search_permission = if is_of_group { 0o010 } else { 0o001 };
+        let search_permission = if is_of_group { S_IXGRP } else { S_IXOTH };
         if meta.mode() & search_permission == 0 {
             let directory = quote_path(directory);
             return refuse(format!(

@@ -1,26 +1,26 @@
-//! `install` makes this binary the running systemd service, and `uninstall` removes it.
+//! `install` has systemd run this binary, and `uninstall` undoes that.
 //!
 //! ```text
 //! check ─▶ write the new files beside the old ones ─▶ rename them ─▶ restart ─▶ wait for the cluster
 //! ```
 //!
 //! Only what differs is changed, so the same steps install, upgrade, downgrade and repair. After each of
-//! them the service can start, and the next `install` does the rest.
+//! them the unit can start, and the next `install` does the rest.
 
-mod checks; // whether the service would start
+mod checks; // whether the unit would start
 mod staged; // files that are written first, and put in place later
 mod systemd; // questions and commands for systemd
 mod uninstall;
 mod units; // the unit files, and whether somebody has edited them
 mod wait; // waits for the cluster after a start
 
-pub(super) use checks::assume_service_user;
-pub(super) use systemd::has_service;
+pub(super) use checks::assume_unit_user;
+pub(super) use systemd::has_unit;
 pub(super) use uninstall::run as uninstall;
 pub(super) use units::lacks_permission;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
-use super::files::share_with_service;
+use super::files::share_with_unit;
 use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
@@ -30,29 +30,30 @@ use kube_vip_control::socket::{self, ControlError};
 use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
-use nix::unistd::geteuid;
+use nix::libc::{S_IRGRP, S_IROTH};
+use nix::unistd::{Gid, geteuid};
 use staged::StagedFile;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
-use systemd::{SERVICE, run_command};
+use systemd::{UNIT_NAME, run_command};
 use units::UnitChanges;
 
 /// The user and group in the units.
-pub(super) const SERVICE_USER: &str = "kube-vip";
+pub(super) const UNIT_USER: &str = "kube-vip";
 const SYSUSERS: &str = include_str!("../../../configs/sysusers.conf");
 /// Where the units expect the binary.
 const BINARY: &str = "/usr/local/bin/kube-vip";
 const THIS_BINARY: &str = "/proc/self/exe";
-const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
+pub(super) const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
 /// The configuration before the last one that `install` has brought.
 const OLD_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml.old";
 /// Locked while `install` or `uninstall` changes something. It stays if they don't come to their end.
 const LOCK_FILE: &str = "/run/kube-vip-install.lock";
 
-/// `install`
+/// `install`: uses the file of `-c`, or else the one that is in place.
 pub(super) fn run(args: &InstallArgs) -> Outcome {
     check_possible()?;
 
@@ -66,22 +67,27 @@ pub(super) fn run(args: &InstallArgs) -> Outcome {
     install(&config::check_file(file, &preflight::environment())?)
 }
 
-/// Makes this binary the running service, with this configuration.
+/// Has the unit run this binary with this configuration.
 fn install(file: &CheckedFile) -> Outcome {
-    let config = checks::check_service(file)?;
+    let config = checks::check_would_start(file)?;
     let lock = Lock::take()?;
 
     let was_running = systemd::is_running();
     let old_version = describe_old_version(was_running.then_some(&config));
+    // `None` unless the configuration is about to be replaced by a different one.
     let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
-    let has_new_units = write_files(Some(&config))? || lock.was_abandoned;
+    let has_new_units = write_files(Some(&config))?;
 
-    if has_new_units || !systemd::runs_this_binary() || !can_reload(&config) {
-        let restarted = restart(&config, was_running);
-        if restarted.is_err() && old_text.is_some() {
-            print(&format!("The previous configuration is in {OLD_CONFIG_PATH}."));
+    let needs_restart =
+        has_new_units || lock.was_abandoned || !systemd::runs_this_binary() || !can_reload(&config);
+    if needs_restart {
+        if let Err(failure) = restart(&config, was_running) {
+            if old_text.is_some() {
+                print(&format!("The previous configuration is in {OLD_CONFIG_PATH}."));
+            }
+            // The lock file stays, so that the next `install` restarts the unit again.
+            return Err(failure);
         }
-        restarted?;
 
         lock.finish();
         print_versions(old_version);
@@ -92,10 +98,11 @@ fn install(file: &CheckedFile) -> Outcome {
         reloaded?;
         print(&format!("{} is installed and runs already.", version()));
     }
+
     wait::print_summary(&config.control_socket)
 }
 
-/// The unit doesn't start before there is a configuration.
+/// Installs the binary and the units. systemd doesn't start them before there is a configuration.
 fn install_without_config() -> Outcome {
     if systemd::is_running() {
         return Err(format!(
@@ -118,7 +125,7 @@ fn install_without_config() -> Outcome {
     ))
 }
 
-/// Returns true if `init` and `join` end with a running service.
+/// Returns true if `init` and `join` end with a running unit.
 pub(super) fn can_install() -> bool {
     systemd::is_booted() && geteuid().is_root()
 }
@@ -144,7 +151,7 @@ fn check_root(command: &str) -> Result<(), Failure> {
 
 /// Returns the command that starts kube-vip on this machine.
 pub(super) fn start_command() -> String {
-    // Unlike `systemctl start`, `install` brings what is missing, or says why the service can't start.
+    // Unlike `systemctl start`, `install` brings what is missing, or says why the unit can't start.
     let command = if systemd::is_booted() { "install" } else { "start" };
     format!("sudo {} {command}", own_command())
 }
@@ -154,7 +161,7 @@ pub(super) fn own_command() -> String {
     std::env::args().next().filter(|name| name.starts_with("./")).unwrap_or("kube-vip".to_owned())
 }
 
-/// Brings the files and the user up to date, and enables the service. Returns true if its units have
+/// Brings the files and the user up to date, and enables the unit. Returns true if a unit file has
 /// changed.
 fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
     let units = UnitChanges::find(config);
@@ -166,8 +173,8 @@ fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
         share_files(config, staged.config.as_ref())?;
     }
 
-    // The service has to start after each step. So it gets a permission before the configuration needs
-    // that, and loses one only afterwards.
+    // The unit must be able to start after each step. So permissions are added before the new
+    // configuration is in place, and removed only afterwards.
     let has_new_units = !units.to_write.is_empty() || systemd::needs_daemon_reload();
     for file in staged.binary.into_iter().chain(staged.units) {
         file.put_in_place()?;
@@ -186,7 +193,7 @@ fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
     }
 
     if !systemd::is_enabled() {
-        run_command(&["systemctl", "enable", "--quiet", SERVICE])?;
+        run_command(&["systemctl", "enable", "--quiet", UNIT_NAME])?;
     }
     for note in &units.notes {
         print(note);
@@ -227,6 +234,8 @@ impl StagedFiles {
     }
 }
 
+/// Returns true if [`BINARY`] is a copy of this binary.
+///
 /// A copy that belongs to a user doesn't count, because root may run it.
 fn is_binary_in_place() -> bool {
     let Ok(meta) = fs::symlink_metadata(BINARY) else { return false };
@@ -234,16 +243,19 @@ fn is_binary_in_place() -> bool {
 }
 
 fn is_this_binary(path: &str) -> bool {
-    let size = |path| fs::metadata(path).map(|meta| meta.len()).ok();
-    size(path) == size(THIS_BINARY) && fs::read(path).ok() == fs::read(THIS_BINARY).ok()
+    file_size(path) == file_size(THIS_BINARY) && fs::read(path).ok() == fs::read(THIS_BINARY).ok()
 }
 
-fn has_service_user() -> bool {
-    capabilities::find_user(SERVICE_USER).is_ok()
+fn file_size(path: &str) -> Option<u64> {
+    fs::metadata(path).ok().map(|meta| meta.len())
+}
+
+fn has_unit_user() -> bool {
+    capabilities::find_user(UNIT_USER).is_ok()
 }
 
 fn create_user() -> Result<(), Failure> {
-    if has_service_user() {
+    if has_unit_user() {
         return Ok(());
     }
     let mut command = vec!["systemd-sysusers", "--inline"];
@@ -251,30 +263,34 @@ fn create_user() -> Result<(), Failure> {
     run_command(&command)
 }
 
-/// Lets the service read its configuration and its secret.
+/// Lets the unit read its configuration and its secret.
 fn share_files(config: &Config, new_config: Option<&StagedFile>) -> Result<(), OsError> {
     let config_file = new_config.map_or(Path::new(DEFAULT_CONFIG_PATH), StagedFile::temporary_path);
-    let (_, group) = capabilities::find_user(SERVICE_USER)
+    let (_, group) = capabilities::find_user(UNIT_USER)
         .map_err(|e| OsError::new("find the user of the service", e))?;
 
-    for file in [Some(config_file), checks::secret_file(config)].into_iter().flatten() {
-        let failed = |e| OsError::for_file("let the group kube-vip read", file, e);
-        let meta = file.metadata().map_err(failed)?;
-        if meta.gid() == group.as_raw() && meta.mode() & 0o040 != 0 {
-            continue;
-        }
-
-        // /etc/kube-vip may be read-only.
-        let is_public = meta.mode() & 0o004 != 0;
-        match share_with_service(file) {
-            Err(e) if !is_public => return Err(failed(e)),
-            _ => {}
-        }
+    let secret_file = checks::secret_file(config);
+    for file in [config_file].into_iter().chain(secret_file) {
+        share_file(file, group)
+            .map_err(|e| OsError::for_file("let the group kube-vip read", file, e))?;
     }
     Ok(())
 }
 
-/// Returns false if the running service needs a restart to use the configuration, or doesn't answer.
+fn share_file(file: &Path, unit_group: Gid) -> io::Result<()> {
+    let meta = file.metadata()?;
+    let is_shared = meta.gid() == unit_group.as_raw() && meta.mode() & S_IRGRP != 0;
+    if is_shared {
+        return Ok(());
+    }
+
+    // /etc/kube-vip may be read-only. That does no harm if everybody can read the file.
+    let is_public = meta.mode() & S_IROTH != 0;
+    let result = share_with_unit(file);
+    if is_public { Ok(()) } else { result }
+}
+
+/// Returns false if the running node needs a restart to use the configuration, or doesn't answer.
 fn can_reload(config: &Config) -> bool {
     match socket::send_request(&config.control_socket, &ControlRequest::PlanReload) {
         Ok(Reply::NeedsRestart(keys)) => {
@@ -282,17 +298,21 @@ fn can_reload(config: &Config) -> bool {
             false
         }
         Ok(_) => true,
-        Err(error) => matches!(error, ControlError::Refused(_)),
+        // A restart must not force a change that the node refuses. `reload` will report the refusal.
+        Err(ControlError::Refused(_)) => true,
+        Err(_) => false,
     }
 }
 
-/// A node refuses a change that would do harm, so no restart may force it. The file gets its `old_text`
-/// back then.
+/// Has the running node use the new file. If the node refuses the change as harmful, the file gets its
+/// `old_text` back, so that no later restart forces the change.
 fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
     let command = ControlCommand::Reload { fingerprint: None };
     let result = socket::send_command(&config.control_socket, command);
 
-    if let (Err(ControlError::Refused(_)), Some(old_text)) = (&result, old_text) {
+    if let Err(ControlError::Refused(_)) = &result
+        && let Some(old_text) = old_text
+    {
         print("Putting the previous configuration back.");
         let old = StagedFile::write(DEFAULT_CONFIG_PATH, old_text, 0o600)?;
         share_files(config, Some(&old))?;
@@ -312,7 +332,7 @@ fn announce_stop(config: &Config) {
     }
 }
 
-/// One job of systemd, which goes on if this process is killed.
+/// Starts or restarts the unit in one job of systemd, which goes on if this process is killed.
 fn restart(config: &Config, was_running: bool) -> Result<(), Failure> {
     let others: Vec<&str> = config.remotes.iter().map(|node| node.id.as_str()).collect();
     if !others.is_empty() {
@@ -322,7 +342,7 @@ fn restart(config: &Config, was_running: bool) -> Result<(), Failure> {
         print(&format!("Starting. That waits up to 15 s for {}.", join_with(others, "and")));
     }
 
-    run_command(&["systemctl", "restart", "--quiet", SERVICE])
+    run_command(&["systemctl", "restart", "--quiet", UNIT_NAME])
         .map_err(|why| format!("{why}. `journalctl -eu kube-vip` shows why"))?;
     if !systemd::runs_this_binary() {
         return Err(
@@ -349,8 +369,10 @@ fn describe_old_version(running: Option<&Config>) -> Option<String> {
 }
 
 fn print_versions(old: Option<String>) {
-    let replaced = old.map(|old| format!(" in place of {old}")).unwrap_or_default();
-    print(&format!("Installed {}{replaced}.", version()));
+    match old {
+        Some(old) => print(&format!("Installed {} in place of {old}.", version())),
+        None => print(&format!("Installed {}.", version())),
+    };
 }
 
 /// Removes a file, or a directory with all that is in it, and says so. Follows no symbolic link.
@@ -366,7 +388,7 @@ fn remove(path: impl AsRef<Path>) -> Result<(), OsError> {
 /// The right to change the installation.
 struct Lock {
     _file: File,
-    /// The last command didn't come to its end, so the service may still run under its old units.
+    /// The last command didn't come to its end, so the node may still run under the old unit files.
     was_abandoned: bool,
 }
 
@@ -383,7 +405,8 @@ impl Lock {
         Ok(Self { _file: file, was_abandoned })
     }
 
+    /// Releases the lock, and records that the command has come to its end.
     fn finish(self) {
-        let _ = fs::remove_file(LOCK_FILE); // otherwise the next `install` restarts the service
+        let _ = fs::remove_file(LOCK_FILE); // otherwise the next `install` restarts the unit
     }
 }

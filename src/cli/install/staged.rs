@@ -15,7 +15,8 @@ pub(super) struct StagedFile {
     temporary: PathBuf,
 }
 
-/// It is always the same, so that the next command finds what a killed one has left.
+/// Returns where the next content of `path` is staged. The name is fixed, so that the next command finds
+/// what a killed one has left.
 pub(super) fn temporary_path(path: &str) -> PathBuf {
     format!("{path}.installing").into()
 }
@@ -46,11 +47,14 @@ impl StagedFile {
     /// Replaces the old file, and says so. That survives a power cut as soon as this returns.
     pub(super) fn put_in_place(self) -> Result<(), OsError> {
         print(&format!("+ write {}", self.path.display()));
-        let failed = |e| OsError::for_file("write", self.path, e);
-        fs::rename(&self.temporary, self.path).map_err(failed)?;
+        self.rename_and_sync().map_err(|e| OsError::for_file("write", self.path, e))
+    }
+
+    fn rename_and_sync(&self) -> io::Result<()> {
+        fs::rename(&self.temporary, self.path)?;
 
         let directory = self.path.parent().unwrap_or(self.path);
-        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)
+        File::open(directory)?.sync_all()
     }
 }
 

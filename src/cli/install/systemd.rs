@@ -5,25 +5,25 @@ use crate::cli::{Failure, print};
 use std::path::Path;
 use std::process::Command;
 
-pub(super) const SERVICE: &str = "kube-vip.service";
-pub(super) const DRAIN_SERVICE: &str = "kube-vip-drain.service";
+pub(super) const UNIT_NAME: &str = "kube-vip.service";
+pub(super) const DRAIN_UNIT_NAME: &str = "kube-vip-drain.service";
 
 /// Where packages put their units; see systemd.unit(5).
 const PACKAGE_DIRECTORIES: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
-/// See sd_booted(3).
+/// Returns true if systemd is the init system; see sd_booted(3).
 pub(super) fn is_booted() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
 /// Returns true if systemd runs on this machine, and has the unit of kube-vip.
-pub(in crate::cli) fn has_service() -> bool {
+pub(in crate::cli) fn has_unit() -> bool {
     !property("FragmentPath").is_empty()
 }
 
 /// Returns true if a package has brought the binary and the units.
 pub(super) fn has_package() -> bool {
-    PACKAGE_DIRECTORIES.iter().any(|directory| Path::new(directory).join(SERVICE).exists())
+    PACKAGE_DIRECTORIES.iter().any(|directory| Path::new(directory).join(UNIT_NAME).exists())
 }
 
 pub(super) fn is_running() -> bool {
@@ -39,7 +39,7 @@ fn main_pid() -> Option<u32> {
 }
 
 pub(super) fn is_enabled() -> bool {
-    ask(&["is-enabled", SERVICE]) == "enabled"
+    ask(&["is-enabled", UNIT_NAME]) == "enabled"
 }
 
 /// Returns true if the files of the unit have changed since systemd has read them.
@@ -47,9 +47,9 @@ pub(super) fn needs_daemon_reload() -> bool {
     property("NeedDaemonReload") == "yes"
 }
 
-/// Returns a property of the service; see org.freedesktop.systemd1(5). It is empty if it has no value.
+/// Returns a property of the unit; see org.freedesktop.systemd1(5). It is empty if it has no value.
 pub(super) fn property(name: &str) -> String {
-    ask(&["show", "--value", "--property", name, SERVICE])
+    ask(&["show", "--value", "--property", name, UNIT_NAME])
 }
 
 /// Returns the output of systemctl. It is empty if there is no answer.

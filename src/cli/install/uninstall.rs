@@ -1,9 +1,9 @@
-//! `uninstall`: removes all that `install` and the service have brought to this machine.
+//! `uninstall`: removes all that `install` and the unit have brought to this machine.
 
 use super::staged::temporary_path;
-use super::systemd::{self, DRAIN_SERVICE, SERVICE, run_command};
+use super::systemd::{self, DRAIN_UNIT_NAME, UNIT_NAME, run_command};
 use super::units::{self, DRAIN_UNIT, DROP_IN, DROP_IN_DIRECTORY, UNIT};
-use super::{BINARY, CONFIG_DIRECTORY, Lock, SERVICE_USER, check_root, has_service_user, remove};
+use super::{BINARY, CONFIG_DIRECTORY, Lock, UNIT_USER, check_root, has_unit_user, remove};
 use crate::cli::args::{DEFAULT_CONFIG_PATH, UninstallArgs};
 use crate::cli::control::list_sockets_of_this_network;
 use crate::cli::start::describe_cleanup;
@@ -37,14 +37,17 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
             format!("a package has installed kube-vip. Run `sudo apt {verb} kube-vip`").into()
         );
     }
-    if list_sockets_of_this_network().len() > usize::from(systemd::is_running()) {
+
+    let running_nodes = list_sockets_of_this_network().len();
+    let nodes_of_unit = usize::from(systemd::is_running());
+    if running_nodes > nodes_of_unit {
         return Err("kube-vip runs on this machine, but not as the service. Stop it first".into());
     }
 
     let lock = Lock::take()?;
     let config = load_config(Path::new(DEFAULT_CONFIG_PATH)).ok().map(|resolved| resolved.config);
 
-    stop_service()?;
+    stop_units()?;
     remove_units(args.purge)?;
     remove(RUNTIME_DIR)?;
     if args.purge {
@@ -63,9 +66,9 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     Ok(print("kube-vip is removed from this machine."))
 }
 
-/// A node that stops hands its VIPs over first.
-fn stop_service() -> Result<(), Failure> {
-    for unit in [DRAIN_SERVICE, SERVICE] {
+/// Stops both units, and removes what they leave in the kernel. The node hands its VIPs over first.
+fn stop_units() -> Result<(), Failure> {
+    for unit in [DRAIN_UNIT_NAME, UNIT_NAME] {
         let state = systemd::ask(&["is-active", unit]);
         if !["", "inactive", "failed"].contains(&state.as_str()) {
             run_command(&["systemctl", "stop", unit])?;
@@ -74,7 +77,7 @@ fn stop_service() -> Result<(), Failure> {
         systemd::ask(&["reset-failed", unit]);
     }
 
-    // The rules of `spread` outlive the service.
+    // The rules of `spread` outlive the unit.
     let keeps_spread = false;
     for line in describe_cleanup(keeper::remove_all_leftovers(keeps_spread)?) {
         print(&format!("+ {line}"));
@@ -111,27 +114,32 @@ fn keep_copy(unit: &Path) -> Result<(), OsError> {
     }
     let name = unit.file_name().unwrap_or_default().display();
     let copy = Path::new(CONFIG_DIRECTORY).join(format!("{name}.old"));
-    let failed = |e| OsError::for_file("write", &copy, e);
 
     print(&format!("+ write {}", copy.display()));
-    create_parent(&copy).map_err(failed)?;
-    let text = fs::read(unit).map_err(failed)?;
-    kube_vip_sys::file::replace_private_file(&copy, &text).map_err(failed)
+    copy_privately(unit, &copy).map_err(|e| OsError::for_file("write", &copy, e))
 }
 
+fn copy_privately(from: &Path, to: &Path) -> std::io::Result<()> {
+    create_parent(to)?;
+    let text = fs::read(from)?;
+    kube_vip_sys::file::replace_private_file(to, &text)
+}
+
+/// Removes the configuration, the secret, the state, the user and its group.
 fn purge() -> Result<(), Failure> {
-    // The directory may be a link, whose target stays. The next group with that number could read these.
+    // The directory may be a link, whose target stays. So these two files are removed by name: a later
+    // group that gets the number of ours could read them.
     remove(DEFAULT_SECRET_PATH)?;
     remove(DEFAULT_CONFIG_PATH)?;
     remove(CONFIG_DIRECTORY)?;
     remove(STATE_ROOT)?;
 
-    if has_service_user() {
-        run_command(&["userdel", SERVICE_USER])?;
+    if has_unit_user() {
+        run_command(&["userdel", UNIT_USER])?;
     }
     // userdel(8) leaves a group that has other members.
-    if Group::from_name(SERVICE_USER).is_ok_and(|group| group.is_some()) {
-        run_command(&["groupdel", SERVICE_USER])?;
+    if Group::from_name(UNIT_USER).is_ok_and(|group| group.is_some()) {
+        run_command(&["groupdel", UNIT_USER])?;
     }
     Ok(())
 }
@@ -144,7 +152,7 @@ fn print_what_is_left(config: Option<&Config>) {
     }
     let Some(config) = config else { return };
 
-    // Such a place may have other uses.
+    // Files outside the usual directories are never removed, because they may have other uses.
     for path in config.secret_file.iter().chain([&config.state_dir]) {
         if path.exists() && !path.starts_with(CONFIG_DIRECTORY) && !path.starts_with(STATE_ROOT) {
             print(&format!("Kept {}, which isn't in a usual place.", path.display()));

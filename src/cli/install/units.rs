@@ -4,6 +4,7 @@
 //! replaces, from one that the administrator has edited.
 
 use super::systemd;
+use crate::cli::files::list_directory;
 use kube_vip_config::{Config, text_fingerprint};
 use kube_vip_sys::capabilities;
 use std::fs;
@@ -40,11 +41,16 @@ impl UnitChanges {
     pub(super) fn find(config: Option<&Config>) -> Self {
         let mut changes = Self::default();
 
-        match config {
-            Some(config) if needs_root(config) => changes.allow_programs(config),
-            _ if is_edited(DROP_IN) => changes.keep_edited(DROP_IN),
-            _ => changes.removes_drop_in = fs::symlink_metadata(DROP_IN).is_ok(),
+        if let Some(config) = config
+            && needs_root(config)
+        {
+            changes.allow_programs(config);
+        } else if is_edited(DROP_IN) {
+            changes.keep_edited(DROP_IN);
+        } else {
+            changes.removes_drop_in = fs::symlink_metadata(DROP_IN).is_ok();
         }
+
         if !systemd::has_package() {
             changes.want(DRAIN_UNIT, DRAIN_UNIT_TEXT);
             changes.want(UNIT, UNIT_TEXT);
@@ -70,11 +76,12 @@ impl UnitChanges {
         self.want(DROP_IN, &text);
     }
 
+    /// Plans to write `text` to `path`, unless the file is up to date or was edited.
     fn want(&mut self, path: &'static str, text: &str) {
         let text = add_stamp(text);
         if is_edited(path) {
             self.keep_edited(path);
-        } else if fs::read_to_string(path).ok().as_ref() != Some(&text) {
+        } else if !fs::read_to_string(path).is_ok_and(|current| current == text) {
             self.to_write.push(UnitFile { path, text });
         }
     }
@@ -86,27 +93,30 @@ impl UnitChanges {
     }
 }
 
-/// Returns true if the programs of `config` need a permission that the service doesn't have yet.
+/// Returns true if the programs of `config` need a permission that the unit doesn't have yet.
 pub(in crate::cli) fn lacks_permission(config: &Config) -> bool {
     UnitChanges::find(Some(config)).to_write.iter().any(|unit| unit.path == DROP_IN)
 }
 
-/// Returns true if the service has to start as root, to run programs as their `user`.
+/// Returns true if the unit has to start as root, to run programs as their `user`.
 pub(super) fn needs_root(config: &Config) -> bool {
     config.can_hold() && !config.programs_with_user().is_empty()
 }
 
-/// Returns true if a program runs as root. It would share the sandbox of the service.
+/// Returns true if a program runs as root. It would share the sandbox of the unit.
 pub(super) fn lifts_sandbox(config: &Config) -> bool {
-    let is_root = |user| capabilities::find_user(user).is_ok_and(|(uid, _)| uid.is_root());
     needs_root(config) && config.programs().filter_map(|program| program.user).any(is_root)
 }
 
-/// Returns true if the administrator may have changed the user of the service, or which files it sees.
+fn is_root(user: &str) -> bool {
+    capabilities::find_user(user).is_ok_and(|(uid, _)| uid.is_root())
+}
+
+/// Returns true if the administrator may have changed the user of the unit, or which files it sees.
 pub(super) fn is_customized() -> bool {
-    let drop_ins = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
-    let mut texts = drop_ins.filter_map(|entry| fs::read_to_string(entry.path()).ok());
-    is_edited(UNIT) || texts.any(|text| !is_ours(&text) && changes_access(&text))
+    let mut drop_ins =
+        list_directory(DROP_IN_DIRECTORY).filter_map(|path| fs::read_to_string(path).ok());
+    is_edited(UNIT) || drop_ins.any(|text| !is_ours(&text) && changes_access(&text))
 }
 
 fn changes_access(drop_in: &str) -> bool {

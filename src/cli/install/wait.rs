@@ -24,7 +24,8 @@ enum Awaited {
 impl Awaited {
     fn find(status: &NodeStatus) -> Option<Self> {
         let is_testing_router = status.tiebreaker.as_ref().is_some_and(|tiebreaker| {
-            !tiebreaker.is_agreed || tiebreaker.router.is_none() && tiebreaker.problem.is_none()
+            let has_result = tiebreaker.router.is_some() || tiebreaker.problem.is_some();
+            !tiebreaker.is_agreed || !has_result
         });
         let is_safe = status.redundancy.as_ref().is_some_and(|redundancy| redundancy.is_safe);
 
@@ -41,7 +42,7 @@ impl Awaited {
         }
     }
 
-    /// After this time, it is unlikely to come by itself.
+    /// Returns how long to wait. What is still lacking then is unlikely to come by itself.
     fn patience(self) -> Duration {
         Duration::from_secs(match self {
             Self::Nodes => 3, // systemd has waited for them already

@@ -1,8 +1,9 @@
 //! `init`: sets up the first machine, and gives its configuration to those that join.
 
 use super::{ask, check_possible, find_secret, install_and_start, install_secret, start_node};
-use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs};
+use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs, sets_key};
 use crate::cli::check::FIREWALLD_DIRECTORY;
+use crate::cli::files::list_directory;
 use crate::cli::install::own_command;
 use crate::cli::{Failure, Outcome, ProgramExit, print, usage_error};
 use kube_vip_cluster::peers::joining::{JoinListener, JoiningNode};
@@ -19,7 +20,6 @@ use kube_vip_preflight as preflight;
 use kube_vip_preflight::{describe_conflict, list_default_routers, locate_router, try_router};
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::io::{self, IsTerminal};
 use std::net::{IpAddr, TcpListener};
 use std::os::fd::AsFd;
@@ -30,9 +30,8 @@ const RUNNING_NODE_ATTEMPTS: u32 = 5;
 
 /// Returns true if a node has left files in a default state directory.
 fn has_earlier_state() -> bool {
-    let has_state = |directory: &Path| STATE_FILES.iter().any(|name| directory.join(name).exists());
-    let mut entries = std::fs::read_dir(STATE_ROOT).into_iter().flatten().flatten();
-    entries.any(|entry| has_state(&entry.path()))
+    list_directory(STATE_ROOT)
+        .any(|directory| STATE_FILES.iter().any(|name| directory.join(name).exists()))
 }
 
 /// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
@@ -49,22 +48,24 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
         ).into());
     }
 
-    let has_flag = |key: &str| overrides.iter().any(|item| item.sets(key));
-    if !has_flag("vip") {
+    if !sets_key(&overrides, "vip") {
         return Err(usage_error(
             "the virtual IP is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
         ));
     }
     let vips = config::read_flagged_vips(&overrides)?;
-    let has_nodes = has_flag("nodes");
 
     // With a load balancer or `spread`, the user has said how clients are served.
-    let is_decided = ["redirect", "spread", "loadBalancers"].into_iter().any(has_flag);
-    if !is_decided && !is_configured {
-        overrides.extend(redirect_for_dns_server(&vips));
+    let is_decided =
+        ["redirect", "spread", "loadBalancers"].into_iter().any(|key| sets_key(&overrides, key));
+    if !is_decided
+        && !is_configured
+        && let Some(redirect) = redirect_for_dns_server(&vips)
+    {
+        overrides.push(redirect);
     }
 
-    if has_nodes {
+    if sets_key(&overrides, "nodes") {
         return set_up_with_listed_nodes(overrides);
     }
     if is_configured {
@@ -73,15 +74,18 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
             own_command()
         ).into());
     }
+
     let node_address = choose_node_address(&vips)?;
     check_possible()?;
     set_up_with_joining_nodes(overrides, node_address)
 }
 
+/// Starts this node at once. The other machines of `--nodes` can join later.
 fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
-    let text = match io::stdin().is_terminal() {
-        true => render_file(overrides),
-        false => config::render_file(&overrides),
+    let text = if io::stdin().is_terminal() {
+        render_file_interactively(overrides)
+    } else {
+        config::render_file(&overrides)
     };
     let config = check_new_file(&text)?;
     check_possible()?;
@@ -102,7 +106,8 @@ fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
     for vip in vips {
         let network = host::find_interface_for(vip.address);
         let interface = match (&vip.interface, &network) {
-            (Some(interface), _) | (None, Some((interface, _))) => interface,
+            (Some(configured), _) => configured,
+            (None, Some((found, _))) => found,
             (None, None) => return Err(usage_error(explain_no_network(vip.address))),
         };
         if let Some(reason) = describe_conflict(interface, vip.address, &[]) {
@@ -111,7 +116,9 @@ fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
             ).into());
         }
 
-        node_addresses.extend(network.as_ref().map(|(_, address)| *address));
+        if let Some((_, address_near_vip)) = &network {
+            node_addresses.push(*address_near_vip);
+        }
         node_addresses.extend(list_addresses_of(interface));
     }
 
@@ -132,6 +139,7 @@ fn redirect_for_dns_server(vips: &[FlaggedVip]) -> Option<KeyOverride> {
     let vips = vips.iter().map(|vip| vip.address);
     let ports = vips.map(preflight::dns_server_redirects).find(|ports| !ports.is_empty())?;
     let ports = join_all(ports);
+
     let need =
         format!("The DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP.");
     if Path::new(FIREWALLD_DIRECTORY).exists() {
@@ -145,43 +153,57 @@ fn redirect_for_dns_server(vips: &[FlaggedVip]) -> Option<KeyOverride> {
 }
 
 /// Returns the text of the configuration, with `lockAddress` if that is needed and the user names one.
-fn render_file(mut overrides: Vec<KeyOverride>) -> String {
+fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
     let text = config::render_file(&overrides);
     let Some(router) = find_router_without_ipv6(&text) else { return text };
     print(&format!(
         "The router {router} doesn't answer over IPv6. To fail over, two machines then need one more address of its network, which no machine has."
     ));
+
     loop {
         let answer =
             ask("An unused IPv4 address outside the DHCP range (or Enter, for no failover):");
-        let Ok(lock) = answer.parse() else {
-            match answer.is_empty() {
-                true => return text,
-                false => continue,
-            }
-        };
+        if answer.is_empty() {
+            return text;
+        }
+        let Ok(lock_address) = answer.parse() else { continue };
+
         overrides.push(KeyOverride::flag("lockAddress", &answer));
-        let text = config::render_file(&overrides);
-        match (check_new_file(&text), locate_router(router, lock, "")) {
-            (Err(why), _) => print(&why.to_string()),
-            (_, Err(why)) => print(&why.to_string()),
-            _ => return text,
-        };
+        let text_with_lock = config::render_file(&overrides);
         overrides.pop();
+
+        let checked = check_new_file(&text_with_lock);
+        let located = locate_router(router, lock_address, "");
+        if let Err(why) = checked {
+            print(&why.to_string());
+        } else if let Err(why) = located {
+            print(&why.to_string());
+        } else {
+            return text_with_lock;
+        }
     }
 }
 
-/// Returns the router of a pair with this file, if it could only vote with `lockAddress`.
+/// Returns the router of a pair with this file, if the router could only vote with `lockAddress`.
 fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
     let config = check_new_file(text).ok()?;
     let is_pair = config.remotes.len() == 1 && !config.witness && !config.remotes[0].witness;
     if !is_pair || config.tiebreaker == TiebreakerChoice::Off || config.lock_address.is_some() {
         return None;
     }
-    let default = || Some(list_default_routers().first()?.0);
-    let router = config.tiebreaker.named().or_else(default).filter(IpAddr::is_ipv4)?;
+
+    let router = config.tiebreaker.named().or_else(first_default_router)?;
+    if !router.is_ipv4() {
+        return None;
+    }
+
     let (interface, entry) = locate_router(router, link_local_lock(0), "").ok()?;
-    (!try_router(&interface, entry)?).then_some(router)
+    let answers_over_ipv6 = try_router(&interface, entry)?;
+    if answers_over_ipv6 { None } else { Some(router) }
+}
+
+fn first_default_router() -> Option<IpAddr> {
+    list_default_routers().first().map(|(address, _)| *address)
 }
 
 fn check_new_file(text: &str) -> Result<Config, Failure> {
@@ -205,7 +227,10 @@ fn explain_no_network(vip: IpAddr) -> String {
 
 /// Returns the secret of this machine. Creates one if it has none.
 fn install_own_secret() -> Result<ClusterSecret, Failure> {
-    let secret = find_secret()?.map_or_else(ClusterSecret::random, Ok)?;
+    let secret = match find_secret()? {
+        Some(secret) => secret,
+        None => ClusterSecret::random()?,
+    };
     install_secret(&secret)?;
     Ok(secret)
 }
@@ -228,39 +253,27 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
     })?;
     tcp::limit_packet_size(&listener);
     let join_listener = JoinListener { listener, secret: secret.clone() };
+
     print_invitation(node_address, &secret);
     print("When all machines are there, press Enter.");
     let joining_nodes = wait_for_joining_nodes(&join_listener, node_address)?;
     drop(join_listener); // kube-vip itself needs the port.
-    let (own_id, mut peers) = (host::node_name(), format!("{}:{node_address}", host::node_name()));
-    for (n, node) in joining_nodes.iter().enumerate() {
-        // Machines that were installed from the same image have the same name.
-        let is_duplicate = node.id.as_str() == own_id
-            || joining_nodes[..n].iter().any(|other| other.id == node.id);
-        let number = if is_duplicate { format!("-{}", n + 2) } else { String::new() };
-        let _ = write!(
-            peers,
-            ",{}{number}:{}{}",
-            node.id,
-            node.address,
-            if node.witness { ":witness" } else { "" }
-        );
-    }
-    overrides.push(KeyOverride::flag("nodes", &peers));
-    let text = render_file(overrides);
+
+    overrides.push(KeyOverride::flag("nodes", &format_nodes(node_address, &joining_nodes)));
+    let text = render_file_interactively(overrides);
     check_new_file(&text)?;
-    // The other machines get it first, because a node that starts alone has to wait for them.
-    let failures: Vec<String> = joining_nodes
-        .into_iter()
-        .filter_map(|node| {
-            let id = node.id.clone();
-            node.send_config_file(&text).err().map(|e| {
-                format!(
-                    "lost the connection to {id}: {e}. Run `sudo kube-vip join {node_address}` there"
-                )
-            })
-        })
-        .collect();
+
+    // The other machines get the file first, because a node that starts alone has to wait for them.
+    let mut failures = Vec::new();
+    for node in joining_nodes {
+        let id = node.id.clone();
+        if let Err(e) = node.send_config_file(&text) {
+            failures.push(format!(
+                "lost the connection to {id}: {e}. Run `sudo kube-vip join {node_address}` there"
+            ));
+        }
+    }
+
     let exit = install_and_start(&text)?;
     if !failures.is_empty() {
         return Err(failures.join("\n").into());
@@ -268,72 +281,122 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
     Ok(exit)
 }
 
+/// Returns the value of `--nodes` for this machine and those that have joined.
+fn format_nodes(node_address: IpAddr, joining_nodes: &[JoiningNode]) -> String {
+    let own_id = host::node_name();
+    let mut entries = vec![format!("{own_id}:{node_address}")];
+
+    for (index, node) in joining_nodes.iter().enumerate() {
+        // Machines that were installed from one image have equal names. They get their position as a suffix.
+        let is_duplicate = node.id.as_str() == own_id
+            || joining_nodes[..index].iter().any(|earlier| earlier.id == node.id);
+        let suffix = if is_duplicate { format!("-{}", entries.len() + 1) } else { String::new() };
+
+        let role = if node.witness { ":witness" } else { "" };
+        entries.push(format!("{}{suffix}:{}{role}", node.id, node.address));
+    }
+    entries.join(",")
+}
+
 /// Collects the machines that join, until the user presses Enter.
 fn wait_for_joining_nodes(
     join_listener: &JoinListener,
     node_address: IpAddr,
 ) -> Result<Vec<JoiningNode>, Failure> {
-    let (stdin, mut nodes) = (io::stdin(), Vec::<JoiningNode>::new());
-    let mut rejections = BTreeMap::<IpAddr, u32>::new();
+    let stdin = io::stdin();
+    let mut callers = Callers::default();
+
     loop {
         let mut descriptors = vec![stdin.as_fd(), join_listener.listener.as_fd()];
-        descriptors.extend(nodes.iter().map(AsFd::as_fd));
+        descriptors.extend(callers.joined.iter().map(AsFd::as_fd));
         let ready = epoll::wait_readable(&descriptors).map_err(|e| format!("can't wait: {e}"))?;
-        let (has_input, has_connection) = (ready[0], ready[1]);
-        let mut has_left = ready[2..].iter();
-        nodes.retain(|node| {
-            let stays = has_left.next() != Some(&true);
-            if !stays {
+        let has_input = ready[0];
+        let has_connection = ready[1];
+        // A machine that waits sends nothing, so a readable connection was closed.
+        let has_left = &ready[2..];
+
+        callers.remove_departed(has_left, node_address);
+
+        if has_connection {
+            callers.accept(join_listener)?;
+        } else if has_input {
+            let read = stdin.read_line(&mut String::new());
+            if !callers.joined.is_empty() {
+                return Ok(callers.joined);
+            }
+
+            let has_input_ended = matches!(read, Ok(0) | Err(_));
+            if has_input_ended {
+                return Err(
+                    "no other machine is there. If they can't, list all machines with --nodes"
+                        .into(),
+                );
+            }
+            print("No other machine is there yet.");
+        }
+    }
+}
+
+/// The machines that have connected to a waiting `init`.
+#[derive(Default)]
+struct Callers {
+    joined: Vec<JoiningNode>,
+    /// How often each address was rejected.
+    rejections: BTreeMap<IpAddr, u32>,
+}
+
+impl Callers {
+    /// `has_left` has an entry for each node in `self.joined`.
+    fn remove_departed(&mut self, has_left: &[bool], node_address: IpAddr) {
+        debug_assert_eq!(has_left.len(), self.joined.len());
+
+        let nodes = std::mem::take(&mut self.joined);
+        for (node, &has_left) in nodes.into_iter().zip(has_left) {
+            if has_left {
                 print(&format!(
                     "{} ({}) has left. To include it, run `sudo kube-vip join {node_address}` there again.",
                     node.id, node.address
                 ));
+            } else {
+                self.joined.push(node);
             }
-            stays
-        });
-        if has_connection {
-            match join_listener
-                .accept_node()
-                .map_err(|e| format!("can't wait for the other machines: {e}"))?
-            {
-                (_, Ok(node)) => {
-                    print(&format!("{} ({}) is there.", node.id, node.address));
-                    nodes.retain(|known| known.address != node.address); // it joined again
-                    nodes.push(node);
-                }
-                (from, Err(reason)) => {
-                    let count = rejections.entry(from).or_default();
-                    *count += 1;
-                    match (*count, reason) {
-                        (1, ConnectionError::Protocol(ProtocolError::SecretNotProven)) => {
-                            print(&format!(
-                                "{from} has another secret: type the one above again there."
-                            ));
-                        }
-                        (1, reason) => {
-                            print(&format!("Rejected {from}: {reason}"));
-                        }
-                        (RUNNING_NODE_ATTEMPTS, _) => {
-                            print(&format!(
-                                "kube-vip already runs on {from}, and this machine was part of its cluster. To return to it, press Ctrl-C and run `sudo kube-vip join {from}` here."
-                            ));
-                        }
-                        _ => {}
-                    }
-                }
-            }
-        } else if has_input {
-            let read = stdin.read_line(&mut String::new()).unwrap_or_default();
-            match (nodes.is_empty(), read) {
-                (true, 0) => {
-                    return Err(
-                        "no other machine is there. If they can't, list all machines with --nodes"
-                            .into(),
-                    );
-                }
-                (true, _) => print("No other machine is there yet."),
-                (false, _) => return Ok(nodes),
-            };
         }
+    }
+
+    fn accept(&mut self, join_listener: &JoinListener) -> Result<(), Failure> {
+        let (from, greeting) = join_listener
+            .accept_node()
+            .map_err(|e| format!("can't wait for the other machines: {e}"))?;
+
+        match greeting {
+            Ok(node) => {
+                print(&format!("{} ({}) is there.", node.id, node.address));
+                // A machine that joins again replaces its earlier connection.
+                self.joined.retain(|known| known.address != node.address);
+                self.joined.push(node);
+            }
+            Err(reason) => self.report_rejection(from, &reason),
+        }
+        Ok(())
+    }
+
+    /// Tells the user about a machine's first rejection, and again if it turns out to be a running node.
+    fn report_rejection(&mut self, from: IpAddr, reason: &ConnectionError) {
+        let count = self.rejections.entry(from).or_default();
+        *count += 1;
+
+        let has_other_secret =
+            matches!(reason, ConnectionError::Protocol(ProtocolError::SecretNotProven));
+        let message = match *count {
+            1 if has_other_secret => {
+                format!("{from} has another secret: type the one above again there.")
+            }
+            1 => format!("Rejected {from}: {reason}"),
+            RUNNING_NODE_ATTEMPTS => format!(
+                "kube-vip already runs on {from}, and this machine was part of its cluster. To return to it, press Ctrl-C and run `sudo kube-vip join {from}` here."
+            ),
+            _ => return,
+        };
+        print(&message);
     }
 }

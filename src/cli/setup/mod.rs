@@ -8,7 +8,7 @@ pub(super) use init::run_init;
 pub(super) use join::run_join;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
-use super::install::{self, start_command};
+use super::install::{self, CONFIG_DIRECTORY, start_command};
 use super::{Failure, Outcome, files, print};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_preflight as preflight;
@@ -35,8 +35,8 @@ fn find_secret() -> Result<Option<ClusterSecret>, Failure> {
 
 /// Returns an error if this machine can't be set up. Called first, before anybody has to wait.
 fn check_possible() -> Result<(), Failure> {
-    if !host::can_write(Path::new("/etc/kube-vip")) {
-        return Err("can't write to /etc/kube-vip. Try it with sudo".into());
+    if !host::can_write(Path::new(CONFIG_DIRECTORY)) {
+        return Err(format!("can't write to {CONFIG_DIRECTORY}. Try it with sudo").into());
     }
     if install::can_install() {
         install::check_possible()?;
@@ -44,14 +44,20 @@ fn check_possible() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes a file that only root and the program can read. Does nothing if it exists already.
+/// Writes a file that only root and the program can read. Does nothing if it has `text` already.
 fn install_file(file: &str, text: &str) -> Result<(), Failure> {
     match std::fs::read_to_string(file) {
         Ok(existing) if existing.contains(text.trim()) => Ok(()),
         Ok(_) => Err(format!(
-            "{file} already exists with different content. If you don't need it, remove it and try again").into()),
-        Err(_) => files::write_secret_file(Path::new(file), text).map(|()| _ = print(&format!("+ write {file}")))
-            .map_err(|e| format!("can't write {file}: {e}").into()),
+            "{file} already exists with different content. If you don't need it, remove it and try again"
+        )
+        .into()),
+        Err(_) => {
+            files::write_secret_file(Path::new(file), text)
+                .map_err(|e| format!("can't write {file}: {e}"))?;
+            print(&format!("+ write {file}"));
+            Ok(())
+        }
     }
 }
 
@@ -76,6 +82,7 @@ fn start_node() -> Outcome {
 
     let file = Path::new(DEFAULT_CONFIG_PATH);
     preflight::check_file_owner(file)?;
-    preflight::check_machine(preflight::load(file, &preflight::environment())?, None)?;
+    let resolved = preflight::load(file, &preflight::environment())?;
+    preflight::check_machine(resolved, None)?;
     Ok(print(&format!("This machine is configured. Start kube-vip with: {}", start_command())))
 }

@@ -1,10 +1,10 @@
 //! `manager`, the command of the Go program's Pods.
 
 use super::Treatment::Missing;
-use super::{FALSE_WORDS, Surroundings, parse_flags, settings, translate};
+use super::{FALSE_WORDS, GoValues, Surroundings, parse_flags, settings, translate};
 use crate::cli::args::format_flag;
 use crate::cli::files::ADMIN_KUBECONFIG;
-use crate::cli::{Failure, usage_error};
+use crate::cli::{Failure, compat, usage_error};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use kube_vip_kubernetes::api::pod_namespace;
@@ -22,46 +22,78 @@ const VARIABLE_PREFIXES: [&str; 9] =
 /// these settings, and a list of processes shows what they mean.
 pub(crate) fn run(args: &[String]) -> Result<(), Failure> {
     let (mut values, other_args) = parse_flags(args);
-    let variables = settings().map(|(variable, ..)| variable);
-    let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));
-    values.extend(from_environment.filter(|(_, value)| !value.is_empty()));
+    for setting in settings() {
+        if let Ok(value) = std::env::var(setting.variable)
+            && !value.is_empty()
+        {
+            values.insert(setting.variable, value);
+        }
+    }
 
     let namespace = pod_namespace();
     let surroundings = Surroundings { pod_namespace: namespace.as_deref(), is_switching: true };
     let mut flags = translate(&values, surroundings).map_err(usage_error)?;
-
-    // Without such a file, the Go program uses its service account, too.
-    let kubeconfig = values.get("k8s_config_file").map(String::as_str);
-    let kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
-    let kubeconfig = kubeconfigs.map(Path::new).find(|file| file.exists());
-    if let Some(file) = kubeconfig {
+    if let Some(file) = find_kubeconfig(&values) {
         flags.push(format!("--kubeconfig={}", file.display()));
     }
     flags.push(format_flag("election", "lease"));
     flags.extend(other_args);
-    for (variable, _, treatment, text) in settings() {
-        let value = values.get(variable).filter(|value| !FALSE_WORDS.contains(&value.as_str()));
-        if let Some(value) = value.filter(|_| treatment == Missing) {
-            eprintln!("kube-vip: {variable}={value} has no effect: {text}");
-        }
-    }
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        let is_known = settings().any(|(variable, ..)| variable == name)
-            || name == SECRET_ENV_VAR
-            || crate::cli::compat::SETTINGS.iter().any(|(variable, ..)| *variable == name);
-        if !is_known && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            eprintln!("kube-vip: {name} has no effect: this program has nothing like it");
-        }
-    }
+
+    warn_about_missing_features(&values);
+    warn_about_unknown_variables();
     eprintln!(
         "kube-vip: these settings of the Go program mean: kube-vip start {}",
         flags.join(" ")
     );
+
+    // `exec` only returns if it fails.
+    let error = build_start_command(&flags, &values).exec();
+    Err(OsError::new("start itself", error).into())
+}
+
+/// Returns `None` if the Pod has to use its service account, as the Go program would.
+fn find_kubeconfig(values: &GoValues) -> Option<&Path> {
+    let configured = values.get("k8s_config_file").map(String::as_str);
+    let candidates = configured.into_iter().chain([ADMIN_KUBECONFIG]);
+    candidates.map(Path::new).find(|file| file.exists())
+}
+
+fn warn_about_missing_features(values: &GoValues) {
+    for setting in settings().filter(|setting| setting.treatment == Missing) {
+        if let Some(value) = values.get(setting.variable)
+            && !FALSE_WORDS.contains(&value.as_str())
+        {
+            eprintln!(
+                "kube-vip: {}={value} has no effect: {}",
+                setting.variable, setting.explanation
+            );
+        }
+    }
+}
+
+fn warn_about_unknown_variables() {
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_for_go_program = VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let is_known = name == SECRET_ENV_VAR
+            || settings().any(|setting| setting.variable == name)
+            || compat::SETTINGS.iter().any(|setting| setting.variable == name);
+
+        if is_for_go_program && !is_known {
+            eprintln!("kube-vip: {name} has no effect: this program has nothing like it");
+        }
+    }
+}
+
+fn build_start_command(flags: &[String], values: &GoValues) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("kube-vip").arg("start").args(flags);
-    for (variable, ..) in settings() {
-        command.env_remove(variable);
+
+    // `start` would read some of these variables again, with their meaning of 2020.
+    for setting in settings() {
+        command.env_remove(setting.variable);
     }
-    command.envs(values.get("vip_nodename").map(|name| ("NODE_NAME", name)));
-    Err(OsError::new("start itself", command.exec()).into())
+    if let Some(name) = values.get("vip_nodename") {
+        command.env("NODE_NAME", name);
+    }
+    command
 }

@@ -18,6 +18,8 @@ pub(super) mod manager;
 
 /// Each API server listens on this port, unless `port` says something else.
 const API_PORT: &str = "6443";
+/// A longer `vip_leaseduration` is cut to this.
+const MAX_LEASE_SECONDS: u32 = 60;
 /// How Go spells the two values of a switch (`strconv.ParseBool`).
 const TRUE_WORDS: [&str; 6] = ["true", "True", "TRUE", "t", "T", "1"];
 const FALSE_WORDS: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
@@ -73,48 +75,66 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("config_file=config-file", Refused, "this program can't read that file. Use environment variables, or `kube-vip sample config`"),
 ];
 
-/// Flags for the Go program's manifests. Those of this program are always like that.
+/// Flags for the Go program's manifests. This program's manifests need none of them.
 const MANIFEST_FLAGS: [&str; 4] = ["--inCluster", "--taint", "--role", "--rolebinding"];
 
 /// Values of the Go program's environment variables.
 type GoValues = BTreeMap<&'static str, String>;
 
-/// Returns all settings, each with its flag, which may be empty.
-fn settings() -> impl Iterator<Item = (&'static str, &'static str, Treatment, &'static str)> {
-    SETTINGS.iter().flat_map(|(names, treatment, text)| {
-        names.split(' ').map(|name| {
-            let (variable, flag) = name.split_once('=').unwrap_or((name, ""));
-            (variable, flag, *treatment, *text)
+/// One environment variable of [`SETTINGS`].
+struct GoSetting {
+    variable: &'static str,
+    flag: Option<&'static str>,
+    treatment: Treatment,
+    /// What this program does instead.
+    explanation: &'static str,
+}
+
+fn settings() -> impl Iterator<Item = GoSetting> {
+    SETTINGS.iter().flat_map(|&(names, treatment, explanation)| {
+        names.split(' ').map(move |name| {
+            let (variable, flag) = split_value(name);
+            GoSetting { variable, flag, treatment, explanation }
         })
     })
+}
+
+/// Returns the setting of a flag like `--lbPort`.
+fn find_setting(flag: &str) -> Option<GoSetting> {
+    let name = flag.strip_prefix("--")?;
+    settings().find(|setting| setting.flag.is_some_and(|known| known.eq_ignore_ascii_case(name)))
 }
 
 /// Splits arguments into the Go program's settings, and flags of this program. A flag without a
 /// value is `true`.
 fn parse_flags(args: &[String]) -> (GoValues, Vec<String>) {
-    let (mut values, mut other_args, mut rest) = (GoValues::new(), Vec::new(), args.iter());
+    let mut values = GoValues::new();
+    let mut other_args = Vec::new();
+
+    let mut rest = args.iter().map(String::as_str).peekable();
     while let Some(arg) = rest.next() {
-        let (name, value) = split_value(arg);
-        let name = name.strip_prefix("--").unwrap_or_default();
-        let known =
-            settings().find(|(_, flag, ..)| !flag.is_empty() && flag.eq_ignore_ascii_case(name));
-        let Some((variable, ..)) = known else {
-            other_args.push(arg.clone());
+        let (flag, attached_value) = split_value(arg);
+        let Some(setting) = find_setting(flag) else {
+            other_args.push(arg.to_owned());
             continue;
         };
-        let has_value = |next: &&String| !next.starts_with("--");
-        let next = rest.as_slice().first().filter(|next| value.is_none() && has_value(next));
-        if next.is_some() {
-            rest.next();
-        }
-        let value = value.or(next.map(String::as_str)).unwrap_or("true");
-        values.insert(variable, value.to_owned());
+
+        let value = match attached_value {
+            Some(value) => value,
+            None => rest.next_if(|next| !next.starts_with("--")).unwrap_or("true"),
+        };
+        values.insert(setting.variable, value.to_owned());
     }
     (values, other_args)
 }
 
+/// Returns the value of a variable, unless it is missing or empty.
 fn get<'a>(values: &'a GoValues, variable: &str) -> Option<&'a str> {
     values.get(variable).map(String::as_str).filter(|text| !text.is_empty())
+}
+
+fn get_unless_false<'a>(values: &'a GoValues, variable: &str) -> Option<&'a str> {
+    get(values, variable).filter(|text| !FALSE_WORDS.contains(text))
 }
 
 fn is_true(values: &GoValues, variable: &str) -> bool {
@@ -135,7 +155,7 @@ fn translate_classes(values: &GoValues) -> Option<String> {
 /// Where the Go program runs, or would run.
 #[derive(Clone, Copy, Default)]
 struct Surroundings<'a> {
-    /// That of its service account. A static Pod has none.
+    /// The namespace of the Pod's service account. A static Pod has none.
     pod_namespace: Option<&'a str>,
     /// Other Pods of the same manifest may still run the Go program.
     is_switching: bool,
@@ -152,11 +172,12 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
     let namespace = surroundings.pod_namespace.unwrap_or(earlier_namespace);
 
     let name = get(values, "vip_leasename").unwrap_or(DEFAULT_LEASE_NAME);
+    // This program takes the first Lease of a list, and waits for the others.
     let mut for_vip = vec![qualify(name, namespace), qualify(name, earlier_namespace)];
     if cp_namespace.is_some() {
         for_vip.reverse();
     }
-    if for_vip[0] == for_vip[1] || !has_vip(values) {
+    if for_vip[0] == for_vip[1] || !has_control_plane_vip(values) {
         for_vip.truncate(1);
     }
 
@@ -177,15 +198,16 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
     flags
 }
 
-/// With `svc_election`, the Go program doesn't use this Lease. So two installations for different classes
-/// may both have left the default name in their manifests.
+/// With `svc_election`, the Go program has no Lease for all Services. So two installations for
+/// different classes may both have left the default name in their manifests.
 fn name_services_lease(values: &GoValues) -> String {
     let name = get(values, "svc_leasename").unwrap_or(DEFAULT_SERVICES_LEASE_NAME);
     let class = get(values, "lb_class_name").unwrap_or(DEFAULT_CLASS);
-    if !is_true(values, "svc_election")
-        || name != DEFAULT_SERVICES_LEASE_NAME
-        || class == DEFAULT_CLASS
-    {
+
+    let needs_own_name = is_true(values, "svc_election")
+        && name == DEFAULT_SERVICES_LEASE_NAME
+        && class != DEFAULT_CLASS;
+    if !needs_own_name {
         return name.to_owned();
     }
     format!("{name}-{}", class.to_ascii_lowercase().replace(['/', '_', '.'], "-"))
@@ -199,7 +221,7 @@ fn qualify(name: &str, namespace: &str) -> String {
     format!("{namespace}/{name}")
 }
 
-fn has_vip(values: &GoValues) -> bool {
+fn has_control_plane_vip(values: &GoValues) -> bool {
     is_true(values, "cp_enable") || !is_true(values, "svc_enable")
 }
 
@@ -208,51 +230,90 @@ fn has_vip(values: &GoValues) -> bool {
 /// # Errors
 /// Why this program can't replace the Go program here.
 fn translate(values: &GoValues, surroundings: Surroundings) -> Result<Vec<String>, Failure> {
-    let get = |variable| get(values, variable);
-    let is_true = |variable| is_true(values, variable);
-    for (variable, _, treatment, text) in settings() {
-        if treatment == Refused
-            && let Some(value) = get(variable).filter(|value| !FALSE_WORDS.contains(value))
-        {
-            return Err(format!("{variable}={value}: {text}").into());
-        }
+    check_supported(values)?;
+
+    let mut flags = translate_vip(values);
+    if let Some(interface) = choose_interface(values) {
+        flags.push(format_flag("interface", interface));
     }
-    let mut flags = Vec::new();
-    let mut add = |key: &str, value: &str| flags.push(format_flag(key, value));
-    let api_port = get("port").unwrap_or(API_PORT);
-    let has_vip = has_vip(values);
-    if let Some(address) = get("address").or(get("vip_address")).filter(|_| has_vip) {
-        add("vip", address);
-        let port = if api_port == API_PORT { "" } else { &format!(":{api_port}") };
-        add("healthCheck", &format!("kube-apiserver{port}"));
+    if let Some(ranges) = get_unless_false(values, "svc_enable") {
+        let services = if is_true(values, "svc_enable") { "requested" } else { ranges };
+        flags.push(format_flag("services", services));
     }
-    match (get("vip_interface"), get("vip_servicesinterface").filter(|name| *name != "auto")) {
-        (Some(vip), Some(services)) if vip != services && has_vip => {}
-        (vip, services) => {
-            if let Some(interface) = services.or(vip) {
-                add("interface", interface);
-            }
-        }
+    flags.extend(translate_load_balancer(values));
+
+    if let Some(lease) = translate_lease_duration(values) {
+        flags.push(format_flag("lease", &lease));
     }
-    if let Some(services) = get("svc_enable").filter(|text| !FALSE_WORDS.contains(text)) {
-        add("services", if is_true("svc_enable") { "requested" } else { services });
-    }
-    if let Some(port) = get("lb_port").filter(|port| is_true("lb_enable") && *port != api_port) {
-        add("loadBalancers.listen", &format!("vip:{port}"));
-        add("loadBalancers.backends", &format!("127.0.0.1:{api_port}"));
-    }
-    if let Some(seconds) = get("vip_leaseduration").filter(|text| *text != "0") {
-        let seconds = seconds.parse().map_or(seconds.to_owned(), |n: u32| n.min(60).to_string());
-        add("lease", &format!("{seconds}s"));
-    }
-    if let Some(address) = get("prometheus_server") {
-        add("statusPage", address.trim_start_matches(':'));
+    if let Some(address) = get(values, "prometheus_server") {
+        flags.push(format_flag("statusPage", address.trim_start_matches(':')));
     }
     if let Some(classes) = translate_classes(values) {
-        add("loadBalancerClass", &classes);
+        flags.push(format_flag("loadBalancerClass", &classes));
     }
     flags.extend(translate_leases(values, surroundings));
     Ok(flags)
+}
+
+fn check_supported(values: &GoValues) -> Result<(), Failure> {
+    for setting in settings().filter(|setting| setting.treatment == Refused) {
+        if let Some(value) = get_unless_false(values, setting.variable) {
+            return Err(format!("{}={value}: {}", setting.variable, setting.explanation).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the flags for the control plane's VIP and its health check.
+fn translate_vip(values: &GoValues) -> Vec<String> {
+    if !has_control_plane_vip(values) {
+        return Vec::new();
+    }
+    let Some(vip) = get(values, "address").or(get(values, "vip_address")) else {
+        return Vec::new();
+    };
+
+    let health_check = match get(values, "port") {
+        None | Some(API_PORT) => "kube-apiserver".to_owned(),
+        Some(port) => format!("kube-apiserver:{port}"),
+    };
+    vec![format_flag("vip", vip), format_flag("healthCheck", &health_check)]
+}
+
+/// Returns the interface of all VIPs. With `None`, each VIP gets the interface that is in its network.
+fn choose_interface(values: &GoValues) -> Option<&str> {
+    let for_vip = get(values, "vip_interface");
+    let for_services = get(values, "vip_servicesinterface").filter(|name| *name != "auto");
+
+    let are_different = for_vip.is_some() && for_services.is_some() && for_vip != for_services;
+    if are_different && has_control_plane_vip(values) {
+        return None;
+    }
+    for_services.or(for_vip)
+}
+
+/// Returns the flags that forward `lb_port` to this node's API server, unless that listens there itself.
+fn translate_load_balancer(values: &GoValues) -> Vec<String> {
+    let api_port = get(values, "port").unwrap_or(API_PORT);
+    let Some(port) = get(values, "lb_port") else { return Vec::new() };
+    if !is_true(values, "lb_enable") || port == api_port {
+        return Vec::new();
+    }
+
+    vec![
+        format_flag("loadBalancers.listen", &format!("vip:{port}")),
+        format_flag("loadBalancers.backends", &format!("127.0.0.1:{api_port}")),
+    ]
+}
+
+/// Returns the value of `lease`, unless the default applies.
+fn translate_lease_duration(values: &GoValues) -> Option<String> {
+    let text = get(values, "vip_leaseduration").filter(|text| *text != "0")?;
+    match text.parse::<u32>() {
+        Ok(seconds) => Some(format!("{}s", seconds.min(MAX_LEASE_SECONDS))),
+        // The check of the configuration judges any other text.
+        Err(_) => Some(format!("{text}s")),
+    }
 }
 
 /// Translates the arguments of `kubeadm init`, `manifest pod` and similar commands, without these
@@ -263,12 +324,13 @@ fn translate(values: &GoValues, surroundings: Surroundings) -> Result<Vec<String
 pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, Failure> {
     let (values, mut other_args) = parse_flags(args);
     other_args.retain(|arg| !MANIFEST_FLAGS.contains(&arg.trim_end_matches("=true")));
-    let kubeconfig = values.get("k8s_config_file").map(|path| format!("--kubeconfig={path}"));
-    Ok(translate(&values, Surroundings::default())?
-        .into_iter()
-        .chain(kubeconfig)
-        .chain(other_args)
-        .collect())
+
+    let mut flags = translate(&values, Surroundings::default())?;
+    if let Some(path) = values.get("k8s_config_file") {
+        flags.push(format!("--kubeconfig={path}"));
+    }
+    flags.extend(other_args);
+    Ok(flags)
 }
 
 #[cfg(test)]
