@@ -24,6 +24,7 @@ pub fn effective_capabilities() -> io::Result<CapabilitySet> {
 pub fn keep_only_capabilities(wanted: CapabilitySet) -> io::Result<()> {
     empty_bounding_set();
     clear_ambient();
+
     let permitted = thread::capabilities(None)?.permitted & wanted;
     let inheritable = CapabilitySet::empty();
     thread::set_capabilities(
@@ -63,7 +64,8 @@ pub fn drop_privileges(user: Option<&str>, kept: CapabilitySet) -> io::Result<()
     let (uid, gid) = find_user_ids(user)?;
 
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
-    if (uid, gid) != (getuid(), getgid()) {
+    let is_other_user = (uid, gid) != (getuid(), getgid());
+    if is_other_user {
         set_keep_capabilities(true)
             .map_err(error_context("keep capabilities when changing the user"))?;
         setgroups(&[])
@@ -74,6 +76,7 @@ pub fn drop_privileges(user: Option<&str>, kept: CapabilitySet) -> io::Result<()
             .map_err(error_context(&format!("become user {uid} (needs CAP_SETUID)")))?;
         set_keep_capabilities(false).map_err(error_context("stop keeping capabilities"))?;
     }
+
     keep_only_capabilities(kept).map_err(error_context("drop capabilities"))
 }
 
@@ -99,6 +102,7 @@ pub fn find_login(name: &str) -> io::Result<UserLogin> {
     let user = user.ok_or_else(|| {
         io::Error::new(io::ErrorKind::NotFound, format!("there is no user with number {name}"))
     })?;
+
     let name = CString::new(user.name.as_str())?;
     let groups =
         getgrouplist(&name, user.gid).map_err(error_context("look up the user's groups"))?;
@@ -127,11 +131,14 @@ impl UserLogin {
     pub(crate) fn configure_command(&self, command: &mut Command) -> io::Result<()> {
         let Self { user, groups } = self;
         command.env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
+
         // In a user namespace setgroups(2) may be forbidden, even if it wouldn't change anything.
         let current = [getgroups()?, vec![getgid()]].concat();
         let groups_differ = !groups.iter().all(|group| current.contains(group))
             || !current.iter().all(|group| groups.contains(group));
-        let (uid, gid, groups) = (user.uid, user.gid, groups.clone());
+
+        let User { uid, gid, .. } = *user;
+        let groups = groups.clone();
         let change_user = move || {
             if groups_differ {
                 setgroups(&groups)?;
@@ -146,6 +153,7 @@ impl UserLogin {
     }
 }
 
+/// Returns an argument for `map_err` that says which action has failed.
 fn error_context<E: Into<io::Error>>(action: &str) -> impl FnOnce(E) -> io::Error {
     move |e| {
         let e = e.into();
@@ -156,26 +164,35 @@ fn error_context<E: Into<io::Error>>(action: &str) -> impl FnOnce(E) -> io::Erro
 /// Like [`find_user_ids`], for a user that is named.
 pub fn find_user(name: &str) -> io::Result<(Uid, Gid)> {
     if let Ok(number) = name.parse() {
-        if number == u32::MAX {
-            // setresuid(2) wouldn't change the user
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("{name} is not a valid user number; use another one"),
-            ));
-        }
-        let uid = Uid::from_raw(number);
-        let user = User::from_uid(uid).ok().flatten();
-        // A user without an entry must not stay in root's group.
-        let own_group = if uid == getuid() { getgid() } else { Gid::from_raw(number) };
-        return Ok((uid, user.map_or(own_group, |user| user.gid)));
+        return find_user_by_number(number).ok_or_else(|| {
+            let text = format!("{name} is not a valid user number; use another one");
+            io::Error::new(io::ErrorKind::InvalidInput, text)
+        });
     }
+
     let user = User::from_name(name).map_err(error_context(&format!("look up user {name}")))?;
-    user.map(|user| (user.uid, user.gid)).ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("there is no user {name}; create it or use another one"),
-        )
-    })
+    let Some(user) = user else {
+        let text = format!("there is no user {name}; create it or use another one");
+        return Err(io::Error::new(io::ErrorKind::NotFound, text));
+    };
+    Ok((user.uid, user.gid))
+}
+
+/// Returns the IDs of a user, who needs no entry in /etc/passwd. `None` if the number is invalid.
+fn find_user_by_number(number: u32) -> Option<(Uid, Gid)> {
+    // For setresuid(2), this number means that the user stays unchanged.
+    if number == u32::MAX {
+        return None;
+    }
+
+    let uid = Uid::from_raw(number);
+    let gid = match User::from_uid(uid) {
+        Ok(Some(user)) => user.gid,
+        _ if uid == getuid() => getgid(),
+        // Another user without an entry must not stay in root's group.
+        _ => Gid::from_raw(number),
+    };
+    Some((uid, gid))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 /// All processes of a machine share this clock, so they can send each other instants.
 pub use kube_vip_holds::Instant;
 
+/// Returns the time on CLOCK_BOOTTIME. Code that a simulator runs needs [`crate::runtime::now`].
 pub fn now() -> Instant {
     let time = time::ClockId::CLOCK_BOOTTIME.now().expect("this clock exists since Linux 2.6.39");
     Instant::from_nanos(Duration::from(time).as_nanos() as u64)
@@ -54,6 +55,10 @@ pub struct Timer {
 const MAX_TIMER_NANOS: u64 = i32::MAX as u64 * 1_000_000_000;
 
 impl Timer {
+    /// Opens a timer that isn't armed.
+    ///
+    /// # Errors
+    /// No descriptor or no kernel memory is left.
     pub fn open() -> io::Result<Self> {
         let fd = TimerFd::new(
             ClockId::CLOCK_BOOTTIME,
@@ -67,9 +72,11 @@ impl Timer {
     /// If it is set to an earlier instant already, that stays, which saves a system call whenever a
     /// deadline is postponed.
     pub fn arm(&mut self, at: Option<Instant>) -> io::Result<()> {
-        let Some(at) = at.filter(|at| self.armed.is_none_or(|armed| *at < armed)) else {
+        let Some(at) = at else { return Ok(()) };
+        if self.armed.is_some_and(|armed| armed <= at) {
             return Ok(());
-        };
+        }
+
         // 0 would disarm the timer
         let when = TimeSpec::from(Duration::from_nanos(at.as_nanos().clamp(1, MAX_TIMER_NANOS)));
         self.fd.set(Expiration::OneShot(when), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;

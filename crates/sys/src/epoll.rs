@@ -22,23 +22,28 @@ impl ReadyEvent {
     pub fn is_readable(&self) -> bool {
         self.flags.contains(EpollFlags::EPOLLIN)
     }
+
     /// Returns true if there is room to send, or on a connecting socket, if the connect has ended.
     pub fn is_writable(&self) -> bool {
         self.flags.contains(EpollFlags::EPOLLOUT)
     }
+
     /// Returns true if the peer sent a FIN, **or if the connection was reset**. Then
     /// [`ReadyEvent::has_error`] or [`ReadyEvent::is_hung_up`] is true as well.
     pub fn is_read_closed(&self) -> bool {
         self.flags.contains(EpollFlags::EPOLLRDHUP)
     }
+
     /// Returns true if both directions are shut down.
     pub fn is_hung_up(&self) -> bool {
         self.flags.contains(EpollFlags::EPOLLHUP)
     }
+
     /// Returns true if the socket has an error: reset, timed out or unreachable.
     pub fn has_error(&self) -> bool {
         self.flags.contains(EpollFlags::EPOLLERR)
     }
+
     /// Returns true if there is urgent data. Then a short read doesn't mean that nothing is left,
     /// because recv(2) stops at the urgent mark.
     pub fn has_urgent_data(&self) -> bool {
@@ -59,6 +64,10 @@ pub struct Epoll {
 }
 
 impl Epoll {
+    /// Creates an instance without descriptors.
+    ///
+    /// # Errors
+    /// No descriptor or no kernel memory is left.
     pub fn new() -> io::Result<Self> {
         let inner = nix::sys::epoll::Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         Ok(Self { inner, batch: [EpollEvent::empty(); MAX_EVENTS_PER_WAIT] })
@@ -94,23 +103,28 @@ impl Epoll {
     pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<usize> {
         let timeout = match timeout {
             None => EpollTimeout::NONE,
-            Some(t) => i32::try_from(t.as_nanos().div_ceil(1_000_000))
-                .ok()
-                .and_then(|ms| ms.try_into().ok())
-                .unwrap_or(EpollTimeout::MAX),
+            Some(duration) => round_up_to_millis(duration).unwrap_or(EpollTimeout::MAX),
         };
+
         match self.inner.wait(&mut self.batch, timeout) {
             Err(Errno::EINTR) => Ok(0),
             other => Ok(other?),
         }
     }
 
-    /// Returns event `i` of the latest [`Epoll::wait`].
-    pub fn event(&self, i: usize) -> ReadyEvent {
-        ReadyEvent { token: self.batch[i].data(), flags: self.batch[i].events() }
+    /// Returns an event of the latest [`Epoll::wait`].
+    pub fn event(&self, index: usize) -> ReadyEvent {
+        ReadyEvent { token: self.batch[index].data(), flags: self.batch[index].events() }
     }
 }
 
+/// Returns `None` if the duration is too long for epoll_wait(2).
+fn round_up_to_millis(duration: Duration) -> Option<EpollTimeout> {
+    let millis = i32::try_from(duration.as_nanos().div_ceil(1_000_000)).ok()?;
+    EpollTimeout::try_from(millis).ok()
+}
+
+// The states of the thread of an `EpollWaker`.
 const AWAKE: u8 = 0;
 const NOTIFIED: u8 = 1;
 const ASLEEP: u8 = 2;
@@ -133,8 +147,10 @@ impl EpollWaker {
         Ok(Self { fd, state: AtomicU8::new(NOTIFIED) })
     }
 
+    /// Ends the thread's sleep, or prevents its next one. Any thread may call this.
     pub fn notify(&self) {
-        if self.state.swap(NOTIFIED, SeqCst) == ASLEEP {
+        let previous = self.state.swap(NOTIFIED, SeqCst);
+        if previous == ASLEEP {
             // can only fail if the counter overflows, after 2^64 − 2 sleeps
             let _ = self.fd.write(1);
         }
@@ -174,8 +190,11 @@ impl std::task::Wake for EpollWaker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i16)]
 pub enum PollInterest {
+    /// There is something to read.
     Read = libc::POLLIN,
+    /// There is room to write.
     Write = libc::POLLOUT,
+    /// There is something to read, or room to write.
     ReadOrWrite = libc::POLLIN | libc::POLLOUT,
 }
 
@@ -185,31 +204,33 @@ pub fn wait_ready<const N: usize>(
     fds: [Option<(BorrowedFd<'_>, PollInterest)>; N],
 ) -> io::Result<[bool; N]> {
     let mut polled = fds.map(|slot| match slot {
+        // poll(2) ignores a negative descriptor.
         None => libc::pollfd { fd: -1, events: 0, revents: 0 },
         Some((fd, interest)) => {
             libc::pollfd { fd: fd.as_raw_fd(), events: interest as i16, revents: 0 }
         }
     });
     poll(&mut polled)?;
-    Ok(polled.map(|p| p.revents != 0))
+    Ok(polled.map(|entry| entry.revents != 0))
 }
 
 /// Like [`wait_ready`] for any number of descriptors: waits until one can be read, is closed or has
 /// an error.
 pub fn wait_readable(fds: &[BorrowedFd<'_>]) -> io::Result<Vec<bool>> {
-    let entry =
-        |fd: &BorrowedFd| libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let mut polled: Vec<libc::pollfd> = fds.iter().map(entry).collect();
+    let mut polled: Vec<libc::pollfd> = fds
+        .iter()
+        .map(|fd| libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 })
+        .collect();
     poll(&mut polled)?;
-    Ok(polled.iter().map(|p| p.revents != 0).collect())
+    Ok(polled.iter().map(|entry| entry.revents != 0).collect())
 }
 
 /// Waits without a timeout. If a signal interrupts that, no entry is ready.
 fn poll(entries: &mut [libc::pollfd]) -> io::Result<()> {
     // SAFETY: the pointer and the length describe a valid slice, which outlives the call.
     let result = unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, -1) };
-    match io::Error::last_os_error() {
-        e if result < 0 && e.kind() != io::ErrorKind::Interrupted => Err(e),
+    match super::check(result) {
+        Err(e) if e.kind() != io::ErrorKind::Interrupted => Err(e),
         _ => Ok(()),
     }
 }

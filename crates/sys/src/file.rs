@@ -23,9 +23,11 @@ pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Creates the missing directories above a file. Everybody can read them, whatever the umask is.
 pub fn create_parent(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|it| !it.as_os_str().is_empty() && !it.exists()) else {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    if parent.as_os_str().is_empty() || parent.exists() {
         return Ok(());
-    };
+    }
+
     create_parent(parent)?;
     fs::create_dir(parent)?;
     fs::set_permissions(parent, Permissions::from_mode(0o755))
@@ -40,11 +42,20 @@ fn replace(
 ) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new); // a crash may have left one that belongs to another user
+
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
     prepare(&file)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&new, path).inspect_err(|_| drop(fs::remove_file(&new)))?;
-    // Otherwise a power failure could undo the renaming.
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+
+    if let Err(e) = fs::rename(&new, path) {
+        let _ = fs::remove_file(&new);
+        return Err(e);
+    }
+
+    // Until the directory is on disk, a power failure can undo the renaming.
+    if let Some(directory) = path.parent() {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::netlink::{self, Netlink, Protocol, Request};
 use kube_vip_common::ip_network::{IpNet, is_single_address};
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use nix::unistd::{AccessFlags, access};
@@ -13,8 +13,11 @@ use std::path::{Path, PathBuf};
 /// A network interface with its addresses and ARP settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostInterface {
+    /// The kernel's name, or the label of an address, such as `eth0:1`.
     pub name: String,
+    /// The administrator has switched the interface on (IFF_UP).
     pub up: bool,
+    /// The link works (IFF_RUNNING).
     pub has_carrier: bool,
     /// False for loopback, and for interfaces without ARP.
     pub has_neighbors: bool,
@@ -37,18 +40,14 @@ impl HostInterface {
     /// Returns the interface's node address in the network of `address`. An address with the prefix
     /// length 32 or 128 isn't in a network, so a copy of a VIP doesn't count.
     fn node_address_near(&self, address: IpAddr) -> Option<IpAddr> {
-        let is_near = |n: &&IpNet| !is_single_address(**n) && n.contains(&address);
-        self.networks.iter().find(is_near).map(|network| network.addr())
+        let mut networks = self.networks.iter().filter(|network| !is_single_address(**network));
+        networks.find(|network| network.contains(&address)).map(IpNet::addr)
     }
 
-    /// Reads the interface's settings for ARP and IPv6. For ARP, the larger value of `all` and the
-    /// interface counts (ip-sysctl.rst).
+    /// Reads the interface's settings for ARP and IPv6.
     pub fn read_settings(&mut self) {
-        let setting = |key: &str| {
-            let value = |conf: &str| read_number(&format!("sys/net/ipv4/conf/{conf}/{key}"));
-            value("all").max(value(&self.name)).unwrap_or(0u32)
-        };
-        self.proxy_arp = setting("proxy_arp") > 0;
+        self.proxy_arp = read_ipv4_setting(&self.name, "proxy_arp").is_some_and(|value| value > 0);
+        // A kernel without IPv6 doesn't have this file.
         self.ipv6_disabled =
             read_number(&format!("sys/net/ipv6/conf/{}/disable_ipv6", self.name)) != Some(0);
     }
@@ -64,101 +63,142 @@ pub fn read_number(path: &str) -> Option<u32> {
     read_proc(path)?.parse().ok()
 }
 
+/// Reads a setting for which the larger value of `all` and the interface counts (ip-sysctl.rst).
+fn read_ipv4_setting(interface: &str, key: &str) -> Option<u32> {
+    let for_all = read_number(&format!("sys/net/ipv4/conf/all/{key}"));
+    let for_interface = read_number(&format!("sys/net/ipv4/conf/{interface}/{key}"));
+    for_all.max(for_interface)
+}
+
 /// Returns true if the setting `promote_secondaries` of an interface is known to be on.
 pub fn promotes_secondaries(index: u32) -> bool {
-    let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/promote_secondaries"));
-    interface_name(index).and_then(read) > Some(0)
+    let Some(name) = interface_name(index) else { return false };
+    read_number(&format!("sys/net/ipv4/conf/{name}/promote_secondaries"))
+        .is_some_and(|value| value > 0)
 }
 
 /// Returns true if an interface ignores hosts to which another one has the better route (`rp_filter` and
 /// `arp_filter` in ip-sysctl.rst).
 pub fn filters_by_route(interface: &str) -> bool {
-    ["rp_filter", "arp_filter"].iter().any(|key| {
-        let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/{key}"));
-        read("all").max(read(interface)) == Some(1)
-    })
+    const STRICT: u32 = 1;
+    ["rp_filter", "arp_filter"].iter().any(|key| read_ipv4_setting(interface, key) == Some(STRICT))
 }
 
 /// Returns true if this host is an IPv6 router on an interface.
 pub fn forwards_ipv6(interface: &str) -> bool {
-    read_number(&format!("sys/net/ipv6/conf/{interface}/forwarding")) > Some(0)
+    read_number(&format!("sys/net/ipv6/conf/{interface}/forwarding")).is_some_and(|value| value > 0)
 }
 
 /// Returns all interfaces, without their settings, or `None` if the kernel doesn't list them.
 pub fn list_interfaces() -> Option<Vec<HostInterface>> {
-    let ip = |address: SockaddrStorage| {
-        let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-    };
     let mut interfaces: Vec<HostInterface> = Vec::new();
+
+    // An interface has one entry for each of its addresses.
     for entry in getifaddrs().ok()? {
-        let (name, up) = (entry.interface_name, entry.flags.contains(InterfaceFlags::IFF_UP));
-        let network = entry.address.and_then(ip).zip(entry.netmask.and_then(ip));
-        let network = network.and_then(|(address, mask)| IpNet::with_netmask(address, mask).ok());
-        match interfaces.iter_mut().find(|known| known.name == name) {
-            Some(known) => known.networks.extend(network),
-            None => interfaces.push(HostInterface {
-                name,
-                up,
-                has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
-                has_neighbors: !entry
-                    .flags
-                    .intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP),
-                networks: network.into_iter().collect(),
-                ..HostInterface::default()
-            }),
+        let network = to_network(&entry);
+        if let Some(known) = interfaces.iter_mut().find(|known| known.name == entry.interface_name)
+        {
+            known.networks.extend(network);
+            continue;
         }
+
+        let without_neighbors = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP;
+        interfaces.push(HostInterface {
+            name: entry.interface_name,
+            up: entry.flags.contains(InterfaceFlags::IFF_UP),
+            has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
+            has_neighbors: !entry.flags.intersects(without_neighbors),
+            networks: network.into_iter().collect(),
+            ..HostInterface::default()
+        });
     }
     Some(interfaces)
 }
 
+/// Returns `None` for an entry without an IP address, such as the one with the MAC address.
+fn to_network(entry: &InterfaceAddress) -> Option<IpNet> {
+    let address = to_ip(entry.address?)?;
+    let netmask = to_ip(entry.netmask?)?;
+    IpNet::with_netmask(address, netmask).ok()
+}
+
+fn to_ip(address: SockaddrStorage) -> Option<IpAddr> {
+    if let Some(ipv4) = address.as_sockaddr_in() {
+        return Some(ipv4.ip().into());
+    }
+    address.as_sockaddr_in6().map(|ipv6| ipv6.ip().into())
+}
+
+/// Returns the addresses of all interfaces, each with the prefix length of its network.
+fn list_networks() -> impl Iterator<Item = IpNet> {
+    list_interfaces().into_iter().flatten().flat_map(|interface| interface.networks)
+}
+
 /// Returns the addresses of all interfaces, including loopback.
 pub fn list_addresses() -> Vec<IpAddr> {
-    list_interfaces()
-        .into_iter()
-        .flatten()
-        .flat_map(|i| i.networks)
-        .map(|network| network.addr())
-        .collect()
+    list_networks().map(|network| network.addr()).collect()
 }
 
 /// Returns the addresses of the TCP or UDP sockets that wait for clients.
 pub fn list_listeners(is_udp: bool) -> Vec<SocketAddr> {
     let protocol = if is_udp { "udp" } else { "tcp" };
-    let read = |family| read_proc(&format!("self/net/{protocol}{family}")).unwrap_or_default();
-    ["", "6"].map(read).join("\n").lines().filter_map(parse_listener).collect()
+
+    let mut listeners = Vec::new();
+    for path in [format!("self/net/{protocol}"), format!("self/net/{protocol}6")] {
+        if let Some(table) = read_proc(&path) {
+            listeners.extend(table.lines().filter_map(parse_listener));
+        }
+    }
+    listeners
 }
 
 /// Returns the local address in a line of /proc/net/tcp or udp, if there is no remote one.
 fn parse_listener(line: &str) -> Option<SocketAddr> {
+    // A line begins like `0: 0100007F:0035 00000000:0000`.
     let mut fields = line.split_whitespace().skip(1);
-    let (hex, port) = fields.next()?.split_once(':')?;
-    fields.next().filter(|remote| remote.ends_with(":0000"))?;
-    let mut octets = Vec::new();
-    for start in (0..hex.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    let local = fields.next()?;
+    let remote = fields.next()?;
+    if !remote.ends_with(":0000") {
+        return None;
     }
-    let address = match <[u8; 4]>::try_from(&octets[..]) {
-        Ok(ipv4) => IpAddr::from(ipv4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+
+    let (address, port) = local.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(SocketAddr::new(parse_hex_address(address)?, port))
 }
 
-/// Returns this machine's addresses in the network of a shared one.
+/// Parses an address in /proc/net: one or four words of eight digits, each in host byte order.
+fn parse_hex_address(hex: &str) -> Option<IpAddr> {
+    let mut octets = Vec::new();
+    for start in (0..hex.len()).step_by(8) {
+        let word = u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?;
+        octets.extend(word.to_ne_bytes());
+    }
+
+    if let Ok(ipv4) = <[u8; 4]>::try_from(octets.as_slice()) {
+        return Some(IpAddr::from(ipv4));
+    }
+    let ipv6 = <[u8; 16]>::try_from(octets).ok()?;
+    Some(IpAddr::from(ipv6).to_canonical())
+}
+
+/// Returns this machine's addresses in the network of a VIP, without the VIP itself.
 pub fn node_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
-    let networks = list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-    networks.filter(|n| n.addr() != vip && n.contains(&vip)).map(|n| n.addr()).collect()
+    list_networks()
+        .filter(|network| network.addr() != vip && network.contains(&vip))
+        .map(|network| network.addr())
+        .collect()
 }
 
 /// Orders the interfaces in the network of a VIP, if the configuration names none. The first field that
 /// differs decides, and the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InterfaceRank {
-    /// The administrator has chosen that one for the cluster.
+    /// The administrator has chosen this interface for the cluster.
     pub has_node_address: bool,
     /// A VPN may cover the same network, but no client asks for the VIP there.
     pub has_neighbors: bool,
+    /// An interface without a link reaches no client.
     pub has_carrier: bool,
     /// The kernel lists a board's Ethernet before its Wi-Fi.
     pub position: Reverse<usize>,
@@ -200,16 +240,18 @@ pub fn default_route_address() -> Option<IpAddr> {
 /// route. Sends none.
 pub fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    // Connecting a UDP socket only looks up the route, so any port will do.
     socket.connect((remote, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns the index of the interface with this name or alternative name (`altname` in `ip link`).
 pub fn find_interface_index(name: &str) -> Option<u32> {
-    // This accepts alternative names too, but only short ones.
-    match name.len() < libc::IFNAMSIZ {
-        true => nix::net::if_::if_nametoindex(name).ok(),
-        false => find_by_alternative_name(name),
+    // if_nametoindex(3) accepts alternative names too, but only short ones.
+    if name.len() < libc::IFNAMSIZ {
+        nix::net::if_::if_nametoindex(name).ok()
+    } else {
+        find_by_alternative_name(name)
     }
 }
 
@@ -225,10 +267,15 @@ pub fn interface_name(index: u32) -> Option<String> {
 
 /// Returns the index of the interface with this alternative name (rtnetlink(7)).
 fn find_by_alternative_name(name: &str) -> Option<u32> {
-    let body = [vec![0; 16], netlink::text(libc::IFLA_ALT_IFNAME, name)].concat(); // struct ifinfomsg
+    // Request and answer begin with a struct ifinfomsg.
+    const IFINFOMSG_LEN: usize = 16;
+    const INDEX_OFFSET: usize = 4;
+
+    let body = [vec![0; IFINFOMSG_LEN], netlink::text(libc::IFLA_ALT_IFNAME, name)].concat();
     let request = Request { kind: libc::RTM_GETLINK, flags: 0, body };
+
     let mut netlink = Netlink::open(Protocol::NetlinkRoute, 0).ok()?;
-    netlink.list(request, |link| netlink::read_u32(link.body, 4)).ok()?.pop()
+    netlink.list(request, |link| netlink::read_u32(link.body, INDEX_OFFSET)).ok()?.pop()
 }
 
 /// Returns true if this process runs in a Kubernetes Pod.
@@ -238,8 +285,10 @@ pub fn is_pod() -> bool {
 
 /// Returns this node's name: `$NODE_NAME`, which a Pod's manifest may set, or the hostname.
 pub fn node_name() -> String {
-    let host = || read_proc("sys/kernel/hostname").unwrap_or_default();
-    std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty()).unwrap_or_else(host)
+    match std::env::var("NODE_NAME") {
+        Ok(name) if !name.is_empty() => name,
+        _ => read_proc("sys/kernel/hostname").unwrap_or_default(),
+    }
 }
 
 /// Returns the kernel's random identifier of the current boot.
@@ -255,9 +304,11 @@ pub fn state_directory() -> Option<PathBuf> {
 
 /// Returns the user's state directory for this program (XDG Base Directory Specification).
 pub fn user_state_directory() -> Option<PathBuf> {
-    let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
-    let default = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
-    configured.or_else(default).filter(|dir| dir.is_absolute()).map(|dir| dir.join("kube-vip"))
+    let base = match std::env::var_os("XDG_STATE_HOME") {
+        Some(configured) => PathBuf::from(configured),
+        None => PathBuf::from(std::env::var_os("HOME")?).join(".local/state"),
+    };
+    base.is_absolute().then(|| base.join("kube-vip"))
 }
 
 /// Returns true if this process can write to `directory`, or create it if it doesn't exist.

@@ -37,43 +37,59 @@ pub fn send(socket: impl AsFd, message: &[u8], descriptor: Option<&OwnedFd>) -> 
 ///
 /// Never waits. Fails with `UnexpectedEof` if the other end is closed.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
-    let (mut message, mut control) = ([IoSliceMut::new(buffer)], cmsg_space!(RawFd));
+    let mut message = [IoSliceMut::new(buffer)];
+    let mut control = cmsg_space!(RawFd);
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
     let fd = socket.as_fd().as_raw_fd();
     let received = recvmsg::<()>(fd, &mut message, Some(&mut control), flags)?;
+
+    // If several descriptors have come, all but the last are closed.
     let mut descriptor = None;
     for control_message in received.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control_message {
-            // SAFETY: the kernel has just created these for this process, and nothing else uses
-            // them.
-            fds.into_iter().for_each(|fd| descriptor = Some(unsafe { OwnedFd::from_raw_fd(fd) }));
+            for fd in fds {
+                // SAFETY: the kernel has just created `fd` for this process, and nothing else uses it.
+                descriptor = Some(unsafe { OwnedFd::from_raw_fd(fd) });
+            }
         }
     }
+
     match received.bytes {
         0 => Err(ErrorKind::UnexpectedEof.into()),
         len => Ok((len, descriptor)),
     }
 }
 
-/// Passes values to a thread that waits with poll(2). It is readable while it has any.
+/// Passes values to a thread that waits with poll(2). Its descriptor is readable while values wait.
 #[derive(Debug)]
-pub struct Queue<T>(Arc<(Mutex<Vec<T>>, EventFd)>);
+pub struct Queue<T>(Arc<SharedQueue<T>>);
+
+#[derive(Debug)]
+struct SharedQueue<T> {
+    values: Mutex<Vec<T>>,
+    event: EventFd,
+}
 
 impl<T> Queue<T> {
+    /// Creates an empty queue. Its clones share the values.
+    ///
+    /// # Errors
+    /// No descriptor or no kernel memory is left.
     pub fn new() -> io::Result<Self> {
         let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        Ok(Self(Arc::new((Mutex::default(), event))))
+        Ok(Self(Arc::new(SharedQueue { values: Mutex::default(), event })))
     }
 
+    /// Adds a value, and wakes the waiting thread. The queue has no limit.
     pub fn push(&self, value: T) {
-        let (values, event) = &*self.0;
+        let SharedQueue { values, event } = &*self.0;
         values.lock().unwrap_or_else(PoisonError::into_inner).push(value);
         let _ = event.write(1); // only fails after 2^64 values that nobody has taken
     }
 
     /// Returns the values in the order in which they were pushed.
     pub fn take_all(&self) -> Vec<T> {
-        let (values, event) = &*self.0;
+        let SharedQueue { values, event } = &*self.0;
         let _ = event.read(); // fails if there are none
         std::mem::take(&mut values.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -87,7 +103,7 @@ impl<T> Clone for Queue<T> {
 
 impl<T> AsFd for Queue<T> {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.1.as_fd()
+        self.0.event.as_fd()
     }
 }
 
@@ -103,6 +119,10 @@ unsafe impl<const N: usize> Send for SharedNumbers<N> {}
 unsafe impl<const N: usize> Sync for SharedNumbers<N> {}
 
 impl<const N: usize> SharedNumbers<N> {
+    /// Maps the numbers.
+    ///
+    /// # Errors
+    /// `N` is 0, or mmap(2) fails.
     pub fn new() -> io::Result<Self> {
         let len = NonZeroUsize::new(size_of::<[AtomicU64; N]>()).ok_or(ErrorKind::InvalidInput)?;
         // SAFETY: a new anonymous mapping aliases nothing. It is zeroed, aligned to a page, and as

@@ -42,5 +42,8 @@ fn retry_interrupted(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result
 
 /// Returns the text of an error without its number, for example `Connection refused`.
 pub fn error_text(e: &io::Error) -> String {
-    e.raw_os_error().map_or_else(|| e.to_string(), |code| Errno::from_raw(code).desc().to_string())
+    match e.raw_os_error() {
+        Some(code) => Errno::from_raw(code).desc().to_string(),
+        None => e.to_string(),
+    }
 }

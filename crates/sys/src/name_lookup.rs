@@ -13,7 +13,7 @@ use std::net::IpAddr;
 /// The reason why there are no addresses.
 pub fn look_up_host(name: &str) -> io::Result<Vec<IpAddr>> {
     look_up_addresses(name, libc::AF_INET)
-        .or_else(|e| look_up_addresses(name, libc::AF_INET6).map_err(|_| e))
+        .or_else(|ipv4_error| look_up_addresses(name, libc::AF_INET6).map_err(|_| ipv4_error))
 }
 
 /// Calls getaddrinfo(3). `family` limits the kind of addresses.
@@ -21,5 +21,6 @@ fn look_up_addresses(name: &str, family: c_int) -> io::Result<Vec<IpAddr>> {
     // Without a socket type, each address would be returned several times.
     let hints =
         AddrInfoHints { address: family, socktype: libc::SOCK_STREAM, ..Default::default() };
-    getaddrinfo(Some(name), None, Some(hints))?.map(|found| Ok(found?.sockaddr.ip())).collect()
+    let entries = getaddrinfo(Some(name), None, Some(hints))?;
+    entries.map(|entry| Ok(entry?.sockaddr.ip())).collect()
 }

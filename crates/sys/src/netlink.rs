@@ -12,9 +12,17 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 pub use nix::sys::socket::SockProtocol as Protocol;
 
-/// Size of struct nlmsghdr, and where it has the port of the sender.
+/// Size of struct nlmsghdr, which begins with the length of the message.
 const HEADER_LEN: usize = 16;
+// The other fields of struct nlmsghdr.
+const KIND_OFFSET: usize = 4;
+const FLAGS_OFFSET: usize = 6;
+const SEQUENCE_OFFSET: usize = 8;
 const PORT_OFFSET: u32 = 12;
+/// Size of struct nlattr, which has two bytes each for the length and the kind.
+const ATTRIBUTE_HEADER_LEN: usize = 4;
+/// Messages and attributes are padded to a multiple of this many bytes.
+const ALIGNMENT: usize = 4;
 /// The kernel splits its lists into datagrams that fit into the reader's buffer.
 const DATAGRAM_BYTES: usize = 16 * 1024;
 /// A socket may send about this much at once, unless it asks for more.
@@ -25,6 +33,7 @@ const MAX_LIST_ATTEMPTS: usize = 8;
 /// A message for the kernel.
 #[derive(Clone, Debug)]
 pub struct Request {
+    /// `nlmsg_type`, such as RTM_GETLINK.
     pub kind: u16,
     /// NLM_F_*. With `NLM_F_ACK`, the kernel also answers if all is well.
     pub flags: i32,
@@ -32,15 +41,33 @@ pub struct Request {
     pub body: Vec<u8>,
 }
 
+impl Request {
+    /// Appends a struct nlmsghdr and the body to `datagram`.
+    fn encode(&self, sequence: u32, datagram: &mut Vec<u8>) {
+        let len = (HEADER_LEN + self.body.len()) as u32;
+        let flags = (self.flags | libc::NLM_F_REQUEST) as u16;
+
+        datagram.extend(len.to_ne_bytes());
+        datagram.extend(self.kind.to_ne_bytes());
+        datagram.extend(flags.to_ne_bytes());
+        datagram.extend(sequence.to_ne_bytes());
+        datagram.extend([0; 4]); // the kernel knows the sender's port
+        datagram.extend(&self.body);
+    }
+}
+
 /// A message from the kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a> {
+    /// `nlmsg_type`, such as RTM_NEWLINK.
     pub kind: u16,
     flags: i32,
     sequence: u32,
+    /// A struct that depends on `kind`, and then attributes.
     pub body: &'a [u8],
 }
 
+/// A netlink socket. Only the answer to the requests that were sent last counts.
 #[derive(Debug)]
 pub struct Netlink {
     fd: OwnedFd,
@@ -66,6 +93,8 @@ impl Netlink {
     pub fn ignore_changes_by(&self, other: &Self) -> io::Result<()> {
         use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
         let port = socket::getsockname::<NetlinkAddr>(other.fd.as_raw_fd())?.pid();
+
+        // Load the port in the header. Drop the event if that is `port`, and else accept it.
         SockRef::from(&self.fd).attach_filter(&[
             SockFilter::new((BPF_LD | BPF_W | BPF_ABS) as u16, 0, 0, PORT_OFFSET),
             SockFilter::new((BPF_JMP | BPF_JEQ) as u16, 0, 1, port.to_be()),
@@ -85,8 +114,12 @@ impl Netlink {
         each: &mut dyn FnMut(Message<'_>),
     ) -> nix::Result<()> {
         self.send(requests)?;
-        while !self.receive_part(each)? {}
-        Ok(())
+        loop {
+            let is_last = self.receive_part(each)?;
+            if is_last {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns what `parse` finds in a complete answer. Asks again if a list changes meanwhile.
@@ -98,9 +131,11 @@ impl Netlink {
         let request = [request];
         for _ in 0..MAX_LIST_ATTEMPTS {
             let mut found = Vec::new();
-            match self.ask(&request, &mut |message| found.extend(parse(message))) {
+            let result = self.ask(&request, &mut |message| found.extend(parse(message)));
+            match result {
+                Ok(()) => return Ok(found),
                 Err(Errno::EAGAIN) => {}
-                result => return result.map(|()| found),
+                Err(e) => return Err(e),
             }
         }
         Err(Errno::EAGAIN)
@@ -110,37 +145,45 @@ impl Netlink {
     pub fn send(&mut self, requests: &[Request]) -> nix::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         self.sent.clear();
-        for Request { kind, flags, body } in requests {
-            self.sent.extend(((HEADER_LEN + body.len()) as u32).to_ne_bytes());
-            self.sent.extend(kind.to_ne_bytes());
-            self.sent.extend(((flags | libc::NLM_F_REQUEST) as u16).to_ne_bytes());
-            self.sent.extend(self.sequence.to_ne_bytes());
-            self.sent.extend([0; 4]);
-            self.sent.extend(body);
+        for request in requests {
+            request.encode(self.sequence, &mut self.sent);
         }
-        let len = self.sent.len();
-        // In a container with its own users, net.core.wmem_max is the limit.
-        if len > USUAL_SEND_BYTES && setsockopt(&self.fd, sockopt::SndBufForce, &len).is_err() {
-            setsockopt(&self.fd, sockopt::SndBuf, &len)?;
+
+        if self.sent.len() > USUAL_SEND_BYTES {
+            self.set_send_buffer(self.sent.len())?;
         }
+
         let kernel = NetlinkAddr::new(0, 0);
         socket::sendto(self.fd.as_raw_fd(), &self.sent, &kernel, MsgFlags::MSG_NOSIGNAL).map(drop)
     }
 
+    fn set_send_buffer(&self, bytes: usize) -> nix::Result<()> {
+        // A container with its own users may not force the size. net.core.wmem_max is the limit there.
+        setsockopt(&self.fd, sockopt::SndBufForce, &bytes)
+            .or_else(|_| setsockopt(&self.fd, sockopt::SndBuf, &bytes))
+    }
+
     /// Passes the next part of the answer to `each`. Returns true if it was the last one.
     pub fn receive_part(&self, each: &mut dyn FnMut(Message<'_>)) -> nix::Result<bool> {
-        let mut result = Ok(false);
+        let mut has_ended = Ok(false);
         let received = self.receive(&mut |message| {
-            if message.sequence == self.sequence && result == Ok(false) {
-                result = message.ends_answer();
-                if i32::from(message.kind) >= libc::NLMSG_MIN_TYPE {
-                    each(message);
-                }
+            let is_part_of_answer = message.sequence == self.sequence && has_ended == Ok(false);
+            if !is_part_of_answer {
+                return;
+            }
+
+            has_ended = message.ends_answer();
+            let is_control_message = i32::from(message.kind) < libc::NLMSG_MIN_TYPE;
+            if !is_control_message {
+                each(message);
             }
         });
-        let result = received.and(result);
-        // More errors or the rest of a list may follow. They would disturb the next answer.
-        while result.is_err() && self.receive(&mut |_| {}).is_ok() {}
+
+        let result = received.and(has_ended);
+        if result.is_err() {
+            // Discard further errors and the rest of a list, which would disturb the next answer.
+            while self.receive(&mut |_| {}).is_ok() {}
+        }
         result
     }
 
@@ -150,15 +193,24 @@ impl Netlink {
     /// EAGAIN if there is none, and ENOBUFS if some were lost.
     pub fn receive(&self, each: &mut dyn FnMut(Message<'_>)) -> nix::Result<()> {
         let mut buffer = [0; DATAGRAM_BYTES];
-        let (fd, mut buffers) = (self.fd.as_raw_fd(), [IoSliceMut::new(&mut buffer)]);
+        let mut buffers = [IoSliceMut::new(&mut buffer)];
+        let fd = self.fd.as_raw_fd();
         let got = socket::recvmsg::<NetlinkAddr>(fd, &mut buffers, None, MsgFlags::MSG_DONTWAIT)?;
         let is_from_kernel = got.address.is_some_and(|from| from.pid() == 0);
-        let (len, is_cut) = (got.bytes, got.flags.contains(MsgFlags::MSG_TRUNC));
+        let is_cut = got.flags.contains(MsgFlags::MSG_TRUNC);
+        let len = got.bytes;
+
         // An error repeats the request, so only its beginning matters.
-        if is_cut && read_u16(&buffer, 4) != Some(libc::NLMSG_ERROR as u16) {
+        let is_error = read_u16(&buffer, KIND_OFFSET) == Some(libc::NLMSG_ERROR as u16);
+        if is_cut && !is_error {
             return Err(Errno::ENOBUFS);
         }
-        parse_messages(&buffer[..len]).filter(|_| is_from_kernel).for_each(each);
+
+        if is_from_kernel {
+            for message in parse_messages(&buffer[..len]) {
+                each(message);
+            }
+        }
         Ok(())
     }
 }
@@ -170,13 +222,19 @@ impl AsFd for Netlink {
 }
 
 impl Message<'_> {
+    /// Returns true if no further message belongs to the answer, or the error that this one reports.
     fn ends_answer(&self) -> nix::Result<bool> {
         if self.flags & libc::NLM_F_DUMP_INTR != 0 {
             return Err(Errno::EAGAIN);
         }
-        if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&self.kind.into()) {
-            return Ok(self.flags & libc::NLM_F_MULTI == 0);
+
+        let has_status = matches!(i32::from(self.kind), libc::NLMSG_ERROR | libc::NLMSG_DONE);
+        if !has_status {
+            let is_part_of_list = self.flags & libc::NLM_F_MULTI != 0;
+            return Ok(!is_part_of_list);
         }
+
+        // After a failure, the body begins with the negated errno.
         match read_u32(self.body, 0).unwrap_or(0) as i32 {
             0.. => Ok(true),
             negative => Err(Errno::from_raw(negative.saturating_neg())),
@@ -188,21 +246,27 @@ fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let len = (read_u32(bytes, 0)? as usize).min(bytes.len());
         let message = Message {
-            kind: read_u16(bytes, 4)?,
-            flags: read_u16(bytes, 6)?.into(),
-            sequence: read_u32(bytes, 8)?,
+            kind: read_u16(bytes, KIND_OFFSET)?,
+            flags: read_u16(bytes, FLAGS_OFFSET)?.into(),
+            sequence: read_u32(bytes, SEQUENCE_OFFSET)?,
             body: bytes.get(HEADER_LEN..len)?,
         };
-        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        bytes = bytes.get(len.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         Some(message)
     })
 }
 
 /// Encodes a struct nlattr with its value, which must be shorter than 64 KiB.
 pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let len = 4 + value.len();
-    let padding = &[0; 3][..len.next_multiple_of(4) - len];
-    [&(len as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value, padding].concat()
+    let len = ATTRIBUTE_HEADER_LEN + value.len();
+    let padded_len = len.next_multiple_of(ALIGNMENT);
+
+    let mut bytes = Vec::with_capacity(padded_len);
+    bytes.extend((len as u16).to_ne_bytes());
+    bytes.extend(kind.to_ne_bytes());
+    bytes.extend(value);
+    bytes.resize(padded_len, 0);
+    bytes
 }
 
 /// Encodes an attribute that contains others.
@@ -219,17 +283,22 @@ pub fn text(kind: u16, text: &str) -> Vec<u8> {
 pub fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let len = usize::from(read_u16(bytes, 0)?);
-        let found = (read_u16(bytes, 2)? & libc::NLA_TYPE_MASK as u16, bytes.get(4..len)?);
-        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
-        Some(found)
+        let kind = read_u16(bytes, 2)? & libc::NLA_TYPE_MASK as u16;
+        let value = bytes.get(ATTRIBUTE_HEADER_LEN..len)?;
+
+        bytes = bytes.get(len.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
+        Some((kind, value))
     })
 }
 
-/// Returns the value of an attribute. `path` has the kinds of those around it, and then its own.
+/// Returns the value of an attribute. `path` has the kinds from the outermost attribute inwards.
 pub fn find<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
-    path.iter().try_fold(attributes, |bytes, wanted| {
-        parse_attributes(bytes).find(|(kind, _)| kind == wanted).map(|(_, value)| value)
-    })
+    let mut bytes = attributes;
+    for wanted in path {
+        let (_, value) = parse_attributes(bytes).find(|(kind, _)| kind == wanted)?;
+        bytes = value;
+    }
+    Some(bytes)
 }
 
 /// Returns the value of an attribute with a text.
@@ -261,7 +330,8 @@ mod tests {
             for (at, value) in (0..len).flat_map(|at| [0, 1, 3, 5, 0x80, 0xff].map(|v| (at, v))) {
                 let mut bytes = message[..len].to_vec();
                 bytes[at] = value;
-                let found = parse_messages(&bytes).filter_map(|it| find(it.body, &[1, 3]));
+                let found =
+                    parse_messages(&bytes).filter_map(|message| find(message.body, &[1, 3]));
                 assert!(found.count() <= 1);
             }
         }

@@ -1,6 +1,10 @@
 //! AF_PACKET sockets (packet(7)): one sends Ethernet frames, the others receive claims to addresses
 //! and frames of private protocols. Also the filters for these and other sockets.
 
+use libc::{
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_LEN,
+    BPF_RET, BPF_W,
+};
 use socket2::{Domain, SockAddr, SockFilter, SockRef, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +12,18 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 const ARP_PROTOCOL: u16 = 0x0806;
 const IPV6_PROTOCOL: u16 = 0x86dd;
-/// A few long frames would fill a socket.
+/// The ICMPv6 type (RFC 4861).
+const NEIGHBOR_ADVERTISEMENT: u32 = 136;
+
+// Offsets in an Ethernet frame with an ARP packet, or with a neighbour advertisement.
+const ARP_PROTOCOL_OFFSET: u32 = 16;
+const ARP_SENDER_OFFSET: u32 = 28;
+const NEXT_HEADER_OFFSET: u32 = 20;
+const ICMPV6_TYPE_OFFSET: u32 = 54;
+const TARGET_PREFIX_OFFSETS: [u32; 3] = [62, 66, 70];
+const TARGET_LAST_WORD_OFFSET: u32 = 74;
+
+/// A listener with patterns drops longer frames, because a few of them would fill its buffer.
 pub const MAX_SHORT_FRAME_BYTES: u32 = 256;
 
 /// Sends Ethernet frames. Receives nothing, so traffic never wakes it.
@@ -16,13 +31,18 @@ pub const MAX_SHORT_FRAME_BYTES: u32 = 256;
 pub struct FrameSender(Socket);
 
 impl FrameSender {
+    /// Opens a socket for all interfaces. Needs CAP_NET_RAW.
     pub fn open() -> io::Result<Self> {
         Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None).map(Self)
     }
 
     /// Sends a frame, including its headers. Fails with ENETDOWN if the interface is down.
     pub fn send(&self, interface_index: u32, frame: &[u8]) -> io::Result<()> {
-        let protocol = frame.get(12..14).map_or(0, |p| u16::from_be_bytes([p[0], p[1]]));
+        // The Ethernet type follows the two MAC addresses.
+        let protocol = match frame.get(12..14) {
+            Some(&[high, low]) => u16::from_be_bytes([high, low]),
+            _ => 0,
+        };
         self.0.send_to(frame, &link_address(interface_index, protocol)).map(drop)
     }
 }
@@ -59,12 +79,18 @@ struct PatternWord {
 impl FramePattern {
     /// Requires these bytes. The frame must go on to the next multiple of four bytes after `offset`.
     pub fn require(&mut self, offset: usize, bytes: &[u8]) {
-        for (n, chunk) in bytes.chunks(4).enumerate() {
+        for (index, chunk) in bytes.chunks(4).enumerate() {
+            // The last chunk may be short. The mask then ignores the rest of its word.
             let mut value = [0; 4];
+            let mut mask = [0; 4];
             value[..chunk.len()].copy_from_slice(chunk);
-            let mask = u32::MAX << (8 * (4 - chunk.len()));
-            let value = u32::from_be_bytes(value);
-            self.0.push(PatternWord { offset: offset + 4 * n, mask, value });
+            mask[..chunk.len()].fill(0xff);
+
+            self.0.push(PatternWord {
+                offset: offset + 4 * index,
+                mask: u32::from_be_bytes(mask),
+                value: u32::from_be_bytes(value),
+            });
         }
     }
 
@@ -73,6 +99,7 @@ impl FramePattern {
         self.0.push(PatternWord { offset, mask: u32::from_be_bytes(mask), value: 0 });
     }
 
+    /// Returns true if the frame has all that is required. Unlike a listener, this accepts long frames.
     pub fn matches(&self, frame: &[u8]) -> bool {
         self.0.iter().all(|word| {
             let bytes = frame.get(word.offset..).and_then(|rest| rest.first_chunk());
@@ -83,12 +110,14 @@ impl FramePattern {
     /// Returns instructions that accept a matching frame, and otherwise continue after their end.
     fn compile(&self) -> Vec<SockFilter> {
         let mut code = Vec::new();
-        for (n, word) in self.0.iter().enumerate() {
-            let remaining = 3 * (self.0.len() - 1 - n) + 1;
+        for (index, word) in self.0.iter().enumerate() {
+            // A mismatch skips the three instructions of each later word, and `ACCEPT_FRAME`.
+            let later_words = self.0.len() - 1 - index;
+            let remaining = 3 * later_words + 1;
             code.extend([
-                SockFilter::new(LDW, 0, 0, word.offset as u32),
-                SockFilter::new(AND, 0, 0, word.mask),
-                SockFilter::new(JEQ, 0, remaining as u8, word.value),
+                load_word(word.offset as u32),
+                keep_bits(word.mask),
+                skip_unless(EQUAL, word.value, remaining as u8),
             ]);
         }
         code.push(ACCEPT_FRAME);
@@ -96,12 +125,9 @@ impl FramePattern {
     }
 }
 
+/// Returns a filter for the short frames that match any of the patterns.
 fn compile_patterns(patterns: &[FramePattern]) -> Vec<SockFilter> {
-    let mut code = vec![
-        SockFilter::new(LOAD_LENGTH, 0, 0, 0),
-        SockFilter::new(JGT, 0, 1, MAX_SHORT_FRAME_BYTES),
-        DROP_FRAME,
-    ];
+    let mut code = vec![LOAD_LENGTH, skip_unless(GREATER, MAX_SHORT_FRAME_BYTES, 1), DROP_FRAME];
     code.extend(patterns.iter().flat_map(FramePattern::compile));
     code.push(DROP_FRAME);
     code
@@ -155,19 +181,20 @@ impl FrameListener {
         // SAFETY: sockaddr_ll consists of integers, for which zero is valid.
         let mut from: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         let mut size = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+
         // SAFETY: `buffer` is writable for its length, and `size` is the size of `from`.
         let got = unsafe {
-            let (fd, data) = (self.0.as_raw_fd(), buffer.as_mut_ptr().cast());
             libc::recvfrom(
-                fd,
-                data,
+                self.0.as_raw_fd(),
+                buffer.as_mut_ptr().cast(),
                 buffer.len(),
                 libc::MSG_DONTWAIT,
                 (&raw mut from).cast(),
                 &mut size,
             )
         };
-        Ok((super::check(got)? as usize, from.sll_ifindex as u32))
+        let length = super::check(got)? as usize;
+        Ok((length, from.sll_ifindex as u32))
     }
 }
 
@@ -177,6 +204,7 @@ impl AsFd for FrameListener {
     }
 }
 
+/// Returns the address of a packet socket. In bind(2), the index 0 means all interfaces.
 fn link_address(interface_index: u32, protocol: u16) -> SockAddr {
     // SAFETY: the closure fills a sockaddr_ll, whose other fields `try_init` has zeroed, and sets
     // its size.
@@ -186,29 +214,54 @@ fn link_address(interface_index: u32, protocol: u16) -> SockAddr {
             (*ll).sll_family = libc::AF_PACKET as libc::sa_family_t;
             (*ll).sll_protocol = protocol.to_be();
             (*ll).sll_ifindex = interface_index as libc::c_int;
-            (*ll).sll_halen = 6;
+            (*ll).sll_halen = libc::ETH_ALEN as u8;
             *len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
             Ok(())
         })
     };
-    result.expect("the closure can't fail").1
+    let ((), address) = result.expect("the closure can't fail");
+    address
 }
 
-// Classic BPF: load a half word, byte or word from an absolute offset, jump if equal, greater or
-// equal, or greater, keep some bits, return.
-const LOAD_LENGTH: u16 = 0x80;
-const LDH: u16 = 0x28;
-const LDB: u16 = 0x30;
-const LDW: u16 = 0x20;
-const JEQ: u16 = 0x15;
-const JGE: u16 = 0x35;
-const JGT: u16 = 0x25;
-const AND: u16 = 0x54;
-const RET: u16 = 0x06;
-const ACCEPT_FRAME: SockFilter = SockFilter::new(RET, 0, 0, u32::MAX);
-const DROP_FRAME: SockFilter = SockFilter::new(RET, 0, 0, 0);
+// Instructions of classic BPF (Documentation/networking/filter.rst in Linux). A jump compares the value
+// that was loaded last.
+const EQUAL: u16 = (BPF_JMP | BPF_JEQ) as u16;
+const AT_LEAST: u16 = (BPF_JMP | BPF_JGE) as u16;
+const GREATER: u16 = (BPF_JMP | BPF_JGT) as u16;
+const LOAD_LENGTH: SockFilter = SockFilter::new((BPF_LD | BPF_LEN) as u16, 0, 0, 0);
+const ACCEPT_FRAME: SockFilter = SockFilter::new(BPF_RET as u16, 0, 0, u32::MAX);
+const DROP_FRAME: SockFilter = SockFilter::new(BPF_RET as u16, 0, 0, 0);
 /// A filter can have 4096 instructions, and a range of IPv6 addresses needs ten.
 const MAX_FILTER_RANGES: usize = 400;
+
+fn load_byte(offset: u32) -> SockFilter {
+    SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, offset)
+}
+
+fn load_half_word(offset: u32) -> SockFilter {
+    SockFilter::new((BPF_LD | BPF_H | BPF_ABS) as u16, 0, 0, offset)
+}
+
+fn load_word(offset: u32) -> SockFilter {
+    SockFilter::new((BPF_LD | BPF_W | BPF_ABS) as u16, 0, 0, offset)
+}
+
+fn keep_bits(mask: u32) -> SockFilter {
+    SockFilter::new((BPF_ALU | BPF_AND) as u16, 0, 0, mask)
+}
+
+fn skip_if(comparison: u16, value: u32, instructions: u8) -> SockFilter {
+    SockFilter::new(comparison, instructions, 0, value)
+}
+
+fn skip_unless(comparison: u16, value: u32, instructions: u8) -> SockFilter {
+    SockFilter::new(comparison, 0, instructions, value)
+}
+
+/// Returns instructions that drop a frame unless `load` finds `value` in it.
+fn require_field(load: SockFilter, value: u32) -> [SockFilter; 3] {
+    [load, skip_if(EQUAL, value, 1), DROP_FRAME]
+}
 
 /// Makes the kernel drop all packets for an IP socket, except those from `senders`. They must belong
 /// to the socket's family. Connections that a listener accepts inherit the filter.
@@ -218,13 +271,15 @@ const MAX_FILTER_RANGES: usize = 400;
 pub fn admit_only(socket: impl AsFd, senders: &[IpAddr]) -> io::Result<()> {
     // Offsets from here on are relative to the IP header.
     let ip_header = libc::SKF_NET_OFF as u32 as usize;
+    let ipv4_source = ip_header + 12;
+    let ipv6_source = ip_header + 8;
 
     let mut code = Vec::new();
     for sender in senders {
         let mut pattern = FramePattern::default();
         match sender.to_canonical() {
-            IpAddr::V4(address) => pattern.require(ip_header + 12, &address.octets()),
-            IpAddr::V6(address) => pattern.require(ip_header + 8, &address.octets()),
+            IpAddr::V4(address) => pattern.require(ipv4_source, &address.octets()),
+            IpAddr::V6(address) => pattern.require(ipv6_source, &address.octets()),
         }
         code.extend(pattern.compile());
     }
@@ -241,66 +296,95 @@ pub fn admit_all(socket: impl AsFd) -> io::Result<()> {
 /// protocol already. If there are too many to compare, all claims pass.
 fn build_filter(addresses: &[IpAddr]) -> Vec<SockFilter> {
     let ranges = find_ranges(addresses);
-    let Some((first, _)) = ranges.first() else { return vec![DROP_FRAME] };
-    // The address is in these four bytes, and before them for IPv6.
-    let (fields, prefix_offsets, offset): (&[_], &[u32], u32) = if first.0 == [0; 3] {
-        // ARP for IPv4; the sender's address
-        (&[(LDH, 16, 0x0800)], &[], 28)
-    } else {
-        // ICMPv6, neighbour advertisement; the target address
-        (&[(LDB, 20, 58), (LDB, 54, 136)], &[62, 66, 70], 74)
-    };
+    let Some(first_range) = ranges.first() else { return vec![DROP_FRAME] };
+    let is_ipv4 = first_range.prefix == NO_PREFIX;
+
     let mut code = Vec::with_capacity(10 * ranges.len() + 7);
-    for (load, offset, value) in fields {
-        code.extend([
-            SockFilter::new(*load, 0, 0, *offset),
-            SockFilter::new(JEQ, 1, 0, *value),
-            DROP_FRAME,
-        ]);
+    if is_ipv4 {
+        code.extend(require_field(load_half_word(ARP_PROTOCOL_OFFSET), libc::ETH_P_IP as u32));
+    } else {
+        code.extend(require_field(load_byte(NEXT_HEADER_OFFSET), libc::IPPROTO_ICMPV6 as u32));
+        code.extend(require_field(load_byte(ICMPV6_TYPE_OFFSET), NEIGHBOR_ADVERTISEMENT));
     }
+
     if ranges.len() > MAX_FILTER_RANGES {
         code.push(ACCEPT_FRAME);
         return code;
     }
-    for ((prefix, low), high) in ranges {
-        for (n, (part, offset)) in prefix.into_iter().zip(prefix_offsets).enumerate() {
-            // if this part differs, jump to the next range
-            let remaining = 2 * (prefix_offsets.len() - 1 - n) as u8 + 4;
-            code.extend([
-                SockFilter::new(LDW, 0, 0, *offset),
-                SockFilter::new(JEQ, 0, remaining, part),
-            ]);
+
+    for range in ranges {
+        if is_ipv4 {
+            code.extend(range.accept_by_last_word(ARP_SENDER_OFFSET));
+        } else {
+            code.extend(range.skip_other_prefixes());
+            code.extend(range.accept_by_last_word(TARGET_LAST_WORD_OFFSET));
         }
-        code.extend([
-            SockFilter::new(LDW, 0, 0, offset),
-            SockFilter::new(JGE, 0, 2, low),
-            SockFilter::new(JGT, 1, 0, high),
-            ACCEPT_FRAME,
-        ]);
     }
     code.push(DROP_FRAME);
     code
 }
 
-/// The first twelve bytes of an IPv6 address, or zeros, and the last four of any address.
-type SplitAddress = ([u32; 3], u32);
+/// The prefix of all IPv4 addresses in an [`AddressRange`].
+const NO_PREFIX: [u32; 3] = [0; 3];
 
-/// Joins consecutive addresses: returns the first one of each range, and the end of the last one.
-fn find_ranges(addresses: &[IpAddr]) -> Vec<(SplitAddress, u32)> {
-    let split = |address: &IpAddr| match address {
-        IpAddr::V4(a) => ([0; 3], a.to_bits()),
-        IpAddr::V6(a) => {
-            let bits = a.to_bits();
-            ([96, 64, 32].map(|shift| (bits >> shift) as u32), bits as u32)
-        }
-    };
-    let mut all: Vec<SplitAddress> = addresses.iter().map(split).collect();
-    all.sort_unstable();
-    let mut ranges: Vec<(SplitAddress, u32)> = Vec::new();
-    for (prefix, last) in all {
-        match ranges.last_mut() {
-            Some((first, end)) if first.0 == prefix && last <= end.saturating_add(1) => *end = last,
-            _ => ranges.push(((prefix, last), last)),
+/// Consecutive addresses that differ only in their last word, which is from `low` to `high` inclusive.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AddressRange {
+    /// The first three words of an IPv6 address.
+    prefix: [u32; 3],
+    low: u32,
+    high: u32,
+}
+
+impl AddressRange {
+    fn single(address: &IpAddr) -> Self {
+        let bits = match address {
+            IpAddr::V4(address) => u128::from(address.to_bits()),
+            IpAddr::V6(address) => address.to_bits(),
+        };
+        let prefix = [96, 64, 32].map(|shift| (bits >> shift) as u32);
+        Self { prefix, low: bits as u32, high: bits as u32 }
+    }
+
+    /// Returns instructions that compare the prefix with the target of a neighbour advertisement. A
+    /// mismatch skips the rest of them, and the four of [`Self::accept_by_last_word`].
+    fn skip_other_prefixes(&self) -> [SockFilter; 6] {
+        [
+            load_word(TARGET_PREFIX_OFFSETS[0]),
+            skip_unless(EQUAL, self.prefix[0], 8),
+            load_word(TARGET_PREFIX_OFFSETS[1]),
+            skip_unless(EQUAL, self.prefix[1], 6),
+            load_word(TARGET_PREFIX_OFFSETS[2]),
+            skip_unless(EQUAL, self.prefix[2], 4),
+        ]
+    }
+
+    /// Returns instructions that accept a frame if its word at `offset` is in this range, and otherwise
+    /// continue after their end.
+    fn accept_by_last_word(&self, offset: u32) -> [SockFilter; 4] {
+        [
+            load_word(offset),
+            skip_unless(AT_LEAST, self.low, 2),
+            skip_if(GREATER, self.high, 1),
+            ACCEPT_FRAME,
+        ]
+    }
+}
+
+/// Sorts addresses, and joins consecutive ones.
+fn find_ranges(addresses: &[IpAddr]) -> Vec<AddressRange> {
+    let mut singles: Vec<AddressRange> = addresses.iter().map(AddressRange::single).collect();
+    singles.sort_unstable();
+
+    let mut ranges: Vec<AddressRange> = Vec::new();
+    for single in singles {
+        if let Some(previous) = ranges.last_mut()
+            && previous.prefix == single.prefix
+            && single.low <= previous.high.saturating_add(1)
+        {
+            previous.high = single.high;
+        } else {
+            ranges.push(single);
         }
     }
     ranges
@@ -315,11 +399,11 @@ mod tests {
         let addresses = |text: &str| -> Vec<IpAddr> {
             text.split(' ').map(|address| address.parse().expect("an address")).collect()
         };
+        let range = |first_word, low, high| AddressRange { prefix: [first_word, 0, 0], low, high };
         let v4 = find_ranges(&addresses("10.0.0.2 10.0.0.9 10.0.0.1 10.0.0.3 10.0.0.3"));
-        assert_eq!(v4, [(([0; 3], 0x0a000001), 0x0a000003), (([0; 3], 0x0a000009), 0x0a000009)]);
+        assert_eq!(v4, [range(0, 0x0a000001, 0x0a000003), range(0, 0x0a000009, 0x0a000009)]);
         let v6 = find_ranges(&addresses("fd00::2 fd00::1 fd01::3"));
-        let prefix = |first| [first, 0, 0];
-        assert_eq!(v6, [((prefix(0xfd000000), 1), 2), ((prefix(0xfd010000), 3), 3)]);
+        assert_eq!(v6, [range(0xfd000000, 1, 2), range(0xfd010000, 3, 3)]);
     }
 
     #[test]

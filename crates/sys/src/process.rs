@@ -19,6 +19,7 @@ use std::process::Command;
 pub enum ForkSide {
     /// The parent, with the child's process ID.
     Parent(Pid),
+    /// The new process.
     Child,
 }
 
@@ -39,6 +40,7 @@ pub fn fork(initial_threads: usize) -> io::Result<ForkSide> {
             "can't fork while {started} other threads are running; start them after the fork"
         )));
     }
+
     // SAFETY: the program has one thread, so the child's memory is consistent and its locks can be
     // unlocked.
     match unsafe { nix::unistd::fork() }? {
@@ -57,8 +59,10 @@ pub fn fork_task(keep: &impl AsRawFd, task: impl FnOnce()) -> io::Result<()> {
     if let ForkResult::Parent { .. } = unsafe { nix::unistd::fork() }? {
         return Ok(());
     }
+
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     close_other_fds(keep.as_raw_fd());
+
     // a panic must not return to the parent's code
     let _ = std::panic::catch_unwind(AssertUnwindSafe(task));
     // SAFETY: _exit takes no pointers and runs nothing of this program.
@@ -74,10 +78,12 @@ pub(crate) fn outlive_parent() {
 /// Closes the descriptors that a fork copied. Otherwise file locks, for example, would outlive the
 /// parent.
 fn close_other_fds(keep: RawFd) {
-    let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    // List them all first, because reading the directory needs a descriptor, too.
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let open: Vec<RawFd> =
-        open.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for fd in open.into_iter().filter(|fd| *fd > 2 && *fd != keep) {
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+
+    for fd in open.into_iter().filter(|fd| *fd > libc::STDERR_FILENO && *fd != keep) {
         // SAFETY: close takes no pointers, and the owners of these descriptors never run in this
         // process.
         unsafe { libc::close(fd) };
@@ -249,21 +255,24 @@ fn set_scheduler(policy: libc::c_int, priority: u8) -> io::Result<()> {
     // than the priority.
     let mut param: libc::sched_param = unsafe { std::mem::zeroed() };
     param.sched_priority = priority.into();
+
     // musl's wrapper fails with ENOSYS, because POSIX defines this for processes and Linux for
     // threads. So this makes the system call itself.
     // SAFETY: `param` begins with the priority, which is all that the kernel reads, and outlives
     // the call. 0 is the calling thread.
-    super::check(unsafe {
-        libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const param)
-    })
-    .map(drop)
+    let result =
+        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const param) };
+    super::check(result)?;
+    Ok(())
 }
 
-/// Values for [`set_realtime_priority`]. The keeper, which removes addresses in time, has priority
-/// over the daemon. Its worker can be busy for longer than a heartbeat may wait.
+/// Values for [`set_realtime_priority`].
 pub mod priority {
+    /// The keeper's worker: the lowest, because it can be busy for longer than a heartbeat may wait.
     pub const WORKER_PRIORITY: u8 = 5;
+    /// The daemon, which sends the heartbeats.
     pub const DAEMON_PRIORITY: u8 = 10;
+    /// The keeper: the highest, because it has to remove VIPs in time.
     pub const KEEPER_PRIORITY: u8 = 20;
 }
 

@@ -32,17 +32,23 @@ impl ServiceManager {
     /// If the variables are set but notifications can't be sent.
     pub fn take_from_environment() -> Result<Option<Self>, OsError> {
         let [socket, usec, pid] = NOTIFY_VARIABLES.map(env::var_os);
-        // SAFETY: the caller has only one thread, so nothing else reads the environment now.
-        NOTIFY_VARIABLES.iter().for_each(|name| unsafe { env::remove_var(name) });
+        for name in NOTIFY_VARIABLES {
+            // SAFETY: the caller has only one thread, so nothing else reads the environment now.
+            unsafe { env::remove_var(name) };
+        }
+
         let Some(name) = socket.filter(|name| !name.is_empty()) else { return Ok(None) };
         let watchdog = parse_watchdog(usec.as_deref(), pid.as_deref(), std::process::id());
         let opened = parse_address(&name).and_then(|address| Self::open(address, watchdog));
-        opened.map(Some).map_err(|e| {
-            OsError::new(
-                format!("notify the service manager at NOTIFY_SOCKET={}", name.display()),
-                e,
-            )
-        })
+
+        match opened {
+            Ok(manager) => Ok(Some(manager)),
+            Err(e) => {
+                let action =
+                    format!("notify the service manager at NOTIFY_SOCKET={}", name.display());
+                Err(OsError::new(action, e))
+            }
+        }
     }
 
     /// Opens a socket to send notifications to `address`. See [`ServiceManager::watchdog`].
@@ -75,9 +81,20 @@ fn parse_address(name: &OsStr) -> io::Result<SocketAddr> {
 
 /// Returns the watchdog's time if `pid` is this process or not set.
 fn parse_watchdog(usec: Option<&OsStr>, pid: Option<&OsStr>, own_pid: u32) -> Option<Duration> {
-    let number = |text: &OsStr| text.to_str()?.parse::<u64>().ok();
-    let is_for_us = pid.is_none_or(|pid| number(pid) == Some(own_pid.into()));
-    usec.and_then(number).filter(|usec| *usec > 0 && is_for_us).map(Duration::from_micros)
+    if let Some(pid) = pid
+        && parse_number(pid) != Some(own_pid.into())
+    {
+        return None;
+    }
+
+    match parse_number(usec?)? {
+        0 => None,
+        micros => Some(Duration::from_micros(micros)),
+    }
+}
+
+fn parse_number(text: &OsStr) -> Option<u64> {
+    text.to_str()?.parse().ok()
 }
 
 #[cfg(test)]

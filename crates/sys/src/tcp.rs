@@ -42,21 +42,23 @@ pub(super) fn open_with_ipv4_fallback(
     address: SocketAddr,
     open: impl Fn(SocketAddr) -> io::Result<OwnedFd>,
 ) -> io::Result<OwnedFd> {
+    let error = match open(address) {
+        Ok(socket) => return Ok(socket),
+        Err(error) => error,
+    };
+
     let is_ipv6_wildcard = address.is_ipv6() && address.ip().is_unspecified();
-    match open(address) {
-        Err(e)
-            if is_ipv6_wildcard
-                && matches!(e.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL)) =>
-        {
-            open((Ipv4Addr::UNSPECIFIED, address.port()).into())
-        }
-        other => other,
+    let lacks_ipv6 = matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL));
+    if is_ipv6_wildcard && lacks_ipv6 {
+        return open((Ipv4Addr::UNSPECIFIED, address.port()).into());
     }
+    Err(error)
 }
 
 /// Opens a non-blocking socket at `address`. `freebind` works as in [`listen`].
 pub fn bind_socket(kind: Type, address: SocketAddr, freebind: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking().cloexec(), None)?;
+
     // For TCP, this ignores old connections. UDP sockets would share the port with others.
     socket.set_reuse_address(kind == Type::STREAM)?;
     if address.is_ipv6() {
@@ -65,6 +67,7 @@ pub fn bind_socket(kind: Type, address: SocketAddr, freebind: bool) -> io::Resul
     if freebind {
         set_freebind(&socket, address)?;
     }
+
     socket.bind(&address.into())?;
     Ok(socket)
 }
@@ -95,8 +98,9 @@ pub fn set_keepalive(fd: impl AsFd, user_timeout: Option<Duration>) {
     let _ = socket.set_tcp_user_timeout(user_timeout);
 }
 
+/// Returns the address to which an IP socket is bound (getsockname(2)).
 pub fn local_address(fd: impl AsFd) -> Option<SocketAddr> {
-    SockRef::from(&fd).local_addr().ok().and_then(|a| a.as_socket())
+    SockRef::from(&fd).local_addr().ok().and_then(|address| address.as_socket())
 }
 
 /// Accepts a connection. Returns its non-blocking socket and the client's address.
@@ -116,6 +120,7 @@ pub fn connect(address: SocketAddr) -> io::Result<OwnedFd> {
         Socket::new(Domain::for_address(address), Type::STREAM.nonblocking().cloexec(), None)?;
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_quickack(false);
+
     match socket.connect(&SockAddr::from(address)) {
         Err(e) if e.raw_os_error() != Some(libc::EINPROGRESS) => Err(e),
         _ => Ok(socket.into()),
@@ -130,9 +135,11 @@ pub fn connect(address: SocketAddr) -> io::Result<OwnedFd> {
 pub fn has_no_source_address(address: SocketAddr, e: &io::Error) -> bool {
     const UNREACHABLE: [i32; 3] = [libc::EADDRNOTAVAIL, libc::ENETUNREACH, libc::EAFNOSUPPORT];
 
-    e.raw_os_error() == Some(libc::EADDRNOTAVAIL)
-        && super::udp::connect(address)
-            .is_err_and(|e| e.raw_os_error().is_some_and(|code| UNREACHABLE.contains(&code)))
+    if e.raw_os_error() != Some(libc::EADDRNOTAVAIL) {
+        return false;
+    }
+    let Err(udp_error) = super::udp::connect(address) else { return false };
+    udp_error.raw_os_error().is_some_and(|code| UNREACHABLE.contains(&code))
 }
 
 /// Returns true if the error means that this process or machine lacks descriptors or memory.
@@ -146,8 +153,9 @@ pub fn is_local_shortage(e: &io::Error) -> bool {
 /// Returns true if a connect to `address` failed because this machine lacks descriptors, memory or
 /// local ports. Then the error says nothing about the other side.
 pub fn is_local_failure(address: SocketAddr, e: &io::Error) -> bool {
-    is_local_shortage(e)
-        || e.raw_os_error() == Some(libc::EADDRNOTAVAIL) && !has_no_source_address(address, e)
+    let lacks_port =
+        e.raw_os_error() == Some(libc::EADDRNOTAVAIL) && !has_no_source_address(address, e);
+    lacks_port || is_local_shortage(e)
 }
 
 /// Opens a socket to check whether `address` accepts connections. The caller connects and then
@@ -220,6 +228,7 @@ pub fn is_closed(fd: impl AsFd) -> bool {
     let mut state = 0u8;
     // The state is the first byte of struct tcp_info. The kernel copies only as much as requested.
     let mut len: libc::socklen_t = 1;
+
     // SAFETY: `state` and `len` are writable, and `len` is the size of `state`.
     let ret = unsafe {
         let value = (&raw mut state).cast();

@@ -29,6 +29,7 @@ pub fn bind(address: SocketAddr, freebind: bool) -> io::Result<OwnedFd> {
 
 fn set_socket_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     match address.ip() {
+        // Only a socket at a wildcard has to be told where a datagram has arrived.
         ip if !ip.is_unspecified() => {}
         IpAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &true)?,
         IpAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?,
@@ -73,6 +74,7 @@ pub fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Endp
     let flags = MsgFlags::MSG_DONTWAIT;
     let message =
         recvmsg::<SockaddrStorage>(fd.as_raw_fd(), &mut buffers, Some(&mut control), flags)?;
+
     let mut peer = message.address.and_then(socket_address).ok_or(io::ErrorKind::InvalidData)?;
     let local_address = match message.cmsgs()?.next() {
         Some(ControlMessageOwned::Ipv4PacketInfo(info)) => {
@@ -80,7 +82,9 @@ pub fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Endp
         }
         Some(ControlMessageOwned::Ipv6PacketInfo(info)) => {
             let address = Ipv6Addr::from(info.ipi6_addr.s6_addr);
-            if let (true, SocketAddr::V6(peer)) = (address.is_unicast_link_local(), &mut peer) {
+            if address.is_unicast_link_local()
+                && let SocketAddr::V6(peer) = &mut peer
+            {
                 peer.set_scope_id(info.ipi6_ifindex); // replies must leave through this interface
             }
             address.to_canonical()
@@ -97,25 +101,33 @@ fn socket_address(address: SockaddrStorage) -> Option<SocketAddr> {
 
 /// Sends a datagram to the peer, from the local address, without waiting.
 pub fn send(fd: BorrowedFd<'_>, datagram: &[u8], endpoints: Endpoints) -> io::Result<()> {
-    let (buffers, peer) = ([IoSlice::new(datagram)], SockaddrStorage::from(endpoints.peer));
-    let send_with = |control: &[ControlMessage<'_>]| {
-        sendmsg(fd.as_raw_fd(), &buffers, control, MsgFlags::MSG_DONTWAIT, Some(&peer))
-    };
+    let peer = SockaddrStorage::from(endpoints.peer);
+
     match endpoints.local_address {
-        source if source.is_unspecified() => send_with(&[]),
+        source if source.is_unspecified() => send_with_control(fd, datagram, &peer, &[]),
         IpAddr::V4(source) => {
             let source = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
             let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: source };
-            send_with(&[ControlMessage::Ipv4PacketInfo(&info)])
+            send_with_control(fd, datagram, &peer, &[ControlMessage::Ipv4PacketInfo(&info)])
         }
         IpAddr::V6(source) => {
-            let ipi6_addr = libc::in6_addr { s6_addr: source.octets() };
-            let ipi6_ifindex = peer.as_sockaddr_in6().map_or(0, |peer| peer.scope_id());
-            send_with(&[ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo {
-                ipi6_addr,
-                ipi6_ifindex,
-            })])
+            let info = libc::in6_pktinfo {
+                ipi6_addr: libc::in6_addr { s6_addr: source.octets() },
+                // 0 lets the kernel choose the interface.
+                ipi6_ifindex: peer.as_sockaddr_in6().map_or(0, |peer| peer.scope_id()),
+            };
+            send_with_control(fd, datagram, &peer, &[ControlMessage::Ipv6PacketInfo(&info)])
         }
-    }?;
+    }
+}
+
+fn send_with_control(
+    fd: BorrowedFd<'_>,
+    datagram: &[u8],
+    peer: &SockaddrStorage,
+    control: &[ControlMessage<'_>],
+) -> io::Result<()> {
+    let buffers = [IoSlice::new(datagram)];
+    sendmsg(fd.as_raw_fd(), &buffers, control, MsgFlags::MSG_DONTWAIT, Some(peer))?;
     Ok(())
 }

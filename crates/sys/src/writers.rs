@@ -1,5 +1,6 @@
 //! Finds out who, apart from root, can change what is at a path.
 
+use libc::{S_ISVTX, S_IWGRP, S_IWOTH};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{Gid, Uid};
 use std::fs::Metadata;
@@ -7,26 +8,31 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The kernel follows no more symbolic links either (path_resolution(7)).
+/// The kernel's own limit on symbolic links in one path (path_resolution(7)).
 const MAX_LINKS: usize = 40;
 
 /// Who can change a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writer {
+    /// The owner, who can always change the mode.
     Owner(Uid),
+    /// The members of a group with permission to write.
     Group(Gid),
+    /// Every user. Also assumed for a path with too many symbolic links.
     Anyone,
 }
 
 /// A file or directory that somebody other than root can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenPlace {
+    /// The checked path itself, a directory above it, or a place where a link leads.
     pub path: PathBuf,
+    /// Who can change this place. If several can, the owner is named first.
     pub writer: Writer,
 }
 
 impl OpenPlace {
-    /// Returns the commands after which only root can change it.
+    /// Returns the commands after which only root can change this place.
     pub fn advice(&self) -> String {
         format!("`sudo chown root {0} && sudo chmod go-w {0}`", quote_path(&self.path))
     }
@@ -42,34 +48,39 @@ pub fn quote_path(path: &Path) -> String {
             word += &format!("\\x{byte:02x}");
         }
     }
+
+    // A shell only understands these escapes inside `$'…'`.
     if word.contains('\\') { format!("$'{word}'") } else { word }
 }
 
 /// Returns the first place on the way to `path` that somebody other than root can change, also
 /// where symbolic links lead. If there is none, only root can change what is at this path later.
 ///
-/// Only the first one means anything, because its writer decides what comes after it. The user
+/// Only the first place means anything, because its writer decides what comes after it. The user
 /// `administrator`, with its own group, counts as root.
 pub fn find_open_place(path: &Path, administrator: Option<(Uid, Gid)>) -> Option<OpenPlace> {
     walk(&std::path::absolute(path).ok()?, administrator, &mut 0)
 }
 
+/// Checks each step from the root down to the absolute `path`. `links` counts the links followed so far.
 fn walk(path: &Path, administrator: Option<(Uid, Gid)>, links: &mut usize) -> Option<OpenPlace> {
-    let steps: Vec<(&Path, &Path)> = path.ancestors().zip(path.ancestors().skip(1)).collect();
-    for (step, parent) in steps.into_iter().rev() {
-        let open = |writer| Some(OpenPlace { path: step.to_owned(), writer });
+    let steps: Vec<&Path> = path.ancestors().collect();
+    for step in steps.into_iter().rev() {
+        let Some(parent) = step.parent() else { continue };
+
         let Ok(meta) = step.symlink_metadata() else {
-            // In a directory like /tmp, anyone can still create it.
-            let is_shared = parent.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);
-            return open(Writer::Anyone).filter(|_| is_shared);
+            // In a directory like /tmp, anyone can create the missing file.
+            let is_shared = parent.metadata().is_ok_and(|meta| meta.mode() & S_ISVTX != 0);
+            return is_shared.then(|| OpenPlace { path: step.to_owned(), writer: Writer::Anyone });
         };
         if let Some(writer) = find_writer(step, &meta, administrator) {
-            return open(writer);
+            return Some(OpenPlace { path: step.to_owned(), writer });
         }
+
         if let Ok(target) = step.read_link() {
             *links += 1;
             if *links > MAX_LINKS {
-                return open(Writer::Anyone);
+                return Some(OpenPlace { path: step.to_owned(), writer: Writer::Anyone });
             }
             if let Some(place) = walk(&parent.join(target), administrator, links) {
                 return Some(place);
@@ -79,24 +90,37 @@ fn walk(path: &Path, administrator: Option<(Uid, Gid)>, links: &mut usize) -> Op
     None
 }
 
+/// Returns who can change one file or directory, apart from root and the `administrator`.
 fn find_writer(path: &Path, meta: &Metadata, administrator: Option<(Uid, Gid)>) -> Option<Writer> {
-    let (owner, group) = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
-    if !owner.is_root() && administrator.is_none_or(|(uid, _)| uid != owner) {
+    let owner = Uid::from_raw(meta.uid());
+    let group = Gid::from_raw(meta.gid());
+
+    let is_owner_trusted = owner.is_root() || administrator.is_some_and(|(uid, _)| uid == owner);
+    if !is_owner_trusted {
         return Some(Writer::Owner(owner));
     }
+
+    // The mode of a symbolic link has no effect.
+    let only_owner_writes = meta.mode() & (S_IWGRP | S_IWOTH) == 0 || meta.is_symlink();
     // With the sticky bit, others can't replace what isn't theirs.
-    let is_sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
-    // Kubernetes mounts a ConfigMap read-only, as a directory with mode 777. Elsewhere, a read-only
-    // mount says nothing: the same files may be writable by another path.
-    let is_config_map = || {
-        path.join("..data").symlink_metadata().is_ok_and(|it| it.is_symlink() && it.uid() == 0)
-            && statvfs(path).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY))
-    };
-    if meta.mode() & 0o022 == 0 || meta.is_symlink() || is_sticky || is_config_map() {
-        None
-    } else if meta.mode() & 0o002 != 0 {
-        Some(Writer::Anyone)
-    } else {
-        (administrator != Some((owner, group))).then_some(Writer::Group(group))
+    let is_sticky = meta.is_dir() && meta.mode() & S_ISVTX != 0;
+    if only_owner_writes || is_sticky || is_config_map(path) {
+        return None;
     }
+
+    if meta.mode() & S_IWOTH != 0 {
+        return Some(Writer::Anyone);
+    }
+    let is_group_trusted = administrator == Some((owner, group));
+    if is_group_trusted { None } else { Some(Writer::Group(group)) }
+}
+
+/// Recognizes a ConfigMap, which Kubernetes mounts read-only as a directory with mode 777.
+///
+/// Any other read-only mount proves nothing, because its files may be writable by another path.
+fn is_config_map(directory: &Path) -> bool {
+    let Ok(data_link) = directory.join("..data").symlink_metadata() else { return false };
+    data_link.is_symlink()
+        && data_link.uid() == 0
+        && statvfs(directory).is_ok_and(|mount| mount.flags().contains(FsFlags::ST_RDONLY))
 }

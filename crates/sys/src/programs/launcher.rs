@@ -66,16 +66,7 @@ impl ProgramLauncher {
     pub fn start(read_programs: impl Fn() -> Option<Vec<UserCommand>>) -> io::Result<Self> {
         let (daemon_end, launcher_end) = ipc::socket_pair()?;
         process::fork_task(&launcher_end, || {
-            process::outlive_parent(); // the launcher ends when the daemon closes its socket
-            process::set_normal_priority();
-            // A service manager signals all processes at once, but the daemon must end first.
-            process::block_all_signals();
-            capabilities::clear_ambient();
-            umask(Mode::S_IWGRP | Mode::S_IWOTH); // the one that scripts expect
-            let served = launcher_end
-                .try_clone()
-                .and_then(|end| serve_requests(end, || read_programs().map(look_up_users)));
-            if let Err(e) = served {
+            if let Err(e) = run_launcher(&launcher_end, &read_programs) {
                 log::error!("the process that runs programs as their `user` failed: {e}");
             }
         })?;
@@ -86,6 +77,23 @@ impl ProgramLauncher {
     pub fn install_global(self) {
         let _ = LAUNCHER.set(self.0); // fails only if called twice
     }
+}
+
+/// The main function of the launcher's process.
+fn run_launcher(
+    daemon: &OwnedFd,
+    read_programs: impl Fn() -> Option<Vec<UserCommand>>,
+) -> io::Result<()> {
+    // The launcher ends when the daemon closes its socket, and not by a signal. A service manager
+    // signals all processes at once, but the daemon must end first.
+    process::outlive_parent();
+    process::set_normal_priority();
+    process::block_all_signals();
+
+    capabilities::clear_ambient();
+    umask(Mode::S_IWGRP | Mode::S_IWOTH); // 022, which scripts expect
+
+    serve_requests(daemon.try_clone()?, || read_programs().map(look_up_users))
 }
 
 /// Makes the launcher read the allowed programs again. The daemon calls this after a reload.
@@ -106,13 +114,16 @@ pub struct LauncherEnded(io::Error);
 /// Always.
 pub async fn wait_for_exit() -> Result<(), LauncherEnded> {
     let Some(launcher) = LAUNCHER.get() else { return pending().await };
+
+    // The launcher never writes to this socket, so a read only returns when the socket is closed.
     let received = async {
-        AsyncFd::new(launcher.try_clone()?)?
-            .read_with(|launcher| ipc::receive(launcher, &mut [0]))
-            .await
+        let launcher = AsyncFd::new(launcher.try_clone()?)?;
+        launcher.read_with(|launcher| ipc::receive(launcher, &mut [0])).await
     };
-    let cause = received.await.err();
-    Err(LauncherEnded(cause.unwrap_or_else(|| io::Error::other("it sent an unexpected message"))))
+    match received.await {
+        Err(cause) => Err(LauncherEnded(cause)),
+        Ok(_) => Err(LauncherEnded(io::Error::other("it sent an unexpected message"))),
+    }
 }
 
 /// Runs a program through the launcher; see [`super::run_program`].
@@ -141,26 +152,31 @@ async fn request_launch(
     variables: &[(String, String)],
     interruption: impl Future<Output = ProgramError>,
 ) -> Result<(), ProgramError> {
-    let launched = async {
-        let (own_end, launcher_end) = ipc::socket_pair()?;
-        let program = (user.to_owned(), command.to_vec());
-        let request = LaunchRequest { program, variables: variables.to_vec() };
-        let request = encoding::encode(&request).map_err(io::Error::other)?;
-        ipc::send(launcher, &request, Some(&launcher_end))?;
-        drop(launcher_end);
+    let program = (user.to_owned(), command.to_vec());
+    let request = LaunchRequest { program, variables: variables.to_vec() };
+    let socket =
+        send_request(launcher, &request).map_err(|e| cant_run(user, command, &e.to_string()))?;
 
-        let own_end = AsyncFd::new(own_end)?;
-        match unless(interruption, receive_result(&own_end)).await {
-            Ok(result) => result,
-            Err(why) => {
-                // Any message makes the launcher kill the program. It answers after its end.
-                let _ = ipc::send(own_end.get_ref(), &[0], None);
-                let _ = unless(reactor::sleep(KILL_TIMEOUT), receive_result(&own_end)).await;
-                Ok(Err(why))
-            }
+    match unless(interruption, receive_result(&socket)).await {
+        Ok(Ok(program_result)) => program_result,
+        Ok(Err(socket_error)) => Err(cant_run(user, command, &socket_error.to_string())),
+        Err(interrupted) => {
+            // Any message makes the launcher kill the program. The answer comes when the program has ended.
+            let _ = ipc::send(socket.get_ref(), &[0], None);
+            let _ = unless(reactor::sleep(KILL_TIMEOUT), receive_result(&socket)).await;
+            Err(interrupted)
         }
-    };
-    launched.await.unwrap_or_else(|e: io::Error| Err(cant_run(user, command, &e.to_string())))
+    }
+}
+
+/// Sends a request to the launcher. Returns a new socket, on which the result will arrive.
+fn send_request(launcher: &OwnedFd, request: &LaunchRequest) -> io::Result<AsyncFd<OwnedFd>> {
+    let (own_end, launcher_end) = ipc::socket_pair()?;
+    let bytes = encoding::encode(request).map_err(io::Error::other)?;
+    ipc::send(launcher, &bytes, Some(&launcher_end))?;
+
+    drop(launcher_end);
+    AsyncFd::new(own_end)
 }
 
 async fn receive_result(socket: &AsyncFd<OwnedFd>) -> io::Result<Result<(), ProgramError>> {
@@ -179,31 +195,36 @@ fn serve_requests(
     let slots = Rc::new(Semaphore::new(MAX_RUNNING_PROGRAMS));
     let mut allowed = read_programs().unwrap_or_default();
     let mut buffer = vec![0; MAX_LAUNCH_REQUEST_BYTES];
+
     reactor::block_on(executor.run(async {
         loop {
-            let (n, caller) =
-                match daemon.read_with(|daemon| ipc::receive(daemon, &mut buffer)).await {
-                    Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-                    received => received?,
-                };
-            let request = encoding::decode::<LaunchRequest>(&buffer[..n]).ok().zip(caller);
-            match &request {
-                // A message of `reload_programs`.
-                None => allowed = read_programs().unwrap_or(allowed),
-                // A reload may have added it. The programs of the old file may still be needed.
-                Some((request, _)) if !allowed.contains_key(&request.program) => {
-                    allowed.extend(read_programs().unwrap_or_default());
-                }
-                Some(_) => {}
+            let received = daemon.read_with(|daemon| ipc::receive(daemon, &mut buffer)).await;
+            let (length, caller) = match received {
+                Ok(message) => message,
+                Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+                Err(e) => return Err(e),
+            };
+
+            let request = encoding::decode::<LaunchRequest>(&buffer[..length]).ok();
+            let Some((request, caller)) = request.zip(caller) else {
+                // Any other message is that of `reload_programs`.
+                allowed = read_programs().unwrap_or(allowed);
+                continue;
+            };
+
+            // A reload may have added the program. Those of the old file may still be needed.
+            if !allowed.contains_key(&request.program)
+                && let Some(current) = read_programs()
+            {
+                allowed.extend(current);
             }
-            if let Some((request, caller)) = request {
-                let (login, slots) = (allowed.get(&request.program).cloned(), slots.clone());
-                executor
-                    .spawn(async move {
-                        let _ = handle_request(request, login, &slots, caller).await;
-                    })
-                    .detach();
-            }
+
+            let login = allowed.get(&request.program).cloned();
+            let slots = slots.clone();
+            let task = executor.spawn(async move {
+                let _ = handle_request(request, login, &slots, caller).await;
+            });
+            task.detach();
         }
     }))?
 }
@@ -211,14 +232,16 @@ fn serve_requests(
 /// Looks up each program's user. This may be slow, so it happens after a reload and not before each
 /// start of a program.
 fn look_up_users(programs: Vec<UserCommand>) -> AllowedPrograms {
-    let with_login = |program: UserCommand| match capabilities::find_login(&program.0) {
-        Ok(login) => Some((program, Rc::new(login))),
-        Err(e) => {
-            log::error!("can't run {} as {}: {e}", program.1[0], program.0);
-            None
+    let mut allowed = AllowedPrograms::new();
+    for (user, command) in programs {
+        match capabilities::find_login(&user) {
+            Ok(login) => {
+                allowed.insert((user, command), Rc::new(login));
+            }
+            Err(e) => log::error!("can't run {} as {user}: {e}", command[0]),
         }
-    };
-    programs.into_iter().filter_map(with_login).collect()
+    }
+    allowed
 }
 
 /// Runs a program and sends its result to `caller`. Kills it if `caller` sends anything, or is closed.
@@ -229,30 +252,44 @@ async fn handle_request(
     caller: OwnedFd,
 ) -> io::Result<()> {
     let caller = AsyncFd::new(caller)?;
-    let cancelled = async || {
-        let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
-        ProgramError::Cancelled
-    };
+    let result = run_if_allowed(&request, login, slots, &caller).await;
+    let answer = encoding::encode(&result).unwrap_or_default();
+    ipc::send(caller.get_ref(), &answer, None)
+}
 
-    let finished = async {
-        // These errors don't repeat anything from the request: an attacker may have written it.
-        let login = login.ok_or(ProgramError::NotAllowed)?;
-        if !request.variables.iter().all(|(name, value)| is_allowed_variable(name, value)) {
-            return Err(ProgramError::InvalidVariable);
-        }
-        let _slot = unless(cancelled(), slots.acquire()).await?;
-        // If the caller has given up meanwhile, the program must not start any more: the address
-        // may be on another node by now.
-        match ipc::receive(caller.get_ref(), &mut [0]) {
-            Err(e) if e.kind() == ErrorKind::WouldBlock => {
-                let (_, command) = &request.program;
-                super::run_as_login(Some(&login), command, &request.variables, cancelled()).await
-            }
-            _ => Err(ProgramError::Cancelled),
-        }
-    };
-    let result = finished.await;
-    ipc::send(caller.get_ref(), &encoding::encode(&result).unwrap_or_default(), None)
+/// Runs a program as soon as one of the `slots` is free. `login` is `None` if the configuration doesn't
+/// have this program.
+async fn run_if_allowed(
+    request: &LaunchRequest,
+    login: Option<Rc<UserLogin>>,
+    slots: &Semaphore,
+    caller: &AsyncFd<OwnedFd>,
+) -> Result<(), ProgramError> {
+    // These errors don't repeat anything from the request, which an attacker may have written.
+    let login = login.ok_or(ProgramError::NotAllowed)?;
+    if !request.variables.iter().all(|(name, value)| is_allowed_variable(name, value)) {
+        return Err(ProgramError::InvalidVariable);
+    }
+
+    let _slot = unless(wait_for_cancellation(caller), slots.acquire()).await?;
+
+    // If the caller has given up meanwhile, the program must not start any more: the VIP may be on
+    // another node by now.
+    let received = ipc::receive(caller.get_ref(), &mut [0]);
+    let caller_still_waits = received.is_err_and(|e| e.kind() == ErrorKind::WouldBlock);
+    if !caller_still_waits {
+        return Err(ProgramError::Cancelled);
+    }
+
+    let (_, command) = &request.program;
+    super::run_as_login(Some(&login), command, &request.variables, wait_for_cancellation(caller))
+        .await
+}
+
+/// Completes when the caller sends anything, or closes its socket.
+async fn wait_for_cancellation(caller: &AsyncFd<OwnedFd>) -> ProgramError {
+    let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
+    ProgramError::Cancelled
 }
 
 /// Rejects variables that could change how a program runs, because an attacker may control the

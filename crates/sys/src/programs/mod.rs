@@ -1,4 +1,4 @@
-//! Runs the programs of the configuration: hooks, and those that check whether a service works.
+//! Runs the programs of the configuration: hooks, and the programs of health checks.
 //!
 //! The daemon starts programs without a `user` itself. It can't become another user, so the
 //! [`launcher`] starts the others.
@@ -22,7 +22,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// How often the program checks whether a started one has ended.
+/// How often to check whether a program has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum length of a program's output in an error.
 const MAX_ERROR_BYTES: usize = 200;
@@ -53,23 +53,38 @@ pub struct ProgramSpec {
 /// Why a program hasn't succeeded. The launcher sends it to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ProgramError {
-    /// `what` is the program, with its `user` if it has one.
+    /// The program couldn't be started or waited for.
     #[error("can't run {what}: {why}")]
-    CantRun { what: String, why: String },
-    /// `output` has the first words that it printed, each after a space.
+    CantRun {
+        /// The program, with its `user` if it has one.
+        what: String,
+        /// The cause, such as `No such file or directory`.
+        why: String,
+    },
+    /// The program has ended with another code than 0, or by a signal.
     #[error("{status}:{output}")]
-    Failed { status: String, output: String },
+    Failed {
+        /// How the program has ended, such as `exit status: 3`.
+        status: String,
+        /// The first words that the program has printed, each after a space.
+        output: String,
+    },
+    /// The program was still running at its timeout.
     #[error("killed, because it took longer than {0:?}")]
     TimedOut(Duration),
+    /// The launcher hasn't found this user and command in the configuration file.
     #[error("the configuration doesn't allow this program for this user")]
     NotAllowed,
+    /// The launcher has refused an environment variable.
     #[error("a variable isn't allowed or has an invalid value")]
     InvalidVariable,
+    /// The caller has given up, so the program was killed or never started.
     #[error("nobody waits for it any more")]
     Cancelled,
+    /// The forwarder's thread, which should run the program, hasn't sent a result.
     #[error("can't start it: the forwarder did not answer")]
     NoForwarder,
-    /// systemd sends that signal to all processes of a service that it stops.
+    /// systemd sends SIGTERM to all processes of a unit that it stops.
     #[error("ended by SIGTERM")]
     Terminated,
 }
@@ -123,29 +138,41 @@ async fn run_as_login(
     variables: &[(String, String)],
     interruption: impl Future<Output = ProgramError>,
 ) -> Result<(), ProgramError> {
-    let cant_run = |e| ProgramError::CantRun { what: command[0].clone(), why: error_text(&e) };
-    let mut program = start(login, command, variables).map_err(cant_run)?;
+    let mut program = start(login, command, variables).map_err(|e| cant_run(command, &e))?;
 
     let status = match unless(interruption, program.wait()).await {
-        Ok(exit) => exit.map_err(cant_run)?,
+        Ok(exit) => exit.map_err(|e| cant_run(command, &e))?,
         Err(why) => {
             program.kill();
             let _ = unless(reactor::sleep(KILL_TIMEOUT), program.wait()).await;
             return Err(why);
         }
     };
+
     if status.success() {
         return Ok(());
     }
-
-    let output = String::from_utf8_lossy(&program.output);
-    let words =
-        output.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
-    let output = words.fold(String::new(), |line, word| line + " " + word);
     if status.signal() == Some(libc::SIGTERM) {
         return Err(ProgramError::Terminated);
     }
-    Err(ProgramError::Failed { status: status.to_string(), output })
+    Err(ProgramError::Failed { status: status.to_string(), output: to_one_line(&program.output) })
+}
+
+fn cant_run(command: &[String], error: &io::Error) -> ProgramError {
+    ProgramError::CantRun { what: command[0].clone(), why: error_text(error) }
+}
+
+/// Returns the words of a program's output, each after a space, and without control characters.
+fn to_one_line(output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output);
+    let words = output.split(|letter: char| letter.is_whitespace() || letter.is_control());
+
+    let mut line = String::new();
+    for word in words.filter(|word| !word.is_empty()) {
+        line.push(' ');
+        line.push_str(word);
+    }
+    line
 }
 
 /// Returns the result of `work`, unless `interruption` completes first.
@@ -156,6 +183,7 @@ async fn unless<T, E>(
     or(async { Ok(work.await) }, async { Err(interruption.await) }).await
 }
 
+/// Starts a program in a process group of its own, so that its children can be killed with it.
 fn start(
     login: Option<&UserLogin>,
     command: &[String],
@@ -163,6 +191,7 @@ fn start(
 ) -> io::Result<RunningProgram> {
     let (reader, writer) = io::pipe()?;
     socket2::SockRef::from(&reader).set_nonblocking(true)?;
+
     let variables = variables
         .iter()
         .map(|(name, value)| (format!("KUBE_VIP_{}", name.to_ascii_uppercase()), value));
@@ -175,9 +204,11 @@ fn start(
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
         .stderr(writer);
+
     if HANGING_PROGRAMS.load(Ordering::Relaxed) >= MAX_HANGING_PROGRAMS {
         return Err(io::Error::other("earlier programs were killed but still hang in the kernel"));
     }
+
     process::unblock_signals_for(&mut process);
     if let Some(login) = login {
         login.configure_command(&mut process)?;
@@ -190,10 +221,10 @@ fn start(
 
 /// A program that is killed on drop, with all processes of its group.
 struct RunningProgram {
-    /// `None` after its end.
+    /// `None` after the program has ended.
     child: Option<Child>,
     pipe: PipeReader,
-    /// The first bytes that it has printed.
+    /// The first bytes that the program has printed.
     output: Vec<u8>,
 }
 
@@ -201,7 +232,10 @@ impl RunningProgram {
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             reactor::sleep(EXIT_POLL_INTERVAL).await;
-            let status = self.child.as_mut().map(Child::try_wait).transpose()?.flatten();
+            let status = match &mut self.child {
+                Some(child) => child.try_wait()?,
+                None => None,
+            };
             self.read_output();
 
             if let Some(status) = status {
@@ -213,8 +247,11 @@ impl RunningProgram {
 
     /// Empties the pipe, so that the program never has to wait.
     fn read_output(&mut self) {
+        // Enough for a pipe of 64 KiB. The limit keeps an endless output from blocking this thread.
+        const MAX_READS: usize = 16;
+
         let mut chunk = [0; 4096];
-        for _ in 0..16 {
+        for _ in 0..MAX_READS {
             let Ok(length @ 1..) = self.pipe.read(&mut chunk) else { return };
             let room = MAX_ERROR_BYTES - self.output.len();
             self.output.extend_from_slice(&chunk[..length.min(room)]);

@@ -36,7 +36,7 @@ impl Direction {
 
     fn set_waiter(&self, cx: &Context<'_>) {
         let mut waiter = self.waiter.borrow_mut();
-        if !waiter.as_ref().is_some_and(|w| w.will_wake(cx.waker())) {
+        if !waiter.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
             let old = waiter.replace(cx.waker().clone());
             drop(waiter);
             drop(old); // after the borrow: this can call back into this type
@@ -61,6 +61,7 @@ impl IoSource {
         if broken || event.is_read_closed() || event.has_urgent_data() {
             self.read_until_blocked.set(true);
         }
+
         if broken || event.is_readable() || event.is_read_closed() {
             self.reading.mark_ready();
         }
@@ -114,11 +115,14 @@ impl<T: AsFd> AsyncFd<T> {
 
     fn unregistered(inner: T) -> io::Result<Self> {
         SockRef::from(&inner).set_nonblocking(true)?;
-        let (reactor, source) = (current_reactor()?, Rc::<IoSource>::default());
+
+        let reactor = current_reactor()?;
+        let source = Rc::<IoSource>::default();
         let source_index = reactor.sources.borrow_mut().insert(source.clone());
         Ok(Self { inner, reactor, source, source_index })
     }
 
+    /// Returns the descriptor, for calls that never wait.
     pub fn get_ref(&self) -> &T {
         &self.inner
     }
@@ -150,6 +154,7 @@ impl<T: AsFd> AsyncFd<T> {
         self.poll_with(&self.source.writing, cx, op)
     }
 
+    /// Tries `op` while `direction` may be ready, and otherwise has the next event wake the task.
     fn poll_with<R>(
         &self,
         direction: &Direction,
@@ -163,6 +168,7 @@ impl<T: AsFd> AsyncFd<T> {
                 result => return Poll::Ready(result),
             }
         }
+
         direction.set_waiter(cx);
         Poll::Pending
     }
@@ -209,9 +215,13 @@ impl AsyncFd<TcpStream> {
             Err(e) if e.raw_os_error() != Some(libc::EINPROGRESS) => return Err(e),
             _ => {}
         }
+
         let stream = Self::new(TcpStream::from(socket))?;
         stream.writable().await;
-        stream.get_ref().take_error()?.map_or(Ok(stream), Err)
+        match stream.get_ref().take_error()? {
+            Some(error) => Err(error),
+            None => Ok(stream),
+        }
     }
 }
 
@@ -250,8 +260,8 @@ where
         buf: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let read = self.poll_read_with(cx, |mut io| io.read(buf));
-        if let Poll::Ready(Ok(n)) = read
-            && n < buf.len()
+        if let Poll::Ready(Ok(length)) = read
+            && length < buf.len()
             && !self.source.read_until_blocked.get()
         {
             self.source.reading.ready.set(false);

@@ -89,9 +89,13 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
 
 impl Reactor {
     fn new() -> io::Result<Self> {
-        let (epoll, waker, timer) = (Epoll::new()?, Arc::new(EpollWaker::new()?), Timer::open()?);
+        let epoll = Epoll::new()?;
+        let waker = Arc::new(EpollWaker::new()?);
+        let timer = Timer::open()?;
+
         epoll.add_source(&waker, WAKER_TOKEN)?;
         epoll.add_source(&timer, TIMER_TOKEN)?;
+
         Ok(Self {
             epoll: RefCell::new(epoll),
             relay_signal: Arc::new(RelaySignal { reactor: waker.clone(), is_due: false.into() }),
@@ -133,12 +137,16 @@ impl Reactor {
         let waker = Waker::from(self.waker.clone());
         let mut context = Context::from_waker(&waker);
         let mut future = pin!(future);
+
+        // The first poll doesn't wait for any event.
         self.waker.notify();
         loop {
             if self.waker.take_notification() {
-                if self.relay_signal.is_due.swap(false, SeqCst) {
+                let is_relay_due = self.relay_signal.is_due.swap(false, SeqCst);
+                if is_relay_due {
                     self.relayed.notify(usize::MAX);
                 }
+
                 if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
                     // An outer `run` uses the same waker, and may have missed a notification.
                     self.waker.notify();
@@ -163,9 +171,9 @@ impl Reactor {
         timeout: Option<Duration>,
         mut on_event: impl FnMut(ReadyEvent),
     ) -> io::Result<Instant> {
-        let n = self.wait_for_events(timeout)?;
-        for i in 0..n {
-            let event = self.epoll.borrow().event(i);
+        let count = self.wait_for_events(timeout)?;
+        for index in 0..count {
+            let event = self.epoll.borrow().event(index);
             match event.token {
                 WAKER_TOKEN => {}
                 TIMER_TOKEN => self.timer.borrow_mut().on_expired(),
@@ -173,27 +181,34 @@ impl Reactor {
                 _ => on_event(event),
             }
         }
+
         let now = clock::now();
         self.wake_due_timers(now);
         Ok(now)
     }
 
+    /// Returns the number of events. Doesn't sleep if a task was woken and hasn't run yet.
     fn wait_for_events(&self, timeout: Option<Duration>) -> io::Result<usize> {
-        if timeout == Some(Duration::ZERO) || !self.waker.try_sleep() {
+        let may_sleep = timeout != Some(Duration::ZERO) && self.waker.try_sleep();
+        if !may_sleep {
             return self.epoll.borrow_mut().wait(Some(Duration::ZERO));
         }
-        let result = self
-            .timer
-            .borrow_mut()
-            .arm(self.timers.borrow().next_wakeup())
-            .and_then(|()| self.epoll.borrow_mut().wait(timeout));
+
+        let result = self.sleep_until_event(timeout);
         self.waker.end_sleep();
         result
     }
 
+    fn sleep_until_event(&self, timeout: Option<Duration>) -> io::Result<usize> {
+        let wakeup = self.timers.borrow().next_wakeup();
+        self.timer.borrow_mut().arm(wakeup)?;
+        self.epoll.borrow_mut().wait(timeout)
+    }
+
     fn on_io_event(&self, event: ReadyEvent) {
+        let index = (event.token - FIRST_TASK_TOKEN) as usize;
         // None if the descriptor was closed while this batch of events was handled.
-        let source = self.sources.borrow().get((event.token - FIRST_TASK_TOKEN) as usize).cloned();
+        let source = self.sources.borrow().get(index).cloned();
         if let Some(source) = source {
             source.on_event(event);
         }

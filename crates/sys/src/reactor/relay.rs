@@ -32,8 +32,11 @@ impl Wake for RelaySignal {
 /// If this thread has no reactor yet and can't create one.
 pub async fn relay<T>(future: impl Future<Output = T>) -> T {
     let reactor = current_reactor().expect("epoll, eventfd and timerfd can be opened");
-    let (waker, mut future) = (Waker::from(reactor.relay_signal.clone()), pin!(future));
+    let waker = Waker::from(reactor.relay_signal.clone());
+    let mut future = pin!(future);
+
     loop {
+        // Listen before the poll, so that no wake-up in between is lost.
         let woken = reactor.relayed.listen();
         if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return value;

@@ -43,12 +43,20 @@ impl Future for Sleep {
     /// before anything else.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         if let Some((reactor, key)) = &self.timer {
-            let updated = reactor.timers.borrow_mut().update_waker(self.deadline, *key, cx.waker());
-            return if updated.is_some() { Poll::Pending } else { Poll::Ready(()) };
+            let state = reactor.timers.borrow_mut().update_waker(self.deadline, *key, cx.waker());
+            return match state {
+                TimerState::Expired => Poll::Ready(()),
+                TimerState::Pending { replaced_waker } => {
+                    drop(replaced_waker); // after the borrow: this can call back into the reactor
+                    Poll::Pending
+                }
+            };
         }
+
         if clock::now() >= self.deadline {
             return Poll::Ready(());
         }
+
         let reactor = current_reactor().expect("epoll, eventfd and timerfd can be opened");
         let key = reactor.timers.borrow_mut().add(self.deadline, self.latest, cx.waker().clone());
         self.timer = Some((reactor, key));
@@ -84,24 +92,36 @@ struct PendingTimer {
     latest: Instant,
 }
 
+/// What [`TimerQueue::update_waker`] has found.
+enum TimerState {
+    /// The timer was due, and has left the queue.
+    Expired,
+    Pending {
+        replaced_waker: Option<Waker>,
+    },
+}
+
 impl TimerQueue {
     /// Adds a timer, and returns its key. See [`sleep_between`].
     pub(super) fn add(&mut self, deadline: Instant, latest: Instant, waker: Waker) -> u64 {
+        debug_assert!(deadline <= latest, "`next_wakeup` relies on this order");
+
         self.last_key += 1;
         self.pending.insert((deadline, self.last_key), PendingTimer { waker, latest });
         self.last_key
     }
 
-    /// Sets the task that the timer wakes, and returns the replaced waker, if any. Returns None if
-    /// the timer was due and is gone.
-    fn update_waker(
-        &mut self,
-        deadline: Instant,
-        key: u64,
-        waker: &Waker,
-    ) -> Option<Option<Waker>> {
-        let current = &mut self.pending.get_mut(&(deadline, key))?.waker;
-        Some((!current.will_wake(waker)).then(|| std::mem::replace(current, waker.clone())))
+    /// Sets the task that a timer wakes.
+    fn update_waker(&mut self, deadline: Instant, key: u64, waker: &Waker) -> TimerState {
+        let Some(timer) = self.pending.get_mut(&(deadline, key)) else {
+            return TimerState::Expired;
+        };
+        if timer.waker.will_wake(waker) {
+            return TimerState::Pending { replaced_waker: None };
+        }
+
+        let replaced = std::mem::replace(&mut timer.waker, waker.clone());
+        TimerState::Pending { replaced_waker: Some(replaced) }
     }
 
     /// Removes a timer if it still exists.
@@ -109,14 +129,17 @@ impl TimerQueue {
         self.pending.remove(&(deadline, key)).map(|timer| timer.waker)
     }
 
-    /// Returns when the thread has to wake up.
+    /// Returns when the thread has to wake up: at the earliest `latest` of all timers.
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let mut wakeup: Option<Instant> = None;
         for ((deadline, _), timer) in &self.pending {
+            // No timer from here on can need an earlier wake-up, because they are sorted by deadline.
             if wakeup.is_some_and(|wakeup| wakeup <= *deadline) {
                 break;
             }
-            wakeup = Some(wakeup.map_or(timer.latest, |wakeup| wakeup.min(timer.latest)));
+            if wakeup.is_none_or(|wakeup| timer.latest < wakeup) {
+                wakeup = Some(timer.latest);
+            }
         }
         wakeup
     }
@@ -124,7 +147,11 @@ impl TimerQueue {
     /// Removes the first timer if it is due.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<Waker> {
         let first = self.pending.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove().waker)
+        let (deadline, _) = *first.key();
+        if now < deadline {
+            return None;
+        }
+        Some(first.remove().waker)
     }
 }
 
@@ -143,12 +170,12 @@ mod tests {
         assert!(timers.pop_due(at(9)).is_none());
         assert!(timers.pop_due(at(10)).is_some());
         assert!(
-            timers.update_waker(at(10), early, waker).is_none(),
+            matches!(timers.update_waker(at(10), early, waker), TimerState::Expired),
             "of two timers with the same deadline, the older one is due first"
         );
-        assert!(timers.update_waker(at(10), same, waker).is_some());
+        assert!(matches!(timers.update_waker(at(10), same, waker), TimerState::Pending { .. }));
         assert!(timers.pop_due(at(15)).is_some() && timers.pop_due(at(15)).is_none());
-        assert!(timers.update_waker(at(20), late, waker).is_some());
+        assert!(matches!(timers.update_waker(at(20), late, waker), TimerState::Pending { .. }));
         assert!(timers.pop_due(at(25)).is_some());
         assert_eq!(timers.next_wakeup(), None);
     }

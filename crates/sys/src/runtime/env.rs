@@ -15,6 +15,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// A boxed future that stays on its thread.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// Work that may block, for another thread.
@@ -87,7 +88,9 @@ pub fn random_u64() -> u64 {
 
 /// Returns a random duration up to `max`, so that nodes don't act at the same instant.
 pub fn random_jitter(max: Duration) -> Duration {
-    max.mul_f64((random_u64() >> 32) as f64 / f64::from(u32::MAX))
+    let random_u32 = (random_u64() >> 32) as u32;
+    let fraction = f64::from(random_u32) / f64::from(u32::MAX);
+    max.mul_f64(fraction)
 }
 
 /// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and
@@ -130,12 +133,14 @@ impl RuntimeEnv for RealEnv {
     }
 
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
+        // Nothing is sent: dropping `running` completes `ended`.
         let (running, ended) = oneshot::channel::<()>();
-        let job = move || {
+        let task = blocking::unblock(move || {
             job();
             drop(running);
-        };
-        blocking::unblock(job).detach();
+        });
+        task.detach();
+
         Box::pin(async { _ = reactor::relay(ended).await })
     }
 }

@@ -1,11 +1,9 @@
 //! Tasks, sleeping and timeouts in this thread's [`RuntimeEnv`](super::RuntimeEnv).
 
 use super::env::{self, LocalFuture};
-
 use crate::clock::Instant;
 use futures_channel::oneshot;
 use std::pin::Pin;
-
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,11 +13,11 @@ where
     F: Future + 'static,
     F::Output: 'static,
 {
-    let (tx, rx) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     env::current_env().spawn(Box::pin(async move {
-        let _ = tx.send(future.await); // fails if the handle was dropped
+        let _ = sender.send(future.await); // fails if the handle was dropped
     }));
-    JoinHandle(rx)
+    JoinHandle(receiver)
 }
 
 /// Waits for a task's result. There is none if its executor was dropped.
@@ -38,6 +36,7 @@ pub fn sleep(duration: Duration) -> LocalFuture<()> {
     sleep_until(env::now() + duration)
 }
 
+/// Completes at `deadline`, or at once if that has passed.
 pub fn sleep_until(deadline: Instant) -> LocalFuture<()> {
     sleep_between(deadline, deadline)
 }
@@ -97,10 +96,15 @@ pub struct NoResult;
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NoResult> {
-    let (tx, mut rx) = oneshot::channel();
+    let (sender, mut receiver) = oneshot::channel();
+    let job = Box::new(move || {
+        let _ = sender.send(work()); // fails if this future was dropped
+    });
+
     // As in `sleep_between`, the task must not own its environment while it waits.
-    let ended = env::current_env().run_blocking(Box::new(move || drop(tx.send(work()))));
+    let ended = env::current_env().run_blocking(job);
     ended.await;
-    // Not awaited: the other thread must not wake a task (see `reactor::relay`).
-    rx.try_recv().ok().flatten().ok_or(NoResult)
+
+    // The channel isn't awaited: the other thread must not wake a task (see `reactor::relay`).
+    receiver.try_recv().ok().flatten().ok_or(NoResult)
 }
