@@ -15,7 +15,7 @@
 //! | `driver` | turns events into the core's inputs, and carries out its outputs |
 //! | `report` | reads all features, for `status` and the log |
 //! | `node` | puts the features together |
-//! | `hooks`, `pair`, `spread`, … | the features. Each only sees the context |
+//! | `hooks`, `pair`, `spread`, … | the features. Each is pure, or only sees the context |
 //! | `context`, `inventory`, `settings` | the file, the VIPs, the peers and the keeper |
 //! | `core` | all decisions about VIPs. Pure |
 #![warn(missing_docs, unreachable_pub)]
@@ -29,7 +29,7 @@ pub mod error; // why a node, a command or a reload has failed
 mod extension; // all that the other modules know of Kubernetes
 mod health; // results of health checks, and the state of the backends
 mod history; // records moves, and passes them on
-mod hooks; // runs programs when a VIP comes or goes
+mod hooks; // which programs run when a VIP comes or goes
 mod inventory; // the nodes and VIPs that this node works with
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes; // Leases, Services, and nodes that find each other

@@ -8,10 +8,13 @@ use crate::hooks::HookQueues;
 use crate::outages::Outages;
 use crate::pair::Pair;
 use crate::spread::{Spread, SpreadWork};
+use futures_channel::oneshot;
 use kube_vip_keeper::KeeperReloadError;
 use kube_vip_status::NodeFacts;
 use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,7 +24,10 @@ pub struct Node {
     pub(crate) context: Rc<Context>,
     pub(crate) history: Rc<SharedHistory>,
     pub(crate) pair: Pair,
-    pub(crate) hooks: Rc<HookQueues>,
+    /// Only the driver changes the hooks.
+    pub(crate) hooks: RefCell<HookQueues>,
+    /// Dropping a VIP's sender kills the program that its last hook has started.
+    pub(crate) hook_programs: RefCell<BTreeMap<IpAddr, oneshot::Sender<()>>>,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) health: RefCell<Health>,
     pub(crate) outages: RefCell<Outages>,

@@ -385,7 +385,7 @@ impl Daemon {
     fn announce_stop_time(&self, config: &Config) {
         let lease =
             settings::longest_lease(&self.node.inventory()).max(self.node.core().longest_lease());
-        let hook_time = config.max_move_time() + self.node.hooks.max_stop_time();
+        let hook_time = config.max_move_time() + self.node.hooks.borrow().max_stop_time();
         let time = config.drain_timeout + hook_time + lease * 4 + STOP_TIMEOUT;
         self.node.send_to_keeper(ToKeeper::DelayStop(time));
         self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);

@@ -132,7 +132,7 @@ impl Daemon {
     fn forbid_old_programs(&self) {
         let node = self.node.clone();
         runtime::spawn(async move {
-            while node.hooks.is_busy_with_removed_vip(&node) {
+            while node.hooks.borrow().is_busy_with_removed_vip(&node.config(), &node.core()) {
                 runtime::sleep(HOOK_POLL_INTERVAL).await;
             }
             launcher::reload_programs();

@@ -1,6 +1,7 @@
 //! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
 //! carries out its outputs.
 
+mod hooks; // runs the programs of hooks
 mod news; // tells the peers and the history what has changed
 pub(crate) mod peers; // messages of other nodes, and the Raft log
 
@@ -73,7 +74,8 @@ impl Node {
             )),
             history: Rc::new(history),
             pair: Pair::default(),
-            hooks: Rc::default(),
+            hooks: RefCell::default(),
+            hook_programs: RefCell::default(),
             spread: Rc::default(),
             health: RefCell::default(),
             outages: RefCell::default(),
@@ -126,8 +128,9 @@ impl Node {
             yield_now().await;
         }
 
-        let finished = self.wait_for(|| self.hooks.may_stop().then_some(()));
-        if runtime::timeout(self.hooks.max_stop_time(), finished).await.is_err() {
+        let limit = self.hooks.borrow().max_stop_time();
+        let finished = self.wait_for(|| self.hooks.borrow().may_stop().then_some(()));
+        if runtime::timeout(limit, finished).await.is_err() {
             warn!("the hooks take too long: exiting anyway");
         }
     }
@@ -200,7 +203,7 @@ impl Node {
 
         let vips = inventory.vips.iter().map(|vip| settings::address_settings(&config, vip));
         self.handle(Input::Addresses(vips.collect()));
-        self.hooks.configure(self, &config.vips);
+        self.configure_hooks(&config.vips);
     }
 
     /// Replaces what the health checks and the load balancers say about this node.
@@ -268,17 +271,14 @@ impl Node {
                         node.handle_address(address, AddressInput::ClientsReset);
                     });
                 }
-                Action::RunHook(hook, hold) => {
-                    let arrival = self.history.describe_arrival(self, address, &hold);
-                    self.hooks.queue(&self.context, address, hook, &hold, &arrival)
-                }
+                Action::RunHook(hook, hold) => self.call_hook(address, hook, &hold),
                 Action::Source(source, input) => {
                     if let Some(extension) = &self.parts.extension {
                         extension.handle(source, input);
                     }
                 }
                 Action::Record(hold, silence) => {
-                    if self.hooks.has_health_check(address) {
+                    if self.hooks.borrow().has_health_check(address) {
                         let balancer = self.parts.balancer.clone();
                         runtime::spawn(async move { balancer.check_services().await });
                     }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// How often `gained` or `lost` runs again after a failure.
 const MAX_RETRIES: u32 = 10;
-/// The same on a node that stops. systemd's SIGTERM also ends the program that runs at that moment.
+/// How many retries a node that stops waits for. systemd's SIGTERM also ends the program that runs
+/// at that moment.
 const MAX_RETRIES_BEFORE_STOP: u32 = 1;
 /// Shortest and longest pause before a retry. It doubles each time.
 const RETRY_PAUSE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
@@ -21,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A hook that has become true.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
+pub(crate) struct Call {
     pub hook: Hook,
     pub hold: HoldId,
     /// Its command is empty if the file has no program for this hook.
@@ -30,16 +31,18 @@ pub(super) struct Call {
 
 pub(super) enum QueueInput {
     Call(Call),
-    /// The program of the last [`QueueOutput::Start`] has ended.
+    /// The program of the last [`HookAction::Start`] has ended.
     Ended(Result<(), ProgramError>),
     Timeout,
 }
 
-pub(super) enum QueueOutput {
+/// What the driver has to do for the hooks of one VIP.
+pub(crate) enum HookAction {
+    /// Run the program, and report its end.
     Start(Call),
-    /// Kill the running program. [`QueueInput::Ended`] still has to follow.
+    /// Kill the running program. Its end still has to be reported.
     Kill,
-    /// Pass [`QueueInput::Timeout`] at this time.
+    /// Pass `Timeout` at this time.
     WakeAt(Instant),
     /// The move that waits for this `gaining` or `losing` may go on.
     Proceed(Hook, HoldId),
@@ -82,12 +85,12 @@ pub(super) struct HookQueue {
     unable: Option<Call>,
     /// How often a program has failed since the start.
     pub failure_count: u64,
-    outputs: Vec<QueueOutput>,
+    actions: Vec<HookAction>,
 }
 
 impl HookQueue {
     /// Returns what to do, in order.
-    pub(super) fn handle(&mut self, input: QueueInput, now: Instant) -> Vec<QueueOutput> {
+    pub(super) fn handle(&mut self, input: QueueInput, now: Instant) -> Vec<HookAction> {
         match input {
             QueueInput::Call(call) => self.on_call(call, now),
             QueueInput::Ended(result) => self.on_end(result, now),
@@ -98,9 +101,9 @@ impl HookQueue {
             && let Some(call) = self.take_next(now)
         {
             self.running = Some(call.hook);
-            self.outputs.push(QueueOutput::Start(call));
+            self.actions.push(HookAction::Start(call));
         }
-        std::mem::take(&mut self.outputs)
+        std::mem::take(&mut self.actions)
     }
 
     /// Returns true if no program is left that a stopping node should wait for.
@@ -131,7 +134,7 @@ impl HookQueue {
         self.unable = None;
         // What switches a role off may come to its end, but not what switches it on.
         if self.running == Some(Hook::Gained) {
-            self.outputs.push(QueueOutput::Kill);
+            self.actions.push(HookAction::Kill);
         }
 
         // Nothing has been switched on during this hold, so the next holder has nothing to wait for.
@@ -141,7 +144,7 @@ impl HookQueue {
             let state = JobState::DueAt(now);
             self.job = Some(Job { call, called_at: now, state, failures: 0, last_error: None });
         } else if delays_move(call.hook) {
-            self.outputs.push(QueueOutput::Proceed(call.hook, call.hold));
+            self.actions.push(HookAction::Proceed(call.hook, call.hold));
         }
     }
 
@@ -163,7 +166,7 @@ impl HookQueue {
         }
 
         if delays_move(job.call.hook) {
-            self.outputs.push(QueueOutput::Proceed(job.call.hook, job.call.hold));
+            self.actions.push(HookAction::Proceed(job.call.hook, job.call.hold));
             return;
         }
         let Err(error) = result else { return };
@@ -171,7 +174,7 @@ impl HookQueue {
         if job.failures < MAX_RETRIES {
             let retry_at = now + backoff(RETRY_PAUSE, job.failures);
             job.state = JobState::DueAt(retry_at);
-            self.outputs.push(QueueOutput::WakeAt(retry_at));
+            self.actions.push(HookAction::WakeAt(retry_at));
         } else {
             job.state = JobState::GivenUp;
         }
@@ -191,7 +194,7 @@ impl HookQueue {
     }
 }
 
-/// The programs of these hooks aren't repeated if they fail.
+/// Returns true if a move waits for this hook. Such a program isn't repeated if it fails.
 fn delays_move(hook: Hook) -> bool {
     matches!(hook, Hook::Gaining | Hook::Losing)
 }
@@ -225,22 +228,22 @@ mod tests {
         QueueInput::Call(Call { hook, hold: HoldId(1), program })
     }
 
-    fn describe(output: QueueOutput) -> String {
-        match output {
-            QueueOutput::Start(call) => call.hook.key().to_owned(),
-            QueueOutput::Kill => "kill".to_owned(),
-            QueueOutput::WakeAt(time) => format!("wake at {}", (time - at(0)).as_secs()),
-            QueueOutput::Proceed(..) => "proceed".to_owned(),
+    fn describe(action: HookAction) -> String {
+        match action {
+            HookAction::Start(call) => call.hook.key().to_owned(),
+            HookAction::Kill => "kill".to_owned(),
+            HookAction::WakeAt(time) => format!("wake at {}", (time - at(0)).as_secs()),
+            HookAction::Proceed(..) => "proceed".to_owned(),
         }
     }
 
     impl HookQueue {
-        /// Passes each input at its time in seconds, and expects exactly these outputs.
+        /// Passes each input at its time in seconds, and expects exactly these actions.
         #[track_caller]
         fn expect<const N: usize>(&mut self, steps: [(u64, QueueInput, &str); N]) {
             for (seconds, input, expected) in steps {
-                let outputs = self.handle(input, at(seconds));
-                let found: Vec<String> = outputs.into_iter().map(describe).collect();
+                let actions = self.handle(input, at(seconds));
+                let found: Vec<String> = actions.into_iter().map(describe).collect();
                 assert_eq!(found.join(", "), expected, "after {seconds} s");
             }
         }

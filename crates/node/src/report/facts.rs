@@ -180,7 +180,8 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     if let Some(mac) = core.duplicate() {
         problems.push(Problem::NodeAddressClaimed { mac: format_mac(mac) });
     }
-    let delay = node.loop_delay.borrow().longest(now());
+    let checked_at = now();
+    let delay = node.loop_delay.borrow().longest(checked_at);
     if LoopDelay::is_risky(delay, settings::hold_margin(&inventory)) {
         problems.push(Problem::Late { ms: to_millis(delay) });
     }
@@ -194,7 +195,7 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     let spread = node.spread();
     for vip in &inventory.vips {
         problems.extend(core.address(vip.address()).and_then(find_claim));
-        problems.extend(node.hooks.find_problem(vip.address()));
+        problems.extend(node.hooks.borrow().find_problem(vip.address(), checked_at));
         if let Some(reason) = spread.as_ref().and_then(|spread| spread.find_problem(&vip.config)) {
             problems.push(Problem::NoShare { vip: vip.address(), reason });
         }

@@ -164,7 +164,7 @@ fn vip_status(
         fence_armed: core.fence == FenceState::Armed,
         conflicts,
         last_conflict: local.tally.conflicting_mac.map(format_mac),
-        hook_failures: node.hooks.failure_count(address),
+        hook_failures: node.hooks.borrow().failure_count(address),
         ..VipStatus::new(address)
     };
 

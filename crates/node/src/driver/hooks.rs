@@ -1,0 +1,154 @@
+//! Gives [`crate::hooks`] its inputs, and carries out its actions: runs and kills the programs.
+
+use crate::Node;
+use crate::core::address::{AddressInput, Hold, Hook};
+use crate::hooks::{Call, HookAction, HookInput};
+use futures_channel::oneshot;
+use kube_vip_config::VipConfig;
+use kube_vip_holds::NodeId;
+use kube_vip_preflight::expected_interface;
+use kube_vip_status::Obstacle;
+use kube_vip_status::history::{Arrival, Event};
+use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError};
+use kube_vip_sys::runtime::{self, now};
+use std::net::IpAddr;
+use std::rc::Rc;
+
+impl Node {
+    /// Takes the programs from a new configuration, whose VIPs the core knows already.
+    ///
+    /// A new `gained` or `lost` runs at once where it is true. So `lost` runs at the start, and
+    /// switches off what a crash has left on.
+    pub(super) fn configure_hooks(&self, vips: &[VipConfig]) {
+        let can_hold = self.parts.keeper.is_some();
+        for vip in vips {
+            let has_changed = self.hooks.borrow_mut().configure(vip);
+            if has_changed && can_hold {
+                self.handle_address(vip.address, AddressInput::RepeatHook);
+            }
+        }
+    }
+
+    /// Queues the program of a hook. For `gaining` and `losing`, [`AddressInput::HookEnded`] follows.
+    pub(super) fn call_hook(self: &Rc<Self>, vip: IpAddr, hook: Hook, hold: &Hold) {
+        let arrival = self.history.describe_arrival(self, vip, hold);
+        let Some(config) = self.hooks.borrow().config(vip).cloned() else { return };
+
+        let variables = list_variables(self, &config, hook, hold, &arrival);
+        self.tell_hooks(vip, HookInput::Call { hook, hold: hold.id, variables });
+    }
+
+    /// Passes an input to the hooks of a VIP, and carries out what they decide.
+    fn tell_hooks(self: &Rc<Self>, vip: IpAddr, input: HookInput) {
+        let actions = self.hooks.borrow_mut().handle(vip, input, now());
+        for action in actions {
+            self.carry_out_hook_action(vip, action);
+        }
+        self.notify_change();
+    }
+
+    fn carry_out_hook_action(self: &Rc<Self>, vip: IpAddr, action: HookAction) {
+        match action {
+            HookAction::Start(call) => {
+                let (kill_on_drop, kill_request) = oneshot::channel();
+                self.hook_programs.borrow_mut().insert(vip, kill_on_drop);
+                runtime::spawn(self.clone().run_hook_program(vip, call, kill_request));
+            }
+            HookAction::Kill => {
+                let kill_on_drop = self.hook_programs.borrow_mut().remove(&vip);
+                drop(kill_on_drop);
+            }
+            HookAction::WakeAt(time) => {
+                let node = self.clone();
+                runtime::spawn(async move {
+                    runtime::sleep_until(time).await;
+                    node.tell_hooks(vip, HookInput::Timeout);
+                });
+            }
+            HookAction::Proceed(hook, hold) => {
+                self.handle_address(vip, AddressInput::HookEnded(hook, hold));
+            }
+        }
+    }
+
+    async fn run_hook_program(self: Rc<Self>, vip: IpAddr, call: Call, kill: KillRequest) {
+        let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
+
+        // The thread that runs the program may hang. The VIP must not wait for that thread.
+        let limit = call.program.timeout + KILL_TIMEOUT;
+        let running = (self.parts.run_program)(call.program, kill);
+        let result =
+            runtime::timeout(limit, running).await.unwrap_or(Err(ProgramError::TimedOut(limit)));
+
+        self.tell_hooks(vip, HookInput::Ended { name, result });
+    }
+}
+
+/// What a hook's program is told about the move. Its variable is empty where a field is `None`.
+struct Move<'a> {
+    from: Option<&'a NodeId>,
+    to: Option<&'a NodeId>,
+    reason: Option<&'a str>,
+}
+
+fn describe_move<'a>(
+    node: &'a Node,
+    vip: IpAddr,
+    hook: Hook,
+    hold: &'a Hold,
+    arrival: &'a Arrival,
+) -> Move<'a> {
+    let me = Some(&node.me);
+    match hook {
+        Hook::Gaining | Hook::Gained => {
+            Move { from: arrival.from.as_ref(), to: me, reason: Some(arrival.code()) }
+        }
+        Hook::Losing | Hook::Lost => match &hold.release {
+            Some(release) => {
+                Move { from: me, to: release.to.as_ref(), reason: Some(release.reason.code()) }
+            }
+            None => Move { from: None, to: None, reason: Some("standby") },
+        },
+        Hook::Unable => {
+            let core = node.core();
+            let fault = core.address(vip).and_then(|local| core.fault(local));
+            Move { from: None, to: None, reason: fault.map(Obstacle::code) }
+        }
+    }
+}
+
+/// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
+fn list_variables(
+    node: &Node,
+    vip: &VipConfig,
+    hook: Hook,
+    hold: &Hold,
+    arrival: &Arrival,
+) -> Vec<(String, String)> {
+    let Move { from, to, reason } = describe_move(node, vip.address, hook, hold, arrival);
+    let mut interface = node.interface_of(vip);
+    if interface.is_empty() {
+        // The first `lost` can run before the keeper has reported its choice.
+        interface = expected_interface(&node.config(), vip);
+    }
+
+    let mut variables = vec![
+        ("address", vip.address.to_string()),
+        ("interface", interface),
+        ("node", node.me.to_string()),
+        ("hook", hook.key().to_owned()),
+        ("from", from.map_or(String::new(), NodeId::to_string)),
+        ("to", to.map_or(String::new(), NodeId::to_string)),
+        ("reason", reason.unwrap_or("").to_owned()),
+    ];
+    if hook == Hook::Gained {
+        if let Some(outage) = arrival.outage_ms {
+            variables.push(("outage_ms", outage.to_string()));
+        }
+        // A sentence for notifications.
+        let moved = Event::Moved { vips: vec![vip.address], arrival: arrival.clone() };
+        variables.push(("text", moved.describe(&node.me)));
+    }
+
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
