@@ -18,76 +18,89 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many requests in a row get no answer. Packets get lost.
 const ATTEMPTS: u32 = 3;
 
-/// Has a node that doesn't hold the VIP ask at its ports. Returns that node.
+/// Has a node that doesn't hold the VIP ask at its ports, or only at `chosen_port`. Returns that node.
 pub(crate) async fn ask_from_outside(
     node: &Context,
-    address: IpAddr,
-    chosen: Option<u16>,
+    vip: IpAddr,
+    chosen_port: Option<u16>,
 ) -> Result<NodeId, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
-    let holder = node.core().address(address).and_then(|it| it.known_holder(&node.me));
-    let (asker, result) = if holder.is_some_and(|(id, _)| id == node.me) {
-        // A witness may be in another network.
-        let bidders: Vec<NodeId> =
-            node.core().bidders(address).iter().map(|it| it.node.clone()).collect();
-        let peer = bidders.into_iter().find(|id| *id != node.me).ok_or(CommandError::NoAsker)?;
-        let request = PeerRequest::AskAsClient(address, chosen);
-        match cluster.network.ask(&peer, request, DRILL_TIMEOUT).await {
-            Ok(PeerResponse::Done) => (peer, Ok(())),
-            Ok(PeerResponse::NoAnswerAt(why)) => (peer, Err(why)),
-            _ => return Err(CommandError::NoAsker),
-        }
-    } else {
-        (node.me.clone(), ask_as_client(node, address, chosen).await.map_or(Ok(()), Err))
-    };
-    match result {
-        Ok(()) => Ok(asker),
-        Err(why) => Err(CommandError::NoAnswer(asker, why)),
+
+    let is_holder = node.holder_of(vip).as_ref() == Some(&node.me);
+    if !is_holder {
+        return match ask_as_client(node, vip, chosen_port).await {
+            Ok(()) => Ok(node.me.clone()),
+            Err(why) => Err(CommandError::NoAnswer(node.me.clone(), why)),
+        };
+    }
+
+    // Not just any peer will do: a witness may be in another network.
+    let peer = find_other_bidder(node, vip).ok_or(CommandError::NoAsker)?;
+    let request = PeerRequest::AskAsClient(vip, chosen_port);
+    match cluster.network.ask(&peer, request, DRILL_TIMEOUT).await {
+        Ok(PeerResponse::Done) => Ok(peer),
+        Ok(PeerResponse::NoAnswerAt(why)) => Err(CommandError::NoAnswer(peer, why)),
+        _ => Err(CommandError::NoAsker),
     }
 }
 
-/// Asks at the ports of a VIP from this machine. Returns the first that doesn't answer, and why.
+fn find_other_bidder(node: &Context, vip: IpAddr) -> Option<NodeId> {
+    node.core().bidders(vip).iter().map(|bidder| bidder.node).find(|id| **id != node.me).cloned()
+}
+
+/// Asks at the ports of a VIP from this machine.
+///
+/// # Errors
+/// The first port that doesn't answer, and why.
 pub(crate) async fn ask_as_client(
     node: &Context,
-    address: IpAddr,
-    chosen: Option<u16>,
-) -> Option<String> {
+    vip: IpAddr,
+    chosen_port: Option<u16>,
+) -> Result<(), String> {
     let config = node.config();
     let inventory = node.inventory();
-    let Some(vip) = inventory.vip(address) else {
-        return Some("a VIP that its configuration lacks".to_owned());
+    let Some(known) = inventory.vip(vip) else {
+        return Err("a VIP that its configuration lacks".to_owned());
     };
-    for port in ClientPort::list(&config, &vip.config, chosen) {
-        if let Err(why) = ask_patiently(&port, address).await {
-            return Some(format!("{port} ({why})"));
+
+    for port in ClientPort::list(&config, &known.config, chosen_port) {
+        ask_patiently(&port, vip).await.map_err(|why| format!("{port} ({why})"))?;
+    }
+    visit_balancers(node, &config.balancers, vip, chosen_port).await
+}
+
+/// Connects to all TCP load balancers of a VIP at once, and checks that each finds a backend.
+async fn visit_balancers(
+    node: &Context,
+    balancers: &[BalancerConfig],
+    vip: IpAddr,
+    chosen_port: Option<u16>,
+) -> Result<(), String> {
+    let mut visits = Vec::new();
+    for balancer in balancers {
+        let is_chosen = chosen_port.is_none_or(|port| port == balancer.port);
+        if is_chosen && !balancer.udp && balancer.bind.includes(vip) {
+            let config = balancer.clone();
+            let visit = runtime::spawn(async move { visit_balancer(&config, vip).await });
+            visits.push((balancer, visit));
         }
     }
-    let is_asked = |it: &&BalancerConfig| {
-        !it.udp && it.bind.includes(address) && chosen.is_none_or(|port| port == it.port)
-    };
-    let start_visit = |it: BalancerConfig| {
-        (
-            it.port,
-            it.name.clone(),
-            runtime::spawn(async move { visit_balancer(&it, address).await }),
-        )
-    };
-    let balancers = config.balancers.iter().filter(is_asked).cloned();
-    for (port, name, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
-        if let Ok(Err(e)) = visit.await {
-            return Some(format!("TCP port {port} (the load balancer finds no backend: {e})"));
+
+    for (BalancerConfig { port, name, .. }, visit) in visits {
+        if let Ok(Err(why)) = visit.await {
+            return Err(format!("TCP port {port} (the load balancer finds no backend: {why})"));
         }
         // The balancer may still be trying again, which a client can't tell from a silent backend.
-        if let Some(why) = find_backend_failure(node, address, &name).await {
-            return Some(format!("TCP port {port} (the load balancer finds no backend: {why})"));
+        if let Some(why) = find_backend_failure(node, vip, name).await {
+            return Err(format!("TCP port {port} (the load balancer finds no backend: {why})"));
         }
     }
-    None
+    Ok(())
 }
 
 /// Asks the holder about a load balancer. Returns the error of a backend if none of them is up.
-async fn find_backend_failure(node: &Context, address: IpAddr, name: &str) -> Option<String> {
-    let (holder, _) = node.core().address(address)?.known_holder(&node.me)?;
+async fn find_backend_failure(node: &Context, vip: IpAddr, name: &str) -> Option<String> {
+    let holder = node.holder_of(vip)?;
     let report = node.cluster()?.ask_for_report(&holder).await?;
     let balancer = report.balancers.iter().find(|balancer| balancer.name == name)?;
 
@@ -97,11 +110,12 @@ async fn find_backend_failure(node: &Context, address: IpAddr, name: &str) -> Op
     balancer.backends.iter().find_map(|backend| backend.why.as_deref().map(to_printable))
 }
 
-async fn ask_patiently(port: &ClientPort, address: IpAddr) -> Result<(), String> {
+/// Asks up to [`ATTEMPTS`] times. Only the error of the last attempt is returned.
+async fn ask_patiently(port: &ClientPort, vip: IpAddr) -> Result<(), String> {
     for _ in 1..ATTEMPTS {
-        if port.ask(address, ANSWER_TIMEOUT).await.is_ok() {
+        if port.ask(vip, ANSWER_TIMEOUT).await.is_ok() {
             return Ok(());
         }
     }
-    port.ask(address, ANSWER_TIMEOUT).await
+    port.ask(vip, ANSWER_TIMEOUT).await
 }

@@ -23,20 +23,28 @@ use thiserror::Error;
 /// A node, or a part of it, can't start or go on.
 #[derive(Debug, Error)]
 pub enum NodeError {
+    /// A load balancer can't start.
     #[error(transparent)]
     Balancer(#[from] ListenError),
+    /// The port for the other nodes can't be opened.
     #[error(transparent)]
     PeerPort(#[from] peers::ListenError),
+    /// The control socket can't be created.
     #[error(transparent)]
     ControlSocket(#[from] BindError),
+    /// The file with the Raft log can't be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// A part that talks to Kubernetes can't start.
     #[error(transparent)]
     Extension(Box<dyn std::error::Error + Send + Sync>),
+    /// The connection to the keeper has ended, so no VIP can be added or renewed.
     #[error(transparent)]
     KeeperEnded(io::Error),
+    /// The process that starts programs for the daemon has ended.
     #[error(transparent)]
     Launcher(#[from] LauncherEnded),
+    /// A system call has failed.
     #[error(transparent)]
     Os(#[from] OsError),
 }
@@ -44,47 +52,65 @@ pub enum NodeError {
 /// A command has failed.
 #[derive(Debug, Error)]
 pub enum CommandError {
+    /// A drill has found no standby to play the client.
     #[error("no other node can ask at the VIP now. Wait until all nodes are connected")]
     NoAsker,
+    /// A recovery was refused, because the machine with this MAC address answers for this VIP.
     #[error(
         "{0} answers on another machine ({1}), so that one isn't off. Repair the connection between the nodes instead"
     )]
     AnswersElsewhere(IpAddr, String),
+    /// A recovery needs the user's promise that these nodes are off.
     #[error("there is no connection to {}, and no promise that this is off", join_all(.0))]
     NoPromise(Vec<NodeId>),
+    /// A drill has failed. With the node that has asked, and the port and the reason.
     #[error("{0} gets no answer at {1}")]
     NoAnswer(NodeId, String),
+    /// Only one command that changes something runs at a time.
     #[error("another command is running: try again when it has finished")]
     Busy,
+    /// The wait for this node's clients has ended before their connections have.
     #[error(
         "{0} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
     )]
     StillDraining(NodeId),
+    /// The daemon accepts no more changes once it has begun to stop.
     #[error("{0} is stopping")]
     Stopping(NodeId),
+    /// The command may still take effect later.
     #[error("not finished within {} s: see `kube-vip status`", .0.as_secs())]
     TimedOut(Duration),
+    /// The command needs a Raft log, and this node has none.
     #[error("this node has no cluster: its configuration lists no node addresses in `nodes`")]
     NoCluster,
-    /// With the explanation of `status`.
+    /// The Raft log can't be written. With the explanation of `status`.
     #[error("the nodes can't agree on anything now: {0}")]
     NoQuorum(String),
+    /// With the name that was given, and the names of all nodes.
     #[error("{0} is not a node of this cluster. Its nodes: {1}")]
     UnknownNode(String, String),
+    /// With the address that was given, and all VIPs.
     #[error("{0} is not in the configuration. Its addresses: {all}", all = join_all(.1))]
-    UnknownAddress(IpAddr, Vec<IpAddr>),
+    UnknownVip(IpAddr, Vec<IpAddr>),
+    /// No VIP was named, and there isn't exactly one. With all VIPs.
     #[error("which address? Use `kube-vip handover ADDRESS` with one of {}", join_all(.0))]
-    WhichAddress(Vec<IpAddr>),
+    WhichVip(Vec<IpAddr>),
+    /// A cordon was refused, because this VIP has no successor that is as fit as its holder.
     #[error("no other node could take {0} and serve it now. Use `--force` to cordon {1} anyway")]
     LastServer(IpAddr, NodeId),
+    /// A cordon would leave this VIP without a holder. `--force` doesn't help.
     #[error("no other node could take {0} now, and a cordoned node would give up its Lease")]
     LastForLease(IpAddr),
+    /// A handover was refused, or no node has followed it.
     #[error(transparent)]
     Handover(#[from] HandoverError),
+    /// The command couldn't be written to the Raft log.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The Raft log wasn't recovered.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
+    /// The file wasn't applied.
     #[error(
         "the change was refused: {0}\nThe node keeps its configuration. Correct this, and reload again."
     )]
@@ -94,34 +120,49 @@ pub enum CommandError {
 /// A VIP can't move as ordered.
 #[derive(Debug, Error)]
 pub enum HandoverError {
+    /// Only voters get the bids from which a successor is chosen.
     #[error(
         "{me} has no vote and doesn't know which nodes can take the VIP: run the command on a \
          node that votes{}",
         leader.as_ref().map(|id| format!(", for example {id}")).unwrap_or_default()
     )]
-    NoVote { me: NodeId, leader: Option<NodeId> },
+    NoVote {
+        /// The node that has got the command.
+        me: NodeId,
+        /// The Raft leader, as an example of a voter.
+        leader: Option<NodeId>,
+    },
+    /// No standby bids for this VIP.
     #[error("no other node can take {0} at the moment")]
     NoSuccessor(IpAddr),
+    /// The chosen node is the holder.
     #[error("{0} already has {1}")]
     AlreadyThere(NodeId, IpAddr),
+    /// The voters would ignore the handover, because fitness outranks it.
     #[error("{0} can't serve {1} as well as its holder. `kube-vip status` says why")]
     LessFit(NodeId, IpAddr),
+    /// The chosen node takes no VIP until it is uncordoned.
     #[error("{0} is cordoned")]
     Cordoned(NodeId),
-    /// With the reason that the node has reported.
+    /// The chosen node doesn't bid. With the reason that it has reported.
     #[error("{0} can't take {1}: {2}")]
     Unable(NodeId, IpAddr, String),
+    /// The chosen node doesn't bid, and has reported no reason.
     #[error("{0} does not answer, or has just started: try again in a few seconds")]
     Silent(NodeId),
+    /// A successor was named for a VIP whose holder a Lease elects.
     #[error(
         "`--to` doesn't work with a Kubernetes Lease, because the first node that asks gets the \
          address: omit it, or list the nodes in `nodes`"
     )]
     LeaseHasNoChoice,
+    /// Nobody has the Lease of this VIP.
     #[error("no node holds {0}")]
     NoHolder(IpAddr),
+    /// Another node has the Lease of this VIP.
     #[error("{0} holds {1}, and only the holder can hand it over: run `kube-vip handover` there")]
     NotHere(NodeId, IpAddr),
+    /// The Lease was offered for this time in vain.
     #[error("no other node took {0} within {secs} s, so this node takes it back", secs = .1.as_secs())]
     NotTaken(IpAddr, Duration),
 }
@@ -129,8 +170,10 @@ pub enum HandoverError {
 /// A configuration wasn't applied, and nothing has changed.
 #[derive(Debug, Error)]
 pub enum ReloadError {
+    /// Only one thread at a time reads the file.
     #[error("an earlier reload is still reading {0}. Its disk may hang")]
     StillReading(PathBuf),
+    /// A reload after SIGHUP hasn't ended within this time.
     #[error("reading {0} takes longer than {secs} s", secs = .1.as_secs())]
     TimedOut(PathBuf, Duration),
     /// The daemon no longer runs as root, unlike `kube-vip start`.
@@ -140,39 +183,54 @@ pub enum ReloadError {
         geteuid(),
         getegid()
     )]
-    NotReadable { file: PathBuf },
+    NotReadable {
+        /// The configuration file.
+        file: PathBuf,
+    },
+    /// The daemon and `kube-vip reload` have read different texts.
     #[error(
         "the running node uses {0}, whose text differs from the file that was just checked. \
          Specify that file with `-c`. If it is mounted into a container and was replaced, restart \
          the container"
     )]
     OtherText(PathBuf),
+    /// The file has mistakes, or doesn't fit this machine.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
+    /// A key has changed that only a restart applies.
     #[error(transparent)]
     Refused(#[from] NeedsRestart),
+    /// A user who isn't trusted could have written the file.
     #[error(transparent)]
     Untrusted(#[from] UntrustedFile),
+    /// A load balancer can't open its port.
     #[error(transparent)]
     Balancer(#[from] ListenError),
+    /// The status page can't open its new port.
     #[error(transparent)]
     Page(#[from] kube_vip_control::page::PageError),
+    /// The keeper has read the files itself, and refuses them.
     #[error(transparent)]
     Keeper(#[from] KeeperReloadError),
+    /// The keeper hasn't replied in time. It may still read the files later.
     #[error("the keeper process doesn't respond")]
     SilentKeeper,
     /// The running node has refused the content of this file.
     #[error("{0}: {1}")]
     InFile(PathBuf, Box<Self>),
+    /// The change of `nodes` isn't possible now.
     #[error(transparent)]
     NodeChange(#[from] NodeChangeError),
+    /// No connected peer accepts any of the new secrets.
     #[error(
         "no other node has the new secret, so this one would be cut off. Keep the old secret on a \
          second line of the file until all nodes have reloaded it, and remove that line afterwards"
     )]
     OtherSecret,
+    /// A system call has failed.
     #[error(transparent)]
     Os(#[from] OsError),
+    /// A thread for blocking work has given no result.
     #[error(transparent)]
     Thread(#[from] NoResult),
 }
@@ -180,11 +238,13 @@ pub enum ReloadError {
 /// A node can't be added, removed or replaced now.
 #[derive(Debug, Error)]
 pub enum NodeChangeError {
+    /// The file has a new address for a node that is connected at this one.
     #[error("{0} still runs at {1}: stop it before its address changes")]
     Running(NodeId, SocketAddr),
+    /// The file lacks a node that holds this VIP, or has a share of its clients.
     #[error("{0} serves {1}: run `sudo kube-vip cordon {0}` before you remove it")]
     Serving(NodeId, IpAddr),
-    /// With the explanation of `status`.
+    /// The voters can't change now. With the explanation of `status`.
     #[error("a change of `nodes` needs a quorum: {0}")]
     NoQuorum(String),
 }

@@ -36,14 +36,14 @@ pub trait Extension {
     /// Does its part of a step of the daemon, which waits for that.
     fn take_part(self: Rc<Self>, daemon: Rc<Daemon>, step: Step) -> LocalFuture<()>;
 
-    /// Takes news about a VIP whose source is a Lease. It answers by [`Context::on_hold_event`].
+    /// Takes news about a VIP whose source is a Lease. The Lease answers by [`Context::on_hold_event`].
     fn handle(&self, source: HoldSource, input: HoldInput);
 
-    /// Moves such a VIP to another node, and returns that.
+    /// Moves a VIP whose source is a Lease to another node, and returns that node.
     fn hand_over(
         self: Rc<Self>,
         node: Rc<Context>,
-        address: IpAddr,
+        vip: IpAddr,
     ) -> LocalFuture<Result<NodeId, HandoverError>>;
 
     /// Returns the VIPs that other nodes should have, each with the reason.
@@ -56,28 +56,29 @@ pub trait Extension {
 /// A list of VIPs that the daemon writes.
 #[derive(Clone, Copy, Debug)]
 pub enum VipList {
-    /// The VIPs that it wants now.
+    /// The VIPs that the daemon wants now.
     Current,
-    /// Those of its last run. This list survives a reboot.
+    /// The VIPs of the daemon's last run. This list survives a reboot.
     Saved,
 }
 
 /// A moment in the life of the daemon.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// Its state directory was deleted, and it writes all files again.
+    /// The state directory was deleted, and the daemon writes all files again.
     RestoringFiles,
-    /// It stops in order, and still votes.
+    /// The daemon stops in order, and still votes.
     Stopping,
-    /// It stops, and no VIP is left on this machine.
+    /// The daemon stops, and no VIP is left on this machine.
     Released,
-    /// It has stopped in order, and votes no more.
+    /// The daemon has stopped in order, and votes no more.
     Stopped,
 }
 
 /// The state of the Leases that a node uses. The default: it has none.
 #[derive(Debug, Default)]
 pub struct LeaseReport {
+    /// For each Lease that elects holders, whether this node reaches an API server.
     pub sources: BTreeMap<HoldSource, LeaseStatus>,
     /// The node that has the Lease of the first VIP.
     pub first_holder: Option<NodeId>,

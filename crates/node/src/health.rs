@@ -32,13 +32,14 @@ impl Health {
         let before = std::mem::take(&mut self.without_backend);
         for (name, pool) in &summary.pools {
             if pool.errors().is_some() {
-                self.without_backend.insert(name.clone(), before.get(name).copied().unwrap_or(now));
+                let since = before.get(name).copied().unwrap_or(now);
+                self.without_backend.insert(name.clone(), since);
             }
         }
         self.summary = summary;
     }
 
-    /// Returns the obstacles that come from checks of the VIPs.
+    /// Returns the obstacles that come from health checks of the VIPs.
     pub(crate) fn obstacles(&self) -> BTreeMap<IpAddr, Obstacles> {
         let mut all = BTreeMap::<IpAddr, Obstacles>::new();
         for failing in &self.summary.failing {
@@ -46,14 +47,18 @@ impl Health {
                 CheckResult::InDoubt => Scope::Taking,
                 CheckResult::Pending | CheckResult::Fails { .. } => Scope::Always,
             };
-            let known =
-                all.entry(failing.address).or_default().entry(failing.obstacle).or_insert(scope);
+
+            // If several health checks cause one obstacle, the wider scope wins.
+            let of_vip = all.entry(failing.address).or_default();
+            let known = of_vip.entry(failing.obstacle).or_insert(scope);
             *known = scope.max(*known);
         }
         all
     }
 
-    /// Without checks, a standby doesn't know its backends, so such a load balancer moves no VIP.
+    /// Returns each load balancer whose backends all fail, once for each VIP that could move.
+    ///
+    /// Without health checks, a standby doesn't know its backends, so such a load balancer moves no VIP.
     pub(crate) fn dead_pools(&self, config: &Config, inventory: &Inventory) -> Vec<DeadPool> {
         let mut pools = Vec::new();
         for balancer in &config.balancers {
@@ -91,7 +96,11 @@ impl Health {
                 CheckResult::Fails { reason, .. } => reason,
             })
             .collect();
-        (!words.is_empty()).then(|| Vec::from_iter(words).join("; "))
+
+        if words.is_empty() {
+            return None;
+        }
+        Some(Vec::from_iter(words).join("; "))
     }
 
     /// Returns a check of the VIP that has really failed, and then each load balancer without a backend.

@@ -1,9 +1,9 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
 use crate::context::Context;
-use crate::core::address::{AddressInput, Hold};
+use crate::core::vip::{Hold, PreviousHolder, VipInput};
 use crate::core::{Input, Placement};
-use crate::inventory::{Origin, Vip};
+use crate::inventory::Origin;
 use crate::{settings, stored};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
@@ -40,7 +40,7 @@ const SAVE_PAUSE: Duration = Duration::from_secs(10);
 const NEWS_TIME: Duration = Duration::from_secs(60);
 
 pub(crate) struct SharedHistory {
-    pub log: RefCell<History>,
+    pub recorded: RefCell<History>,
     /// The events that aren't recorded yet.
     pending: RefCell<BTreeMap<Origin, Vec<Event>>>,
     is_saved: Cell<bool>,
@@ -49,11 +49,11 @@ pub(crate) struct SharedHistory {
 }
 
 impl SharedHistory {
-    /// Blocks.
+    /// Reads the file. If that is missing or damaged, the history starts empty. Blocks.
     pub(crate) fn read(state_dir: &Path) -> Self {
         let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
         Self {
-            log: RefCell::new(history),
+            recorded: RefCell::new(history),
             pending: RefCell::default(),
             is_saved: Cell::new(true),
             must_save: Notify::default(),
@@ -68,7 +68,7 @@ impl SharedHistory {
             self.save(&node).await;
 
             let was_outage = self
-                .log
+                .recorded
                 .borrow()
                 .changes()
                 .last()
@@ -87,7 +87,7 @@ impl SharedHistory {
         }
 
         self.is_saved.set(true);
-        let history = self.log.borrow().clone();
+        let history = self.recorded.borrow().clone();
         let _ = stored::write(&node.config().state_dir.join(FILE_NAME), &history).await;
     }
 
@@ -98,22 +98,26 @@ impl SharedHistory {
     }
 
     /// Returns how a VIP has come to this node.
-    pub(crate) fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
-        let Some((from, reason, left_at)) = hold.previous.clone() else {
-            let from = self.log.borrow().last_holder(address).cloned();
+    pub(crate) fn describe_arrival(&self, node: &Context, vip: IpAddr, hold: &Hold) -> Arrival {
+        let Some(PreviousHolder { node: from, reason, left_at }) = hold.previous.clone() else {
+            let from = self.recorded.borrow().last_holder(vip).cloned();
             return Arrival { from, ..Arrival::default() };
         };
-        let anchor =
-            node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
-        let handover =
-            node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
+
+        // A handover names the first VIP of a group, and only counts for the process that it names.
+        let anchor = node.core().vip(vip).and_then(|local| local.settings.anchor).unwrap_or(vip);
+        let handover = node
+            .cluster()
+            .and_then(|cluster| cluster.consensus.state().handovers.get(&anchor).cloned())
+            .filter(|handover| handover.to == node.run);
+
         let outage = hold.added_at.unwrap_or_else(now) - left_at;
-        // A failover needs one lease.
+        // A failover needs one lease. If the quorum came much later, its lack has caused the outage.
         let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
         Arrival {
             from: Some(from),
             reason: Some(reason),
-            ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
+            ordered_by: handover.map(|handover| handover.ordered_by),
             cause: None,
             lacked_quorum: node.core().quorum_since > failover_end,
             outage_ms: Some(to_outage_ms(outage)),
@@ -125,43 +129,47 @@ impl SharedHistory {
     pub(crate) fn record_arrival(
         self: &Rc<Self>,
         node: &Rc<Context>,
-        address: IpAddr,
+        vip: IpAddr,
         hold: &Hold,
         silence: Option<(Duration, Silence)>,
     ) {
-        match silence.filter(|_| hold.previous.as_ref().is_none_or(|(id, ..)| *id == node.me)) {
-            Some((time, why)) => self.record_silence(node, address, time, why),
-            None => {
-                let arrival = self.describe_arrival(node, address, hold);
-                self.record_soon(node, address, Event::Moved { vips: vec![address], arrival });
-            }
+        let has_moved = hold.previous.as_ref().is_some_and(|previous| previous.node != node.me);
+        if !has_moved && let Some((time, why)) = silence {
+            self.record_silence(node, vip, time, why);
+            return;
         }
+
+        let arrival = self.describe_arrival(node, vip, hold);
+        self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
     }
 
-    /// Records in the log, the metrics and the history that a VIP has been silent until now.
+    /// Logs, counts and records that a VIP has been silent until now.
     pub(crate) fn record_silence(
         self: &Rc<Self>,
         node: &Rc<Context>,
-        address: IpAddr,
+        vip: IpAddr,
         time: Duration,
         why: Silence,
     ) {
-        // A node that stalls misses the answers of the others.
-        let began = now() - time - settings::hold_margin(&node.inventory());
-        let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
+        // A node that stalls misses the answers of the others. So if it has stalled shortly before
+        // it lost its quorum, the stall is the real cause.
+        let earliest_cause = now() - time - settings::hold_margin(&node.inventory());
+        let has_stalled =
+            why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > earliest_cause;
         let why = if has_stalled { Silence::Stall } else { why };
-        node.handle_address(address, AddressInput::Silent(time, why));
+        node.handle_vip(vip, VipInput::Silent(time, why));
 
         let outage = Event::Outage {
-            vips: vec![address],
+            vips: vec![vip],
             cause: OutageCause::Silence(why),
             outage_ms: to_outage_ms(time),
         };
-        self.record_soon(node, address, outage);
+        self.record_soon(node, vip, outage);
     }
 
-    fn record_soon(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, event: Event) {
-        let is_service = node.core().address(address).is_some_and(|vip| vip.settings.is_service);
+    /// Records an event after [`collecting_time`], together with others like it.
+    fn record_soon(self: &Rc<Self>, node: &Rc<Context>, vip: IpAddr, event: Event) {
+        let is_service = node.core().vip(vip).is_some_and(|local| local.settings.is_service);
         let origin = if is_service { Origin::Service } else { Origin::File };
 
         let mut pending = self.pending.borrow_mut();
@@ -184,32 +192,35 @@ impl SharedHistory {
 
     /// Records what has just happened on this node.
     pub(crate) fn record(&self, node: &Context, event: Event) {
-        let news = self.log.borrow_mut().record(node.me.clone(), event, wall_time());
+        let news = self.recorded.borrow_mut().record(node.me.clone(), event, wall_time());
         self.pass_on(node, &node.me, news);
     }
 
     /// Adds the changes that a peer has sent.
     pub(crate) fn merge(&self, node: &Context, from: &NodeId, changes: Vec<Change>) {
-        let news = self.log.borrow_mut().merge(changes);
+        let news = self.recorded.borrow_mut().merge(changes);
         self.pass_on(node, from, news);
     }
 
     /// Sends the whole history to a peer that has just connected.
     pub(crate) fn share(&self, node: &Context, peer: &NodeId) {
-        let changes = self.log.borrow().changes().to_vec();
+        let changes = self.recorded.borrow().changes().to_vec();
         node.send(peer, PeerMessage::History(changes), Route::Connection);
     }
 
+    /// Sends new changes to all peers but the one they came `from`, and logs and saves them.
     fn pass_on(&self, node: &Context, from: &NodeId, news: Vec<Change>) {
         if news.is_empty() {
             return;
         }
+
         for peer in node.peers().iter().filter(|peer| peer.id != *from) {
             node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
         }
         for change in &news {
             self.log_change(change);
         }
+
         self.save_again();
         self.update_placements(node);
     }
@@ -217,7 +228,7 @@ impl SharedHistory {
     /// Logs a move or an outage, unless a later one has concerned the same VIP.
     fn log_change(&self, change: &Change) {
         let Some(vip) = change.event.vips().first() else { return };
-        let history = self.log.borrow();
+        let history = self.recorded.borrow();
         let newest = history.changes().iter().rfind(|other| other.event.vips().contains(vip));
         if newest != Some(change) {
             return;
@@ -225,34 +236,46 @@ impl SharedHistory {
 
         let is_news = wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
         let text = to_printable(&change.to_string());
-        match (is_news, change.is_failure()) {
-            (true, true) => warn!("{text}"),
-            (true, false) => info!("{text}"),
-            (false, _) => info!("{text} (some time ago)"),
+        if !is_news {
+            info!("{text} (some time ago)");
+        } else if change.is_failure() {
+            warn!("{text}");
+        } else {
+            info!("{text}");
         }
     }
 
-    /// Tells the core what the log and the history say about the VIPs.
+    /// Tells the core what the Raft log and the history say about the VIPs.
     pub(crate) fn update_placements(&self, node: &Context) {
-        let history = self.log.borrow();
+        let history = self.recorded.borrow();
         let state = node.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
-        let placement = |Vip { config: vip, origin, .. }: &Vip| {
-            let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
-            let handover = handover.filter(|it| it.to == node.run).map_or(0, |it| it.number);
-            let mut placement = Placement { handover, ..Placement::default() };
-            if *origin == Origin::File {
-                placement.failures = history.failures(vip.address, &node.me).0;
+
+        let mut placements = BTreeMap::new();
+        for vip in &node.inventory().vips {
+            let mut placement = Placement::default();
+
+            let anchor = vip.config.group.unwrap_or(vip.address());
+            if let Some(handover) = state.handovers.get(&anchor)
+                && handover.to == node.run
+            {
+                placement.handover = handover.number;
             }
-            (placement != Placement::default()).then_some((vip.address, placement))
-        };
-        let placements: BTreeMap<IpAddr, Placement> =
-            node.inventory().vips.iter().filter_map(placement).collect();
+            if vip.origin == Origin::File {
+                let (failures, _failed_at) = history.failures(vip.address(), &node.me);
+                placement.failures = failures;
+            }
+
+            if placement != Placement::default() {
+                placements.insert(vip.address(), placement);
+            }
+        }
+
         node.handle(Input::Placements(placements));
     }
 }
 
-/// Asks the last holder what was broken there. If that was a service, clients have waited since its
-/// first failed check.
+/// Asks the last holder what was broken there. If that was what runs behind the VIP, clients have
+/// waited since the first failed health check.
 async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
     let Arrival { from: Some(from), reason: Some(Reason::Unable | Reason::Fitter), .. } = &arrival
     else {
@@ -263,12 +286,14 @@ async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
 
     let causes = vips.iter().filter_map(|vip| report.facts.obstacles.get(vip));
     arrival.cause = causes.min_by_key(|cause| cause.obstacle).cloned();
+
     for vip in vips {
         let Some(failing_ms) = report.failing_ms.get(vip) else { continue };
-        let Some(added_at) = node.core().address(*vip).and_then(|local| local.hold.added_at) else {
+        let Some(added_at) = node.core().vip(*vip).and_then(|local| local.hold.added_at) else {
             continue;
         };
 
+        // The wait ended when this node added the VIP.
         let waited = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
         arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(waited)));
     }

@@ -18,7 +18,9 @@ const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
 pub struct Inventory {
     /// This node. Its IP address may be unspecified if it has no peers.
     pub local: ClusterNode,
+    /// All other nodes.
     pub peers: Vec<ClusterNode>,
+    /// Which of the nodes vote.
     pub voters: Voters,
     /// By these, the nodes recognize each other. Empty if they have none.
     pub secrets: Vec<ClusterSecret>,
@@ -39,14 +41,16 @@ pub enum Voters {
     Chosen(VoterChoice),
     /// This node, which opens no port for others.
     OnlyThisNode,
-    /// There are no such VIPs.
+    /// No node votes: Leases elect all holders.
     Nobody,
 }
 
 /// A VIP that the nodes should hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vip {
+    /// The VIP's entry in the file, or one that was made for a Service.
     pub config: VipConfig,
+    /// Who has asked for the VIP.
     pub origin: Origin,
     /// Who elects its holder.
     pub source: HoldSource,
@@ -55,12 +59,14 @@ pub struct Vip {
 /// Who has asked for a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
+    /// The configuration file.
     File,
     /// A Kubernetes Service. There can be thousands, and they have no hooks, checks or load balancers.
     Service,
 }
 
 impl Vip {
+    /// Returns the IP address, which identifies the VIP.
     pub fn address(&self) -> IpAddr {
         self.config.address
     }
@@ -73,15 +79,22 @@ impl Vip {
 impl Inventory {
     /// Returns what the file says.
     pub fn from_file(config: &Config, secrets: Vec<ClusterSecret>) -> Self {
-        let (voters, source, lease) = match config.holder_choice {
-            HolderChoice::ListedNodes => (Voters::Listed, HoldSource::Sessions, config.lease),
-            HolderChoice::SingleNode => {
-                (Voters::OnlyThisNode, HoldSource::Sessions, SINGLE_NODE_LEASE)
-            }
-            HolderChoice::FoundNodes => {
-                (Voters::Chosen(VoterChoice::default()), HoldSource::Lease, config.lease)
-            }
-            HolderChoice::Lease => (Voters::Nobody, HoldSource::Lease, config.kubernetes_lease),
+        let choice = &config.holder_choice;
+        let voters = match choice {
+            HolderChoice::ListedNodes => Voters::Listed,
+            HolderChoice::SingleNode => Voters::OnlyThisNode,
+            HolderChoice::FoundNodes => Voters::Chosen(VoterChoice::default()),
+            HolderChoice::Lease => Voters::Nobody,
+        };
+        // Nodes that find each other only vote on the VIPs of Services.
+        let source = match choice {
+            HolderChoice::ListedNodes | HolderChoice::SingleNode => HoldSource::Sessions,
+            HolderChoice::FoundNodes | HolderChoice::Lease => HoldSource::Lease,
+        };
+        let lease = match choice {
+            HolderChoice::ListedNodes | HolderChoice::FoundNodes => config.lease,
+            HolderChoice::SingleNode => SINGLE_NODE_LEASE,
+            HolderChoice::Lease => config.kubernetes_lease,
         };
 
         let vips =
@@ -106,7 +119,7 @@ impl Inventory {
         self.vips.iter().find(|vip| vip.address() == address)
     }
 
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn vip_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.vips.iter().map(Vip::address)
     }
 

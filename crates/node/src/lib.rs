@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! peers, keeper, checks,        ┌─ Core (pure) ───────────┐          peers, keeper, balancer,
-//! log, timers ──────── Input ─▶ │ Sessions ◀─▶ VIP, …     │ ─ Output ─▶ hooks, disk, log
+//! Raft log, timers ─── Input ─▶ │ Sessions ◀─▶ VIP, …     │ ─ Output ─▶ hooks, disk, log lines
 //!                               └─────────────────────────┘
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! | `kubernetes` | only in the larger binary. The others know it as an [`Extension`] |
 //! | `daemon` | the process: signals, commands, reloads, systemd |
 //! | `driver` | turns events into the core's inputs, and carries out its outputs |
-//! | `report` | reads all features, for `status` and the log |
+//! | `report` | reads all features, for `status` and log lines |
 //! | `node` | puts the features together |
 //! | `hooks`, `pair`, `spread`, … | the features. Each is pure, or only sees the context |
 //! | `context`, `inventory`, `settings` | the file, the VIPs, the peers and the keeper |

@@ -23,6 +23,7 @@ impl Outages {
             for first in failures {
                 let mut current = failing.get_mut(&vip).into_iter().flatten();
                 if let Some(same) = current.find(|failure| failure.balancer == first.balancer) {
+                    // The outage goes on, and keeps its first cause and its start.
                     *same = first;
                     continue;
                 }

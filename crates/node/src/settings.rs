@@ -1,12 +1,12 @@
 //! Derives the settings of the other parts from the file and the inventory.
 
 use crate::core::Timings;
-use crate::core::address::AddressSettings;
+use crate::core::vip::VipSettings;
 use crate::inventory::{Inventory, Origin, Vip, Voters};
 use kube_vip_cluster::consensus::ConfiguredNodes;
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_config::{ClusterNode, Config, TiebreakerChoice, VipConfig};
-use kube_vip_holds::{RunId, Timing};
+use kube_vip_config::{Config, TiebreakerChoice, VipConfig};
+use kube_vip_holds::{RunId, Timing, time_to_outlast, usable_part};
 use kube_vip_keeper::{InterfaceVip, KeeperConfig, MAX_UNFENCED_VIP_LIFETIME, Peers};
 use kube_vip_spread::SpreadPorts;
 use std::time::Duration;
@@ -24,49 +24,65 @@ pub(crate) fn configured_nodes(inventory: &Inventory) -> ConfiguredNodes {
 }
 
 pub(crate) fn peer_network_settings(inventory: &Inventory, run: RunId) -> PeerNetworkSettings {
-    let member = |node: &ClusterNode| MemberAddress { id: node.id.clone(), address: node.address };
     PeerNetworkSettings {
         me: inventory.local.id.clone(),
         run,
-        members: inventory.nodes().map(member).collect(),
+        members: inventory
+            .nodes()
+            .map(|node| MemberAddress { id: node.id.clone(), address: node.address })
+            .collect(),
         are_members_listed: inventory.voters == Voters::Listed,
         lease: inventory.shortest_lease,
         secrets: inventory.secrets.clone(),
     }
 }
 
-pub(crate) fn address_settings(config: &Config, vip: &Vip) -> AddressSettings {
+pub(crate) fn vip_settings(config: &Config, vip: &Vip) -> VipSettings {
     let VipConfig { address, prefer, group, hooks, .. } = &vip.config;
     let place = prefer.0.iter().position(|id| *id == config.local.id);
-    AddressSettings {
+    VipSettings {
         address: *address,
         source: vip.source,
         has_hooks: hooks.commands().next().is_some(),
         has_unable_hook: !hooks.unable.is_empty(),
         is_service: vip.origin == Origin::Service,
         anchor: *group,
-        preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
+        preference: preference_at(place),
         needs_partner: config.tiebreaker == TiebreakerChoice::Off,
         patience: config.lease,
     }
 }
 
-/// Returns how long a node may hold a VIP after it sent an acknowledged heartbeat. One fifth
-/// of the lease allows for clocks that run up to 10 % fast or slow.
+/// Turns a place in `prefer` into a rank: 255 for the first node, down to 1. An unlisted node has 0.
+fn preference_at(place: Option<usize>) -> u8 {
+    const LAST_PLACE: usize = 254;
+
+    let Some(place) = place else { return 0 };
+    u8::MAX - place.min(LAST_PLACE) as u8
+}
+
+/// Returns how long a node may hold a VIP after it sent an acknowledged heartbeat.
 fn hold_time(lease: Duration) -> Duration {
-    (lease * 4 / 5).saturating_sub(REMOVAL_TIME)
+    usable_part(lease).saturating_sub(REMOVAL_TIME)
 }
 
 /// Returns the timing with and without a kernel fence.
 ///
-/// Without it, the next holder has to wait until the kernel has removed the VIPs of a dead one.
+/// Without a fence, the next holder has to wait until the kernel has removed the VIPs of a dead one.
 pub(crate) fn timing(inventory: &Inventory) -> Timings {
     let lease = inventory.shortest_lease;
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
-    let delay = if inventory.has_cluster() { MAX_UNFENCED_VIP_LIFETIME } else { Duration::ZERO };
-    let (lease, removal_time) = (lease + delay * 5 / 4, REMOVAL_TIME + delay);
-    Timings { fenced, unfenced: Timing { heartbeat, lease, removal_time, is_fenced: false } }
+
+    let kernel_delay =
+        if inventory.has_cluster() { MAX_UNFENCED_VIP_LIFETIME } else { Duration::ZERO };
+    let unfenced = Timing {
+        heartbeat,
+        lease: lease + time_to_outlast(kernel_delay),
+        removal_time: REMOVAL_TIME + kernel_delay,
+        is_fenced: false,
+    };
+    Timings { fenced, unfenced }
 }
 
 /// Returns the longest lease that a node can ask of the voters.

@@ -14,7 +14,8 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Replaces the file, and waits until that is on the disk.
 pub(crate) async fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let (path, bytes) = (path.to_owned(), encoding::encode_file(value)?);
+    let path = path.to_owned();
+    let bytes = encoding::encode_file(value)?;
     runtime::run_blocking(move || file::replace_file(&path, &bytes))
         .await
         .map_err(io::Error::other)?

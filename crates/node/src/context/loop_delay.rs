@@ -11,8 +11,8 @@ const DELAY_WINDOW: Duration = Duration::from_secs(60);
 /// may end although the lease hasn't.
 #[derive(Debug, Default)]
 pub(crate) struct LoopDelay {
-    /// When the longest delay occurred, and its length.
-    longest: (Instant, Duration),
+    longest: Duration,
+    longest_at: Instant,
     /// When the last risky delay ended.
     pub stalled_at: Instant,
     next_warning: Instant,
@@ -27,12 +27,15 @@ impl LoopDelay {
     /// Records how late a deadline was handled, and warns if that is risky.
     pub(crate) fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
         if delay >= self.longest(now) {
-            self.longest = (now, delay);
+            self.longest = delay;
+            self.longest_at = now;
         }
         if Self::is_risky(delay, margin) {
             self.stalled_at = now;
         }
-        if self.stalled_at == now && now >= self.next_warning {
+
+        let has_just_stalled = self.stalled_at == now;
+        if has_just_stalled && now >= self.next_warning {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
                 "this node reacted {} ms late. Any delay of more than {} ms silences its VIPs. Is \
@@ -46,7 +49,6 @@ impl LoopDelay {
 
     /// Returns the longest delay of the last minute.
     pub(crate) fn longest(&self, now: Instant) -> Duration {
-        let (at, longest) = self.longest;
-        if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
+        if now - self.longest_at < DELAY_WINDOW { self.longest } else { Duration::ZERO }
     }
 }

@@ -5,10 +5,11 @@
 pub(crate) mod cluster; // the connections and the Raft log
 pub(crate) mod loop_delay; // how late this thread runs
 
-use crate::core::address::AddressInput;
+use crate::core::vip::VipInput;
 use crate::core::{Core, Input};
 use crate::extension::Extension;
 use crate::inventory::{Inventory, Voters};
+use crate::settings;
 use cluster::Cluster;
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::ForwarderHandle;
@@ -40,10 +41,13 @@ pub struct NodeParts {
     pub run: RunId,
     /// Without a keeper, this node never holds a VIP.
     pub keeper: Option<Rc<dyn KeeperClient>>,
+    /// Kubernetes, if the file needs it.
     pub extension: Option<Rc<dyn Extension>>,
+    /// The thread that runs the load balancers and the health checks.
     pub balancer: ForwarderHandle,
+    /// Runs the programs of hooks.
     pub run_program: ProgramRunner,
-    /// Otherwise the kernel may drop pages of this process, which then waits for the disk.
+    /// If false, the kernel may drop pages of this process, which then waits for the disk.
     pub is_memory_locked: bool,
     /// The commit that this binary was built from, if that is known.
     pub revision: Option<&'static str>,
@@ -68,7 +72,7 @@ pub struct Context {
     changed: Event,
     pub(crate) network: OnceCell<Rc<PeerNetwork>>,
     pub(crate) cluster: OnceCell<Rc<Cluster>>,
-    /// Those that tasks have found. Others are derived from the state of the node.
+    /// The problems that tasks have found. Others are derived from the state of the node.
     pub(crate) problems: RefCell<Vec<Problem>>,
     pub(crate) files_changed_at: Cell<ChangeTimes>,
     pub(crate) loop_delay: RefCell<LoopDelay>,
@@ -108,8 +112,27 @@ impl Context {
         self.has_outputs.notify();
     }
 
-    pub(crate) fn handle_address(&self, address: IpAddr, input: AddressInput) {
-        self.handle(Input::Address(address, input));
+    pub(crate) fn handle_vip(&self, vip: IpAddr, input: VipInput) {
+        self.handle(Input::Vip(vip, input));
+    }
+
+    /// Tells the core which other node has a VIP, unless the core knows that already.
+    pub(crate) fn set_other_holder(&self, vip: IpAddr, holder: Option<NodeId>) {
+        let is_news = self.core().vip(vip).is_some_and(|local| local.holder.node != holder);
+        if is_news {
+            self.handle_vip(vip, VipInput::Holder(holder));
+        }
+    }
+
+    /// Returns the node that has a VIP, as far as this one knows. That may be this node.
+    pub(crate) fn holder_of(&self, vip: IpAddr) -> Option<NodeId> {
+        let (holder, _since) = self.core().vip(vip)?.known_holder(&self.me)?;
+        Some(holder)
+    }
+
+    /// Returns the longest lease that this node may ask for, or may have acknowledged.
+    pub(crate) fn longest_possible_lease(&self) -> Duration {
+        settings::longest_lease(&self.inventory()).max(self.core().longest_lease())
     }
 
     pub(crate) fn core(&self) -> Ref<'_, Core> {
@@ -134,7 +157,7 @@ impl Context {
         self.network.get().map_or(Vec::new(), |network| network.peers())
     }
 
-    /// Completes at the next change of the core, the log or anything else that tasks wait for.
+    /// Completes at the next change of the core, the Raft log or anything else that tasks wait for.
     pub(crate) fn next_change(&self) -> EventListener {
         self.changed.listen()
     }
@@ -153,6 +176,13 @@ impl Context {
         }
     }
 
+    /// Waits until `condition` is true. It is called again after every change.
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
+        while !condition() {
+            self.next_change().await;
+        }
+    }
+
     /// Replaces a problem that a task has found before. `None` stands for no problem.
     pub(crate) fn replace_problem(&self, old: Option<&Problem>, new: Option<Problem>) {
         let mut problems = self.problems.borrow_mut();
@@ -161,10 +191,9 @@ impl Context {
         self.notify_change();
     }
 
-    /// Sets why a part doesn't work. `None`: it does. Returns true if that is a change.
+    /// Sets why a part doesn't work. `None` means that the part works. Returns true if that is a change.
     pub(crate) fn set_part_error(&self, part: Part, error: Option<String>) -> bool {
-        let is_of_part = |problem: &&Problem| matches!(problem, Problem::PartIsOff { part: known, .. } if *known == part);
-        let old = self.problems.borrow().iter().find(is_of_part).cloned();
+        let old = self.problems.borrow().iter().find(|problem| is_about(problem, part)).cloned();
         let new = error.map(|error| Problem::PartIsOff { part, error });
         if old == new {
             return false;
@@ -205,17 +234,24 @@ impl Context {
     }
 
     pub(crate) fn send_to_keeper(&self, message: ToKeeper) {
-        if let Some(Err(e)) = self.parts.keeper.as_ref().map(|keeper| keeper.send(message)) {
-            debug!("can't send a message to the keeper: {e}");
+        let Some(keeper) = &self.parts.keeper else { return };
+        if let Err(error) = keeper.send(message) {
+            debug!("can't send a message to the keeper: {error}");
         }
     }
 
-    /// A standby has no orders for its keeper, so nothing else would show that it is frozen.
+    /// Asks the keeper for a sign of life.
+    ///
+    /// A standby has no orders for its keeper, so nothing else would show that the keeper is frozen.
     pub(crate) fn ping_keeper(&self) {
-        if self.parts.keeper.is_some() {
-            self.keeper_pinged_at.update(|at| at.or(Some(now())));
-            self.send_to_keeper(ToKeeper::Ping);
+        if self.parts.keeper.is_none() {
+            return;
         }
+
+        if self.keeper_pinged_at.get().is_none() {
+            self.keeper_pinged_at.set(Some(now()));
+        }
+        self.send_to_keeper(ToKeeper::Ping);
     }
 
     /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
@@ -223,6 +259,8 @@ impl Context {
         self.ping_keeper();
         let pinged_at = self.keeper_pinged_at.get();
         runtime::sleep(time).await;
+
+        // An answer clears the time, and a later ping sets another one.
         self.keeper_pinged_at.get() != pinged_at
     }
 
@@ -234,24 +272,39 @@ impl Context {
     /// of members, half of the listed peers are enough.
     pub(crate) fn has_quorum(&self) -> bool {
         let peers = self.peers();
-        let present = || peers.iter().filter(|peer| peer.is_present);
-        match self.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty())
-        {
-            Some(members) => {
-                members.has_quorum(|id| *id == self.me || present().any(|peer| peer.id == *id))
+        if let Some(cluster) = self.cluster() {
+            let members = cluster.consensus.members();
+            if !members.is_empty() {
+                return members.has_quorum(|id| {
+                    *id == self.me || peers.iter().any(|peer| peer.is_present && peer.id == *id)
+                });
             }
-            None if matches!(self.inventory().voters, Voters::Chosen(_)) => false,
-            None => present().count() * 2 >= peers.len(),
         }
+
+        // Nodes that find each other have no list to go by.
+        if matches!(self.inventory().voters, Voters::Chosen(_)) {
+            return false;
+        }
+        let present = peers.iter().filter(|peer| peer.is_present).count();
+        present * 2 >= peers.len()
     }
 
     /// Returns the name of a VIP's interface. Empty if the configuration names none, and the keeper has
     /// found none.
     pub(crate) fn interface_of(&self, vip: &VipConfig) -> String {
-        let chosen = self.core().address(vip.address).and_then(|local| local.chosen_interface);
+        let chosen = self.core().vip(vip.address).and_then(|local| local.chosen_interface);
         match chosen {
             Some(name) if vip.interface.is_empty() => name.to_string(),
             _ => vip.interface.clone(),
         }
     }
+}
+
+fn is_about(problem: &Problem, part: Part) -> bool {
+    matches!(problem, Problem::PartIsOff { part: failed, .. } if *failed == part)
+}
+
+/// Sleeps for `time` or up to a fifth longer, so that regular checks can share a wake-up.
+pub(crate) fn sleep_roughly(time: Duration) -> LocalFuture<()> {
+    runtime::sleep_between(now() + time, now() + time * 6 / 5)
 }

@@ -26,8 +26,9 @@ pub(crate) struct DeadPool {
 
 /// Returns how much later than this node another one may notice the same change of a backend.
 pub(crate) fn patience_for(check: &HealthCheck) -> Duration {
-    // Each pause between two checks is up to 10 % longer or shorter.
-    let jitter = check.interval * check.rise.max(check.fall) / 5;
+    let checks_until_change = check.rise.max(check.fall);
+    // Each pause between two checks is up to 10 % longer or shorter, so two nodes differ by a fifth.
+    let jitter = check.interval * checks_until_change / 5;
     check.interval * 2 + check.timeout + jitter + NEWS_DELAY
 }
 
@@ -40,7 +41,7 @@ pub(super) struct BackendComparison {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disadvantage {
-    /// Until then it only keeps this node from taking the VIP.
+    /// Until then the disadvantage only keeps this node from taking the VIP.
     RecentUntil(Instant),
     Lasting,
 }
@@ -51,6 +52,8 @@ impl BackendComparison {
         self.dead_pools.is_empty() && self.worse.is_empty()
     }
 
+    /// Compares this node's dead pools with what the peers say.
+    ///
     /// Returns the VIPs for which [`Self::counts`] may have changed.
     pub(super) fn update(
         &mut self,

@@ -1,6 +1,6 @@
-//! What the core tells the log.
+//! The events of the core that become log lines.
 
-use super::address::Hold;
+use super::vip::Hold;
 use kube_vip_holds::{NodeId, Release};
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{InterfaceName, KernelTask, RefusalReason, RemovalReason};

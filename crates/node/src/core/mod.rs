@@ -10,27 +10,28 @@
 //! A Kubernetes Lease can take the place of the sessions. It runs outside of the core, and
 //! exchanges the same [`HoldInput`]s and [`HoldEvent`]s with it.
 
-pub(crate) mod address; // the life of one VIP on this node
 pub(crate) mod backends; // whether a VIP should go where its backends can be reached
-pub(crate) mod event; // what the log is told
-mod sessions;
-mod story; // the lines of `--log debug` // this node's voter and candidate
+pub(crate) mod event; // what becomes a log line
+mod sessions; // this node's voter and candidate
+mod story;
+pub(crate) mod vip; // the life of one VIP on this node // the lines of `--log debug`
 
-use crate::core::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
 use crate::core::backends::{BackendComparison, DeadPool};
 use crate::core::event::LogEvent;
 use crate::core::sessions::{SessionOutput, Sessions};
+use crate::core::vip::{Action, Hook, LocalVip, Stage, VipInput, VipSettings};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, Candidate, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members,
-    NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
+    Bidder, Candidate, CandidateInput, Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant,
+    Members, NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
-use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
+use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason, Rival};
 use kube_vip_status::{NodeFacts, Obstacle};
 use log::debug;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,14 +47,22 @@ const VIPS_PER_RIVAL_CHECK: usize = 16;
 const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
 
 /// How long a preferred node must be ready before a VIP moves there from another node.
-const PROBATION: Duration = Duration::from_secs(10);
+/// The time doubles with each repeated failure.
+const PROBATION: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(640);
 
 /// When an obstacle counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scope {
-    /// It is a reason not to take the VIP, but none to give it up: a doubt, for example.
+    /// The obstacle is a reason not to take the VIP, but none to give it up: a doubt, for example.
     Taking,
     Always,
+}
+
+impl Scope {
+    /// Returns true if an obstacle of this scope also counts in the `other` one.
+    fn includes(self, other: Self) -> bool {
+        self >= other
+    }
 }
 
 pub(crate) type Obstacles = BTreeMap<Obstacle, Scope>;
@@ -64,27 +73,29 @@ pub(crate) enum Input {
     /// Replaces the load balancers whose backends all fail their checks on this node.
     DeadPools(Vec<DeadPool>),
     Peer(NodeId, PeerEvent),
-    /// The keeper of this process has proved that it has ended.
+    /// The daemon with this id has ended, and its keeper has proved that its VIPs are gone.
     Exited(RunId),
     Members(Members),
-    /// The limits of the last [`Output::Save`] are on disk (true), or certainly aren't.
-    Saved(bool),
+    /// The lease of the last [`Output::SaveLease`] is on disk.
+    LeaseSaved,
+    /// The lease of the last [`Output::SaveLease`] certainly isn't on disk.
+    LeaseNotSaved,
     Timing(Timings),
     Fence(FenceState),
     /// Another machine claims this node's address. It may be a copy of this one: an SD card or
     /// a disk image that was used twice.
     NodeAddressConflict(MacAddress),
-    /// Replaces the VIPs. One that is missing stays until it is released.
-    Addresses(Vec<AddressSettings>),
-    /// Replaces all wishes.
+    /// Replaces the set of VIPs. A VIP that is left out is released, and then forgotten.
+    Vips(Vec<VipSettings>),
+    /// Replaces the [`Placement`] of every VIP. A VIP that is left out gets the default.
     Placements(BTreeMap<IpAddr, Placement>),
-    /// Replaces what the checks of services have found.
-    Services(BTreeMap<IpAddr, Obstacles>),
+    /// Replaces the obstacles that come from health checks and from Kubernetes.
+    Health(BTreeMap<IpAddr, Obstacles>),
     /// Sets or removes an obstacle for all VIPs, including those that are added later.
     Obstacle(Obstacle, bool),
     /// Replaces the obstacle for all VIPs whose holder this source elects.
     SourceObstacle(HoldSource, Option<Obstacle>),
-    Address(IpAddr, AddressInput),
+    Vip(IpAddr, VipInput),
     /// News about the tiebreaker of a pair.
     Tiebreaker(CandidateInput),
     /// The cluster was bootstrapped again. A holder of the old one may still answer.
@@ -96,13 +107,20 @@ pub(crate) enum Input {
 pub(crate) enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
-    /// Write this to disk, and report [`Input::Saved`].
-    Save(Duration),
+    /// Write the voter's longest lease to disk. Report [`Input::LeaseSaved`] or [`Input::LeaseNotSaved`].
+    SaveLease(Duration),
     ToRouter(Router, RouterFrame),
-    Address(IpAddr, Action),
+    Vip(IpAddr, Action),
 }
 
-/// What the log and the history say about a VIP on this node.
+impl Output {
+    fn is_message_to(&self, peer: &NodeId) -> bool {
+        matches!(self, Self::Send(to, ..) if to == peer)
+    }
+}
+
+/// Past events that raise or lower this node's bid for a VIP: a handover in the Raft log, and
+/// earlier moves. They affect which node holds the VIP, but never safety.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Placement {
     /// Number of the handover that names this process, or 0.
@@ -111,7 +129,7 @@ pub(crate) struct Placement {
     pub failures: u32,
 }
 
-/// Whether the kernel silences this node's addresses at their deadline.
+/// Whether the kernel silences this node's VIPs at their deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FenceState {
     Untried,
@@ -133,7 +151,7 @@ pub(crate) struct CoreSettings {
     /// What the voter has saved. `None` if Leases choose the holders.
     pub saved_lease: Option<Duration>,
     /// With this many VIPs, the node takes no more of Services.
-    pub max_addresses: usize,
+    pub max_vips: usize,
 }
 
 /// A machine that claims this node's address.
@@ -141,13 +159,13 @@ pub(crate) struct CoreSettings {
 struct DuplicateNode {
     mac: MacAddress,
     until: Instant,
-    /// It has also defended a VIP that this node holds.
+    /// The machine has also defended a VIP that this node holds.
     holds_too: bool,
 }
 
 /// A VIP, and what was last concluded from its obstacles.
 struct Entry {
-    address: Address,
+    vip: LocalVip,
     is_configured: bool,
     /// The worst obstacle of this VIP itself. Those of other VIPs in its group aren't included.
     obstacle: Option<Obstacle>,
@@ -169,29 +187,47 @@ enum FaultReport {
 }
 
 impl Entry {
+    fn new(settings: VipSettings, holder: Option<NodeId>, now: Instant) -> Self {
+        let mut vip = LocalVip::new(settings, now);
+        vip.handle(VipInput::Holder(holder), now);
+
+        Self {
+            vip,
+            is_configured: true,
+            obstacle: None,
+            offer: None,
+            fault_report: FaultReport::NoFault { counts_from: now + FIRST_CHECKS_TIME },
+            last_lease: Duration::ZERO,
+        }
+    }
+
     /// Runs `unable` when a fault begins to keep the VIP away, and `lost` when it ends. A holder isn't
     /// unable, even if it only has the VIP because no other node is better.
     fn report_fault(&mut self, has_fault: bool, now: Instant) {
-        let is_away = self.address.stage <= Stage::Probing;
-        let is_unable = has_fault && is_away && self.address.settings.has_unable_hook;
+        let is_away = self.vip.stage.is_standby();
+        let is_unable = has_fault && is_away && self.vip.settings.has_unable_hook;
 
-        self.fault_report = match self.fault_report {
+        match self.fault_report {
+            // A fault that is there from the start is no news.
             FaultReport::NoFault { counts_from } if is_unable && now < counts_from => {
-                FaultReport::Untold
+                self.fault_report = FaultReport::Untold;
             }
             FaultReport::NoFault { .. } if is_unable => {
-                self.address.run_hook(Hook::Unable);
-                FaultReport::Told
+                self.vip.run_hook(Hook::Unable);
+                self.fault_report = FaultReport::Told;
             }
             FaultReport::Told if !is_unable => {
+                // A VIP that is arriving has replaced `unable` with `gaining` already.
                 if is_away {
-                    self.address.repeat_hook();
+                    self.vip.repeat_hook();
                 }
-                FaultReport::NoFault { counts_from: now }
+                self.fault_report = FaultReport::NoFault { counts_from: now };
             }
-            FaultReport::Untold if !is_unable => FaultReport::NoFault { counts_from: now },
-            unchanged => unchanged,
-        };
+            FaultReport::Untold if !is_unable => {
+                self.fault_report = FaultReport::NoFault { counts_from: now };
+            }
+            _ => {}
+        }
     }
 }
 
@@ -199,7 +235,7 @@ impl Entry {
 pub(crate) struct Core {
     sessions: Option<Sessions>,
     timing: Timings,
-    max_addresses: usize,
+    max_vips: usize,
     entries: BTreeMap<IpAddr, Entry>,
     /// The VIPs of each group, by its anchor.
     groups: BTreeMap<IpAddr, Vec<IpAddr>>,
@@ -208,7 +244,7 @@ pub(crate) struct Core {
     /// The obstacles that concern all VIPs, such as a cordon.
     obstacles: Obstacles,
     source_obstacles: BTreeMap<HoldSource, Obstacle>,
-    services: BTreeMap<IpAddr, Obstacles>,
+    health: BTreeMap<IpAddr, Obstacles>,
     pub peer_facts: BTreeMap<NodeId, Arc<NodeFacts>>,
     backends: BackendComparison,
     placements: BTreeMap<IpAddr, Placement>,
@@ -228,29 +264,30 @@ pub(crate) struct Core {
     news: VecDeque<(HoldSource, HoldInput)>,
     /// Increases whenever something has changed, but not with each heartbeat.
     pub version: u64,
-    /// These overtake the others, so that a thousand VIPs can't delay a heartbeat.
+    /// Outputs that overtake the others, so that a thousand VIPs can't delay a heartbeat.
     urgent_outputs: VecDeque<Output>,
     outputs: VecDeque<Output>,
 }
 
 /// Returns how long a preferred node must be ready if it has failed this many times in a row.
 pub(crate) fn probation(failures: u32) -> Duration {
-    PROBATION * (1 << failures.saturating_sub(1).min(6))
+    let repeated_failures = failures.saturating_sub(1);
+    vip::backoff(PROBATION, repeated_failures)
 }
 
 impl Core {
     pub(crate) fn new(settings: CoreSettings, now: Instant) -> Self {
-        let CoreSettings { me, run, timing, saved_lease, max_addresses } = settings;
+        let CoreSettings { me, run, timing, saved_lease, max_vips } = settings;
         Self {
             sessions: saved_lease.map(|saved| Sessions::new(me, run, timing.fenced, saved, now)),
             timing,
-            max_addresses,
+            max_vips,
             entries: BTreeMap::new(),
             groups: BTreeMap::new(),
             active: BTreeSet::new(),
             obstacles: Obstacles::new(),
             source_obstacles: BTreeMap::new(),
-            services: BTreeMap::new(),
+            health: BTreeMap::new(),
             peer_facts: BTreeMap::new(),
             backends: BackendComparison::default(),
             placements: BTreeMap::new(),
@@ -277,17 +314,7 @@ impl Core {
 
         self.record_input(input, now);
         self.compare_backends(now);
-        loop {
-            if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
-                self.on_session_output(output, now);
-            } else if let Some(address) = self.changed.pop_first() {
-                self.update_offer(address, now);
-            } else if let Some((source, input)) = self.news.pop_front() {
-                self.tell_source(source, input, now);
-            } else {
-                break;
-            }
-        }
+        self.settle(now);
         self.look_for_rivals(now);
 
         if was_quiet != self.is_quiet() {
@@ -300,6 +327,22 @@ impl Core {
         }
         if !had_quorum && self.can_acquire() {
             self.quorum_since = now;
+        }
+    }
+
+    /// Lets the sessions and the VIPs react to each other, until neither has anything left to say.
+    fn settle(&mut self, now: Instant) {
+        loop {
+            if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
+                self.on_session_output(output, now);
+            } else if let Some(ip) = self.changed.pop_first() {
+                self.update_obstacle(ip, now);
+                self.update_offer(ip, now);
+            } else if let Some((source, input)) = self.news.pop_front() {
+                self.tell_source(source, input, now);
+            } else {
+                break;
+            }
         }
     }
 
@@ -325,12 +368,12 @@ impl Core {
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
-    pub(crate) fn address(&self, address: IpAddr) -> Option<&Address> {
-        self.entries.get(&address).map(|entry| &entry.address)
+    pub(crate) fn vip(&self, ip: IpAddr) -> Option<&LocalVip> {
+        self.entries.get(&ip).map(|entry| &entry.vip)
     }
 
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
-        self.entries.values().map(|entry| &entry.address)
+    pub(crate) fn vips(&self) -> impl Iterator<Item = &LocalVip> {
+        self.entries.values().map(|entry| &entry.vip)
     }
 
     /// Returns true if no VIP is held or being released.
@@ -338,9 +381,10 @@ impl Core {
         self.active.is_empty()
     }
 
-    /// Returns until when this node may have a VIP that it has.
-    pub(crate) fn deadline(&self, address: &Address) -> Instant {
-        self.deadlines.get(&address.settings.source).copied().unwrap_or_default()
+    /// Returns until when this node may keep a VIP. That is in the past if its source has set no
+    /// deadline yet.
+    pub(crate) fn deadline(&self, vip: &LocalVip) -> Instant {
+        self.deadlines.get(&vip.settings.source).copied().unwrap_or_default()
     }
 
     pub(crate) fn voter(&self) -> Option<&Voter> {
@@ -365,13 +409,14 @@ impl Core {
         self.obstacles.contains_key(&obstacle)
     }
 
+    /// Returns true while the voter grants nothing, because grants of its last run may be in use.
     pub(crate) fn is_quiet(&self) -> bool {
         self.voter().is_some_and(Voter::is_quiet)
     }
 
     /// Returns the processes that hold the VIP or could get it. Only voters know them.
-    pub(crate) fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
-        self.voter().map_or(Vec::new(), |voter| voter.bidders(address))
+    pub(crate) fn bidders(&self, ip: IpAddr) -> Vec<Bidder<'_>> {
+        self.voter().map_or(Vec::new(), |voter| voter.bidders(ip))
     }
 
     /// Returns the MAC address of the machine that claims this node's address.
@@ -383,47 +428,64 @@ impl Core {
     /// its group.
     pub(crate) fn obstacles<'a>(
         &'a self,
-        address: &'a Address,
+        vip: &'a LocalVip,
         scope: Scope,
     ) -> impl Iterator<Item = Obstacle> {
-        let AddressSettings { address: ip, is_service, source, .. } = address.settings;
-        let all = self
+        let VipSettings { address: ip, is_service, source, .. } = vip.settings;
+        let of_health = self.health.get(&ip).into_iter().flatten();
+        let in_scope = self
             .obstacles
             .iter()
-            .chain(&address.obstacles)
-            .chain(self.services.get(&ip).into_iter().flatten());
-        let is_full = is_service && address.stage == Stage::Idle && self.is_full();
-        all.filter(move |(_, own)| **own >= scope)
-            .map(|(obstacle, _)| *obstacle)
-            .chain(self.source_obstacles.get(&source).copied())
-            .chain(self.backends.counts(ip, scope).then_some(Obstacle::NoBackend))
-            .chain(is_full.then_some(Obstacle::Full))
+            .chain(&vip.obstacles)
+            .chain(of_health)
+            .filter(move |(_, own_scope)| own_scope.includes(scope))
+            .map(|(obstacle, _)| *obstacle);
+
+        let of_source = self.source_obstacles.get(&source).copied();
+        let lacks_backend = self.backends.counts(ip, scope);
+        let lacks_room = is_service && vip.stage == Stage::Idle && self.is_full();
+
+        in_scope
+            .chain(of_source)
+            .chain(lacks_backend.then_some(Obstacle::NoBackend))
+            .chain(lacks_room.then_some(Obstacle::Full))
     }
 
-    /// Returns the worst of them that counts now.
-    pub(crate) fn obstacle(&self, address: &Address) -> Option<Obstacle> {
-        let scope = if address.stage > Stage::Probing { Scope::Always } else { Scope::Taking };
-        self.obstacles(address, scope).min()
+    /// Returns the worst obstacle of the VIP that counts now.
+    pub(crate) fn obstacle(&self, vip: &LocalVip) -> Option<Obstacle> {
+        let scope = if vip.stage.is_standby() { Scope::Taking } else { Scope::Always };
+        self.obstacles(vip, scope).min()
     }
 
-    /// Returns another VIP of the group that has an obstacle. The others don't move because of
-    /// one that no node can have.
-    pub(crate) fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
-        let group = self.groups.get(&address.settings.anchor?)?;
-        let found = group.iter().filter_map(|ip| Some((*ip, self.obstacle(self.address(*ip)?)?)));
-        found.filter(|(_, it)| *it != Obstacle::AddressConflict).min_by_key(|(_, it)| *it)
+    /// Returns the worst obstacle in the VIP's group, and the member that has it.
+    pub(crate) fn group_obstacle(&self, vip: &LocalVip) -> Option<(IpAddr, Obstacle)> {
+        let group = self.groups.get(&vip.settings.anchor?)?;
+        group
+            .iter()
+            .filter_map(|&ip| {
+                let member = self.vip(ip)?;
+                Some((ip, self.obstacle(member)?))
+            })
+            // No node can have a VIP that a stranger uses, so moving the others wouldn't help.
+            .filter(|(_, obstacle)| *obstacle != Obstacle::AddressConflict)
+            .min_by_key(|(_, obstacle)| *obstacle)
     }
 
     /// Returns what is broken on this machine, so that another node should have the VIP.
-    pub(crate) fn fault(&self, address: &Address) -> Option<Obstacle> {
-        let foreign = self.obstacle(address).filter(|it| *it == Obstacle::Foreign);
-        self.obstacles(address, Scope::Always).chain(foreign).filter(|it| it.is_fault()).min()
+    pub(crate) fn fault(&self, vip: &LocalVip) -> Option<Obstacle> {
+        // Of the obstacles that only prevent taking, `Foreign` alone counts as a fault.
+        let foreign = self.obstacle(vip).filter(|worst| *worst == Obstacle::Foreign);
+        self.obstacles(vip, Scope::Always)
+            .chain(foreign)
+            .filter(|obstacle| obstacle.is_fault())
+            .min()
     }
 
     fn is_full(&self) -> bool {
-        self.active.len() >= self.max_addresses
+        self.active.len() >= self.max_vips
     }
 
+    /// Finds the VIPs whose backends fail here, but work on a peer that is alive.
     fn compare_backends(&mut self, now: Instant) {
         if self.backends.is_idle() {
             return;
@@ -433,68 +495,74 @@ impl Core {
         let alive = self.candidate().map(Candidate::usable_votes).unwrap_or_default();
         let mut peers = self.peer_facts.clone();
         peers.retain(|peer, _| alive.contains(peer));
-        self.changed.extend(self.backends.update(&peers, now));
+
+        let affected = self.backends.update(&peers, now);
+        self.changed.extend(affected);
     }
 
     fn record_input(&mut self, input: Input, now: Instant) {
-        if let Input::Peer(peer, PeerEvent::Connected) = &input {
-            // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
-            self.outputs.retain(|output| !matches!(output, Output::Send(to, ..) if to == peer));
-        }
-        if let Input::Peer(peer, PeerEvent::Disconnected) = &input {
-            self.peer_facts.remove(peer);
-        }
-
-        match (input, &mut self.sessions) {
-            (Input::PeerFacts(peer, facts), _) => {
+        match input {
+            Input::PeerFacts(peer, facts) => {
                 self.peer_facts.insert(peer, facts);
                 self.version += 1;
             }
-            (Input::DeadPools(pools), _) => self.backends.dead_pools = pools,
-            (Input::Peer(peer, event), Some(sessions)) => sessions.handle_peer(peer, event, now),
-            (Input::Exited(run), Some(sessions)) => {
-                sessions.handle_voter(VoterInput::Exited(run), now)
+            Input::DeadPools(pools) => self.backends.dead_pools = pools,
+            Input::Peer(peer, event) => self.on_peer_event(peer, event, now),
+            Input::Exited(run) => self.tell_voter(VoterInput::Exited(run), now),
+            Input::Members(members) => {
+                if let Some(sessions) = &mut self.sessions {
+                    sessions.set_members(members, now);
+                }
             }
-            (Input::Members(members), Some(sessions)) => sessions.set_members(members, now),
-            (Input::Saved(is_saved), Some(sessions)) => {
-                let input = if is_saved { VoterInput::Saved } else { VoterInput::NotSaved };
-                sessions.handle_voter(input, now)
-            }
-            (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved(_), None) => {}
-            (Input::Timing(timing), _) => self.set_timing(timing, self.fence, now),
-            (Input::Fence(fence), _) => self.set_timing(self.timing, fence, now),
-            (Input::NodeAddressConflict(mac), _) => {
+            Input::LeaseSaved => self.tell_voter(VoterInput::Saved, now),
+            Input::LeaseNotSaved => self.tell_voter(VoterInput::NotSaved, now),
+            Input::Timing(timing) => self.set_timing(timing, self.fence, now),
+            Input::Fence(fence) => self.set_timing(self.timing, fence, now),
+            Input::NodeAddressConflict(mac) => {
                 let holds_too = self.duplicate.is_some_and(|duplicate| duplicate.holds_too);
-                self.set_duplicate(
-                    Some(DuplicateNode { mac, until: now + DUPLICATE_LIFETIME, holds_too }),
-                    now,
-                );
+                let duplicate = DuplicateNode { mac, until: now + DUPLICATE_LIFETIME, holds_too };
+                self.set_duplicate(Some(duplicate), now);
             }
-            (Input::Addresses(all), _) => self.set_addresses(&all, now),
-            (Input::Placements(placements), _) => {
+            Input::Vips(vips) => self.set_vips(&vips, now),
+            Input::Placements(placements) => {
                 replace_map(&mut self.placements, placements, &mut self.changed)
             }
-            (Input::Services(found), _) => {
-                replace_map(&mut self.services, found, &mut self.changed)
+            Input::Health(obstacles) => replace_map(&mut self.health, obstacles, &mut self.changed),
+            Input::Obstacle(obstacle, is_there) => {
+                self.set_obstacle(obstacle, is_there.then_some(Scope::Always))
             }
-            (Input::Obstacle(obstacle, is_there), _) => {
-                self.set_obstacle(obstacle, is_there.then_some(Scope::Always));
-            }
-            (Input::SourceObstacle(source, obstacle), _) => {
-                self.set_source_obstacle(source, obstacle)
-            }
-            (Input::Address(address, input), _) => {
-                if let AddressInput::Keeper(report) = input {
-                    self.on_keeper_report(address, report, now);
+            Input::SourceObstacle(source, obstacle) => self.set_source_obstacle(source, obstacle),
+            Input::Vip(ip, input) => {
+                if let VipInput::Keeper(report) = input {
+                    self.on_keeper_report(ip, report, now);
                 }
-                self.tell_address(address, input, now);
+                self.tell_vip(ip, input, now);
             }
-            (Input::Tiebreaker(input), _) => self.tell_candidate(input, now),
-            (Input::Bootstrapped, _) => {
-                self.entries.values_mut().for_each(|it| it.address.require_probe())
+            Input::Tiebreaker(input) => self.tell_candidate(input, now),
+            Input::Bootstrapped => {
+                for entry in self.entries.values_mut() {
+                    entry.vip.require_probe();
+                }
             }
-            (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
-            (Input::Timeout, _) => self.on_timeout(now),
+            Input::Lease(source, event) => self.on_hold_event(source, event, now),
+            Input::Timeout => self.on_timeout(now),
+        }
+    }
+
+    fn on_peer_event(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
+        match event {
+            PeerEvent::Connected => {
+                // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
+                self.outputs.retain(|output| !output.is_message_to(&peer));
+            }
+            PeerEvent::Disconnected => {
+                self.peer_facts.remove(&peer);
+            }
+            PeerEvent::Message(..) => {}
+        }
+
+        if let Some(sessions) = &mut self.sessions {
+            sessions.handle_peer(peer, event, now);
         }
     }
 
@@ -502,32 +570,51 @@ impl Core {
         if self.duplicate.is_some_and(|duplicate| duplicate.until <= now) {
             self.set_duplicate(None, now);
         }
+
         // Holds that have expired end first, so that no VIP goes on to its next stage.
-        self.sessions.iter_mut().for_each(|sessions| sessions.handle_timeout(now));
+        if let Some(sessions) = &mut self.sessions {
+            sessions.handle_timeout(now);
+        }
         while let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
             self.on_session_output(output, now);
         }
-        while let Some(&(_, address)) = self.timers.first().filter(|(at, _)| *at <= now) {
+
+        while let Some(&(due_at, ip)) = self.timers.first()
+            && due_at <= now
+        {
             self.timers.pop_first();
-            self.tell_address(address, AddressInput::Timeout, now);
+            self.tell_vip(ip, VipInput::Timeout, now);
         }
     }
 
-    /// Until the keeper has tried it, the fence is expected to work. The keeper adds no VIP
-    /// that depends on a fence which it doesn't have.
+    /// Gives the candidate the timing that fits the state of the fence.
     fn set_timing(&mut self, timing: Timings, fence: FenceState, now: Instant) {
-        (self.timing, self.fence, self.version) = (timing, fence, self.version + 1);
-        self.sessions.iter_mut().for_each(|it| it.max_lease = timing.unfenced.lease);
-        let timing = match fence {
+        debug_assert!(timing.fenced.lease <= timing.unfenced.lease);
+
+        self.timing = timing;
+        self.fence = fence;
+        self.version += 1;
+        if let Some(sessions) = &mut self.sessions {
+            sessions.max_lease = timing.unfenced.lease;
+        }
+
+        // An untried fence is expected to work. That is safe: the keeper adds no VIP that depends
+        // on a fence which it doesn't have.
+        let own_timing = match fence {
             FenceState::Untried | FenceState::Armed => timing.fenced,
             FenceState::Unavailable { .. } => timing.unfenced,
         };
-        self.tell_candidate(CandidateInput::Timing(timing), now);
+        self.tell_candidate(CandidateInput::Timing(own_timing), now);
     }
 
+    /// Limits what this node's own vote is worth while a copy of the machine may cast it, too.
+    ///
+    /// docs/safety.md: "If another machine claims its node address, a node needs a quorum of the
+    /// other voters".
     fn set_duplicate(&mut self, duplicate: Option<DuplicateNode>, now: Instant) {
         self.duplicate = duplicate;
-        self.set_obstacle(Obstacle::DuplicateNode, duplicate.map(|_| Scope::Taking));
+        self.set_obstacle(Obstacle::DuplicateNode, duplicate.is_some().then_some(Scope::Taking));
+
         let own_vote = match duplicate {
             None => OwnVote::Counts,
             Some(DuplicateNode { holds_too: false, .. }) => OwnVote::OnlyKeeps,
@@ -536,6 +623,7 @@ impl Core {
         self.tell_candidate(CandidateInput::OwnVote(own_vote), now);
     }
 
+    /// Replaces the obstacle for all VIPs whose holder this source elects.
     fn set_source_obstacle(&mut self, source: HoldSource, obstacle: Option<Obstacle>) {
         let old = match obstacle {
             Some(obstacle) => self.source_obstacles.insert(source, obstacle),
@@ -546,13 +634,19 @@ impl Core {
         }
     }
 
+    /// Sets an obstacle for all VIPs. Without a `scope`, removes it.
     fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) {
-        if self.obstacles.remove(&obstacle) != scope {
+        let old = match scope {
+            Some(scope) => self.obstacles.insert(obstacle, scope),
+            None => self.obstacles.remove(&obstacle),
+        };
+        if old != scope {
             self.changed.extend(self.entries.keys());
         }
-        self.obstacles.extend(scope.map(|scope| (obstacle, scope)));
     }
 
+    /// Probes for the held VIPs regularly while their holds rest only on the router.
+    ///
     /// A router also votes for a machine that was removed from its pair, and hasn't learned that. So
     /// a holder that has no other vote keeps asking the network.
     fn look_for_rivals(&mut self, now: Instant) {
@@ -561,6 +655,7 @@ impl Core {
             return;
         }
 
+        // The more VIPs, the longer the pause, so that the rate of probes stays low.
         let rounds = self.active.len().div_ceil(VIPS_PER_RIVAL_CHECK) as u32;
         let next_check = now + RIVAL_CHECK_INTERVAL * rounds;
         let check_at = self.rival_check_at.get_or_insert(next_check);
@@ -570,72 +665,84 @@ impl Core {
         *check_at = next_check;
 
         for &ip in &self.active {
-            if self.entries.get(&ip).is_some_and(|entry| entry.address.stage == Stage::Held) {
-                self.outputs.push_back(Output::Address(ip, Action::Keeper(KeeperOrder::Probe)));
+            if self.entries.get(&ip).is_some_and(|entry| entry.vip.stage == Stage::Held) {
+                self.outputs.push_back(Output::Vip(ip, Action::Keeper(KeeperOrder::Probe)));
             }
         }
     }
 
     /// Handles what a report about one VIP means for all of them.
-    fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
+    fn on_keeper_report(&mut self, ip: IpAddr, report: KeeperReport, now: Instant) {
+        self.track_frozen_keeper(ip, report);
+
+        let Some(vip) = self.vip(ip) else { return };
+        match report {
+            KeeperReport::Link { up: true } if !vip.has_link() => {
+                self.tell_candidate(CandidateInput::LinkUp, now)
+            }
+            // A mere `Conflict` proves nothing: some devices answer ARP for all addresses.
+            KeeperReport::Rival(rival) if vip.is_held() => self.on_rival(ip, rival, now),
+            _ => {}
+        }
+    }
+
+    /// Counts the keeper as frozen from a removal that says so, until any other report arrives.
+    fn track_frozen_keeper(&mut self, ip: IpAddr, report: KeeperReport) {
+        let was_frozen = self.has_obstacle(Obstacle::FrozenKeeper);
         let is_frozen =
             matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
-        let action = match (self.obstacles.contains_key(&Obstacle::FrozenKeeper), is_frozen) {
+
+        if is_frozen && !was_frozen {
             // Ask the keeper something, so that its reply shows when it runs again.
-            (false, true) => Some(Action::Keeper(KeeperOrder::Probe)),
-            (true, false) => Some(Action::Log(LogEvent::KeeperIsBack)),
-            _ => None,
-        };
-        self.outputs.extend(action.map(|action| Output::Address(address, action)));
+            self.outputs.push_back(Output::Vip(ip, Action::Keeper(KeeperOrder::Probe)));
+        } else if was_frozen && !is_frozen {
+            self.outputs.push_back(Output::Vip(ip, Action::Log(LogEvent::KeeperIsBack)));
+        }
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
+    }
 
-        let had_no_link = self.address(address).is_some_and(|vip| !vip.has_link());
-        if had_no_link && matches!(report, KeeperReport::Link { up: true }) {
-            self.tell_candidate(CandidateInput::LinkUp, now);
-        }
-
-        let is_held = self.address(address).is_some_and(|vip| vip.held_since().is_some());
-        if !is_held {
-            return;
-        }
-        // A mere claim proves nothing: some devices answer ARP for all addresses.
-        let KeeperReport::Rival(rival) = report else { return };
-
+    /// Handles a split brain: kube-vip on another machine defends a VIP that this node holds.
+    fn on_rival(&mut self, ip: IpAddr, rival: Rival, now: Instant) {
+        // docs/safety.md: "A holder that has only a router's vote gives way to another holder".
         if self.rests_on_router() {
-            self.tell_address(address, AddressInput::GiveWay(rival), now);
+            self.tell_vip(ip, VipInput::GiveWay(rival), now);
         }
-        if let Some(duplicate) = self.duplicate.filter(|duplicate| duplicate.mac == rival.mac) {
+
+        if let Some(duplicate) = self.duplicate
+            && duplicate.mac == rival.mac
+        {
             self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
         }
     }
 
-    fn set_addresses(&mut self, all: &[AddressSettings], now: Instant) {
+    /// Replaces the configured VIPs. Those that are left out stay until they are released.
+    fn set_vips(&mut self, vips: &[VipSettings], now: Instant) {
         self.groups.clear();
-        self.entries.values_mut().for_each(|entry| entry.is_configured = false);
-        for &settings in all {
+        for entry in self.entries.values_mut() {
+            entry.is_configured = false;
+        }
+
+        for &settings in vips {
             let ip = settings.address;
-            let entry = self.entries.entry(ip).or_insert_with(|| {
-                let mut address = Address::new(settings, now);
-                let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
-                address.handle(AddressInput::Holder(holder), now);
-                Entry {
-                    address,
-                    is_configured: true,
-                    obstacle: None,
-                    offer: None,
-                    fault_report: FaultReport::NoFault { counts_from: now + FIRST_CHECKS_TIME },
-                    last_lease: Duration::ZERO,
-                }
-            });
-            let source = entry.address.settings.source;
-            (entry.address.settings, entry.is_configured) =
-                (AddressSettings { source, ..settings }, true);
-            settings.anchor.into_iter().for_each(|it| self.groups.entry(it).or_default().push(ip));
+            if let Some(entry) = self.entries.get_mut(&ip) {
+                // A known VIP keeps its source, which may have a hold under way.
+                entry.vip.settings = VipSettings { source: entry.vip.settings.source, ..settings };
+                entry.is_configured = true;
+            } else {
+                let holder = self.voter().and_then(|voter| voter.holder(ip)).cloned();
+                self.entries.insert(ip, Entry::new(settings, holder, now));
+            }
+
+            if let Some(anchor) = settings.anchor {
+                self.groups.entry(anchor).or_default().push(ip);
+            }
             self.collect_actions(ip);
         }
+
         self.changed.extend(self.entries.keys());
     }
 
+    /// Routes an output of the sessions. Datagrams and frames for the router overtake other outputs.
     fn on_session_output(&mut self, output: SessionOutput, now: Instant) {
         match output {
             SessionOutput::Send(to, message, route @ Route::Datagram) => {
@@ -648,18 +755,20 @@ impl Core {
             SessionOutput::ToRouter(router, frame) => {
                 self.urgent_outputs.push_back(Output::ToRouter(router, frame))
             }
-            SessionOutput::Save(lease) => self.outputs.push_back(Output::Save(lease)),
-            SessionOutput::Holder(address, it) => {
+            SessionOutput::SaveLease(lease) => self.outputs.push_back(Output::SaveLease(lease)),
+            SessionOutput::Holder(ip, holder) => {
                 let lease = self.longest_lease();
-                self.entries.entry(address).and_modify(|entry| entry.last_lease = lease);
-                self.tell_address(address, AddressInput::Holder(it), now)
+                if let Some(entry) = self.entries.get_mut(&ip) {
+                    entry.last_lease = lease;
+                }
+                self.tell_vip(ip, VipInput::Holder(holder), now)
             }
         }
     }
 
     /// Returns the longest lease that this node may have acknowledged. Zero without a voter.
     pub(crate) fn longest_lease(&self) -> Duration {
-        self.voter().map(Voter::longest_lease).unwrap_or_default()
+        self.voter().map_or(Duration::ZERO, Voter::longest_lease)
     }
 
     fn on_hold_event(&mut self, source: HoldSource, event: HoldEvent, now: Instant) {
@@ -668,111 +777,160 @@ impl Core {
                 self.deadlines.insert(source, deadline.until);
                 self.urgent_outputs.push_back(Output::Deadline(source, deadline));
             }
-            // The source may not have the newest offer yet.
-            HoldEvent::Acquire(ip, _)
-                if self.entries.get(&ip).is_none_or(|it| self.own_fitness(it) < Fitness::Poor) =>
-            {
-                self.news.push_back((source, HoldInput::Removed(ip)));
-            }
-            HoldEvent::Acquire(ip, departure) => {
-                self.last_hold.0 += 1;
-                let last_lease = self.entries.get(&ip).map(|entry| entry.last_lease);
-                let lease = self.longest_lease().max(last_lease.unwrap_or_default());
-                self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure, lease), now);
-            }
-            HoldEvent::Release(ip, it) => self.tell_address(ip, AddressInput::Release(it), now),
+            HoldEvent::Acquire(ip, departure) => self.on_acquired(source, ip, departure, now),
+            HoldEvent::Release(ip, release) => self.tell_vip(ip, VipInput::Release(release), now),
         }
     }
 
-    fn tell_address(&mut self, ip: IpAddr, input: AddressInput, now: Instant) {
+    /// Starts a hold, or gives the VIP straight back if this node can't have it any more.
+    fn on_acquired(
+        &mut self,
+        source: HoldSource,
+        ip: IpAddr,
+        departure: Option<Departure>,
+        now: Instant,
+    ) {
+        // The source may have decided before it got the newest offer.
+        let wanted =
+            self.entries.get(&ip).filter(|entry| self.own_fitness(&entry.vip) >= Fitness::Poor);
+        let Some(entry) = wanted else {
+            self.news.push_back((source, HoldInput::Removed(ip)));
+            return;
+        };
+
+        let longest_lease = self.longest_lease().max(entry.last_lease);
+        self.last_hold.0 += 1;
+        self.tell_vip(ip, VipInput::Acquire { id: self.last_hold, departure, longest_lease }, now);
+    }
+
+    fn tell_vip(&mut self, ip: IpAddr, input: VipInput, now: Instant) {
         if let Some(entry) = self.entries.get_mut(&ip) {
-            entry.address.handle(input, now);
+            entry.vip.handle(input, now);
             self.collect_actions(ip);
         }
     }
 
-    /// Passes on what a VIP has decided.
+    /// Passes on what a VIP has decided, notes its timer and stage, and has its offer checked.
     fn collect_actions(&mut self, ip: IpAddr) {
         let was_full = self.is_full();
-        let Some(Entry { address, .. }) = self.entries.get_mut(&ip) else { return };
-        // A daemon that was frozen learns late that a hold has expired.
-        if let Some((since, _)) = &mut address.silent_since {
-            *since = self
-                .deadlines
-                .get(&address.settings.source)
-                .copied()
-                .unwrap_or_default()
-                .min(*since);
+        let Some(Entry { vip, .. }) = self.entries.get_mut(&ip) else { return };
+
+        // A daemon that was frozen learns late that a hold has expired. The VIP has been silent
+        // since the deadline at the latest.
+        if let Some((since, _)) = &mut vip.silent_since {
+            let deadline = self.deadlines.get(&vip.settings.source).copied().unwrap_or_default();
+            *since = deadline.min(*since);
         }
-        for action in std::mem::take(&mut address.actions) {
+
+        for action in std::mem::take(&mut vip.actions) {
             match action {
                 Action::Source(source, input) => self.news.push_back((source, input)),
-                action => self.outputs.push_back(Output::Address(ip, action)),
+                action => self.outputs.push_back(Output::Vip(ip, action)),
             }
         }
-        self.timers.extend(address.next_deadline().map(|at| (at, ip)));
-        match address.stage {
-            Stage::Idle => self.active.remove(&ip),
-            _ => self.active.insert(ip),
-        };
+
+        if let Some(due_at) = vip.next_deadline() {
+            self.timers.insert((due_at, ip));
+        }
+        if vip.stage == Stage::Idle {
+            self.active.remove(&ip);
+        } else {
+            self.active.insert(ip);
+        }
+
         self.changed.insert(ip);
         if was_full != self.is_full() {
             self.changed.extend(self.entries.keys());
         }
     }
 
-    fn own_fitness(&self, entry: &Entry) -> Fitness {
-        self.obstacle(&entry.address).map_or(Fitness::Fit, Obstacle::fitness)
+    /// Returns how well this node could serve the VIP, without regard to its group.
+    fn own_fitness(&self, vip: &LocalVip) -> Fitness {
+        self.obstacle(vip).map_or(Fitness::Fit, Obstacle::fitness)
     }
 
-    /// Tells the source of a VIP what this node offers for it, and forgets one that is gone.
+    /// Returns what this node offers for a VIP now. An obstacle anywhere in its group lowers the offer.
+    fn make_offer(&self, vip: &LocalVip) -> Offer {
+        let mut fitness = self.own_fitness(vip);
+        if self.group_obstacle(vip).is_some() {
+            fitness = fitness.min(Obstacle::Group.fitness());
+        }
+
+        let VipSettings { address, anchor, preference, needs_partner, .. } = vip.settings;
+        let placement = self.placements.get(&address).copied().unwrap_or_default();
+        Offer {
+            fitness,
+            anchor,
+            handover: placement.handover,
+            preference,
+            probation: probation(placement.failures),
+            needs_partner,
+        }
+    }
+
+    /// Passes a VIP's worst obstacle on to its group and its hooks.
+    fn update_obstacle(&mut self, ip: IpAddr, now: Instant) {
+        let Some(vip) = self.vip(ip) else { return };
+        let obstacle = self.obstacle(vip);
+        let has_fault = self.fault(vip).is_some();
+
+        let Some(entry) = self.entries.get_mut(&ip) else { return };
+        if obstacle != entry.obstacle {
+            entry.obstacle = obstacle;
+            story::tell_obstacle(ip, obstacle);
+            if let Some(anchor) = entry.vip.settings.anchor
+                && let Some(group) = self.groups.get(&anchor)
+            {
+                self.changed.extend(group);
+            }
+        }
+
+        let takes_part = !matches!(obstacle, Some(Obstacle::Stopping | Obstacle::NoKeeper));
+        if takes_part {
+            entry.report_fault(has_fault, now);
+        }
+    }
+
+    /// Tells the source of a VIP what this node offers for it, and forgets a VIP that is gone.
     fn update_offer(&mut self, ip: IpAddr, now: Instant) {
         let Some(entry) = self.entries.get(&ip) else { return };
-        let AddressSettings { source, anchor, preference, needs_partner, .. } =
-            entry.address.settings;
-        let (obstacle, fault) = (self.obstacle(&entry.address), self.fault(&entry.address));
-        let takes_part = obstacle.is_none_or(|it| it > Obstacle::NoKeeper);
-        let group =
-            anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
-        if obstacle != entry.obstacle {
-            story::tell_obstacle(ip, obstacle);
-            self.changed.extend(group);
-        }
-        let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
-        let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
-        let Placement { handover, failures } =
-            self.placements.get(&ip).copied().unwrap_or_default();
-        let probation = probation(failures);
-        let offer = Offer { fitness, anchor, handover, preference, probation, needs_partner };
-
+        let source = entry.vip.settings.source;
+        let offer = entry.is_configured.then(|| self.make_offer(&entry.vip));
+        let has_changed = offer != entry.offer;
+        let is_gone = !entry.is_configured && entry.vip.stage == Stage::Idle;
         self.version += 1;
+
         let Some(entry) = self.entries.get_mut(&ip) else { return };
-        let offer = entry.is_configured.then_some(offer);
-        let old_offer = std::mem::replace(&mut entry.offer, offer);
-        entry.obstacle = obstacle;
-        if takes_part {
-            entry.report_fault(fault.is_some(), now);
-        }
-        let is_gone = offer.is_none() && entry.address.stage == Stage::Idle;
+        entry.offer = offer;
+
+        // The last actions of a VIP have to be collected before its entry goes.
         if is_gone {
-            entry.address.close_old_connections();
+            entry.vip.close_old_connections();
         }
-        if !entry.address.actions.is_empty() {
+        if !entry.vip.actions.is_empty() {
             self.collect_actions(ip);
         }
         if is_gone {
             self.entries.remove(&ip);
         }
-        if offer != old_offer {
+
+        if has_changed {
             self.tell_source(source, HoldInput::Offer(ip, offer), now);
         }
     }
 
+    /// Passes an input to the sessions, or out of the core to a Kubernetes Lease.
     fn tell_source(&mut self, source: HoldSource, input: HoldInput, now: Instant) {
         let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
         match source {
             HoldSource::Sessions => self.tell_candidate(CandidateInput::Hold(input), now),
-            _ => self.outputs.push_back(Output::Address(ip, Action::Source(source, input))),
+            _ => self.outputs.push_back(Output::Vip(ip, Action::Source(source, input))),
+        }
+    }
+
+    fn tell_voter(&mut self, input: VoterInput, now: Instant) {
+        if let Some(sessions) = &mut self.sessions {
+            sessions.handle_voter(input, now);
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub(crate) enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
-    Save(Duration),
+    SaveLease(Duration),
     ToRouter(Router, RouterFrame),
     /// The other node that has the VIP.
     Holder(IpAddr, Option<NodeId>),
@@ -34,13 +34,14 @@ impl Sessions {
         me: NodeId,
         run: RunId,
         timing: Timing,
-        saved: Duration,
+        saved_lease: Duration,
         now: Instant,
     ) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
         candidate.handle(CandidateInput::Connected(me.clone()), now);
-        let (voter, max_lease) = (Voter::new(run, saved, now), timing.lease);
-        Self { me, voter, candidate, max_lease, outputs: VecDeque::new() }
+
+        let voter = Voter::new(run, saved_lease, now);
+        Self { me, voter, candidate, max_lease: timing.lease, outputs: VecDeque::new() }
     }
 
     pub(crate) fn handle_voter(&mut self, input: VoterInput, now: Instant) {
@@ -85,21 +86,29 @@ impl Sessions {
         self.candidate.next_deadline().min(self.voter.next_deadline().unwrap_or(Instant::NEVER))
     }
 
+    /// Gives a message to this node's voter or candidate, whichever it is meant for.
     fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {
         story::tell_message(&from, &self.me, &message);
         match message {
-            PeerMessage::Candidate(it) => self.voter.handle(VoterInput::Message(from, it), now),
-            PeerMessage::Heartbeat(mut it) => {
-                it.lease = it.lease.min(self.max_lease);
-                self.voter.handle(VoterInput::Heartbeat(from, it), now)
+            PeerMessage::Candidate(message) => {
+                self.voter.handle(VoterInput::Message(from, message), now)
             }
-            PeerMessage::Voter(it) => self.candidate.handle(CandidateInput::Message(from, it), now),
-            PeerMessage::Ack(it) => self.candidate.handle(CandidateInput::Ack(from, it), now),
+            PeerMessage::Heartbeat(mut heartbeat) => {
+                // docs/safety.md: "A voter allows no longer lease than its own file does".
+                heartbeat.lease = heartbeat.lease.min(self.max_lease);
+                self.voter.handle(VoterInput::Heartbeat(from, heartbeat), now)
+            }
+            PeerMessage::Voter(message) => {
+                self.candidate.handle(CandidateInput::Message(from, message), now)
+            }
+            PeerMessage::Ack(ack) => self.candidate.handle(CandidateInput::Ack(from, ack), now),
             PeerMessage::History(_) | PeerMessage::Facts(_) => {}
         }
     }
 
-    /// Collects the outputs of both sides. An acknowledgement returns the way its heartbeat came.
+    /// Collects the outputs of candidate and voter, until neither has any left.
+    ///
+    /// An acknowledgement returns the way its heartbeat came.
     fn exchange(&mut self, ack_route: Route, now: Instant) {
         loop {
             if let Some(output) = self.candidate.poll_output() {
@@ -118,15 +127,12 @@ impl Sessions {
                 self.send(to, PeerMessage::Candidate(message), Route::Connection, now);
             }
             CandidateOutput::Heartbeat { to, mut heartbeat, is_repeat } => {
-                // A firewall may only have been opened for TCP, in one direction or both. That copy
-                // is the newer one, so that it gets an answer even if the datagram was first.
+                // A firewall may only have been opened for TCP, so a repeat goes both ways.
                 if is_repeat && to != self.me {
-                    self.send(
-                        to.clone(),
-                        PeerMessage::Heartbeat(heartbeat.clone()),
-                        Route::Connection,
-                        now,
-                    );
+                    let copy = PeerMessage::Heartbeat(heartbeat.clone());
+                    self.send(to.clone(), copy, Route::Connection, now);
+
+                    // Backdate the datagram, so that the copy gets an answer even if it comes second.
                     heartbeat.sent_at -= Duration::from_nanos(1);
                 }
                 self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
@@ -140,14 +146,14 @@ impl Sessions {
 
     fn pass_on_voter_output(&mut self, output: VoterOutput, ack_route: Route, now: Instant) {
         match output {
-            VoterOutput::Message(to, it) => {
-                self.send(to, PeerMessage::Voter(it), Route::Connection, now)
+            VoterOutput::Message(to, message) => {
+                self.send(to, PeerMessage::Voter(message), Route::Connection, now)
             }
             VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
-            VoterOutput::Save(lease) => self.outputs.push_back(SessionOutput::Save(lease)),
-            VoterOutput::Holder(address, holder) => {
+            VoterOutput::Save(lease) => self.outputs.push_back(SessionOutput::SaveLease(lease)),
+            VoterOutput::Holder(vip, holder) => {
                 let other = holder.filter(|id| *id != self.me);
-                self.outputs.push_back(SessionOutput::Holder(address, other));
+                self.outputs.push_back(SessionOutput::Holder(vip, other));
             }
         }
     }
@@ -156,7 +162,7 @@ impl Sessions {
         if to == self.me {
             self.deliver(to, message, now);
         } else {
-            // A bid goes to all voters, and is logged when this node's own one gets it.
+            // A bid goes to all voters, and is logged when this node's own voter gets it.
             if matches!(message, PeerMessage::Voter(_)) {
                 story::tell_message(&self.me, &to, &message);
             }

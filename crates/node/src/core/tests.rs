@@ -21,8 +21,8 @@ fn id(node: usize) -> NodeId {
     (node as u64).into()
 }
 
-fn plain(last: u8) -> AddressSettings {
-    AddressSettings {
+fn plain(last: u8) -> VipSettings {
+    VipSettings {
         address: ip(last),
         source: HoldSource::Sessions,
         has_hooks: true,
@@ -35,12 +35,12 @@ fn plain(last: u8) -> AddressSettings {
     }
 }
 
-fn group() -> [AddressSettings; 2] {
-    [1, 2].map(|last| AddressSettings { anchor: Some(ip(1)), ..plain(last) })
+fn group() -> [VipSettings; 2] {
+    [1, 2].map(|last| VipSettings { anchor: Some(ip(1)), ..plain(last) })
 }
 
 fn report(address: IpAddr, report: KeeperReport) -> Input {
-    Input::Address(address, AddressInput::Keeper(report))
+    Input::Vip(address, VipInput::Keeper(report))
 }
 
 fn link(last: u8, up: bool) -> Input {
@@ -48,7 +48,7 @@ fn link(last: u8, up: bool) -> Input {
 }
 
 fn service(found: Option<(Obstacle, Scope)>) -> Input {
-    Input::Services([(ip(1), found.into_iter().collect())].into())
+    Input::Health([(ip(1), found.into_iter().collect())].into())
 }
 
 struct Scene {
@@ -66,7 +66,7 @@ struct Scene {
 
 impl Scene {
     /// Starts nodes that can have three VIPs each. No time has passed yet.
-    fn new(count: usize, addresses: &[AddressSettings]) -> Self {
+    fn new(count: usize, vips: &[VipSettings]) -> Self {
         let now = Instant::from_nanos(1 << 50);
         let voter_sets = vec![(0..count).map(id).collect()];
         let members = Members { voter_sets, ..Members::default() };
@@ -76,10 +76,10 @@ impl Scene {
                 run: RunId([node as u64, 7]),
                 timing: Timings { fenced: TIMING, unfenced: TIMING },
                 saved_lease: Some(TIMING.lease),
-                max_addresses: 3,
+                max_vips: 3,
             };
             let mut core = Core::new(settings, now);
-            core.handle(Input::Addresses(addresses.to_vec()), now);
+            core.handle(Input::Vips(vips.to_vec()), now);
             core.handle(Input::Members(members.clone()), now);
             for peer in (0..count).filter(|peer| *peer != node) {
                 core.handle(Input::Peer(id(peer), PeerEvent::Connected), now);
@@ -98,8 +98,8 @@ impl Scene {
         }
     }
 
-    fn settled(count: usize, addresses: &[AddressSettings]) -> Self {
-        let mut scene = Self::new(count, addresses);
+    fn settled(count: usize, vips: &[VipSettings]) -> Self {
+        let mut scene = Self::new(count, vips);
         scene.after(2000);
         scene
     }
@@ -113,8 +113,10 @@ impl Scene {
         let end = self.now + ms(millis);
         for _ in 0..1_000_000 {
             let mut nodes = 0..self.cores.len();
-            if let Some((node, it)) = nodes.find_map(|n| Some((n, self.cores[n].poll_output()?))) {
-                self.carry_out(node, it);
+            if let Some((node, output)) =
+                nodes.find_map(|n| Some((n, self.cores[n].poll_output()?)))
+            {
+                self.carry_out(node, output);
                 continue;
             }
             let deadlines = self.cores.iter().map(Core::next_deadline).zip(0..);
@@ -140,16 +142,16 @@ impl Scene {
                 self.tell(node, Input::Tiebreaker(CandidateInput::Echo(echo)));
             }
             Output::ToRouter(_, RouterFrame::Write) => {}
-            Output::Save(_) => _ = self.tell(node, Input::Saved(true)),
-            Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
-            Output::Address(address, Action::Serve(false)) => {
-                self.tell(node, Input::Address(address, AddressInput::ClientsReset));
+            Output::SaveLease(_) => _ = self.tell(node, Input::LeaseSaved),
+            Output::Vip(address, Action::Keeper(order)) => self.obey(node, address, order),
+            Output::Vip(address, Action::ResetClients) => {
+                self.tell(node, Input::Vip(address, VipInput::ClientsReset));
             }
-            Output::Address(vip, Action::RunHook(hook @ (Hook::Gaining | Hook::Losing), hold)) => {
-                self.tell(node, Input::Address(vip, AddressInput::HookEnded(hook, hold.id)));
+            Output::Vip(vip, Action::RunHook(hook @ (Hook::Gaining | Hook::Losing), hold)) => {
+                self.tell(node, Input::Vip(vip, VipInput::HookEnded(hook, hold.id)));
             }
-            Output::Address(_, Action::RunHook(hook, _)) => self.hooks.push(hook.key()),
-            Output::Address(..) | Output::Deadline(..) => {}
+            Output::Vip(_, Action::RunHook(hook, _)) => self.hooks.push(hook.key()),
+            Output::Vip(..) | Output::Deadline(..) => {}
         }
     }
 
@@ -173,7 +175,7 @@ impl Scene {
     }
 
     fn holder(&self, last: u8) -> Option<usize> {
-        let holds = |core: &Core| core.address(ip(last)).and_then(Address::held_since).is_some();
+        let holds = |core: &Core| core.vip(ip(last)).and_then(LocalVip::held_since).is_some();
         let mut holders = (0..self.cores.len()).filter(|node| holds(&self.cores[*node]));
         holders.next().inspect(|_| assert_eq!(holders.next(), None, "split brain"))
     }
@@ -184,7 +186,7 @@ impl Scene {
 
     /// Lets the keeper of the only node remove the first VIP by itself.
     fn lose(&mut self, why: RemovalReason) -> &mut Self {
-        let hold = self.cores[0].address(ip(1)).unwrap().hold.id;
+        let hold = self.cores[0].vip(ip(1)).unwrap().hold.id;
         self.tell(0, report(ip(1), KeeperReport::Removed { hold, why, took: Duration::ZERO }))
     }
 }
@@ -216,9 +218,9 @@ fn a_failover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
     for order in [[1, 2], [2, 1]] {
         let mut scene = Scene::settled(3, &[plain(1)]);
         let first = scene.holder(1).unwrap();
-        (0..3).for_each(|node| {
-            _ = scene.tell(node, Input::Timing(Timings { fenced: TIMING, unfenced: LONG_TIMING }))
-        });
+        for node in 0..3 {
+            scene.tell(node, Input::Timing(Timings { fenced: TIMING, unfenced: LONG_TIMING }));
+        }
         scene
             .tell(first, Input::Timing(Timings { fenced: LONG_TIMING, unfenced: LONG_TIMING }))
             .after(10_000);
@@ -238,7 +240,7 @@ fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
         .tell(holder, Input::Timing(Timings { fenced: LONG_TIMING, unfenced: LONG_TIMING }))
         .after(10_000);
     let core = &scene.cores[holder];
-    let deadline = core.deadline(core.address(ip(1)).unwrap());
+    let deadline = core.deadline(core.vip(ip(1)).unwrap());
     assert!(deadline <= scene.now + TIMING.lease, "it relies on the lease of its own file");
 }
 
@@ -246,7 +248,9 @@ fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
 fn a_cluster_that_was_founded_anew_leaves_alone_what_still_answers() {
     let mut scene = Scene::settled(3, &[plain(1)]);
     let first = scene.after(10_000).holder(1).unwrap();
-    (0..3).for_each(|node| _ = scene.tell(node, Input::Bootstrapped));
+    for node in 0..3 {
+        scene.tell(node, Input::Bootstrapped);
+    }
     scene.in_use = Some(ip(1));
     assert_eq!(scene.tell(first, link(1, false)).after(5000).holder(1), None);
 }
@@ -258,9 +262,9 @@ fn an_address_that_was_removed_and_configured_again_is_taken() {
         if is_keeper_first {
             assert_eq!(scene.lose(RemovalReason::NotConfigured).after(10).holder(1), None);
         }
-        scene.tell(0, Input::Addresses(Vec::new())).after(5000);
-        assert!(scene.cores[0].is_idle() && scene.cores[0].address(ip(1)).is_none());
-        assert_eq!(scene.tell(0, Input::Addresses(vec![plain(1)])).after(2000).holder(1), Some(0));
+        scene.tell(0, Input::Vips(Vec::new())).after(5000);
+        assert!(scene.cores[0].is_idle() && scene.cores[0].vip(ip(1)).is_none());
+        assert_eq!(scene.tell(0, Input::Vips(vec![plain(1)])).after(2000).holder(1), Some(0));
     }
 }
 
@@ -268,7 +272,7 @@ fn an_address_that_was_removed_and_configured_again_is_taken() {
 fn a_cordoned_node_keeps_its_address_but_takes_no_new_one() {
     let mut scene = Scene::settled(1, &[plain(1)]);
     scene.tell(0, Input::Obstacle(Obstacle::Cordoned, true));
-    scene.tell(0, Input::Addresses(vec![plain(1), plain(2)])).after(2000);
+    scene.tell(0, Input::Vips(vec![plain(1), plain(2)])).after(2000);
     assert_eq!((scene.holder(1), scene.holder(2)), (Some(0), None));
     scene.tell(0, Input::Obstacle(Obstacle::Cordoned, false));
     assert_eq!(scene.after(2000).holder(2), Some(0));
@@ -380,16 +384,15 @@ fn an_address_that_a_stranger_uses_does_not_count_against_its_group() {
 
 #[test]
 fn a_full_node_takes_no_more_addresses_of_services() {
-    let mut all: Vec<_> =
-        (1..=5).map(|n| AddressSettings { is_service: true, ..plain(n) }).collect();
+    let mut all: Vec<_> = (1..=5).map(|n| VipSettings { is_service: true, ..plain(n) }).collect();
     let held = |scene: &Scene| (1..=6).filter(|n| scene.holder(*n).is_some()).collect::<Vec<_>>();
     let mut scene = Scene::settled(1, &all);
     let first = held(&scene);
     assert_eq!(first.len(), 3);
     all.retain(|settings| settings.address != ip(first[0]));
-    assert_eq!(held(scene.tell(0, Input::Addresses(all.clone())).after(3000)).len(), 3);
+    assert_eq!(held(scene.tell(0, Input::Vips(all.clone())).after(3000)).len(), 3);
     all.push(plain(6));
-    assert_eq!(scene.tell(0, Input::Addresses(all)).after(3000).holder(6), Some(0), "no Service");
+    assert_eq!(scene.tell(0, Input::Vips(all)).after(3000).holder(6), Some(0), "no Service");
 }
 
 /// One of the other two voters grants nothing, so the node needs its own vote.
@@ -414,7 +417,7 @@ fn a_node_with_a_duplicate_does_not_count_on_its_own_vote() {
 #[test]
 fn heartbeats_wake_no_task() {
     let mut scene = Scene::settled(3, &[plain(1), plain(2)]);
-    let versions = |scene: &Scene| scene.cores.iter().map(|it| it.version).collect::<Vec<_>>();
+    let versions = |scene: &Scene| scene.cores.iter().map(|core| core.version).collect::<Vec<_>>();
     let before = versions(scene.after(5000));
     assert_eq!(versions(scene.after(60_000)), before);
     assert_ne!(versions(scene.tell(0, link(1, false))), before);

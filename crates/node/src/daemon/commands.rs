@@ -2,7 +2,7 @@
 //! cordon a node, apply a configuration and others.
 
 use crate::context::cluster::Cluster;
-use crate::core::address::{Address, AddressInput, PROBE_TIME};
+use crate::core::vip::{LocalVip, PROBE_TIME, VipInput};
 use crate::daemon::Daemon;
 use crate::daemon::reload::to_one_line;
 use crate::error::{CommandError, HandoverError};
@@ -10,12 +10,11 @@ use crate::spread::Spread;
 use crate::{Node, drill, report};
 use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
 use kube_vip_common::text::{join_all, to_printable};
-use kube_vip_status::history::Event;
-
 use kube_vip_control::protocol::{ControlCommand, Reply};
 use kube_vip_control::socket::{self, ControlHandler};
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::history::Event;
 use kube_vip_status::{NodeStatus, explanation};
 use kube_vip_sys::runtime::{self, now};
 use log::{Level, debug, info, log};
@@ -54,7 +53,9 @@ impl ControlHandler for Daemon {
 
 impl Daemon {
     pub(crate) fn set_draining(&self, is_draining: bool) {
-        self.node.spread().into_iter().for_each(|spread| spread.set_draining(is_draining));
+        if let Some(spread) = self.node.spread() {
+            spread.set_draining(is_draining);
+        }
     }
 
     /// Returns `None` unless the node has clients, or may get some, that others could serve.
@@ -66,16 +67,18 @@ impl Daemon {
     /// `None` if it serves nothing together with others.
     async fn drain(&self, node: &NodeId) -> Option<String> {
         let limit = self.config().drain_timeout;
-        Some(match self.draining(node)?.wait_until_drained(node, limit).await {
-            true => format!("{node} has no clients any more"),
-            false => CommandError::StillDraining(node.clone()).to_string(),
-        })
+        let is_drained = self.draining(node)?.wait_until_drained(node, limit).await;
+        if is_drained {
+            Some(format!("{node} has no clients any more"))
+        } else {
+            Some(CommandError::StillDraining(node.clone()).to_string())
+        }
     }
 
     async fn execute(&self, command: &ControlCommand) -> Result<String, CommandError> {
         match command {
-            ControlCommand::Handover { address, to } => {
-                self.run_alone(command, self.hand_over(*address, to.as_deref())).await
+            ControlCommand::Handover { address: vip, to } => {
+                self.run_alone(command, self.hand_over(*vip, to.as_deref())).await
             }
             ControlCommand::Cordon { node, force } => {
                 let id = self.find_node_id(node.as_deref().unwrap_or(&self.node.me))?;
@@ -95,9 +98,9 @@ impl Daemon {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
             }
             ControlCommand::Drain => self.drain_this_node().await,
-            ControlCommand::AskAsClient { address, port } => {
-                let asker = drill::ask_from_outside(&self.node, *address, *port).await?;
-                Ok(format!("{asker} gets answers at {address}"))
+            ControlCommand::AskAsClient { address: vip, port } => {
+                let asker = drill::ask_from_outside(&self.node, *vip, *port).await?;
+                Ok(format!("{asker} gets answers at {vip}"))
             }
         }
     }
@@ -131,73 +134,87 @@ impl Daemon {
 
     async fn hand_over(
         &self,
-        address: Option<IpAddr>,
+        vip: Option<IpAddr>,
         to: Option<&str>,
     ) -> Result<String, CommandError> {
         let started = now();
-        let to = to.map(|id| self.find_node_id(id));
-        // All VIPs of a Lease move together.
-        let first = self.config().vips.first().map(|vip| vip.address);
-        let first = if self.node.inventory().addresses().all(|vip| is_leased(&self.node, vip)) {
-            first
-        } else {
-            None
-        };
-        let address = self.choose_address(address.or(first))?;
-        let holder = match &self.node.parts.extension {
-            Some(extension) if is_leased(&self.node, address) => {
-                if to.is_some() {
-                    return Err(HandoverError::LeaseHasNoChoice.into());
-                }
-                extension.clone().hand_over(self.node.context.clone(), address).await?
+        let vip = self.choose_vip(vip.or(self.default_leased_vip()))?;
+
+        let holder = if let Some(extension) = &self.node.parts.extension
+            && is_leased(&self.node, vip)
+        {
+            if to.is_some() {
+                return Err(HandoverError::LeaseHasNoChoice.into());
             }
-            _ => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
+            extension.clone().hand_over(self.node.context.clone(), vip).await?
+        } else {
+            let to = to.map(|id| self.find_node_id(id)).transpose()?;
+            hand_over(&self.node, vip, to.as_ref()).await?
         };
-        let text =
-            format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis());
+
+        let mut text =
+            format!("{holder} now holds {vip} (moved in {} ms)", (now() - started).as_millis());
+        if let Some(id) = self.most_preferred_node(vip)
+            && id != holder
+        {
+            text += &format!(
+                "\nBecause of `prefer`, it will return to {id} if that is healthy. `kube-vip cordon {id}` keeps it away"
+            );
+        }
+        Ok(text)
+    }
+
+    fn most_preferred_node(&self, vip: IpAddr) -> Option<NodeId> {
         let config = self.config();
-        let vip = config.vips.iter().find(|vip| vip.address == address);
-        Ok(match vip.and_then(|vip| vip.prefer.0.first()).filter(|id| *id != holder.as_str()) {
-            Some(id) => format!(
-                "{text}\nBecause of `prefer`, it will return to {id} if that is healthy. `kube-vip cordon {id}` keeps it away"
-            ),
-            None => text,
-        })
+        let listed = config.vips.iter().find(|listed| listed.address == vip)?;
+        listed.prefer.0.first().cloned()
+    }
+
+    /// Returns the first VIP if Leases elect all holders. The VIPs of a Lease move together, so the
+    /// user needn't name one.
+    fn default_leased_vip(&self) -> Option<IpAddr> {
+        let are_all_leased =
+            self.node.inventory().vip_addresses().all(|vip| is_leased(&self.node, vip));
+        if !are_all_leased {
+            return None;
+        }
+        self.config().vips.first().map(|vip| vip.address)
     }
 
     /// Returns the VIP that the user means. It can be omitted if there is only one.
-    fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, CommandError> {
-        let addresses: Vec<IpAddr> = self.node.inventory().addresses().collect();
+    fn choose_vip(&self, vip: Option<IpAddr>) -> Result<IpAddr, CommandError> {
+        let vips: Vec<IpAddr> = self.node.inventory().vip_addresses().collect();
 
-        match (address, &addresses[..]) {
-            (Some(address), _) if addresses.contains(&address) => Ok(address),
-            (Some(address), _) => Err(CommandError::UnknownAddress(address, addresses)),
+        match (vip, &vips[..]) {
+            (Some(vip), _) if vips.contains(&vip) => Ok(vip),
+            (Some(vip), _) => Err(CommandError::UnknownVip(vip, vips)),
             (None, [only]) => Ok(*only),
-            (None, _) => Err(CommandError::WhichAddress(addresses)),
+            (None, _) => Err(CommandError::WhichVip(vips)),
         }
     }
 
     fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
         let inventory = self.node.inventory();
-        let found = inventory.nodes().find(|node| node.id == id).map(|node| node.id.clone());
-        found.ok_or_else(|| {
-            CommandError::UnknownNode(
-                id.to_owned(),
-                join_all(inventory.nodes().map(|node| &node.id)),
-            )
-        })
+        if let Some(node) = inventory.nodes().find(|node| node.id == id) {
+            return Ok(node.id.clone());
+        }
+
+        let known = join_all(inventory.nodes().map(|node| &node.id));
+        Err(CommandError::UnknownNode(id.to_owned(), known))
     }
 
     async fn cordon_node(&self, id: &NodeId, force: bool) -> Result<String, CommandError> {
         let started = now();
-        cordon(&self.node, id, true, force).await?;
-        let kept = addresses_held_by(&self.node, id);
+        set_cordon(&self.node, id, force).await?;
+
+        let kept = vips_held_by(&self.node, id);
         if !kept.is_empty() {
             return Ok(format!(
                 "{id} is cordoned, but keeps {} until another node can take over",
                 join_all(kept)
             ));
         }
+
         let argument = if *id == self.node.me { String::new() } else { format!(" {id}") };
         Ok(format!(
             "{id} is cordoned: it holds nothing until `kube-vip uncordon{argument}` (took {} ms)",
@@ -210,12 +227,12 @@ impl Daemon {
         if id == self.node.me {
             self.set_draining(false);
         }
-        cordon(&self.node, &id, false, false).await?;
+        lift_cordon(&self.node, &id).await?;
         Ok(format!("{id} is no longer cordoned: it can hold VIPs again"))
     }
 }
 
-/// Returns the cluster if commands can be written to its log now.
+/// Returns the cluster if commands can be written to its Raft log now.
 pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
     if !node.has_quorum() {
@@ -225,31 +242,48 @@ pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandEr
     Ok(cluster)
 }
 
-/// Repairs a log in which the members can't agree on anything any more. Or goes on without a quorum,
+/// Repairs a Raft log in which the members can't agree on anything any more. Or goes on without a quorum,
 /// if it `is_promised` that the other nodes are off. Returns what was done.
+///
+/// # Errors
+/// The promise is missing, another machine answers for a VIP, or the recovery itself fails.
 pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, CommandError> {
     let consensus = &node.cluster().ok_or(CommandError::NoCluster)?.consensus;
     let plan = consensus.plan_recovery().await?;
+
     if let RecoveryAction::GoOnWithout { off, .. } = &plan {
-        for address in node.inventory().addresses() {
-            node.handle_address(address, AddressInput::Probe);
-        }
-        runtime::sleep(PROBE_TIME).await;
-        let find_claim = |it: &Address| Some((it.settings.address, it.tally.conflicting_mac?));
-        if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
-            return Err(CommandError::AnswersElsewhere(address, format_mac(mac)));
-        } else if !is_promised {
+        check_that_no_other_host_answers(node).await?;
+        if !is_promised {
             return Err(CommandError::NoPromise(off.iter().cloned().collect()));
         }
     }
+
     Ok(consensus.recover(plan).await?)
+}
+
+/// Probes for all VIPs. An answer shows that a machine which is believed to be off still runs.
+async fn check_that_no_other_host_answers(node: &Node) -> Result<(), CommandError> {
+    for vip in node.inventory().vip_addresses() {
+        node.handle_vip(vip, VipInput::Probe);
+    }
+    runtime::sleep(PROBE_TIME).await;
+
+    for vip in node.core().vips() {
+        if let Some(mac) = vip.tally.conflicting_mac {
+            return Err(CommandError::AnswersElsewhere(vip.settings.address, format_mac(mac)));
+        }
+    }
+    Ok(())
 }
 
 /// Moves a VIP and its group to the given node, or to the best other one. Returns the new
 /// holder once it has added the VIPs to its interfaces. Callers need a timeout.
+///
+/// # Errors
+/// The Raft log can't be written, or a [`HandoverError`] says why the VIP can't move.
 pub async fn hand_over(
     node: &Rc<Node>,
-    address: IpAddr,
+    vip: IpAddr,
     to: Option<&NodeId>,
 ) -> Result<NodeId, CommandError> {
     let cluster = cluster_with_quorum(node)?;
@@ -257,57 +291,79 @@ pub async fn hand_over(
         let leader = cluster.consensus.raft_status().leader;
         return Err(HandoverError::NoVote { me: node.me.clone(), leader }.into());
     }
-    let (to, run) = match (choose_successor(node, address, to)?, to) {
-        (Some(found), _) => found,
-        (None, Some(to)) => {
-            return Err(explain_missing_bid(node, cluster, address, to).await.into());
-        }
-        (None, None) => return Err(HandoverError::NoSuccessor(address).into()),
+
+    let Some((successor, run)) = choose_successor(node, vip, to)? else {
+        let error = match to {
+            Some(to) => explain_missing_bid(node, cluster, vip, to).await,
+            None => HandoverError::NoSuccessor(vip),
+        };
+        return Err(error.into());
     };
-    let inventory = node.inventory();
-    let anchor = inventory.vip(address).and_then(|vip| vip.config.group);
-    let group = inventory
-        .vips
-        .iter()
-        .map(|vip| &vip.config)
-        .filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
-    let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
-    let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
-    let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
-    let command = ClusterCommand::Handover { address, to: run, node: to.clone(), ordered_by };
+
+    let anchor = node.inventory().vip(vip).and_then(|known| known.config.group);
+    let moving = list_moving_vips(node, vip, anchor, run);
+    let command = ClusterCommand::Handover {
+        address: anchor.unwrap_or(vip),
+        to: run,
+        node: successor.clone(),
+        ordered_by: node.me.clone(),
+    };
     cluster.consensus.write_with_retry(command).await?;
-    node.wait_for(|| {
-        moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
-    })
-    .await;
-    Ok(to)
+
+    node.wait_until(|| moving.iter().all(|vip| is_held_by(node, *vip, &successor))).await;
+    Ok(successor)
+}
+
+/// Returns the VIP and the others in the group of `anchor`, as far as the `successor` bids for them.
+fn list_moving_vips(
+    node: &Node,
+    vip: IpAddr,
+    anchor: Option<IpAddr>,
+    successor: RunId,
+) -> Vec<IpAddr> {
+    let mut moving = Vec::new();
+    for other in &node.inventory().vips {
+        let is_in_group = anchor.is_some() && other.config.group == anchor;
+        if other.address() != vip && !is_in_group {
+            continue;
+        }
+
+        if node.core().bidders(other.address()).iter().any(|bidder| bidder.run == successor) {
+            moving.push(other.address());
+        }
+    }
+    moving
 }
 
 /// Returns the process of the node `to`, or the best other one, if it bids for the VIP.
 fn choose_successor(
     node: &Node,
-    address: IpAddr,
+    vip: IpAddr,
     to: Option<&NodeId>,
 ) -> Result<Option<(NodeId, RunId)>, HandoverError> {
     let core = node.core();
     let (holders, mut others): (Vec<Bidder>, Vec<Bidder>) =
-        core.bidders(address).into_iter().partition(|it| it.bid.is_holding());
-    if let Some(Bidder { node, .. }) = holders.iter().find(|holder| Some(holder.node) == to) {
-        return Err(HandoverError::AlreadyThere((*node).clone(), address));
+        core.bidders(vip).into_iter().partition(|bidder| bidder.bid.is_holding());
+    if let Some(holder) = holders.iter().find(|holder| Some(holder.node) == to) {
+        return Err(HandoverError::AlreadyThere(holder.node.clone(), vip));
     }
-    others.retain(|other| to.is_none_or(|to| other.node == to));
-    match Bidder::choose(&others) {
-        Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => {
-            Err(HandoverError::LessFit(best.node.clone(), address))
-        }
-        best => Ok(best.map(|best| (best.node.clone(), best.run))),
+
+    if let Some(to) = to {
+        others.retain(|other| other.node == to);
     }
+    let Some(best) = Bidder::choose(&others) else { return Ok(None) };
+
+    // Fitness outranks a handover, so the voters wouldn't follow.
+    if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) {
+        return Err(HandoverError::LessFit(best.node.clone(), vip));
+    }
+    Ok(Some((best.node.clone(), best.run)))
 }
 
 async fn explain_missing_bid(
     node: &Rc<Node>,
     cluster: &Cluster,
-    address: IpAddr,
+    vip: IpAddr,
     id: &NodeId,
 ) -> HandoverError {
     if cluster.consensus.state().cordoned.contains(id) {
@@ -315,74 +371,129 @@ async fn explain_missing_bid(
     }
 
     let status = report::status_from(node, report::peers::fetch_reports(node).await);
-    match status.find_machine(id).and_then(|machine| machine.cause(address)) {
-        Some(cause) => HandoverError::Unable(id.clone(), address, to_printable(&cause.to_string())),
+    match status.find_machine(id).and_then(|machine| machine.cause(vip)) {
+        Some(cause) => HandoverError::Unable(id.clone(), vip, to_printable(&cause.to_string())),
         None => HandoverError::Silent(id.clone()),
     }
 }
 
-/// Cordons or uncordons the node `id`. A cordon waits until it holds no VIP, unless no other
-/// node could take one of them. Callers need a timeout.
+/// Calls [`set_cordon`] or [`lift_cordon`].
+///
+/// # Errors
+/// Those of the function that is called.
 pub async fn cordon(
     node: &Rc<Node>,
     id: &NodeId,
     is_cordoned: bool,
     force: bool,
 ) -> Result<(), CommandError> {
-    let consensus = &cluster_with_quorum(node)?.consensus;
-    // A node without a vote gets no bids, so it can't know.
-    let find_unmovable = |must_serve| {
-        let is_known = |it: &IpAddr| is_leased(node, *it) || !consensus.is_permanent_learner();
-        addresses_held_by(node, id)
-            .into_iter()
-            .filter(is_known)
-            .find(|address| !can_leave(node, *address, id, must_serve))
-    };
-    match find_unmovable(true).filter(|_| is_cordoned) {
-        Some(address) if is_leased(node, address) => {
-            return Err(CommandError::LastForLease(address));
+    if is_cordoned { set_cordon(node, id, force).await } else { lift_cordon(node, id).await }
+}
+
+/// Cordons the node `id`, and waits until it holds no VIP, unless no other node could take one of
+/// them. Callers need a timeout.
+///
+/// # Errors
+/// The Raft log can't be written, or no other node could serve one of the VIPs as well. `force`
+/// accepts the latter, except for the VIPs of a Lease.
+pub async fn set_cordon(node: &Rc<Node>, id: &NodeId, force: bool) -> Result<(), CommandError> {
+    let cluster = cluster_with_quorum(node)?;
+    if let Some(vip) = find_unmovable(node, cluster, id, Successor::AsFit) {
+        if is_leased(node, vip) {
+            return Err(CommandError::LastForLease(vip));
         }
-        Some(address) if !force => return Err(CommandError::LastServer(address, id.clone())),
-        _ => {}
+        if !force {
+            return Err(CommandError::LastServer(vip, id.clone()));
+        }
     }
-    let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
-    consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
-    if is_change {
-        node.history.record(node, Event::CordonSet { node: id.clone(), is_cordoned });
-    }
-    let is_done = || addresses_held_by(node, id).is_empty() || find_unmovable(false).is_some();
-    node.wait_for(|| (!is_cordoned || is_done()).then_some(())).await;
+
+    write_cordon(node, cluster, id, true).await?;
+
+    node.wait_until(|| {
+        vips_held_by(node, id).is_empty()
+            || find_unmovable(node, cluster, id, Successor::Any).is_some()
+    })
+    .await;
     Ok(())
 }
 
-/// Returns true if another node than `holder` bids for the VIP. With `must_serve`, it must be
-/// as fit.
-fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
-    // Nobody bids for a Lease.
-    if is_leased(node, address) {
+/// Lets the node `id` hold VIPs again. Callers need a timeout.
+///
+/// # Errors
+/// The Raft log can't be written.
+pub async fn lift_cordon(node: &Rc<Node>, id: &NodeId) -> Result<(), CommandError> {
+    let cluster = cluster_with_quorum(node)?;
+    write_cordon(node, cluster, id, false).await
+}
+
+/// Writes a node's cordon to the Raft log, and to the history if it is a change.
+async fn write_cordon(
+    node: &Node,
+    cluster: &Cluster,
+    id: &NodeId,
+    is_cordoned: bool,
+) -> Result<(), CommandError> {
+    let was_cordoned = cluster.consensus.state().cordoned.contains(id);
+    let command = ClusterCommand::SetCordon { node: id.clone(), is_cordoned };
+    cluster.consensus.write_with_retry(command).await?;
+
+    if is_cordoned != was_cordoned {
+        node.history.record(node, Event::CordonSet { node: id.clone(), is_cordoned });
+    }
+    Ok(())
+}
+
+/// Which nodes are good enough to take a VIP over.
+#[derive(Clone, Copy)]
+enum Successor {
+    /// Every node that can hold the VIP.
+    Any,
+    /// Only a node that is at least as fit as the holder.
+    AsFit,
+}
+
+/// Returns a VIP of `holder` that is known to have no such successor.
+fn find_unmovable(
+    node: &Node,
+    cluster: &Cluster,
+    holder: &NodeId,
+    wanted: Successor,
+) -> Option<IpAddr> {
+    vips_held_by(node, holder).into_iter().find(|&vip| {
+        // A node without a vote gets no bids.
+        let can_know = is_leased(node, vip) || !cluster.consensus.is_permanent_learner();
+        can_know && !has_successor(node, vip, holder, wanted)
+    })
+}
+
+/// Returns true if another node than `holder` could take the VIP.
+fn has_successor(node: &Node, vip: IpAddr, holder: &NodeId, wanted: Successor) -> bool {
+    // Nobody bids for a Lease, so go by what the nodes say about themselves.
+    if is_leased(node, vip) {
         let mut facts = node.core().peer_facts.clone();
         facts.insert(node.me.clone(), report::facts::collect(node).into());
-        return facts.iter().any(|(id, facts)| id != holder && facts.can_hold(address));
+        return facts.iter().any(|(id, facts)| id != holder && facts.can_hold(vip));
     }
+
     let core = node.core();
-    let (own, others): (Vec<_>, Vec<_>) =
-        core.bidders(address).into_iter().partition(|it| it.node == holder);
-    let needed = own.first().filter(|_| must_serve).map_or(Fitness::Poor, |it| it.bid.fitness);
-    others.iter().any(|other| other.bid.fitness >= needed)
+    let bidders = core.bidders(vip);
+    let of_holder = bidders.iter().find(|bidder| bidder.node == holder);
+    let needed = match (wanted, of_holder) {
+        (Successor::AsFit, Some(bidder)) => bidder.bid.fitness,
+        _ => Fitness::Poor,
+    };
+    bidders.iter().any(|bidder| bidder.node != holder && bidder.bid.fitness >= needed)
 }
 
-fn is_leased(node: &Node, address: IpAddr) -> bool {
-    node.core().address(address).is_some_and(Address::is_leased)
+fn is_leased(node: &Node, vip: IpAddr) -> bool {
+    node.core().vip(vip).is_some_and(LocalVip::is_leased)
 }
 
-pub(super) fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
-    Some(node.core().address(address)?.known_holder(&node.me)?.0)
+fn is_held_by(node: &Node, vip: IpAddr, id: &NodeId) -> bool {
+    node.holder_of(vip).as_ref() == Some(id)
 }
 
 /// Returns the VIPs that the node `id` holds, as far as this one knows.
-fn addresses_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
-    node.inventory()
-        .addresses()
-        .filter(|address| holder_of(node, *address).as_ref() == Some(id))
-        .collect()
+fn vips_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
+    node.inventory().vip_addresses().filter(|vip| is_held_by(node, *vip, id)).collect()
 }

@@ -23,13 +23,12 @@ use kube_vip_control::{page, socket};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_VIP_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
-use kube_vip_status::Obstacle;
-use kube_vip_status::{NodeStatus, Part, Problem};
+use kube_vip_status::{NodeStatus, Obstacle, Part, Problem};
 use kube_vip_sys::host;
 use kube_vip_sys::process::{self, SignalReader};
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::reactor::{self, AsyncFd};
-use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::{error, info, warn};
 use nix::sys::signal::Signal;
@@ -38,6 +37,7 @@ use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
 use std::cell::Cell;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -52,6 +52,11 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The state of a backend can change with each client. The node is told at most this often.
 const HEALTH_PAUSE: Duration = Duration::from_millis(10);
 
+/// One signal may arrive twice within this time: directly, and through the keeper.
+const SIGNAL_REPEAT_TIME: Duration = Duration::from_millis(500);
+/// How many leases a stop may spend on waiting for other nodes.
+const LEASES_PER_STOP: u32 = 4;
+
 /// How long tasks may run before sockets and timers are looked at again.
 const TASK_TURN: Duration = Duration::from_millis(1);
 
@@ -59,12 +64,15 @@ const TASK_TURN: Duration = Duration::from_millis(1);
 pub struct DaemonParts {
     /// The connection to the keeper. Without a keeper, this node never holds a VIP.
     pub keeper_link: Option<KeeperLink>,
+    /// Kubernetes, if the file needs it.
     pub extension: Option<Rc<dyn Extension>>,
+    /// The signals that stop the daemon or make it reload.
     pub signals: SignalReader,
     /// Identifies this process. The keeper can prove that it has ended.
     pub run: RunId,
     /// systemd, if it has started this program and wants reports.
     pub service_manager: Option<ServiceManager>,
+    /// See [`NodeParts::is_memory_locked`].
     pub is_memory_locked: bool,
     /// The commit that this binary was built from, if that is known.
     pub revision: Option<&'static str>,
@@ -96,10 +104,12 @@ fn try_run_daemon(
         is_memory_locked,
         revision,
     } = parts;
+
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options)?;
     let socket_path = config.control_socket.clone();
+
     let work = executor.spawn(async move {
         let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
@@ -117,20 +127,19 @@ fn try_run_daemon(
             extension.start(&daemon)?;
         }
 
-        let node = daemon.node.clone();
-        runtime::spawn(async move { node.pair.keep_testing(&node).await });
-        runtime::spawn(daemon.clone().watch_own_route());
-        runtime::spawn(daemon.clone().reload_on_sighup());
-        runtime::spawn(daemon.clone().keep_state_files());
-        runtime::spawn(daemon.clone().follow_health());
-        runtime::spawn(daemon.clone().serve_commands());
-        runtime::spawn(daemon.clone().serve_page());
-        runtime::spawn(daemon.clone().keep_reporting());
+        daemon.spawn_tasks();
         daemon.run_until_stopped(signals).await
     });
+
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     socket::remove(&socket_path);
-    result.map_err(|e| OsError::new("wait for events", e))?
+    result.map_err(|error| OsError::new("wait for events", error))?
+}
+
+/// Sleeps until `time`, or up to half as long again, so that timers can share a wake-up.
+fn sleep_until_roughly(time: Instant) -> LocalFuture<()> {
+    let slack = (time - now()) / 2;
+    runtime::sleep_between(time, time + slack)
 }
 
 /// Hooks run on the forwarder's thread.
@@ -145,9 +154,10 @@ fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
 async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
     loop {
         executor.tick().await;
-        let end = now() + TASK_TURN;
+
+        let turn_end = now() + TASK_TURN;
         while executor.try_tick() {
-            if now() >= end {
+            if now() >= turn_end {
                 yield_now().await;
                 break;
             }
@@ -162,7 +172,6 @@ pub struct Daemon {
     pub(crate) had_node_address: bool,
     pub(crate) node: Rc<Node>,
     pub(crate) balancer: ForwarderHandle,
-
     pub(crate) systemd_notifier: Rc<SystemdNotifier>,
     pub(crate) sighup: Notify,
     /// Held by the thread that reads the configuration file. If the disk hangs, that may belong to
@@ -189,7 +198,8 @@ impl Daemon {
 
         // Nodes that find each other join later: a Lease doesn't need their port.
         let is_listed = inventory.voters == Voters::Listed;
-        let peer_sockets = is_listed.then(|| PeerSockets::open(own_address)).transpose()?;
+        let peer_sockets = if is_listed { Some(PeerSockets::open(own_address)?) } else { None };
+
         let balancer = parts.balancer.clone();
         let changed_at = reload::read_change_times(&config);
         let node = Node::start(config, inventory, parts, peer_sockets).await?;
@@ -200,15 +210,16 @@ impl Daemon {
         {
             let node = node.clone();
             runtime::spawn(async move {
-                node.wait_for(|| node.spread()).await.follow_reports(socket).await
+                let spread = node.wait_for(|| node.spread()).await;
+                spread.follow_reports(socket).await
             });
         }
+
         Ok(Self {
             had_node_address,
             started: now(),
             node,
             balancer,
-
             systemd_notifier,
             sighup: Notify::default(),
             read_lock: Arc::default(),
@@ -216,6 +227,18 @@ impl Daemon {
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
         })
+    }
+
+    fn spawn_tasks(self: &Rc<Self>) {
+        let node = self.node.clone();
+        runtime::spawn(async move { node.pair.keep_testing(&node).await });
+        runtime::spawn(self.clone().watch_own_route());
+        runtime::spawn(self.clone().reload_on_sighup());
+        runtime::spawn(self.clone().keep_state_files());
+        runtime::spawn(self.clone().follow_health());
+        runtime::spawn(self.clone().serve_commands());
+        runtime::spawn(self.clone().serve_page());
+        runtime::spawn(self.clone().keep_reporting());
     }
 
     pub(crate) fn config(&self) -> Rc<Config> {
@@ -232,16 +255,18 @@ impl Daemon {
     async fn serve_commands(self: Rc<Self>) {
         let path = &self.config().control_socket;
         loop {
-            let start = || {
+            let binding = self.node.start_part(Part::ControlSocket, || {
                 let socket = socket::bind(path)?;
                 let listeners = socket.clone_listeners()?;
                 Ok::<_, NodeError>((socket, listeners))
-            };
-            let (socket, listeners) = self.node.start_part(Part::ControlSocket, start).await;
+            });
+            let (socket, listeners) = binding.await;
+
             for listener in listeners {
                 let daemon = self.clone();
                 runtime::spawn(async move { socket::serve_clients(listener, &*daemon).await });
             }
+
             while socket.is_reachable() {
                 runtime::sleep(SOCKET_CHECK_INTERVAL).await;
             }
@@ -253,17 +278,20 @@ impl Daemon {
     async fn serve_page(self: Rc<Self>) {
         loop {
             let wanted = self.node.config().status_page;
-            let serve = async {
-                let start =
-                    || wanted.map(|at| page::start(at, &self.config().control_socket)).transpose();
-                let _page = self.node.start_part(Part::StatusPage, start).await;
-                std::future::pending().await
-            };
-            self.node
-                .wait_for(|| (self.node.config().status_page != wanted).then_some(()))
-                .or(serve)
-                .await;
+            let changed = self.node.wait_until(|| self.node.config().status_page != wanted);
+            changed.or(self.serve_page_at(wanted)).await;
         }
+    }
+
+    /// Serves the status page until this future is dropped. Without an `address`, it only clears the
+    /// error of an earlier page.
+    async fn serve_page_at(&self, address: Option<SocketAddr>) {
+        let starting = self.node.start_part(Part::StatusPage, || match address {
+            Some(address) => page::start(address, &self.config().control_socket).map(Some),
+            None => Ok(None),
+        });
+        let _page = starting.await;
+        std::future::pending().await
     }
 
     /// Passes each change of the health checks and the backends on to the node.
@@ -291,7 +319,7 @@ impl Daemon {
         status
     }
 
-    /// Reports it if this node has no quorum because its node address is gone.
+    /// Reports a problem while this node has no quorum because its node address is gone.
     fn check_node_address(&self) {
         let address = self.node.inventory().local.address.ip();
         // Network managers also remove the addresses of an interface without a link.
@@ -302,13 +330,13 @@ impl Daemon {
 
         let is_listed = self.node.inventory().voter_choice().is_none();
         let problem = Problem::LostNodeAddress { address, is_listed };
-        if is_lost == self.node.problems.borrow().contains(&problem) {
-            return;
-        }
-        if is_lost {
+        let was_lost = self.node.problems.borrow().contains(&problem);
+        if is_lost && !was_lost {
             warn!("{}", problem.describe(&self.node.me));
+            self.node.replace_problem(None, Some(problem));
+        } else if was_lost && !is_lost {
+            self.node.replace_problem(Some(&problem), None);
         }
-        self.node.replace_problem(Some(&problem), is_lost.then(|| problem.clone()));
     }
 
     fn lacks_link(&self) -> bool {
@@ -325,17 +353,17 @@ impl Daemon {
 
             let changed = self.node.next_change();
             let status = report::node_status(&self.node);
-            let std::ops::Range { start: soonest, end: latest } =
-                self.systemd_notifier.report(self.stopping.get(), &status);
-            runtime::sleep_between(soonest, soonest + (soonest - now()) / 2).await;
-            changed.or(runtime::sleep_between(latest, latest + (latest - now()) / 2)).await;
+            let next = self.systemd_notifier.report(self.stopping.get(), &status);
+
+            sleep_until_roughly(next.earliest).await;
+            changed.or(sleep_until_roughly(next.latest)).await;
         }
     }
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
     /// VIPs.
     async fn run_until_stopped(self: &Rc<Self>, signals: SignalReader) -> Result<(), NodeError> {
-        let signals = AsyncFd::new(signals).map_err(|e| OsError::new("read signals", e))?;
+        let signals = AsyncFd::new(signals).map_err(|error| OsError::new("read signals", error))?;
         let result = self
             .wait_for_stop_signal(&signals)
             .or(self.node.wait_for_end())
@@ -345,24 +373,55 @@ impl Daemon {
             Ok(()) => info!("stopping: received a signal"),
             Err(why) => info!("stopping: {why}"),
         }
-        self.stopping.set(true);
+
         let started = now();
         let config = self.config();
-        self.announce_stop_time(&config);
+        self.begin_stop(&config);
+
+        // After a failure, the daemon neither drains its clients nor waits for its partner.
+        let is_orderly = result.is_ok();
+        if is_orderly {
+            self.hand_over_before_stop(&config, &signals).await;
+        }
+        self.stop_node(started).await;
+        if is_orderly {
+            self.tell_extension(Step::Stopped).await;
+        }
+
+        self.node.finish_hooks().await;
+        result
+    }
+
+    /// Tells the core, the keeper and systemd that the daemon stops.
+    fn begin_stop(&self, config: &Config) {
+        self.stopping.set(true);
+        self.announce_stop_time(config);
         self.node.handle(Input::Obstacle(Obstacle::Stopping, true));
         self.set_draining(true);
-        self.systemd_notifier.report(true, &report::node_status(&self.node));
-        if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
-            self.drain_before_stop(&spread, &signals).await;
+        self.systemd_notifier.report(self.stopping.get(), &report::node_status(&self.node));
+    }
+
+    /// Lets the other nodes take over the clients and the VIPs, while this node still votes.
+    async fn hand_over_before_stop(
+        self: &Rc<Self>,
+        config: &Config,
+        signals: &AsyncFd<SignalReader>,
+    ) {
+        if let Some(spread) = self.draining(&self.node.me) {
+            self.drain_before_stop(&spread, signals).await;
         }
-        if result.is_ok() {
-            let released = self.node.wait_for(|| self.node.core().is_idle().then_some(()));
-            let _ = runtime::timeout(config.max_move_time(), released).await;
-            self.tell_extension(Step::Stopping).await;
-        }
-        if result.is_ok() && pair::partner(&self.node).is_some() {
+
+        let released = self.node.wait_until(|| self.node.core().is_idle());
+        let _ = runtime::timeout(config.max_move_time(), released).await;
+
+        self.tell_extension(Step::Stopping).await;
+        if pair::partner(&self.node).is_some() {
             self.wait_for_partner().await;
         }
+    }
+
+    /// Releases the remaining VIPs and leaves the cluster, within [`STOP_TIMEOUT`].
+    async fn stop_node(self: &Rc<Self>, started: Instant) {
         let stop = async {
             self.node.release_all().await;
             self.tell_extension(Step::Released).await;
@@ -374,19 +433,13 @@ impl Daemon {
                 warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
             }
         }
-        if result.is_ok() {
-            self.tell_extension(Step::Stopped).await;
-        }
-        self.node.finish_hooks().await;
-        result
     }
 
     /// Tells the keeper and systemd how long all steps of a stop may take together.
     fn announce_stop_time(&self, config: &Config) {
-        let lease =
-            settings::longest_lease(&self.node.inventory()).max(self.node.core().longest_lease());
+        let lease = self.node.longest_possible_lease();
         let hook_time = config.max_move_time() + self.node.hooks.borrow().max_stop_time();
-        let time = config.drain_timeout + hook_time + lease * 4 + STOP_TIMEOUT;
+        let time = config.drain_timeout + hook_time + lease * LEASES_PER_STOP + STOP_TIMEOUT;
         self.node.send_to_keeper(ToKeeper::DelayStop(time));
         self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
     }
@@ -406,28 +459,37 @@ impl Daemon {
             "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
             limit.as_secs()
         );
-        let next_signal = || self.wait_for_stop_signal(signals).or(self.node.wait_for_end());
-        let second_signal = async {
-            // The first one may arrive twice: here, and through the keeper.
-            let is_repeated = now() + Duration::from_millis(500);
-            while next_signal().await.is_ok() && now() < is_repeated {}
+
+        let interrupted = async {
+            self.wait_for_second_signal(signals).await;
             false
         };
-        if !spread.wait_until_drained(&self.node.me, limit).or(second_signal).await {
+        let is_drained = spread.wait_until_drained(&self.node.me, limit).or(interrupted).await;
+        if !is_drained {
             info!("connections are still open. They continue as long as their services run");
+        }
+    }
+
+    /// Waits for a signal that is no mere repeat of the first one, or until the node fails.
+    async fn wait_for_second_signal(&self, signals: &AsyncFd<SignalReader>) {
+        let repeats_end = now() + SIGNAL_REPEAT_TIME;
+        loop {
+            let result = self.wait_for_stop_signal(signals).or(self.node.wait_for_end()).await;
+            if result.is_err() || now() >= repeats_end {
+                return;
+            }
         }
     }
 
     /// Waits for a signal to stop. SIGHUP means "reload", unless the terminal was closed.
     async fn wait_for_stop_signal(&self, signals: &AsyncFd<SignalReader>) -> Result<(), NodeError> {
-        let next_signal =
-            |signals: &SignalReader| signals.next_signal().ok_or(io::ErrorKind::WouldBlock.into());
         loop {
             let signal = signals
-                .read_with(next_signal)
+                .read_with(|reader| reader.next_signal().ok_or(io::ErrorKind::WouldBlock.into()))
                 .await
-                .map_err(|e| OsError::new("read signals", e))?;
+                .map_err(|error| OsError::new("read signals", error))?;
             info!("received {signal}");
+
             if signal != Signal::SIGHUP {
                 return Ok(());
             }

@@ -3,11 +3,12 @@
 //! The leader adapts the voters, one at a time, when a quorum has the same `nodes`.
 
 use super::Daemon;
-use super::commands::{cluster_with_quorum, holder_of};
+use super::commands::cluster_with_quorum;
 use crate::error::{CommandError, NodeChangeError};
 use kube_vip_config::Config;
 use kube_vip_holds::NodeId;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 impl Daemon {
     /// Checks that a change of the members has a quorum, and takes no node away that is in use.
@@ -18,28 +19,18 @@ impl Daemon {
         }
 
         for peer in self.node.peers().iter().filter(|peer| peer.problem.is_none()) {
-            let id = &peer.id;
-            let served = self.node.inventory().addresses().find(|vip| {
-                holder_of(&self.node, *vip).as_ref() == Some(id)
-                    || self.node.spread().is_some_and(|spread| spread.has_share(*vip, id))
-            });
-            match (new.remotes.iter().find(|node| node.id == *id), served) {
-                (Some(node), _) if node.address != peer.address => {
-                    return Err(NodeChangeError::Running(id.to_owned(), peer.address));
+            if let Some(listed) = new.remotes.iter().find(|node| node.id == peer.id) {
+                if listed.address != peer.address {
+                    return Err(NodeChangeError::Running(peer.id.clone(), peer.address));
                 }
-                (None, Some(served)) => {
-                    return Err(NodeChangeError::Serving(id.to_owned(), served));
-                }
-                _ => {}
+            } else if let Some(vip) = self.find_vip_served_by(&peer.id) {
+                return Err(NodeChangeError::Serving(peer.id.clone(), vip));
             }
         }
 
         // The voters stay the same if only addresses change. One of a pair has no quorum until it
         // knows the new address of the other.
-        let ids = |config: &Config| -> BTreeSet<NodeId> {
-            config.remotes.iter().map(|node| node.id.clone()).collect()
-        };
-        if ids(&old) == ids(new) {
+        if peer_ids(&old) == peer_ids(new) {
             return Ok(());
         }
 
@@ -48,9 +39,21 @@ impl Daemon {
             .cluster()
             .is_some_and(|cluster| !cluster.consensus.members().voters().is_empty());
         match cluster_with_quorum(&self.node) {
-            // A node without a log may be refused because of a mistake in its list.
+            // A node without a Raft log may be refused because of a mistake in its list.
             Err(CommandError::NoQuorum(why)) if has_raft_log => Err(NodeChangeError::NoQuorum(why)),
             _ => Ok(()),
         }
     }
+
+    /// Returns a VIP that the node `id` holds, or of whose clients it has a share.
+    fn find_vip_served_by(&self, id: &NodeId) -> Option<IpAddr> {
+        self.node.inventory().vip_addresses().find(|vip| {
+            self.node.holder_of(*vip).as_ref() == Some(id)
+                || self.node.spread().is_some_and(|spread| spread.has_share(*vip, id))
+        })
+    }
+}
+
+fn peer_ids(config: &Config) -> BTreeSet<NodeId> {
+    config.remotes.iter().map(|node| node.id.clone()).collect()
 }

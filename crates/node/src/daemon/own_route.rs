@@ -20,18 +20,24 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Daemon {
+    /// Checks the route whenever this node is one of a pair and misses its partner.
     pub(super) async fn watch_own_route(self: Rc<Self>) {
         let node = &self.node;
         loop {
-            let is_alone = || !node.core().can_acquire() && pair::partner(node).is_some();
-            node.wait_for(|| is_alone().then_some(())).await;
+            node.wait_until(|| self.misses_partner()).await;
 
-            let partner_returns = node.wait_for(|| (!is_alone()).then_some(()));
+            let partner_returns = node.wait_until(|| !self.misses_partner());
             partner_returns.or(self.keep_checking_route()).await;
             self.set_route_lost(false);
         }
     }
 
+    fn misses_partner(&self) -> bool {
+        !self.node.core().can_acquire() && pair::partner(&self.node).is_some()
+    }
+
+    /// Sets [`Obstacle::NoRoute`] while the node address or the route is gone.
+    ///
     /// Network managers remove an address for a moment, so a holder bears that for a lease. A standby doesn't:
     /// if both lose their addresses, it must not seem to be the better node in between.
     async fn keep_checking_route(&self) {
@@ -75,6 +81,7 @@ impl Daemon {
 /// there. They may leave by another interface, such as Wi-Fi.
 fn has_route_to_peers(config: &Config) -> bool {
     let node_address = config.local.address.ip();
+    // A failed query is no reason to give way.
     let Some(interfaces) = host::list_interfaces() else { return true };
     let mut networks = interfaces.iter().flat_map(|interface| &interface.networks);
     let Some(network) = networks.find(|own| own.addr() == node_address) else {
@@ -84,6 +91,7 @@ fn has_route_to_peers(config: &Config) -> bool {
     config.remotes.iter().all(|peer| {
         let peer = peer.address.ip();
         let Some(source) = host::source_address_for(peer) else { return false };
-        network.contains(&source) || !network.contains(&peer)
+        let is_in_other_network = !network.contains(&peer);
+        is_in_other_network || network.contains(&source)
     })
 }

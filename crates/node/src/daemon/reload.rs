@@ -28,6 +28,7 @@ use std::time::Duration;
 
 /// How long `status` waits for the file.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a reload waits for the peers after a change of the secrets.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
 const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of problems in one log line.
@@ -43,6 +44,7 @@ impl Daemon {
             if self.stopping.get() {
                 return;
             }
+
             let command = Reload { fingerprint: None };
             let timeout = socket::command_timeout(&command, self.config().lease);
             let result = runtime::timeout(timeout, self.reload(None)).await;
@@ -59,14 +61,16 @@ impl Daemon {
     async fn read_file(&self, checked_fingerprint: Option<u64>) -> Result<Runnable, ReloadError> {
         let running = Config::clone(&self.config());
         let has_secret = !self.node.inventory().secrets.is_empty();
+
         // Writing votes to the disk needs the same few threads. They must not all hang here.
         let lock = self.read_lock.try_lock_arc();
         let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
-        let load = move || {
+        let loading = runtime::run_blocking(move || {
             let _lock = lock;
             load_config(Running { config: &running, has_secret })
-        };
-        let loaded = runtime::run_blocking(load).await??;
+        });
+        let loaded = loading.await??;
+
         if checked_fingerprint
             .is_some_and(|checked| checked != text_fingerprint(&loaded.config.text))
         {
@@ -83,27 +87,36 @@ impl Daemon {
         let running = self.config();
         let Runnable { config: new, secrets, warnings } =
             self.read_file(checked_fingerprint).await?;
-        let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
-        let mut changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
-        self.check_node_change(&new).map_err(|e| failed(e.into()))?;
+
+        let mut changes =
+            diff::list_changes(&running, &new).map_err(|error| in_file(&running, error.into()))?;
+        self.check_node_change(&new).map_err(|error| in_file(&running, error.into()))?;
 
         let inventory = Inventory::new(&new, secrets, self.node.parts.extension.as_deref());
         let has_new_secrets = inventory.secrets != self.node.inventory().secrets;
         if has_new_secrets {
             self.check_new_secrets(inventory.secrets.clone()).await?;
-            changes += if changes.is_empty() { "the secret" } else { ", the secret" };
+            if !changes.is_empty() {
+                changes += ", ";
+            }
+            changes += "the secret";
         }
 
-        self.apply_config(new, inventory).await.map_err(failed)?;
+        self.apply_config(new, inventory).await.map_err(|error| in_file(&running, error))?;
         self.node.files_changed_at.set(read_change_times(&self.config()));
         self.mark_secret().await;
         self.forbid_old_programs();
-        warnings.iter().for_each(|warning| warn!("{warning}"));
+        for warning in &warnings {
+            warn!("{warning}");
+        }
+
         let file = running.file.display();
-        let mut lines = vec![match &changes[..] {
-            "" => format!("{file}: nothing has changed"),
-            _ => format!("{file} was applied: {changes}"),
-        }];
+        let summary = if changes.is_empty() {
+            format!("{file}: nothing has changed")
+        } else {
+            format!("{file} was applied: {changes}")
+        };
+        let mut lines = vec![summary];
         if has_new_secrets {
             self.wait_for_reconnections().await;
         }
@@ -111,11 +124,12 @@ impl Daemon {
         Ok(lines.join("\n"))
     }
 
-    /// A connection ends when the secret that it was made with is removed, but it is back in a moment.
+    /// Waits a moment for all peers to be connected again.
+    ///
+    /// A connection ends when the secret that it was made with is removed.
     async fn wait_for_reconnections(&self) {
-        let connected = self
-            .node
-            .wait_for(|| self.node.peers().iter().all(|peer| peer.problem.is_none()).then_some(()));
+        let connected =
+            self.node.wait_until(|| self.node.peers().iter().all(|peer| peer.problem.is_none()));
         let _ = runtime::timeout(RECONNECT_TIME, connected).await;
     }
 
@@ -139,30 +153,34 @@ impl Daemon {
         });
     }
 
-    /// Refuses secrets that would cut this node off from all its peers. A first secret has to.
+    /// Refuses secrets that would cut this node off from all its peers. A node's first secret is
+    /// accepted, because some node has to be the first to use one.
     async fn check_new_secrets(&self, secrets: Vec<ClusterSecret>) -> Result<(), ReloadError> {
         let old = &self.node.inventory().secrets;
         let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
         let peers: Vec<_> = connected.map(|peer| peer.address).collect();
-        if peers.is_empty() || old.iter().all(|secret| secrets.contains(secret)) {
+        let keeps_old_secrets = old.iter().all(|secret| secrets.contains(secret));
+        if peers.is_empty() || keeps_old_secrets {
             return Ok(());
         }
-        let is_cut_off = move || find_secret_mismatches(&peers, &secrets).len() == peers.len();
-        if runtime::run_blocking(is_cut_off).await? {
-            Err(ReloadError::OtherSecret)
-        } else {
-            Ok(())
+
+        let peer_count = peers.len();
+        let mismatches =
+            runtime::run_blocking(move || find_secret_mismatches(&peers, &secrets).len()).await?;
+        if mismatches == peer_count {
+            return Err(ReloadError::OtherSecret);
         }
+        Ok(())
     }
 
     /// For `status`: returns a problem if the file has changes that this node doesn't run with.
     pub(super) async fn find_unapplied_edit(&self) -> Option<Problem> {
         let running = self.config();
         let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
-        let has_settings = |line: &&str| line.trim().chars().next().is_some_and(|it| it != '#');
-        let is_same =
-            text.lines().filter(has_settings).eq(running.text.lines().filter(has_settings));
-        (!is_same).then(|| Problem::UnappliedFile(running.file.display().to_string()))
+        if lines_with_settings(&text).eq(lines_with_settings(&running.text)) {
+            return None;
+        }
+        Some(Problem::UnappliedFile(running.file.display().to_string()))
     }
 
     async fn read_text(&self) -> Option<String> {
@@ -175,17 +193,29 @@ impl Daemon {
         let running = self.config();
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
-        // It is always asked: after an earlier timeout, it may have other VIPs than the daemon.
+
+        // The keeper is always asked: after an earlier timeout, it may have other VIPs than the daemon.
         if let Err(why) = self.node.reload_keeper(ToKeeper::Reload).await
             && self.node.concerns_keeper(&new, &inventory)
         {
-            // This works: the load balancer used the same ports a moment ago.
+            // Undo the first step. That works: the load balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
+
         self.node.configure(Rc::new(new), inventory);
         Ok(())
     }
+}
+
+/// Adds the name of the file to an error.
+fn in_file(config: &Config, error: ReloadError) -> ReloadError {
+    ReloadError::InFile(config.file.clone(), Box::new(error))
+}
+
+/// Returns the lines that are neither blank nor a comment.
+fn lines_with_settings(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#'))
 }
 
 /// Reads and checks the file and the secrets. Blocks.
@@ -195,7 +225,9 @@ fn load_config(running: Running) -> Result<Runnable, ReloadError> {
         return Err(ReloadError::NotReadable { file: file.clone() });
     }
     preflight::check_file_owner(file)?;
-    Ok(preflight::check_machine(preflight::load(file, &running.config.overrides)?, Some(running))?)
+
+    let loaded = preflight::load(file, &running.config.overrides)?;
+    Ok(preflight::check_machine(loaded, Some(running))?)
 }
 
 /// Returns when the file and the secrets were last written. Both have just been read, so the kernel needs
@@ -211,14 +243,18 @@ fn read_change_time(file: &Path) -> Option<u64> {
 
 /// Refuses to move the page to a port that another program uses.
 fn check_page_port(running: &Config, new: &Config) -> Result<(), PageError> {
-    let is_own = |port| {
-        running.status_page.is_some_and(|it| it.port() == port)
-            || running.balancers.iter().any(|it| it.port == port)
-    };
-    new.status_page.filter(|it| !is_own(it.port())).map_or(Ok(()), |it| page::listen(it).map(drop))
+    let Some(address) = new.status_page else { return Ok(()) };
+
+    let is_own_port = running.status_page.is_some_and(|old| old.port() == address.port())
+        || running.balancers.iter().any(|balancer| balancer.port == address.port());
+    if !is_own_port {
+        // Only a trial: the socket is closed at once.
+        page::listen(address)?;
+    }
+    Ok(())
 }
 
-/// Joins the first lines of a text to one line for the log.
+/// Joins the first lines of a text to one log line.
 pub(super) fn to_one_line(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     let shown = lines.iter().take(MAX_LOGGED_LINES).copied().collect::<Vec<_>>().join("; ");

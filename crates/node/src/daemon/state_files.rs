@@ -2,6 +2,7 @@
 //! was in it.
 
 use super::Daemon;
+use crate::context::sleep_roughly;
 use crate::driver::LEASE_FILE_NAME;
 use crate::extension::Step;
 use crate::inventory::Voters;
@@ -35,7 +36,7 @@ impl Daemon {
         let missing = format!("files are missing in {}", directory.display());
         let error_log = LogOnce::unless_recent();
         loop {
-            runtime::sleep_between(now() + CHECK_INTERVAL, now() + CHECK_INTERVAL * 6 / 5).await;
+            sleep_roughly(CHECK_INTERVAL).await;
 
             let is_deleted = had_directory && !directory.is_dir();
             let lacks_file = self.needed_files().iter().any(|name| !directory.join(name).exists());
@@ -72,11 +73,11 @@ impl Daemon {
         }
 
         let directory = self.config().state_dir.clone();
-        let create = move || {
+        runtime::run_blocking(move || {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-            created.map_err(|e| OsError::for_file("create", &directory, e))
-        };
-        runtime::run_blocking(create).await??;
+            created.map_err(|error| OsError::for_file("create", &directory, error))
+        })
+        .await??;
 
         self.write_secret_marker().await?;
         self.node.restore_lease_file().await?;
@@ -105,9 +106,10 @@ impl Daemon {
             return Ok(());
         }
 
-        let write = move || {
-            file::replace_file(&path, &[]).map_err(|e| OsError::for_file("write", &path, e))
-        };
-        Ok(runtime::run_blocking(write).await??)
+        runtime::run_blocking(move || {
+            file::replace_file(&path, &[]).map_err(|error| OsError::for_file("write", &path, error))
+        })
+        .await??;
+        Ok(())
     }
 }

@@ -15,22 +15,33 @@ use std::time::Duration;
 /// Minimum time between two checks for changes.
 const STATUS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time, a node counts as started even without a leader. Its peers may be down, and
-/// other services must not wait forever.
+/// other units must not wait forever.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time between two checks. Some reports only depend on the time.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A status with thousands of VIPs is checked less often, because it takes a while.
-const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
+const CHECK_INTERVAL_PER_VIP: Duration = Duration::from_millis(1);
+
+/// How many reports the watchdog gets within its timeout.
+const REPORTS_PER_WATCHDOG_TIMEOUT: u32 = 4;
+
+/// When to call [`SystemdNotifier::report`] again.
+pub(crate) struct NextReport {
+    /// Not before this time, even after a change.
+    pub earliest: Instant,
+    /// At this time, even without a change.
+    pub latest: Instant,
+}
 
 /// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
 fn is_settled(node: &NodeStatus) -> bool {
-    let is_held = node.vips.iter().any(|address| address.held);
+    let is_held = node.vips.iter().any(|vip| vip.held);
     let can_hold = node.vips.iter().any(|vip| node.machine.can_hold(vip.address));
     let goes_on_alone = is_held && !node.quorum;
-    node.leader.is_some() && node.raft_role != RaftRole::Quiet
-        || goes_on_alone
-        || node.raft_role == RaftRole::Single && (is_held || !can_hold)
+    let votes = node.leader.is_some() && node.raft_role != RaftRole::Quiet;
+    let is_single_and_done = node.raft_role == RaftRole::Single && (is_held || !can_hold);
+    votes || goes_on_alone || is_single_and_done
 }
 
 /// What was reported so far.
@@ -57,6 +68,7 @@ impl NotifierState {
         node: &NodeStatus,
     ) -> String {
         let mut lines = Vec::new();
+
         if !self.is_ready
             && !is_stopping
             && (is_settled(node) || now >= self.started + READY_TIMEOUT)
@@ -68,6 +80,7 @@ impl NotifierState {
             self.is_stopping = true;
             lines.push("STOPPING=1".to_string());
         }
+
         let status = if is_stopping {
             "stopping".to_string()
         } else {
@@ -77,6 +90,7 @@ impl NotifierState {
             lines.push(format!("STATUS={status}"));
             self.status = status;
         }
+
         if watchdog_interval.is_some_and(|interval| now >= self.last_watchdog + interval) {
             self.last_watchdog = now;
             lines.push("WATCHDOG=1".to_string());
@@ -94,17 +108,20 @@ pub(crate) struct SystemdNotifier {
 }
 
 impl SystemdNotifier {
-    /// Without a `manager`, only the log gets reports.
+    /// Without a `manager`, reports are only logged.
     pub(crate) fn new(manager: Option<ServiceManager>) -> Self {
         Self { manager, state: RefCell::new(NotifierState::new(now())), alarm: RefCell::default() }
     }
 
-    /// Reports what has changed to systemd, and logs if a VIP has no holder. Returns when to do
-    /// that again at the earliest, and when even if nothing changes.
-    pub(crate) fn report(&self, is_stopping: bool, node: &NodeStatus) -> std::ops::Range<Instant> {
+    /// Reports what has changed to systemd, and logs if a VIP has no holder.
+    pub(crate) fn report(&self, is_stopping: bool, node: &NodeStatus) -> NextReport {
         let now = now();
-        let watchdog_interval =
-            self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
+        let watchdog_interval = self
+            .manager
+            .as_ref()
+            .and_then(ServiceManager::watchdog)
+            .map(|timeout| timeout / REPORTS_PER_WATCHDOG_TIMEOUT);
+
         let mut state = self.state.borrow_mut();
         let before = state.clone();
         let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
@@ -114,14 +131,21 @@ impl SystemdNotifier {
             }
         }
         if !lines.is_empty()
-            && self.manager.as_ref().is_some_and(|manager| !manager.send_lines(&lines))
+            && let Some(manager) = &self.manager
         {
-            *state = before; // the next check sends them again
+            let is_sent = manager.send_lines(&lines);
+            if !is_sent {
+                *state = before; // the next check sends the lines again
+            }
         }
-        let needed = CHECK_INTERVAL_PER_ADDRESS * node.vips.len() as u32;
-        let pause =
-            |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
-        now + pause(STATUS_CHECK_INTERVAL)..now + pause(IDLE_CHECK_INTERVAL)
+
+        // Many VIPs make the pauses longer, but never so long that the watchdog fires.
+        let min_pause = CHECK_INTERVAL_PER_VIP * node.vips.len() as u32;
+        let max_pause = watchdog_interval.unwrap_or(Duration::MAX);
+        NextReport {
+            earliest: now + STATUS_CHECK_INTERVAL.max(min_pause).min(max_pause),
+            latest: now + IDLE_CHECK_INTERVAL.max(min_pause).min(max_pause),
+        }
     }
 
     /// Asks for this much more time to stop.
@@ -236,7 +260,7 @@ mod tests {
         let notifier = SystemdNotifier::new(Some(manager));
         drop(listener);
         std::fs::remove_file(&path).expect("removed");
-        let latest = notifier.report(false, &led_by("n2")).end;
+        let latest = notifier.report(false, &led_by("n2")).latest;
         assert!(latest <= now() + watchdog / 4);
         let (listener, mut buffer) = (listen(), [0; 256]);
         listener.set_nonblocking(true).expect("a socket");

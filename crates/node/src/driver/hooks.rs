@@ -1,7 +1,7 @@
 //! Gives [`crate::hooks`] its inputs, and carries out its actions: runs and kills the programs.
 
 use crate::Node;
-use crate::core::address::{AddressInput, Hold, Hook};
+use crate::core::vip::{Hold, Hook, VipInput};
 use crate::hooks::{Call, HookAction, HookInput};
 use futures_channel::oneshot;
 use kube_vip_config::VipConfig;
@@ -24,12 +24,12 @@ impl Node {
         for vip in vips {
             let has_changed = self.hooks.borrow_mut().configure(vip);
             if has_changed && can_hold {
-                self.handle_address(vip.address, AddressInput::RepeatHook);
+                self.handle_vip(vip.address, VipInput::RepeatHook);
             }
         }
     }
 
-    /// Queues the program of a hook. For `gaining` and `losing`, [`AddressInput::HookEnded`] follows.
+    /// Queues the program of a hook. For `gaining` and `losing`, [`VipInput::HookEnded`] follows.
     pub(super) fn call_hook(self: &Rc<Self>, vip: IpAddr, hook: Hook, hold: &Hold) {
         let arrival = self.history.describe_arrival(self, vip, hold);
         let Some(config) = self.hooks.borrow().config(vip).cloned() else { return };
@@ -66,7 +66,7 @@ impl Node {
                 });
             }
             HookAction::Proceed(hook, hold) => {
-                self.handle_address(vip, AddressInput::HookEnded(hook, hold));
+                self.handle_vip(vip, VipInput::HookEnded(hook, hold));
             }
         }
     }
@@ -111,7 +111,7 @@ fn describe_move<'a>(
         },
         Hook::Unable => {
             let core = node.core();
-            let fault = core.address(vip).and_then(|local| core.fault(local));
+            let fault = core.vip(vip).and_then(|local| core.fault(local));
             Move { from: None, to: None, reason: fault.map(Obstacle::code) }
         }
     }

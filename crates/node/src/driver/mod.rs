@@ -6,19 +6,21 @@ mod news; // tells the peers and the history what has changed
 pub(crate) mod peers; // messages of other nodes, and the Raft log
 
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
-use crate::core::address::{Action, Address, AddressInput};
+use crate::core::vip::{Action, VipInput, new_claim_log};
 use crate::core::{Core, CoreSettings, FenceState, Input, Output, Scope};
 use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
 use crate::inventory::{Inventory, Voters};
 use crate::pair::Pair;
-use crate::report::log_lines::{self, AddressLog};
+use crate::report::log_lines::{self, VipLog};
 use crate::{Node, settings, stored};
 use kube_vip_balancer::HealthSummary;
 use kube_vip_cluster::peers::PeerTransport;
+use kube_vip_common::log_once::LogOnce;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
 use kube_vip_holds::Members;
+use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{FromKeeper, HoldSource, MAX_VIPS_PER_NODE, ToKeeper};
 use kube_vip_status::Obstacle;
 use kube_vip_status::history::Silence;
@@ -33,7 +35,7 @@ use std::time::Duration;
 
 /// The file in the state directory with the longest lease that the voter may have acknowledged.
 pub(crate) const LEASE_FILE_NAME: &str = "longest-lease";
-/// Pause between attempts to write it.
+/// Pause between attempts to write [`LEASE_FILE_NAME`].
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node that stops waits until its history is on the disk.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,26 +54,47 @@ impl Node {
         parts: NodeParts,
         transport: Option<impl PeerTransport>,
     ) -> Result<Rc<Self>, NodeError> {
-        let me = config.local.id.clone();
+        let node = Rc::new(Self::new(config, inventory, parts));
+        node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
+        node.configure_core();
+
+        if let Some(transport) = transport {
+            peers::join(&node, transport).await?;
+
+            let node = node.clone();
+            runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
+        } else if node.inventory().voters == Voters::OnlyThisNode {
+            let voter_sets = vec![[node.me.clone()].into()];
+            node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
+        }
+
+        runtime::spawn(node.clone().drive());
+        runtime::spawn(news::keep_publishing(node.clone()));
+        runtime::spawn(node.clone().listen_to_keeper());
+        runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
+        Ok(node)
+    }
+
+    /// Reads the state directory, and starts nothing. Blocks.
+    fn new(config: Config, inventory: Inventory, parts: NodeParts) -> Self {
         // A voter that has lost its disk must expect that it has acknowledged any lease.
-        let saved = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
+        let saved_lease = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
             .unwrap_or(settings::longest_lease(&inventory));
-        let core = CoreSettings {
+        let history = SharedHistory::read(&config.state_dir);
+
+        let me = config.local.id.clone();
+        let has_voter = inventory.voters != Voters::Nobody;
+        let core_settings = CoreSettings {
             me: me.clone(),
             run: parts.run,
             timing: settings::timing(&inventory),
-            saved_lease: (inventory.voters != Voters::Nobody).then_some(saved),
-            max_addresses: MAX_VIPS_PER_NODE,
+            saved_lease: has_voter.then_some(saved_lease),
+            max_vips: MAX_VIPS_PER_NODE,
         };
-        let history = SharedHistory::read(&config.state_dir);
-        let node = Rc::new(Self {
-            context: Rc::new(Context::new(
-                me.clone(),
-                parts,
-                config,
-                inventory,
-                Core::new(core, now()),
-            )),
+        let core = Core::new(core_settings, now());
+
+        Self {
+            context: Rc::new(Context::new(me, parts, config, inventory, core)),
             history: Rc::new(history),
             pair: Pair::default(),
             hooks: RefCell::default(),
@@ -84,23 +107,7 @@ impl Node {
             keeper_reload_lock: Mutex::new(()),
             lease_file_lock: Mutex::new(()),
             end: Cell::new(None),
-        });
-        node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
-        node.configure_core();
-        if let Some(transport) = transport {
-            peers::join(&node, transport).await?;
-
-            let node = node.clone();
-            runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
-        } else if node.inventory().voters == Voters::OnlyThisNode {
-            let voter_sets = vec![[me].into()];
-            node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
-        runtime::spawn(node.clone().drive());
-        runtime::spawn(news::keep_publishing(node.clone()));
-        runtime::spawn(node.clone().listen_to_keeper());
-        runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
-        Ok(node)
     }
 
     /// Releases all VIPs and returns when none is left on this machine.
@@ -108,7 +115,7 @@ impl Node {
     /// If this takes too long, the keeper removes the VIPs without the daemon.
     pub async fn release_all(&self) {
         self.handle(Input::Obstacle(Obstacle::Stopping, true));
-        self.wait_for(|| self.core().is_idle().then_some(())).await;
+        self.wait_until(|| self.core().is_idle()).await;
     }
 
     /// Releases all VIPs, and then leaves the cluster.
@@ -129,7 +136,7 @@ impl Node {
         }
 
         let limit = self.hooks.borrow().max_stop_time();
-        let finished = self.wait_for(|| self.hooks.borrow().may_stop().then_some(()));
+        let finished = self.wait_until(|| self.hooks.borrow().may_stop());
         if runtime::timeout(limit, finished).await.is_err() {
             warn!("the hooks take too long: exiting anyway");
         }
@@ -137,17 +144,24 @@ impl Node {
 
     /// Waits until the keeper asks the daemon to stop, or until the node can't continue. Each
     /// request is returned once.
+    ///
+    /// # Errors
+    /// Why the node can't continue, such as the end of its keeper.
     pub async fn wait_for_end(&self) -> Result<(), NodeError> {
         self.wait_for(|| self.end.take()).await
     }
 
     /// Makes [`Node::wait_for_end`] return. An error isn't replaced.
     pub(crate) fn finish(&self, result: Result<(), NodeError>) {
-        self.end.set(Some(self.end.take().unwrap_or(Ok(())).and(result)));
+        let result = match self.end.take() {
+            Some(Err(first_error)) => Err(first_error),
+            Some(Ok(())) | None => result,
+        };
+        self.end.set(Some(result));
         self.notify_change();
     }
 
-    /// Returns true if the keeper must read its files again before this node can use these.
+    /// Returns true if the keeper must read its files again before this node can use the arguments.
     pub(crate) fn concerns_keeper(&self, config: &Config, inventory: &Inventory) -> bool {
         let old_config = self.config();
         let old_inventory = self.inventory();
@@ -162,17 +176,21 @@ impl Node {
     /// reads the files itself, because it doesn't trust the daemon.
     ///
     /// # Errors
-    /// It refuses them, or doesn't answer in time. In the second case it may still read them later.
+    /// The keeper refuses the files, or doesn't answer in time. In the second case it may still read them later.
     pub(crate) async fn reload_keeper(&self, request: ToKeeper) -> Result<(), ReloadError> {
         if self.parts.keeper.is_none() {
             return Ok(());
         }
+
         let _lock = self.keeper_reload_lock.lock().await;
         self.keeper_reloaded.set(None);
         self.send_to_keeper(request);
+
         let reply = self.wait_for(|| self.keeper_reloaded.take());
-        let reply = runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await;
-        Ok(reply.map_err(|_| ReloadError::SilentKeeper)??)
+        match runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await {
+            Ok(result) => result.map_err(ReloadError::Keeper),
+            Err(_) => Err(ReloadError::SilentKeeper),
+        }
     }
 
     /// Applies a change that the keeper knows already. It never waits, so no other change can come
@@ -201,8 +219,8 @@ impl Node {
         self.history.update_placements(self);
         self.update_obstacles(); // first, so that no bid for a new VIP is too good
 
-        let vips = inventory.vips.iter().map(|vip| settings::address_settings(&config, vip));
-        self.handle(Input::Addresses(vips.collect()));
+        let vips = inventory.vips.iter().map(|vip| settings::vip_settings(&config, vip));
+        self.handle(Input::Vips(vips.collect()));
         self.configure_hooks(&config.vips);
     }
 
@@ -217,99 +235,137 @@ impl Node {
     pub(crate) fn update_obstacles(&self) {
         let health = self.health.borrow();
         let mut found = health.obstacles();
-        for (address, obstacle) in
-            self.parts.extension.iter().flat_map(|extension| extension.obstacles())
-        {
-            found.entry(address).or_default().insert(obstacle, Scope::Always);
+        if let Some(extension) = &self.parts.extension {
+            for (vip, obstacle) in extension.obstacles() {
+                found.entry(vip).or_default().insert(obstacle, Scope::Always);
+            }
         }
 
-        self.handle(Input::Services(found));
+        self.handle(Input::Health(found));
         self.handle(Input::DeadPools(health.dead_pools(&self.config(), &self.inventory())));
     }
 
     /// The loop: carries out the core's outputs, and gives it its timeouts.
     async fn drive(self: Rc<Self>) {
-        let (mut log, mut version) = (AddressLog::default(), 0);
+        let mut log = VipLog::default();
+        let mut known_version = 0;
         loop {
-            let next_output = || self.core.borrow_mut().poll_output();
-            let outputs = std::iter::from_fn(next_output).take(EFFECTS_PER_TURN);
-            let count = outputs.map(|output| self.carry_out(output, &mut log)).count();
-            if std::mem::replace(&mut version, self.core().version) != version {
+            let may_have_more = self.carry_out_batch(&mut log);
+
+            let version = self.core().version;
+            if version != known_version {
+                known_version = version;
                 self.notify_change();
             }
-            let (started, deadline) = (now(), self.core().next_deadline());
-            if count == EFFECTS_PER_TURN || deadline <= started {
+
+            let waiting_since = now();
+            let deadline = self.core().next_deadline();
+            if may_have_more || deadline <= waiting_since {
                 yield_now().await;
             } else {
                 runtime::sleep_until(deadline).or(self.has_outputs.wait()).await;
             }
+
             let now = now();
             if deadline <= now {
+                let delay = now - deadline.max(waiting_since);
                 let margin = settings::hold_margin(&self.inventory.borrow());
-                self.loop_delay.borrow_mut().record(now, now - deadline.max(started), margin);
+                self.loop_delay.borrow_mut().record(now, delay, margin);
                 self.core.borrow_mut().handle(Input::Timeout, now);
             }
             log.report_skipped(now);
         }
     }
 
-    fn carry_out(self: &Rc<Self>, output: Output, log: &mut AddressLog) {
+    /// Carries out up to [`EFFECTS_PER_TURN`] outputs. Returns true if the core may have more.
+    fn carry_out_batch(self: &Rc<Self>, log: &mut VipLog) -> bool {
+        for _ in 0..EFFECTS_PER_TURN {
+            let Some(output) = self.core.borrow_mut().poll_output() else { return false };
+            self.carry_out(output, log);
+        }
+        true
+    }
+
+    fn carry_out(self: &Rc<Self>, output: Output, log: &mut VipLog) {
         match output {
             Output::Send(to, message, route) => self.send(&to, message, route),
             Output::Deadline(source, deadline) => {
-                self.parts.keeper.iter().for_each(|keeper| keeper.set_deadline(source, deadline));
+                if let Some(keeper) = &self.parts.keeper {
+                    keeper.set_deadline(source, deadline);
+                }
             }
             Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
-            Output::Save(lease) => drop(runtime::spawn(self.clone().save_lease(lease))),
-            Output::Address(address, action) => match action {
-                Action::Keeper(order) => self.send_to_keeper(ToKeeper::Vip(address, order)),
-                Action::Serve(true) => self.parts.balancer.start_serving(address),
-                Action::Serve(false) => {
-                    let (resets, node) = (self.parts.balancer.stop_serving(address), self.clone());
-                    runtime::spawn(async move {
-                        resets.await;
-                        node.handle_address(address, AddressInput::ClientsReset);
-                    });
-                }
-                Action::RunHook(hook, hold) => self.call_hook(address, hook, &hold),
-                Action::Source(source, input) => {
-                    if let Some(extension) = &self.parts.extension {
-                        extension.handle(source, input);
-                    }
-                }
-                Action::Record(hold, silence) => {
-                    if self.hooks.borrow().has_health_check(address) {
-                        let balancer = self.parts.balancer.clone();
-                        runtime::spawn(async move { balancer.check_services().await });
-                    }
-                    self.history.record_arrival(&self.context, address, &hold, silence)
-                }
-                Action::RecordSilence(time, why) => {
-                    self.history.record_silence(&self.context, address, time, why)
-                }
-                Action::Log(event) => log.write(self, address, &event),
-            },
+            Output::SaveLease(lease) => {
+                runtime::spawn(self.clone().save_lease(lease));
+            }
+            Output::Vip(vip, action) => self.carry_out_for_vip(vip, action, log),
         }
     }
 
-    /// A single node has granted nothing to another one, so it goes on without its disk.
+    fn carry_out_for_vip(self: &Rc<Self>, vip: IpAddr, action: Action, log: &mut VipLog) {
+        match action {
+            Action::Keeper(order) => self.send_to_keeper(ToKeeper::Vip(vip, order)),
+            Action::StartServing => self.parts.balancer.start_serving(vip),
+            Action::ResetClients => {
+                let resets = self.parts.balancer.stop_serving(vip);
+                let node = self.clone();
+                runtime::spawn(async move {
+                    resets.await;
+                    node.handle_vip(vip, VipInput::ClientsReset);
+                });
+            }
+            Action::RunHook(hook, hold) => self.call_hook(vip, hook, &hold),
+            Action::Source(source, input) => {
+                if let Some(extension) = &self.parts.extension {
+                    extension.handle(source, input);
+                }
+            }
+            Action::RecordArrival(hold, silence) => {
+                if self.hooks.borrow().has_health_check(vip) {
+                    let balancer = self.parts.balancer.clone();
+                    runtime::spawn(async move { balancer.check_services().await });
+                }
+                self.history.record_arrival(&self.context, vip, &hold, silence)
+            }
+            Action::RecordSilence(time, why) => {
+                self.history.record_silence(&self.context, vip, time, why)
+            }
+            Action::Log(event) => log.write(self, vip, &event),
+        }
+    }
+
+    /// Writes the voter's longest lease to disk, and tells the core the result.
+    ///
+    /// docs/safety.md: a restarted voter "grants nothing for the longest lease in use".
     async fn save_lease(self: Rc<Self>, lease: Duration) {
         let _lock = self.lease_file_lock.lock().await;
         let config = self.config();
         let path = config.state_dir.join(LEASE_FILE_NAME);
-        if let Err(e) = stored::write(&path, &lease).await {
-            let is_shorter = self.core().voter().is_some_and(|it| lease < it.longest_lease());
-            let file = path.clone();
-            let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
-            if is_shorter && on_disk.is_ok_and(|it| it != Some(lease)) {
-                return self.handle(Input::Saved(false));
-            }
-            warn!("can't write {}: {e}. This node goes on", path.display());
-            while self.inventory().has_cluster() && stored::write(&path, &lease).await.is_err() {
-                runtime::sleep(SAVE_RETRY_INTERVAL).await;
-            }
+        let Err(error) = stored::write(&path, &lease).await else {
+            self.handle(Input::LeaseSaved);
+            return;
+        };
+
+        // A longer lease may stay on the disk: it only makes the next start wait longer. But a write
+        // can fail after it has replaced the file, so look at what is there.
+        let is_shorter = lease < self.core().longest_lease();
+        let file = path.clone();
+        let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
+        let is_certainly_unwritten = on_disk.is_ok_and(|found| found != Some(lease));
+        if is_shorter && is_certainly_unwritten {
+            self.handle(Input::LeaseNotSaved);
+            return;
         }
-        self.handle(Input::Saved(true));
+
+        // A single node has granted nothing to another one, so it goes on without its disk.
+        warn!("can't write {}: {error}. This node goes on", path.display());
+        while self.inventory().has_cluster() {
+            if stored::write(&path, &lease).await.is_ok() {
+                break;
+            }
+            runtime::sleep(SAVE_RETRY_INTERVAL).await;
+        }
+        self.handle(Input::LeaseSaved);
     }
 
     /// Writes the voter's longest lease if its file is missing.
@@ -321,56 +377,65 @@ impl Node {
         }
 
         let lease = self.core().longest_lease();
-        stored::write(&file, &lease).await.map_err(|e| OsError::for_file("write", &file, e))
+        stored::write(&file, &lease).await.map_err(|error| OsError::for_file("write", &file, error))
     }
 
+    /// Records an outage for each VIP of `source` that was held for all the `time` in which the fence
+    /// has just been closed.
     fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, time: Duration) {
-        let was_blocked = |it: &&Address| {
-            it.settings.source == source && it.held_since().is_some_and(|at| at + time <= now())
-        };
-        let blocked: Vec<IpAddr> =
-            self.core().addresses().filter(was_blocked).map(|it| it.settings.address).collect();
-        for address in blocked {
-            self.history.record_silence(&self.context, address, time, Silence::Stall);
+        let silenced: Vec<IpAddr> = self
+            .core()
+            .vips()
+            .filter(|vip| vip.settings.source == source)
+            .filter(|vip| vip.held_since().is_some_and(|since| since + time <= now()))
+            .map(|vip| vip.settings.address)
+            .collect();
+
+        for vip in silenced {
+            self.history.record_silence(&self.context, vip, time, Silence::Stall);
         }
     }
 
     /// Handles the keeper's messages until its process has ended.
     async fn listen_to_keeper(self: Rc<Self>) {
         let Some(keeper) = &self.parts.keeper else { return };
-        let duplicate_log = log_lines::duplicate_log();
-        for count in 1.. {
-            match keeper.receive().await {
-                Ok(FromKeeper::Vip(address, report)) => {
-                    self.handle_address(address, AddressInput::Keeper(report));
-                }
-                Ok(FromKeeper::NodeAddressConflict { mac }) => {
-                    if duplicate_log.should_log(now(), mac) {
-                        log_lines::log_duplicate(mac, self.inventory().local.address.ip());
+        let claim_log = new_claim_log();
+        loop {
+            for _ in 0..EFFECTS_PER_TURN {
+                match keeper.receive().await {
+                    Ok(message) => self.on_keeper_message(message, &claim_log),
+                    Err(why) => {
+                        self.finish(Err(NodeError::KeeperEnded(why)));
+                        return;
                     }
-                    self.handle(Input::NodeAddressConflict(mac));
                 }
-                Ok(FromKeeper::Fence { errno }) => {
-                    log_lines::log_fence_change(errno);
-                    self.handle(Input::Fence(match errno {
-                        0 => FenceState::Armed,
-                        errno => FenceState::Unavailable { errno },
-                    }));
-                }
-                Ok(FromKeeper::FenceWasClosed { source, time }) => {
-                    self.on_fence_was_closed(source, time)
-                }
-                Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
-                Ok(FromKeeper::Pong) => self.keeper_pinged_at.set(None),
-                Ok(FromKeeper::Stopping) => self.finish(Ok(())),
-                Ok(FromKeeper::Reloaded(result)) => {
-                    self.keeper_reloaded.set(Some(result));
-                    self.notify_change();
-                }
-                Err(why) => return self.finish(Err(NodeError::KeeperEnded(why))),
             }
-            if count % EFFECTS_PER_TURN as u64 == 0 {
-                yield_now().await;
+            yield_now().await;
+        }
+    }
+
+    fn on_keeper_message(self: &Rc<Self>, message: FromKeeper, claim_log: &LogOnce<MacAddress>) {
+        match message {
+            FromKeeper::Vip(vip, report) => self.handle_vip(vip, VipInput::Keeper(report)),
+            FromKeeper::NodeAddressConflict { mac } => {
+                if claim_log.should_log(now(), mac) {
+                    log_lines::log_duplicate(mac, self.inventory().local.address.ip());
+                }
+                self.handle(Input::NodeAddressConflict(mac));
+            }
+            FromKeeper::Fence { errno } => {
+                log_lines::log_fence_change(errno);
+                let fence =
+                    if errno == 0 { FenceState::Armed } else { FenceState::Unavailable { errno } };
+                self.handle(Input::Fence(fence));
+            }
+            FromKeeper::FenceWasClosed { source, time } => self.on_fence_was_closed(source, time),
+            FromKeeper::Router(reply) => self.pair.on_reply(self, reply),
+            FromKeeper::Pong => self.keeper_pinged_at.set(None),
+            FromKeeper::Stopping => self.finish(Ok(())),
+            FromKeeper::Reloaded(result) => {
+                self.keeper_reloaded.set(Some(result));
+                self.notify_change();
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Tells the peers and the history what has changed on this node, whether or not anybody looks.
 
 use crate::Node;
-use crate::core::address::AddressInput;
+use crate::context::sleep_roughly;
 use crate::report::facts;
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_holds::Reason;
@@ -29,13 +29,12 @@ pub(super) async fn keep_publishing(node: Rc<Node>) {
         publish_facts(&node);
 
         let earliest = now() + PAUSE + PAUSE_PER_VIP * node.inventory().vips.len() as u32;
-        changed
-            .or(runtime::sleep_between(now() + IDLE_INTERVAL, now() + IDLE_INTERVAL * 6 / 5))
-            .await;
+        changed.or(sleep_roughly(IDLE_INTERVAL)).await;
         runtime::sleep_until(earliest).await;
     }
 }
 
+/// Sends this node's facts to all peers, if they have changed.
 fn publish_facts(node: &Node) {
     if node.cluster().is_none() {
         return;
@@ -51,6 +50,8 @@ fn publish_facts(node: &Node) {
     node.published.replace(Some(facts));
 }
 
+/// Tells the core which holders the voters name, if this node has no vote.
+///
 /// A node without a vote gets no bids, so it only knows the holders from the facts of the voters.
 fn learn_holders(node: &Node) {
     let Some(cluster) = node.cluster() else { return };
@@ -66,14 +67,11 @@ fn learn_holders(node: &Node) {
     });
 
     for vip in node.inventory().vips.iter().filter(|vip| vip.source == HoldSource::Sessions) {
-        let address = vip.address();
-        let mut named = voters.values().filter_map(|facts| facts.holders.get(&address)?.clone());
-        let holder = named.find(|id| *id != node.me);
-
-        let is_news = node.core().address(address).is_some_and(|local| local.holder.0 != holder);
-        if is_news {
-            node.handle_address(address, AddressInput::Holder(holder));
-        }
+        let holder = voters
+            .values()
+            .filter_map(|facts| facts.holders.get(&vip.address())?.clone())
+            .find(|id| *id != node.me);
+        node.set_other_holder(vip.address(), holder);
     }
 }
 
@@ -83,25 +81,26 @@ pub(super) fn record_outages(node: &Node) {
     let mut failing = BTreeMap::new();
     for vip in &node.inventory().vips {
         let core = node.core();
-        let Some(local) = core.address(vip.address()) else { continue };
+        let Some(local) = core.vip(vip.address()) else { continue };
         let failures = facts::list_failures_of_hold(node, vip);
         let Some(failure) = failures.first() else { continue };
 
-        let has_moved_for_it = local
+        let has_moved_to_fitter_node = local
             .hold
             .release
             .as_ref()
             .is_some_and(|release| release.reason == Reason::Fitter && release.to.is_some());
-        // The next holder asks since when it has failed. Only checks and load balancers know that.
+        // After such a move, the next holder records the outage, if this node can tell it when the
+        // failure began. Only health checks and load balancers know that time.
         let knows_start = !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
-        if has_moved_for_it && knows_start {
+        if has_moved_to_fitter_node && knows_start {
             outages.forget(vip.address());
             continue;
         }
 
         let others_serve =
             node.spread().is_some_and(|spread| spread.has_open_server(vip.address()));
-        if local.held_since().is_some() && !others_serve {
+        if local.is_held() && !others_serve {
             failing.insert(vip.address(), failures);
         }
     }

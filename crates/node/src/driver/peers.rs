@@ -1,6 +1,7 @@
 //! Connects a node to its cluster: passes on what the peers send, and what the Raft log says.
 
 use crate::context::cluster::Cluster;
+use crate::context::sleep_roughly;
 use crate::core::Input;
 use crate::{Node, drill, pair, report, settings};
 use kube_vip_cluster::consensus::{
@@ -21,7 +22,7 @@ use std::time::Duration;
 /// The pause in [`keep_checking`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Connects to the peers and reads the log. From then on the node takes part in the cluster.
+/// Connects to the peers and reads the Raft log. From then on the node takes part in the cluster.
 pub(crate) async fn join(
     node: &Rc<Node>,
     transport: impl PeerTransport,
@@ -31,6 +32,7 @@ pub(crate) async fn join(
     let handler = Rc::new(Handler(Rc::downgrade(node)));
     let network = PeerNetwork::start(transport, network_settings, handler);
     let network = node.network.get_or_init(|| network).clone();
+
     let settings = ConsensusSettings {
         me: node.me.clone(),
         members: settings::configured_nodes(&inventory),
@@ -44,7 +46,8 @@ pub(crate) async fn join(
         no_quorum_at: Cell::new(now()),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
-    runtime::spawn(follow_log(node.clone(), cluster.clone()));
+
+    runtime::spawn(follow_raft_log(node.clone(), cluster.clone()));
     runtime::spawn(keep_checking(node.clone(), cluster.clone()));
     if let Some(spread) = node.spread() {
         runtime::spawn(spread.maintain_slots());
@@ -54,41 +57,54 @@ pub(crate) async fn join(
 
 /// Passes the configuration on to the connections.
 ///
-/// A node that has left `nodes` stays connected until it has left the log, too. Until then a
+/// A node that has left `nodes` stays connected until it has left the Raft log, too. Until then a
 /// failover may need its vote, and the other files may still list it for a long time.
 pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
-    let (mut settings, members) =
-        (settings::peer_network_settings(&node.inventory(), node.run), cluster.consensus.members());
+    let mut settings = settings::peer_network_settings(&node.inventory(), node.run);
+    let members = cluster.consensus.members();
+
     for PeerView { id, address, .. } in cluster.network.peers() {
         let is_listed = settings.members.iter().any(|member| member.id == id);
         if settings.are_members_listed && !is_listed && members.has_vote(&id) {
             settings.members.push(MemberAddress { id, address });
         }
     }
+
     cluster.network.configure(settings);
 }
 
-/// Passes each new state of the log to the core.
-async fn follow_log(node: Rc<Node>, cluster: Rc<Cluster>) {
+/// Passes each new state of the Raft log to the core.
+async fn follow_raft_log(node: Rc<Node>, cluster: Rc<Cluster>) {
     let mut known = Members::default();
     loop {
         let is_cordoned = cluster.consensus.state().cordoned.contains(&node.me);
         node.handle(Input::Obstacle(Obstacle::Cordoned, is_cordoned));
         node.history.update_placements(&node);
+
         let members = cluster.consensus.members();
-        // Otherwise, 50 nodes would have 1,225 connections. One or two voters soon become more,
-        // and then the holders need the new one at once.
-        let voters = Some(members.voters()).filter(|voters| voters.len() >= 3);
-        cluster
-            .network
-            .connect_only_to(voters.filter(|_| cluster.consensus.is_permanent_learner()));
+        limit_connections(&cluster, &members);
         if members != known {
             known = members.clone();
             node.handle(Input::Members(members));
             configure_network(&node, &cluster);
         }
+
         node.notify_change();
         cluster.consensus.wait_for_change().await;
+    }
+}
+
+/// Lets a node without a vote connect only to the voters. Otherwise, 50 nodes would have 1,225
+/// connections.
+fn limit_connections(cluster: &Cluster, members: &Members) {
+    let voters = members.voters();
+    // One or two voters soon become more, and then the holders need the new voter at once.
+    let has_enough_voters = voters.len() >= 3;
+
+    if has_enough_voters && cluster.consensus.is_permanent_learner() {
+        cluster.network.connect_only_to(Some(voters));
+    } else {
+        cluster.network.connect_only_to(None);
     }
 }
 
@@ -99,10 +115,9 @@ async fn keep_checking(node: Rc<Node>, cluster: Rc<Cluster>) {
         if !node.has_quorum() {
             cluster.no_quorum_at.set(now());
         }
-        let in_use = node.core().longest_lease();
-        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&node.inventory())));
+        cluster.consensus.set_longest_lease(node.longest_possible_lease());
 
-        runtime::sleep_between(now() + CHECK_INTERVAL, now() + CHECK_INTERVAL * 6 / 5).await;
+        sleep_roughly(CHECK_INTERVAL).await;
     }
 }
 
@@ -132,24 +147,15 @@ impl PeerHandler for Handler {
             }
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
-                if event == PeerEvent::Connected
-                    && let Some(cluster) = node.cluster()
-                {
-                    cluster.consensus.record_acceptance(peer);
-                }
-                node.handle(Input::Peer(peer.clone(), event));
-                node.pair.on_connection_changed();
-                node.history.share(&node, peer);
-                if let Some(facts) = node.published.borrow().clone() {
-                    node.send(peer, PeerMessage::Facts(facts), Route::Connection);
-                }
-                node.notify_change();
+                on_connection_changed(&node, peer, event)
             }
         }
     }
 
     fn on_exit(&self, run: RunId) {
-        self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
+        if let Some(node) = self.0.upgrade() {
+            node.handle(Input::Exited(run));
+        }
     }
 
     fn on_refusal(&self, peer: &NodeId, refusal: &Refusal) {
@@ -178,48 +184,75 @@ impl PeerHandler for Handler {
     }
 
     fn answer_request(&self, from: &NodeId, request: PeerRequest) -> LocalFuture<PeerResponse> {
-        let (node, from) = (self.0.upgrade(), from.clone());
+        let node = self.0.upgrade();
+        let from = from.clone();
         Box::pin(async move {
-            let Some((node, spread)) = node.as_ref().and_then(|it| Some((it, it.spread()?))) else {
-                return PeerResponse::Refused("it is starting or stopping".to_owned());
-            };
-            let cluster = &spread.cluster;
-            match request {
-                PeerRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
-                PeerRequest::Pair(theirs) => {
-                    if pair::partner(node).as_ref() == Some(&from) {
-                        node.pair.on_report(node, *theirs);
-                    }
-                    PeerResponse::Pair(node.pair.report(node).into())
-                }
-                PeerRequest::TestRouter(step) if pair::partner(node).as_ref() == Some(&from) => {
-                    node.pair.do_step(node, *step).await
-                }
-                PeerRequest::GetReport => {
-                    PeerResponse::Report(report::own_report(node).await.into())
-                }
-                PeerRequest::AskAsClient(address, port) => {
-                    let problem = drill::ask_as_client(node, address, port).await;
-                    problem.map_or(PeerResponse::Done, PeerResponse::NoAnswerAt)
-                }
-                PeerRequest::TestRouter(_) => {
-                    PeerResponse::Refused("it has another partner".to_owned())
-                }
-                PeerRequest::Consensus(request) => PeerResponse::Consensus(
-                    cluster.consensus.handle_request(&from, *request).await.into(),
-                ),
+            match node {
+                Some(node) => answer(&node, &from, request).await,
+                None => refuse_as_not_running(),
             }
         })
     }
 
     fn has_no_log(&self) -> bool {
-        // Only a node without a log waits for its disk before it has a cluster.
-        let has_none =
-            |node: Rc<Node>| node.cluster().is_none_or(|it| it.consensus.raft_status().has_no_log);
-        self.0.upgrade().is_some_and(has_none)
+        let Some(node) = self.0.upgrade() else { return false };
+        // Only a node without a Raft log waits for its disk before it has a cluster.
+        node.cluster().is_none_or(|cluster| cluster.consensus.raft_status().has_no_log)
     }
 
     fn config_text(&self) -> Option<String> {
         self.0.upgrade().map(|node| node.config().text.to_string())
     }
+}
+
+fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
+    if event == PeerEvent::Connected
+        && let Some(cluster) = node.cluster()
+    {
+        cluster.consensus.record_acceptance(peer);
+    }
+    node.handle(Input::Peer(peer.clone(), event));
+    node.pair.on_connection_changed();
+
+    // The peer may have missed news while there was no connection.
+    node.history.share(node, peer);
+    if let Some(facts) = node.published.borrow().clone() {
+        node.send(peer, PeerMessage::Facts(facts), Route::Connection);
+    }
+    node.notify_change();
+}
+
+/// Does what the peer `from` asks for.
+async fn answer(node: &Node, from: &NodeId, request: PeerRequest) -> PeerResponse {
+    let Some(spread) = node.spread() else { return refuse_as_not_running() };
+
+    match request {
+        PeerRequest::AwaitSlots(version) => {
+            spread.wait_for_slots(version).await;
+            PeerResponse::Done
+        }
+        PeerRequest::Pair(their_report) => {
+            if pair::is_partner(node, from) {
+                node.pair.on_report(node, *their_report);
+            }
+            PeerResponse::Pair(node.pair.report(node).into())
+        }
+        PeerRequest::TestRouter(step) if pair::is_partner(node, from) => {
+            node.pair.do_step(node, *step).await
+        }
+        PeerRequest::TestRouter(_) => PeerResponse::Refused("it has another partner".to_owned()),
+        PeerRequest::GetReport => PeerResponse::Report(report::own_report(node).await.into()),
+        PeerRequest::AskAsClient(vip, port) => match drill::ask_as_client(node, vip, port).await {
+            Ok(()) => PeerResponse::Done,
+            Err(why) => PeerResponse::NoAnswerAt(why),
+        },
+        PeerRequest::Consensus(request) => {
+            let response = spread.cluster.consensus.handle_request(from, *request).await;
+            PeerResponse::Consensus(response.into())
+        }
+    }
+}
+
+fn refuse_as_not_running() -> PeerResponse {
+    PeerResponse::Refused("it is starting or stopping".to_owned())
 }

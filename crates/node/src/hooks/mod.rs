@@ -6,7 +6,7 @@
 mod queue;
 
 use crate::core::Core;
-use crate::core::address::Hook;
+use crate::core::vip::Hook;
 use kube_vip_config::{Config, Hooks, VipConfig};
 use kube_vip_holds::Instant;
 use kube_vip_keeper::HoldId;
@@ -105,7 +105,7 @@ impl HookQueues {
     pub(crate) fn is_busy_with_removed_vip(&self, config: &Config, core: &Core) -> bool {
         self.entries.iter().any(|(ip, entry)| {
             let is_configured = config.vips.iter().any(|vip| vip.address == *ip);
-            let may_call_hook = core.address(*ip).is_some() || core.has_outputs();
+            let may_call_hook = core.vip(*ip).is_some() || core.has_outputs();
             !is_configured && (may_call_hook || !entry.queue.may_stop())
         })
     }

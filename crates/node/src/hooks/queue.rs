@@ -3,7 +3,7 @@
 //! A hook describes a state, so a new one replaces all that haven't begun. Only one program runs at a
 //! time. Together, that makes the last one that has run the true one.
 
-use crate::core::address::{Hook, backoff};
+use crate::core::vip::{Hook, backoff};
 use kube_vip_holds::Instant;
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
@@ -123,6 +123,7 @@ impl HookQueue {
         Some((job.call.hook, problem))
     }
 
+    /// Replaces the calls that haven't begun with a new one.
     fn on_call(&mut self, call: Call, now: Instant) {
         let has_program = !call.program.command.is_empty();
         if call.hook == Hook::Unable {
@@ -132,7 +133,7 @@ impl HookQueue {
 
         self.job = None;
         self.unable = None;
-        // What switches a role off may come to its end, but not what switches it on.
+        // An outdated `gained` would switch on a role that this node has lost. Others may finish.
         if self.running == Some(Hook::Gained) {
             self.actions.push(HookAction::Kill);
         }
@@ -148,6 +149,7 @@ impl HookQueue {
         }
     }
 
+    /// Handles the end of a program: lets a waiting move go on, or plans a retry.
     fn on_end(&mut self, result: Result<(), ProgramError>, now: Instant) {
         debug_assert!(self.running.is_some(), "each program ends once");
         self.running = None;
@@ -155,6 +157,7 @@ impl HookQueue {
             self.failure_count += 1;
         }
 
+        // If a newer call has replaced the program's job, the result no longer matters.
         let Some(mut job) = self.job.take_if(|job| job.state == JobState::Running) else { return };
 
         // The next holder relies on `losing`, also if systemd has begun to stop this node meanwhile.

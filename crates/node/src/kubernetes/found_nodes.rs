@@ -7,7 +7,6 @@ use crate::daemon::Daemon;
 use crate::driver::peers;
 use crate::error::ReloadError;
 use crate::inventory::{self, Inventory};
-use crate::settings;
 use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
@@ -46,7 +45,7 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// Blocks.
+    /// Reads the nodes that the last run has found. Blocks.
     pub(super) fn load(config: &Config) -> Self {
         let found = FoundNodes::read(&config.state_dir);
         Self {
@@ -114,12 +113,13 @@ impl Registration {
             return Err(StartError::NoNodeAddress);
         }
 
-        // Until an API server has said otherwise.
+        // Assume that the Go program holds the VIPs, until an API server has said otherwise.
         daemon.node.set_source_obstacle(HoldSource::Sessions, Some(Obstacle::GoProgram));
         runtime::spawn(self.clone().join(daemon.clone()));
         Ok(())
     }
 
+    /// Opens the port for the peers, registers this node in the Secret, and then follows the Secret.
     async fn join(self: Rc<Self>, daemon: Rc<Daemon>) {
         let node = &daemon.node;
         let (outbox, inbox) = node.start_part(Part::NodeSearch, || start_thread(node)).await;
@@ -129,12 +129,14 @@ impl Registration {
             wait_until_may_register(node, &inbox).await;
         }
 
-        let open = || PeerSockets::open(node.inventory().local.address);
-        let sockets = node.start_part(Part::PeerPort, open).await;
+        let sockets = node
+            .start_part(Part::PeerPort, || PeerSockets::open(node.inventory().local.address))
+            .await;
 
         let lock = daemon.command_lock.lock().await; // the inventory must not change meanwhile
-        if let Err(e) = peers::join(node, sockets).await {
-            return node.finish(Err(e.into()));
+        if let Err(error) = peers::join(node, sockets).await {
+            node.finish(Err(error.into()));
+            return;
         }
         drop(lock);
 
@@ -144,6 +146,7 @@ impl Registration {
         self.follow_secret(&daemon, inbox).await;
     }
 
+    /// Handles the events of the thread. A change that fails is tried again, but logged only once.
     async fn follow_secret(&self, daemon: &Daemon, inbox: ThreadInbox<NodesEvent>) {
         let node = &daemon.node;
         let mut has_failed = false;
@@ -178,6 +181,7 @@ impl Registration {
         }
     }
 
+    /// Passes what the Secret says on to the keeper, and then to the node.
     async fn apply(&self, daemon: &Daemon, found: FoundNodes) -> Result<(), ReloadError> {
         let _lock = daemon.command_lock.lock().await;
         let node = &daemon.node;
@@ -219,9 +223,12 @@ async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>
     let mut may_register = false;
     while !may_register {
         for event in inbox.receive().await {
-            may_register |= matches!(event, NodesEvent::MayRegister);
-            if let NodesEvent::Problem(reason) = event {
-                node.set_part_error(Part::NodeSearch, reason);
+            match event {
+                NodesEvent::MayRegister => may_register = true,
+                NodesEvent::Problem(reason) => {
+                    node.set_part_error(Part::NodeSearch, reason);
+                }
+                _ => {}
             }
         }
     }
@@ -282,12 +289,11 @@ async fn keep_reporting_log(node: Rc<Context>, outbox: Queue<NodesInput>) {
 fn own_log(node: &Context) -> Option<OwnLog> {
     let consensus = &node.cluster()?.consensus;
     let (bootstrap, voters) = consensus.log_summary();
-    let lease_in_use = node.core().longest_lease();
     Some(OwnLog {
         bootstrap,
         voters: voters.map(|(index, ids)| Voters { index, names: to_names(&ids) }),
         next_voters: consensus.members().voter_sets.last().map(to_names).unwrap_or_default(),
-        longest_lease: lease_in_use.max(settings::longest_lease(&node.inventory())),
+        longest_lease: node.longest_possible_lease(),
     })
 }
 
@@ -308,14 +314,15 @@ pub(super) async fn pass_on_only_vote(node: &Context) {
     let limit = consensus.give_up_vote();
     // The query also wakes the leader.
     let answers = consensus.query_members().await;
-    if !answers.values().any(|info| info.caught_up && !info.is_leaving) {
+    let has_successor = answers.values().any(|info| info.caught_up && !info.is_leaving);
+    if !has_successor {
         return;
     }
 
-    let passed_on = node.wait_for(|| {
+    let passed_on = node.wait_until(|| {
         let has_other_leader = consensus.raft_status().leader.is_some_and(|id| id != node.me);
         let has_vote = consensus.members().voters().contains(&node.me);
-        (has_other_leader && !has_vote).then_some(())
+        has_other_leader && !has_vote
     });
     if runtime::timeout(limit, passed_on).await.is_err() {
         warn!("no other node has taken this node's vote. They need an API server to go on");

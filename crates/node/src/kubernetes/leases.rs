@@ -3,7 +3,6 @@
 
 use super::{StartError, listed_vips, new_api_client};
 use crate::context::Context;
-use crate::core::address::AddressInput;
 use crate::core::{FenceState, Input};
 use crate::daemon::Daemon;
 use crate::error::HandoverError;
@@ -37,7 +36,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The tiebreaker of two nodes that have found each other.
 const TIEBREAKER_NAME: &str = "kube-vip-tiebreaker";
-/// How long a node may rely on that Lease after it has last needed it.
+/// How long a node may rely on the tiebreaker's Lease after it has last needed it.
 const TIEBREAKER_SPAN: Duration = Duration::from_secs(3);
 
 /// The Lease for the VIPs of the configuration, and the one for those of Services. Each is
@@ -86,6 +85,7 @@ impl Leases {
         let services_source = config.services.is_some().then_some(services_source);
 
         let mut names = BTreeMap::from([(HoldSource::Lease, config.vip_lease.clone())]);
+        // Services may have a Lease of their own, or share that of the file.
         if let Some(source @ (HoldSource::Lease | HoldSource::ServicesLease)) = services_source {
             names
                 .entry(source)
@@ -110,9 +110,10 @@ impl Leases {
     /// # Errors
     /// Its thread can't be started.
     pub(super) async fn break_ties(&self, node: &Rc<Context>) -> Result<(), StartError> {
-        node.wait_for(|| is_pair(node).then_some(())).await;
+        node.wait_until(|| is_pair(node)).await;
         let names = LeaseNames { own: LeaseName::new(TIEBREAKER_NAME), awaited: Vec::new() };
-        let lease = Lease::start(node, HoldSource::Sessions, names, false)?;
+        let allocates_services = false;
+        let lease = Lease::start(node, HoldSource::Sessions, names, allocates_services)?;
         let lease = self.tiebreaker.get_or_init(|| lease);
 
         let mut needed_until = Instant::default();
@@ -122,15 +123,22 @@ impl Leases {
             if is_pair(node) && !node.core().can_acquire() && !is_stopping {
                 needed_until = now() + TIEBREAKER_SPAN;
             }
+
+            // Keep the Lease until the kernel has removed the VIPs that relied on it.
             let is_unused = is_stopping && node.core().is_idle();
             let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_VIP_LIFETIME;
-            let (mut next, until) = lease.want(is_wanted);
+            let mut next = lease.want(is_wanted);
+            let until = lease.holds.borrow().hold_end(now());
             node.handle(Input::Tiebreaker(CandidateInput::Lease(until.min(needed_until))));
+
             let is_mine = lease.holds.borrow().is_mine();
-            if std::mem::replace(&mut was_mine, is_mine) != is_mine {
+            if is_mine != was_mine {
+                was_mine = is_mine;
                 node.notify_change();
             }
+
             if is_wanted {
+                // Extend `needed_until` well before it passes.
                 next = next.min(now() + TIEBREAKER_SPAN / 3);
             }
             runtime::sleep_until(next).or(lease.changed.wait()).or(node.next_change()).await;
@@ -139,8 +147,8 @@ impl Leases {
 
     /// Returns true if this node is one of two, and could get the Lease that is their tiebreaker.
     pub(super) fn could_break_ties(&self, node: &Context) -> bool {
-        let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
-        self.tiebreaker.get().is_some_and(has_api_server) && is_pair(node)
+        let Some(lease) = self.tiebreaker.get() else { return false };
+        lease.holds.borrow().has_api_server(now()) && is_pair(node)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
@@ -176,33 +184,39 @@ impl Leases {
     pub(super) async fn hand_over(
         &self,
         node: &Context,
-        address: IpAddr,
+        vip: IpAddr,
     ) -> Result<NodeId, HandoverError> {
-        let source = node.core().address(address).map(|it| it.settings.source);
-        let lease = source.and_then(|source| self.find(source));
-        let (lease, holder) =
-            lease.zip(lease.and_then(|it| it.holder())).ok_or(HandoverError::NoHolder(address))?;
+        let source = node.core().vip(vip).map(|local| local.settings.source);
+        let lease =
+            source.and_then(|source| self.find(source)).ok_or(HandoverError::NoHolder(vip))?;
+        let holder = lease.holder().ok_or(HandoverError::NoHolder(vip))?;
         if holder != node.me {
-            return Err(HandoverError::NotHere(holder, address));
+            return Err(HandoverError::NotHere(holder, vip));
         }
+
         lease.update(|holds| holds.step_aside(now() + HANDOVER_TIMEOUT));
         let new_holder = node.wait_for(|| lease.holder().filter(|id| *id != node.me));
         let new_holder = runtime::timeout(HANDOVER_TIMEOUT, new_holder).await;
-        new_holder.map_err(|_| HandoverError::NotTaken(address, HANDOVER_TIMEOUT))
+        new_holder.map_err(|_| HandoverError::NotTaken(vip, HANDOVER_TIMEOUT))
     }
 
     /// Waits until the Leases are released, so that the other nodes don't have to wait until they
     /// expire.
     pub(super) async fn wait_for_release(&self, node: &Context) {
-        self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
-        let all = || self.all().chain(self.tiebreaker.get());
-        let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
-        let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
+        for lease in self.all() {
+            lease.update(|holds| holds.is_always_wanted = false);
+        }
+
+        let released = node.wait_until(|| {
+            let mut leases = self.all().chain(self.tiebreaker.get());
+            leases.all(|lease| !lease.holds.borrow().is_mine())
+        });
+        let _ = runtime::timeout(RELEASE_TIMEOUT, released).await;
     }
 }
 
 fn is_pair(node: &Context) -> bool {
-    node.cluster().is_some_and(|it| it.consensus.members().is_pair())
+    node.cluster().is_some_and(|cluster| cluster.consensus.members().is_pair())
 }
 
 impl Lease {
@@ -251,6 +265,7 @@ impl Lease {
         Ok(lease)
     }
 
+    /// Turns the conditions into an obstacle for all VIPs of this Lease.
     fn apply(&self, node: &Context, conditions: &Conditions) {
         let obstacle = if conditions.awaits_go_program {
             Some(Obstacle::GoProgram)
@@ -271,15 +286,17 @@ impl Lease {
         }
     }
 
-    /// For a Lease without addresses: takes, keeps or releases it. Returns when that is due again, and
-    /// until when this node has it. It never counts on a kernel fence.
-    fn want(&self, is_wanted: bool) -> (Instant, Instant) {
+    /// Takes, keeps or releases a Lease without VIPs, which never counts on a kernel fence. Returns
+    /// when to call this again.
+    fn want(&self, is_wanted: bool) -> Instant {
         let mut holds = self.holds.borrow_mut();
         holds.is_always_wanted = is_wanted;
         let next = holds.tick(now());
+
+        // Without VIPs, the events concern nobody.
         while holds.poll_event().is_some() {}
         self.send_requests(&mut holds);
-        (next, holds.hold_end(now()))
+        next
     }
 
     fn send_requests(&self, holds: &mut LeaseHolds) {
@@ -288,6 +305,7 @@ impl Lease {
         }
     }
 
+    /// Changes the state of this Lease, and wakes the task that acts on it.
     fn update(&self, change: impl FnOnce(&mut LeaseHolds)) {
         change(&mut self.holds.borrow_mut());
         self.changed.notify();
@@ -295,7 +313,10 @@ impl Lease {
 
     fn holder(&self) -> Option<NodeId> {
         let holds = self.holds.borrow();
-        holds.holder_node(now()).filter(|_| holds.holder() != Some(CLOSED_BY))
+        if holds.holder() == Some(CLOSED_BY) {
+            return None;
+        }
+        holds.holder_node(now())
     }
 
     /// Passes the decisions of this Lease to the core, and its requests to its thread. Returns when
@@ -315,6 +336,7 @@ impl Lease {
         deadline
     }
 
+    /// Runs this Lease, and tells the core and `status` of each change.
     async fn drive(self: Rc<Self>, daemon: Rc<Daemon>) {
         let node = &daemon.node;
         let mut inventory = node.inventory();
@@ -366,30 +388,27 @@ impl Lease {
             return Some(Problem::SharedServicesLease { lease: self.name.to_string(), holder });
         }
         let vips = holds.vips_unknown_to_holder();
-        (!vips.is_empty()).then(|| Problem::SharedLease {
-            lease: self.name.to_string(),
-            holder,
-            vips,
-        })
+        if vips.is_empty() {
+            return None;
+        }
+        Some(Problem::SharedLease { lease: self.name.to_string(), holder, vips })
     }
 
+    /// Tells the core which other node has the VIPs of this Lease. A VIP that this holder doesn't
+    /// know has none.
     fn set_holder(&self, node: &Context, holder: Option<&NodeId>) {
         let orphans = self.holds.borrow().vips_unknown_to_holder();
         let has_other_classes = self.holds.borrow().has_holder_of_other_classes();
         let listed = listed_vips(&node.config());
         for vip in node.inventory().vips.iter().filter(|vip| vip.source == self.source) {
-            let address = vip.address();
-            let is_orphan =
-                orphans.contains(&address) || has_other_classes && !listed.contains(&address);
+            let is_service = !listed.contains(&vip.address());
+            let is_orphan = orphans.contains(&vip.address()) || (is_service && has_other_classes);
             let holder = if is_orphan { None } else { holder.cloned() };
-            let is_news =
-                node.core().address(address).is_some_and(|local| local.holder.0 != holder);
-            if is_news {
-                node.handle_address(address, AddressInput::Holder(holder));
-            }
+            node.set_other_holder(vip.address(), holder);
         }
     }
 
+    /// Handles what the Lease's thread reports: responses, and changes of the [`Conditions`].
     async fn receive_events(
         self: Rc<Self>,
         node: Rc<Context>,

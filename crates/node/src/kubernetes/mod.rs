@@ -47,7 +47,7 @@ pub fn load(config: &Config) -> Option<Rc<dyn Extension>> {
         registration: finds_nodes.then(|| Rc::new(Registration::load(config))),
         leases: Leases::default(),
         services_source: services_source(config),
-        service_addresses: RefCell::default(),
+        service_vips: RefCell::default(),
     }))
 }
 
@@ -68,7 +68,7 @@ struct Kubernetes {
     leases: Leases,
     services_source: HoldSource,
     /// The VIPs of Services that the keeper knows.
-    service_addresses: RefCell<ServiceVips>,
+    service_vips: RefCell<ServiceVips>,
 }
 
 /// Why a part of this module can't start.
@@ -99,8 +99,8 @@ impl Extension for Kubernetes {
             // A Lease grows while writes are slow.
             inventory.longest_lease = inventory.longest_lease.max(MAX_DURATION);
         }
-        let addresses = self.service_addresses.borrow();
-        inventory.vips.extend(service_list::to_vips(config, &addresses, self.services_source));
+        let vips = self.service_vips.borrow();
+        inventory.vips.extend(service_list::to_vips(config, &vips, self.services_source));
     }
 
     fn read_vips(&self, config: &Config, list: VipList) -> Vec<Vip> {
@@ -145,9 +145,9 @@ impl Extension for Kubernetes {
     fn hand_over(
         self: Rc<Self>,
         node: Rc<Context>,
-        address: IpAddr,
+        vip: IpAddr,
     ) -> LocalFuture<Result<NodeId, HandoverError>> {
-        Box::pin(async move { self.leases.hand_over(&node, address).await })
+        Box::pin(async move { self.leases.hand_over(&node, vip).await })
     }
 
     fn obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
@@ -155,7 +155,7 @@ impl Extension for Kubernetes {
         if self.services_source != HoldSource::Sessions {
             return Vec::new();
         }
-        service_list::list_obstacles(&self.service_addresses.borrow())
+        service_list::list_obstacles(&self.service_vips.borrow())
     }
 
     fn report(&self, node: &Context) -> LeaseReport {

@@ -1,6 +1,6 @@
 //! The files with the VIPs of Services.
 //!
-//! The daemon writes them. The keeper trusts the daemon only so far: it accepts addresses from these files
+//! The daemon writes them. The keeper trusts the daemon only so far: it accepts VIPs from these files
 //! if they lie in the `services` ranges of the configuration.
 
 use crate::extension::VipList;
@@ -17,7 +17,7 @@ use kube_vip_sys::host;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Each obstacle of a Service, and its word in the files below.
+/// Each obstacle of a Service, and its word in a [`VipList`].
 const OBSTACLES: [(Obstacle, &str); 4] = [
     (Obstacle::NodeExcluded, "excluded"),
     (Obstacle::NodeNotReady, "not-ready"),
@@ -32,13 +32,12 @@ pub(super) fn path(config: &Config, list: VipList) -> PathBuf {
     }
 }
 
-/// Returns the content of these files. A line has the VIP, this node's obstacle or `fit`, and the
+/// Returns the content of a [`VipList`]. A line has the VIP, this node's obstacle or `fit`, and the
 /// ports that all nodes serve: `10.0.0.9 fit 80 53/udp`.
-pub(super) fn format(addresses: &ServiceVips) -> String {
+pub(super) fn format(services: &ServiceVips) -> String {
     let mut text = String::new();
-    for (address, ServiceVip { obstacle, spread }) in addresses {
-        let known = OBSTACLES.iter().find(|(it, ..)| Some(*it) == *obstacle);
-        text += &format!("{address} {}", known.map_or("fit", |(.., word)| word));
+    for (vip, ServiceVip { obstacle, spread }) in services {
+        text += &format!("{vip} {}", word_for(*obstacle));
         for port in spread {
             text += &format!(" {port}");
         }
@@ -47,49 +46,60 @@ pub(super) fn format(addresses: &ServiceVips) -> String {
     text
 }
 
-/// Reads the addresses that the configuration allows. A missing file has none. Blocks.
+/// Reads the VIPs that the configuration allows. A missing file has none. Blocks.
 pub(super) fn read(config: &Config, list: VipList) -> ServiceVips {
     let Some(ranges) = &config.services else { return ServiceVips::new() };
     let allowed = allowed_pools(ranges);
 
     let text = std::fs::read_to_string(path(config, list)).unwrap_or_default();
-    let mut addresses = parse(&text);
-    addresses.retain(|address, _| allowed.iter().any(|pool| pool.range.contains(*address)));
-    addresses
+    let mut services = parse(&text);
+    services.retain(|vip, _| allowed.iter().any(|pool| pool.range.contains(*vip)));
+    services
 }
 
+fn word_for(obstacle: Option<Obstacle>) -> &'static str {
+    OBSTACLES.iter().find(|(known, _)| Some(*known) == obstacle).map_or("fit", |(_, word)| word)
+}
+
+/// Reads what [`format()`] has written. Skips damaged lines.
 fn parse(text: &str) -> ServiceVips {
-    let parse_line = |line: &str| {
-        let mut words = line.split(' ');
-        let (address, word) = (words.next()?.parse().ok()?, words.next()?);
-        let obstacle = OBSTACLES.iter().find(|(.., it)| *it == word).map(|(it, ..)| *it);
-        let spread = words.filter_map(SpreadPort::parse).collect();
-        Some((address, ServiceVip { obstacle, spread }))
-    };
     text.lines().filter_map(parse_line).collect()
 }
 
-/// Returns how many addresses of Services a node uses. Without peers, it holds all of them.
+fn parse_line(line: &str) -> Option<(IpAddr, ServiceVip)> {
+    let mut words = line.split(' ');
+    let vip = words.next()?.parse().ok()?;
+
+    // `fit` and unknown words stand for no obstacle.
+    let word = words.next()?;
+    let obstacle =
+        OBSTACLES.iter().find(|(_, known)| *known == word).map(|(obstacle, _)| *obstacle);
+
+    let spread = words.filter_map(SpreadPort::parse).collect();
+    Some((vip, ServiceVip { obstacle, spread }))
+}
+
+/// Returns how many VIPs of Services a node uses. Without peers, it holds all of them.
 pub(super) fn max_length(config: &Config) -> usize {
     if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_VIPS_PER_NODE }
 }
 
-/// Returns a VIP for each address that isn't in the file.
-pub(super) fn to_vips(config: &Config, addresses: &ServiceVips, source: HoldSource) -> Vec<Vip> {
-    if addresses.is_empty() {
+/// Returns the VIPs of Services for the inventory, without those that the configuration lists.
+pub(super) fn to_vips(config: &Config, services: &ServiceVips, source: HoldSource) -> Vec<Vip> {
+    if services.is_empty() {
         return Vec::new();
     }
 
     let listed = super::listed_vips(config);
     let interfaces = host::list_interfaces().unwrap_or_default();
-    // An address that is in none of the machine's networks gets the interface of the first `vip`.
+    // A VIP that is in none of the machine's networks gets the interface of the first `vip`.
     let far_interface = match config.vips.first() {
         Some(first) if config.interface.is_empty() => expected_interface(config, first),
         _ => config.interface.clone(),
     };
 
     let mut vips = Vec::new();
-    let unlisted = addresses.iter().filter(|(address, _)| !listed.contains(address));
+    let unlisted = services.iter().filter(|(vip, _)| !listed.contains(vip));
     for (&address, service) in unlisted.take(max_length(config)) {
         let is_near = interfaces.iter().any(|interface| interface.is_in_network_of(address));
         let can_spread = service.spread.len() <= MAX_SPREAD_PORTS && config.has_cluster();
@@ -109,8 +119,8 @@ pub(super) fn to_vips(config: &Config, addresses: &ServiceVips, source: HoldSour
     vips
 }
 
-pub(super) fn list_obstacles(addresses: &ServiceVips) -> Vec<(IpAddr, Obstacle)> {
-    addresses.iter().filter_map(|(address, service)| Some((*address, service.obstacle?))).collect()
+pub(super) fn list_obstacles(services: &ServiceVips) -> Vec<(IpAddr, Obstacle)> {
+    services.iter().filter_map(|(vip, service)| Some((*vip, service.obstacle?))).collect()
 }
 
 #[cfg(test)]

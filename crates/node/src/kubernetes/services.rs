@@ -1,4 +1,4 @@
-//! Addresses of Kubernetes Services of type LoadBalancer, which the nodes hold in addition to those
+//! VIPs of Kubernetes Services of type LoadBalancer, which the nodes hold in addition to those
 //! of the configuration.
 
 use super::{
@@ -31,7 +31,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often to check if other machines claim addresses, and which Services have no ready Pod.
+/// How often to check if other machines claim VIPs, and which Services have no ready Pod.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node that Kubernetes lists may be unreachable before an event says so.
 const FIRST_CONTACT_TIME: Duration = Duration::from_secs(10);
@@ -51,28 +51,29 @@ impl ServiceFollower {
 
     /// Keeps the VIPs of Services in the inventory.
     pub(super) async fn follow(self, ranges: ServiceRanges) {
-        // Until an API server answers, the addresses stay as they were before a restart.
+        // Until an API server answers, the VIPs stay as they were before a restart.
         let config = Config::clone(&self.node.config());
-        let read = move || service_list::read(&config, VipList::Saved);
-        let saved = runtime::run_blocking(read).await.unwrap_or_default();
+        let saved = runtime::run_blocking(move || service_list::read(&config, VipList::Saved))
+            .await
+            .unwrap_or_default();
         let mut unapplied = None;
         if !saved.is_empty() {
             self.try_to_apply(saved.clone(), &mut unapplied).await;
         }
 
-        let start = || self.start_thread(&ranges, &saved);
-        let (outbox, inbox) = self.node.start_part(Part::Services, start).await;
+        let (outbox, inbox) =
+            self.node.start_part(Part::Services, || self.start_thread(&ranges, &saved)).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
 
         while let Some(newest) = receive_or_retry(&inbox, unapplied.clone()).await.pop() {
-            if *self.kubernetes.service_addresses.borrow() == newest && unapplied.is_none() {
+            if *self.kubernetes.service_vips.borrow() == newest && unapplied.is_none() {
                 continue;
             }
             self.update_obstacles(&newest);
             self.save(&newest).await;
 
-            // After an error, nobody knows which addresses the keeper has.
-            if *self.kubernetes.service_addresses.borrow() != newest || unapplied.is_some() {
+            // After an error, nobody knows which VIPs the keeper has.
+            if *self.kubernetes.service_vips.borrow() != newest || unapplied.is_some() {
                 self.try_to_apply(newest, &mut unapplied).await;
             }
         }
@@ -94,44 +95,44 @@ impl ServiceFollower {
         Ok(start_service_thread(settings)?)
     }
 
-    /// If this fails, the next start only needs an API server.
-    async fn save(&self, addresses: &ServiceVips) {
+    /// Saves the VIPs for the next start. If this fails, that start has to wait for an API server.
+    async fn save(&self, vips: &ServiceVips) {
         let path = service_list::path(&self.node.config(), VipList::Saved);
-        let text = service_list::format(addresses);
+        let text = service_list::format(vips);
         let _ = runtime::run_blocking(move || std::fs::write(path, text)).await;
     }
 
     /// Writes the saved list again, after it was deleted.
     pub(super) async fn save_again(&self) {
-        let addresses = self.kubernetes.service_addresses.borrow().clone();
+        let vips = self.kubernetes.service_vips.borrow().clone();
         let is_missing = !service_list::path(&self.node.config(), VipList::Saved).exists();
-        if is_missing && !addresses.is_empty() {
-            self.save(&addresses).await;
+        if is_missing && !vips.is_empty() {
+            self.save(&vips).await;
         }
     }
 
-    /// Updates the obstacles of the addresses that are in use. That needs no keeper.
+    /// Updates the obstacles of the VIPs that are in use. That needs no keeper.
     fn update_obstacles(&self, newest: &ServiceVips) {
-        for (address, known) in self.kubernetes.service_addresses.borrow_mut().iter_mut() {
-            if let Some(new) = newest.get(address) {
+        for (vip, known) in self.kubernetes.service_vips.borrow_mut().iter_mut() {
+            if let Some(new) = newest.get(vip) {
                 known.obstacle = new.obstacle;
             }
         }
         self.node.update_obstacles();
     }
 
-    /// Applies the addresses and logs the result. After an error, they are left in `unapplied`.
-    async fn try_to_apply(&self, addresses: ServiceVips, unapplied: &mut Option<ServiceVips>) {
-        if let Err(why) = self.apply(&addresses).await {
+    /// Applies the VIPs and logs the result. After an error, they are left in `unapplied`.
+    async fn try_to_apply(&self, vips: ServiceVips, unapplied: &mut Option<ServiceVips>) {
+        if let Err(why) = self.apply(&vips).await {
             if unapplied.is_none() {
                 error!("can't apply the addresses of Kubernetes Services: {why}");
             }
-            *unapplied = Some(addresses);
+            *unapplied = Some(vips);
             return;
         }
         *unapplied = None;
 
-        let count = addresses.len();
+        let count = vips.len();
         let max = service_list::max_length(&self.node.config());
         if count > max {
             error!(
@@ -143,28 +144,30 @@ impl ServiceFollower {
         }
     }
 
-    /// The keeper learns the addresses first. Until then, no other part of the daemon sees them.
-    async fn apply(&self, addresses: &ServiceVips) -> Result<(), ReloadError> {
+    /// Puts the VIPs into the inventory.
+    ///
+    /// The keeper learns the VIPs first. Until then, no other part of the daemon sees them.
+    async fn apply(&self, vips: &ServiceVips) -> Result<(), ReloadError> {
         let _lock = self.daemon.command_lock.lock().await;
         let path = service_list::path(&self.node.config(), VipList::Current);
-        let text = service_list::format(addresses);
-        let write = move || {
+        let text = service_list::format(vips);
+        runtime::run_blocking(move || {
             // The keeper may be another user, and may be reading it for another change.
             file::replace_public_file(&path, text.as_bytes())
-                .map_err(|e| OsError::for_file("write", &path, e))
-        };
-        runtime::run_blocking(write).await??;
+                .map_err(|error| OsError::for_file("write", &path, error))
+        })
+        .await??;
         self.node.reload_keeper(ToKeeper::ReloadLists).await?;
 
-        self.kubernetes.service_addresses.replace(addresses.clone());
+        self.kubernetes.service_vips.replace(vips.clone());
         self.node.configure(self.node.config(), next_inventory(&self.node));
         Ok(())
     }
 
-    /// Returns true if the address needs a Pod on its holder, and this node has none that serves.
-    fn lacks_pod(&self, address: IpAddr) -> bool {
-        let addresses = self.kubernetes.service_addresses.borrow();
-        addresses.get(&address).is_some_and(|it| it.obstacle == Some(Obstacle::NoPod))
+    /// Returns true if the VIP needs a Pod on its holder, and this node has none that serves.
+    fn lacks_pod(&self, vip: IpAddr) -> bool {
+        let vips = self.kubernetes.service_vips.borrow();
+        vips.get(&vip).is_some_and(|service| service.obstacle == Some(Obstacle::NoPod))
     }
 
     /// Returns what is wrong with the port for other nodes. `silent_since` remembers the nodes that
@@ -172,114 +175,113 @@ impl ServiceFollower {
     fn find_port_problem(&self, silent_since: &mut BTreeMap<NodeId, Instant>) -> Option<String> {
         let port = self.node.config().local.address.port();
         if self.kubernetes.registration.is_some() && self.node.cluster().is_none() {
-            return (now() >= self.daemon.started + FIRST_CONTACT_TIME).then(|| {
-                format!("kube-vip can't use port {port}, so this node has no VIPs of Services. Choose another `clusterPort`")
-            });
+            if now() < self.daemon.started + FIRST_CONTACT_TIME {
+                return None;
+            }
+            return Some(format!(
+                "kube-vip can't use port {port}, so this node has no VIPs of Services. Choose another `clusterPort`"
+            ));
         }
-        let silent = self.node.peers().into_iter().filter(|peer| peer.last_contact.is_none());
-        *silent_since = silent
-            .map(|peer| (peer.id.clone(), *silent_since.get(&peer.id).unwrap_or(&now())))
+
+        let before = std::mem::take(silent_since);
+        for peer in self.node.peers() {
+            if peer.last_contact.is_none() {
+                let since = before.get(&peer.id).copied().unwrap_or_else(now);
+                silent_since.insert(peer.id, since);
+            }
+        }
+
+        let late: Vec<&NodeId> = silent_since
+            .iter()
+            .filter(|(_, since)| now() >= **since + FIRST_CONTACT_TIME)
+            .map(|(id, _)| id)
             .collect();
-        let late = silent_since.iter().filter(|(_, since)| now() >= **since + FIRST_CONTACT_TIME);
-        let late: Vec<&NodeId> = late.map(|(id, _)| id).collect();
-        (!late.is_empty()).then(|| {
-            format!(
-                "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their VIPs when a node fails",
-                join_first(&late, ", ")
-            )
-        })
+        if late.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their VIPs when a node fails",
+            join_first(&late, ", ")
+        ))
     }
 
-    /// Returns what to do if most voters don't answer. `since` remembers when that began.
-    fn find_quorum_problem(&self, since: &mut Option<Instant>) -> Option<String> {
+    /// Returns what to do if most voters don't answer. `lost_at` remembers when that began.
+    fn find_quorum_problem(&self, lost_at: &mut Option<Instant>) -> Option<String> {
         let found = self.kubernetes.registration.as_ref()?.found.borrow();
         let peers = self.node.peers();
-        let silent = peers.iter().filter(|peer| !peer.is_present);
-        let silent = silent
+        // By the names that `kubectl` knows.
+        let silent_voters: Vec<&str> = peers
+            .iter()
+            .filter(|peer| !peer.is_present)
             .map(|peer| peer.id.as_str())
-            .filter(|id| found.voters.names.contains(*id) && found.can_vote(id));
-        let silent: Vec<&str> =
-            silent.map(|id| found.nodes[id].node_name.as_deref().unwrap_or(id)).collect();
-        let is_lost = !silent.is_empty() && !self.node.has_quorum();
-        *since = is_lost.then(|| since.unwrap_or_else(now));
-        let consequence = match self.kubernetes.leases.could_break_ties(&self.node) {
-            true => "so Services depend on the API server",
-            false => "so this node can have no VIPs of Services",
+            .filter(|id| found.voters.names.contains(*id) && found.can_vote(id))
+            .map(|id| found.nodes[id].node_name.as_deref().unwrap_or(id))
+            .collect();
+        if silent_voters.is_empty() || self.node.has_quorum() {
+            *lost_at = None;
+            return None;
+        }
+
+        let since = *lost_at.get_or_insert_with(now);
+        if now() < since + FIRST_CONTACT_TIME {
+            return None;
+        }
+
+        let consequence = if self.kubernetes.leases.could_break_ties(&self.node) {
+            "so Services depend on the API server"
+        } else {
+            "so this node can have no VIPs of Services"
         };
-        (now() >= (*since)? + FIRST_CONTACT_TIME).then(|| {
-            format!(
-                "kube-vip has no quorum, {consequence}. Start {}. Only for machines that are off and stay off: kubectl delete node {}",
-                join_with(&silent, "or"),
-                silent.join(" ")
-            )
-        })
+        Some(format!(
+            "kube-vip has no quorum, {consequence}. Start {}. Only for machines that are off and stay off: kubectl delete node {}",
+            join_with(&silent_voters, "or"),
+            silent_voters.join(" ")
+        ))
     }
 
-    /// Keeps the thread that watches Services informed whether this node assigns their addresses,
-    /// and which addresses other machines claim.
+    /// Keeps the thread that watches Services informed about this node and its VIPs.
     async fn update_service_controller(self, outbox: Queue<ServiceControllerInput>) {
-        let (mut is_allocator, mut conflicts, mut has_pod) =
-            (false, BTreeMap::new(), BTreeMap::new());
-        let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);
-        let (mut known_problems, mut held) = (Vec::new(), BTreeSet::new());
+        let mut controller = ControllerLink::new(outbox);
+        let mut silent_since = BTreeMap::new();
+        let mut quorum_lost_at = None;
         loop {
             let role_change =
-                self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
+                self.node.wait_until(|| self.is_service_allocator() != controller.is_allocator);
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
-            let peers: Vec<String> =
+
+            let peers =
                 self.node.inventory().peers.iter().map(|peer| peer.id.to_string()).collect();
-            let now_known = (self.service_capacity(), peers);
-            if nodes.as_ref() != Some(&now_known) {
-                let (capacity, peers) = nodes.insert(now_known).clone();
-                outbox.push(ServiceControllerInput::Nodes(capacity, peers));
-            }
-            if self.is_service_allocator() != is_allocator {
-                is_allocator = !is_allocator;
-                outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
-            }
-            let problems = vec![
-                ("PeerPort", self.find_port_problem(&mut silent_since)),
-                ("NoQuorum", self.find_quorum_problem(&mut minority_since)),
-            ];
-            for (reason, text) in problems.iter().filter(|it| !known_problems.contains(*it)) {
-                text.iter().for_each(|text| {
-                    outbox.push(ServiceControllerInput::NodeProblem(reason, text.clone()))
-                });
-            }
-            known_problems = problems;
-            let now_held = self.held_service_addresses();
-            let arrived: Vec<IpAddr> = now_held.difference(&held).copied().collect();
-            if !arrived.is_empty() {
-                outbox.push(ServiceControllerInput::Arrived(arrived));
-            }
-            held = now_held;
-            let new_claims = self.claimed_addresses();
-            for (address, mac) in &new_claims {
-                if conflicts.get(address) != Some(mac) {
-                    outbox.push(ServiceControllerInput::Conflict(*address, format_mac(*mac)));
+            controller.set_nodes(self.service_capacity(), peers);
+            controller.set_allocator(self.is_service_allocator());
+            controller.set_problem("PeerPort", self.find_port_problem(&mut silent_since));
+            controller.set_problem("NoQuorum", self.find_quorum_problem(&mut quorum_lost_at));
+            controller.set_held(self.held_service_vips());
+            controller.set_claims(self.claimed_vips());
+
+            // Only the allocator reports on Pods. A VIP that has once lacked one stays in the map.
+            let mut has_pod = BTreeMap::new();
+            if controller.is_allocator {
+                for &vip in controller.has_pod.keys() {
+                    has_pod.insert(vip, true);
+                }
+                for vip in self.vips_without_pod() {
+                    has_pod.insert(vip, false);
                 }
             }
-            conflicts = new_claims;
-            let mut new_has_pod = BTreeMap::new();
-            if is_allocator {
-                new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
-                new_has_pod.extend(self.addresses_without_pod().into_iter().map(|ip| (ip, false)));
-            }
-            if new_has_pod != has_pod {
-                outbox.push(ServiceControllerInput::HasPod(new_has_pod.clone()));
-                has_pod = new_has_pod;
-            }
+            controller.set_has_pod(has_pod);
         }
     }
 
-    fn held_service_addresses(&self) -> BTreeSet<IpAddr> {
-        let core = self.node.core();
-        let held =
-            core.addresses().filter(|it| it.settings.is_service && it.held_since().is_some());
-        held.map(|it| it.settings.address).collect()
+    fn held_service_vips(&self) -> BTreeSet<IpAddr> {
+        self.node
+            .core()
+            .vips()
+            .filter(|vip| vip.settings.is_service && vip.is_held())
+            .map(|vip| vip.settings.address)
+            .collect()
     }
 
-    /// Returns true if this node assigns addresses to Services. That is a single node, the holder
+    /// Returns true if this node assigns VIPs to Services. That is a single node, the holder
     /// of their Lease, or the raft leader.
     fn is_service_allocator(&self) -> bool {
         self.node.inventory().voters == Voters::OnlyThisNode
@@ -287,31 +289,118 @@ impl ServiceFollower {
             || self.node.cluster().is_some_and(|cluster| cluster.is_leader())
     }
 
-    /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
+    /// Returns how many VIPs Services may get: as many as the nodes can hold if one of them
     /// fails.
     fn service_capacity(&self) -> usize {
         let config = self.node.config();
         if !config.has_cluster() {
             return MAX_VIPS_PER_NODE;
         }
-        let count = self.node.inventory().nodes().filter(|node| !node.witness).count();
-        (count.max(2) - 1) * MAX_VIPS_PER_NODE - config.vips.len()
+
+        let holders = self.node.inventory().nodes().filter(|node| !node.witness).count();
+        let survivors = holders.saturating_sub(1).max(1);
+        survivors * MAX_VIPS_PER_NODE - config.vips.len()
     }
 
-    /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.
-    fn addresses_without_pod(&self) -> Vec<IpAddr> {
-        let (core, services) = (self.node.core(), self.kubernetes.service_addresses.borrow());
-        let without = services.keys().copied().filter(|address| self.lacks_pod(*address));
-        without
-            .filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit))
+    /// Returns the VIPs whose Pod is neither on this node nor on another that bids for them.
+    fn vips_without_pod(&self) -> Vec<IpAddr> {
+        let core = self.node.core();
+        let services = self.kubernetes.service_vips.borrow();
+        services
+            .keys()
+            .copied()
+            .filter(|vip| self.lacks_pod(*vip))
+            .filter(|vip| core.bidders(*vip).iter().all(|other| other.bid.fitness < Fitness::Fit))
             .collect()
     }
 
-    /// Returns the machines that claim an address which this node holds, or which no node takes
+    /// Returns the machines that claim a VIP which this node holds, or which no node takes
     /// because of that machine.
-    fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
-        let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
-        let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
-        known.filter_map(|it| Some((it.settings.address, it.tally.conflicting_mac?))).collect()
+    fn claimed_vips(&self) -> BTreeMap<IpAddr, MacAddress> {
+        let is_allocator = self.is_service_allocator();
+        let core = self.node.core();
+        let known = core.vips().filter(|vip| is_allocator || vip.is_held());
+        known.filter_map(|vip| Some((vip.settings.address, vip.tally.conflicting_mac?))).collect()
+    }
+}
+
+/// Remembers what the thread that watches Services was last told, and sends it only changes.
+struct ControllerLink {
+    outbox: Queue<ServiceControllerInput>,
+    /// `None` until the first message.
+    capacity: Option<usize>,
+    peers: Vec<String>,
+    is_allocator: bool,
+    /// The text of each current problem, by the reason of its Kubernetes event.
+    problems: BTreeMap<&'static str, String>,
+    held: BTreeSet<IpAddr>,
+    claims: BTreeMap<IpAddr, MacAddress>,
+    has_pod: BTreeMap<IpAddr, bool>,
+}
+
+impl ControllerLink {
+    fn new(outbox: Queue<ServiceControllerInput>) -> Self {
+        Self {
+            outbox,
+            capacity: None,
+            peers: Vec::new(),
+            is_allocator: false,
+            problems: BTreeMap::new(),
+            held: BTreeSet::new(),
+            claims: BTreeMap::new(),
+            has_pod: BTreeMap::new(),
+        }
+    }
+
+    fn set_nodes(&mut self, capacity: usize, peers: Vec<String>) {
+        if self.capacity != Some(capacity) || self.peers != peers {
+            self.outbox.push(ServiceControllerInput::Nodes(capacity, peers.clone()));
+            self.capacity = Some(capacity);
+            self.peers = peers;
+        }
+    }
+
+    fn set_allocator(&mut self, is_allocator: bool) {
+        if self.is_allocator != is_allocator {
+            self.outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
+            self.is_allocator = is_allocator;
+        }
+    }
+
+    /// Reports a problem that is new, or has another text. The end of a problem isn't reported.
+    fn set_problem(&mut self, reason: &'static str, text: Option<String>) {
+        let Some(text) = text else {
+            self.problems.remove(reason);
+            return;
+        };
+
+        if self.problems.get(reason) != Some(&text) {
+            self.outbox.push(ServiceControllerInput::NodeProblem(reason, text.clone()));
+            self.problems.insert(reason, text);
+        }
+    }
+
+    fn set_held(&mut self, held: BTreeSet<IpAddr>) {
+        let arrived: Vec<IpAddr> = held.difference(&self.held).copied().collect();
+        if !arrived.is_empty() {
+            self.outbox.push(ServiceControllerInput::Arrived(arrived));
+        }
+        self.held = held;
+    }
+
+    fn set_claims(&mut self, claims: BTreeMap<IpAddr, MacAddress>) {
+        for (vip, mac) in &claims {
+            if self.claims.get(vip) != Some(mac) {
+                self.outbox.push(ServiceControllerInput::Conflict(*vip, format_mac(*mac)));
+            }
+        }
+        self.claims = claims;
+    }
+
+    fn set_has_pod(&mut self, has_pod: BTreeMap<IpAddr, bool>) {
+        if self.has_pod != has_pod {
+            self.outbox.push(ServiceControllerInput::HasPod(has_pod.clone()));
+            self.has_pod = has_pod;
+        }
     }
 }

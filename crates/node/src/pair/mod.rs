@@ -28,7 +28,10 @@ use log::warn;
 use smol::future::FutureExt;
 use smol::lock::Mutex;
 use std::cell::RefCell;
+use std::io;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::time::Duration;
 
 /// The file in the state directory with the [`Agreement`].
@@ -36,14 +39,17 @@ pub(crate) const FILE_NAME: &str = "pair";
 /// Shortest and longest pause between two reports, while the nodes don't agree.
 const REPORT_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(50)..=Duration::from_secs(2);
+/// The pause between two reports is the time since the last change, divided by this.
+const REPORT_BACKOFF_DIVISOR: u32 = 8;
 
+/// This node's side of the agreement on a tiebreaker.
 #[derive(Default)]
 pub(crate) struct Pair {
     negotiator: RefCell<Negotiator>,
     /// The last test, on the node that runs them.
     test: RefCell<Option<RouterTest>>,
     /// The partner's last report on the current connection.
-    theirs: RefCell<Option<PairReport>>,
+    their_report: RefCell<Option<PairReport>>,
     counts: RefCell<RouterCounts>,
     /// Held while the file changes, so that an older agreement never replaces a newer one.
     file_lock: Mutex<()>,
@@ -58,10 +64,30 @@ struct RouterTest {
 
 /// Returns the other node, if there are two members, and the configuration lists its nodes.
 pub(crate) fn partner(node: &Context) -> Option<NodeId> {
-    let is_listed = node.inventory().voters == Voters::Listed;
-    let members = node.cluster().filter(|_| is_listed)?.consensus.members();
-    let is_pair = members.is_pair() && members.has_vote(&node.me);
-    members.voters().into_iter().find(|id| is_pair && *id != node.me)
+    if node.inventory().voters != Voters::Listed {
+        return None;
+    }
+
+    let members = node.cluster()?.consensus.members();
+    if !members.is_pair() || !members.has_vote(&node.me) {
+        return None;
+    }
+    members.voters().into_iter().find(|id| *id != node.me)
+}
+
+pub(crate) fn is_partner(node: &Context, id: &NodeId) -> bool {
+    partner(node).as_ref() == Some(id)
+}
+
+/// Returns true if this node is the one of a pair that tests and proposes, and could do that now.
+fn may_lead(node: &Context) -> bool {
+    let has_smaller_id = partner(node).is_some_and(|partner| node.me < partner);
+    has_smaller_id && is_steady(node)
+}
+
+/// Returns the lease of the router's vote.
+fn router_lease(node: &Context) -> Duration {
+    node.config().lease.min(Router::MAX_LEASE)
 }
 
 fn members_version(node: &Context) -> Option<EntryId> {
@@ -70,8 +96,11 @@ fn members_version(node: &Context) -> Option<EntryId> {
 
 fn router_settings(node: &Context) -> RouterSettings {
     let config = node.config();
-    let (is_off, host) = (config.tiebreaker == TiebreakerChoice::Off, config.tiebreaker.named());
-    RouterSettings { is_off, host, lock_address: config.lock_address }
+    RouterSettings {
+        is_off: config.tiebreaker == TiebreakerChoice::Off,
+        host: config.tiebreaker.named(),
+        lock_address: config.lock_address,
+    }
 }
 
 /// Returns the index of this node's interface to the router.
@@ -79,6 +108,8 @@ fn find_interface(node: &Context, router: &Router) -> Option<u32> {
     host::find_interface_index(router.interfaces.get(&node.me)?)
 }
 
+/// Returns true if this node is ready for a new epoch.
+///
 /// While the epoch changes, each holder needs both votes. So both nodes must be ready to give theirs.
 fn is_steady(node: &Context) -> bool {
     let core = node.core();
@@ -90,38 +121,64 @@ impl Pair {
     pub(crate) async fn keep_agreeing(&self, node: &Context) {
         let path = node.config().state_dir.join(FILE_NAME);
         self.use_saved(node, stored::read(&path));
-        let (mut sent, mut calm_since) = (None, now());
+
+        let mut last_sent = None;
+        let mut calm_since = now();
         loop {
-            let is_due = || sent != Some(self.report(node)) || !self.is_settled(node);
-            let partner = node.wait_for(|| partner(node).filter(|_| is_due())).await;
-            let (changed, report) = (node.next_change(), self.report(node));
+            let partner = node.wait_for(|| self.partner_to_inform(node, last_sent.as_ref())).await;
+            let changed = node.next_change();
+
+            let report = self.report(node);
             let request = PeerRequest::Pair(report.clone().into());
-            if let Some(PeerResponse::Pair(theirs)) =
-                ask(node, &partner, request, Duration::ZERO).await
-            {
-                self.on_report(node, *theirs);
-                if sent.replace(report.clone()) != Some(report) {
+            let response = ask(node, &partner, request, Duration::ZERO).await;
+            if let Some(PeerResponse::Pair(their_report)) = response {
+                self.on_report(node, *their_report);
+                if last_sent.as_ref() != Some(&report) {
                     calm_since = now();
                 }
+                last_sent = Some(report);
             }
+
             let revised = self.revise(node, &partner);
             if revised.as_ref() != self.negotiator.borrow().saved() {
-                let _lock = self.file_lock.lock().await;
-                if revised.is_none() {
-                    warn!(
-                        "{partner} has gone on without this node, which takes no VIP alone any more"
-                    );
-                    let _ = std::fs::remove_file(&path); // that works even on a full disk
-                }
-                if revised.is_none() || stored::write(&path, &revised).await.is_ok() {
-                    self.use_saved(node, revised);
-                    continue;
+                let result = self.save_and_use(node, &partner, &path, revised).await;
+                if result.is_ok() {
+                    continue; // tell the partner at once
                 }
             }
+
             let (shortest, longest) = REPORT_INTERVAL.into_inner();
             runtime::sleep(shortest).await;
-            changed.or(runtime::sleep(((now() - calm_since) / 8).min(longest))).await;
+            let pause = (now() - calm_since) / REPORT_BACKOFF_DIVISOR;
+            changed.or(runtime::sleep(pause.min(longest))).await;
         }
+    }
+
+    /// Returns the partner if a report is due: this node has news, or the two don't agree yet.
+    fn partner_to_inform(&self, node: &Context, last_sent: Option<&PairReport>) -> Option<NodeId> {
+        let partner = partner(node)?;
+        let has_news = last_sent != Some(&self.report(node));
+        if has_news || !self.is_settled(node) { Some(partner) } else { None }
+    }
+
+    /// Writes an agreement to disk, and only then acts on it. `None` deletes the agreement.
+    async fn save_and_use(
+        &self,
+        node: &Context,
+        partner: &NodeId,
+        path: &Path,
+        agreement: Option<Agreement>,
+    ) -> io::Result<()> {
+        let _lock = self.file_lock.lock().await;
+        if agreement.is_some() {
+            stored::write(path, &agreement).await?;
+        } else {
+            warn!("{partner} has gone on without this node, which takes no VIP alone any more");
+            let _ = std::fs::remove_file(path); // that works even on a full disk
+        }
+
+        self.use_saved(node, agreement);
+        Ok(())
     }
 
     pub(crate) fn has_agreement(&self) -> bool {
@@ -134,26 +191,28 @@ impl Pair {
         let Some(agreement) = self.negotiator.borrow().saved().cloned() else { return Ok(()) };
 
         let file = node.config().state_dir.join(FILE_NAME);
-        stored::write(&file, &agreement).await.map_err(|e| OsError::for_file("write", &file, e))
+        stored::write(&file, &agreement)
+            .await
+            .map_err(|error| OsError::for_file("write", &file, error))
     }
 
-    /// For a node that stops: waits until its partner has the VIPs and an epoch in force. It needs
-    /// this node for both.
+    /// For a node that stops: waits until its partner has the VIPs and an epoch in force. The
+    /// partner needs this node for both.
     pub(crate) async fn wait_for_partner(&self, node: &Context) {
-        let is_done = || {
-            let core = node.core();
-            let is_taken = |address| {
-                let bidders = core.bidders(address);
-                bidders.is_empty()
-                    || bidders.iter().any(|it| it.bid.is_holding() && *it.node != node.me)
-            };
-            self.theirs.borrow().is_none()
-                || self.agreed_epoch().is_some()
-                    && core.addresses().all(|it| is_taken(it.settings.address))
-        };
-        node.wait_for(|| is_done().then_some(())).await
+        node.wait_until(|| !self.is_needed_by_partner(node)).await
     }
 
+    fn is_needed_by_partner(&self, node: &Context) -> bool {
+        let is_connected = self.their_report.borrow().is_some();
+        if !is_connected {
+            return false;
+        }
+
+        self.agreed_epoch().is_none()
+            || node.core().vips().any(|vip| awaits_other_holder(node, vip.settings.address))
+    }
+
+    /// Takes the agreement that is on the disk, and tells the candidate which epoch is in force.
     fn use_saved(&self, node: &Context, saved: Option<Agreement>) {
         self.negotiator.borrow_mut().use_saved(saved, node.core().longest_lease(), now());
         let in_force = self.negotiator.borrow().in_force().cloned();
@@ -163,34 +222,46 @@ impl Pair {
 
     /// Returns the epoch that is in force here, unless the partner reports something else.
     fn agreed_epoch(&self) -> Option<Epoch> {
-        let (own, theirs) = (self.negotiator.borrow(), self.theirs.borrow());
-        let is_same =
-            theirs.as_ref().is_none_or(|it| it.statement.agreement.as_ref() == own.saved());
-        own.in_force().filter(|_| is_same).cloned()
-    }
-
-    fn is_settled(&self, node: &Context) -> bool {
-        let Some((theirs, epoch)) = self.theirs.borrow().clone().zip(self.agreed_epoch()) else {
-            return false;
-        };
-        let is_met =
-            |proposal: Option<Tiebreaker>| proposal.is_none_or(|it| it == epoch.tiebreaker);
-        [&theirs.statement.members, &members_version(node)] == [&epoch.members; 2]
-            && is_met(theirs.statement.proposal)
-            && is_met(self.proposal(node))
-    }
-
-    /// Returns what should be on the disk.
-    fn revise(&self, node: &Context, partner: &NodeId) -> Option<Agreement> {
         let negotiator = self.negotiator.borrow();
-        match self.theirs.borrow().clone() {
-            _ if node.peers().iter().any(|it| it.id == *partner && it.excludes_this_node) => None,
-            None => negotiator.saved().cloned(),
-            Some(PairReport { mut statement, .. }) => {
-                statement.proposal.take_if(|_| !is_steady(node));
-                negotiator.revise(&statement, &members_version(node))
-            }
+        if let Some(theirs) = &*self.their_report.borrow()
+            && theirs.statement.agreement.as_ref() != negotiator.saved()
+        {
+            return None;
         }
+        negotiator.in_force().cloned()
+    }
+
+    /// Returns true if both nodes have the same epoch for today's members, and neither wants another.
+    fn is_settled(&self, node: &Context) -> bool {
+        let Some(theirs) = self.their_report.borrow().clone() else { return false };
+        let Some(epoch) = self.agreed_epoch() else { return false };
+
+        if theirs.statement.members != epoch.members || members_version(node) != epoch.members {
+            return false;
+        }
+        theirs.statement.proposal.is_none_or(|proposal| proposal == epoch.tiebreaker)
+            && self.proposal(node).is_none_or(|proposal| proposal == epoch.tiebreaker)
+    }
+
+    /// Returns the agreement that should be on the disk.
+    fn revise(&self, node: &Context, partner: &NodeId) -> Option<Agreement> {
+        // A removed machine must not go on with the router's vote. docs/safety.md: "A node that is
+        // refused by a node with a newer list of members".
+        let is_excluded =
+            node.peers().iter().any(|peer| peer.id == *partner && peer.excludes_this_node);
+        if is_excluded {
+            return None;
+        }
+
+        let negotiator = self.negotiator.borrow();
+        let Some(mut theirs) = self.their_report.borrow().clone() else {
+            return negotiator.saved().cloned();
+        };
+        if !is_steady(node) {
+            // The proposal has to wait until this node can give its vote.
+            theirs.statement.proposal = None;
+        }
+        negotiator.revise(&theirs.statement, &members_version(node))
     }
 
     fn saved_router(&self) -> Option<Router> {
@@ -207,26 +278,33 @@ impl Pair {
     /// configuration no longer allows doesn't count: the nodes are about to give it up.
     pub(crate) fn can_use_router(&self, node: &Context) -> bool {
         let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
-        is_in_force
-            && !router_settings(node).is_off
-            && self
-                .allowed_router(node)
-                .is_some_and(|router| find_interface(node, &router).is_some())
+        if !is_in_force || router_settings(node).is_off {
+            return false;
+        }
+
+        let Some(router) = self.allowed_router(node) else { return false };
+        find_interface(node, &router).is_some()
     }
 
+    /// Returns the tiebreaker that the last test suggests, if it is up to this node to propose one.
     fn proposal(&self, node: &Context) -> Option<Tiebreaker> {
-        partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
+        if !may_lead(node) {
+            return None;
+        }
+
         let current = self.allowed_router(node);
         let mut proposal =
             Tiebreaker::after_test(current.as_ref(), self.test_result(node).as_ref());
         if let Tiebreaker::Router(router) = &mut proposal {
-            router.lease = node.config().lease.min(Router::MAX_LEASE);
+            router.lease = router_lease(node);
         }
         Some(proposal)
     }
 
+    /// Returns what this node tells its partner.
     pub(crate) fn report(&self, node: &Context) -> PairReport {
-        let (members, proposal) = (members_version(node), self.proposal(node));
+        let members = members_version(node);
+        let proposal = self.proposal(node);
         PairReport {
             statement: self.negotiator.borrow().statement(members, proposal, now()),
             settings: router_settings(node),
@@ -235,18 +313,21 @@ impl Pair {
     }
 
     pub(crate) fn on_report(&self, node: &Context, report: PairReport) {
-        if self.theirs.replace(Some(report.clone())) != Some(report) {
+        let old = self.their_report.replace(Some(report.clone()));
+        if old != Some(report) {
             node.notify_change();
         }
     }
 
     /// Forgets the partner's report, because that node may have lost its disk since.
     pub(crate) fn on_connection_changed(&self) {
-        self.theirs.take();
+        self.their_report.take();
     }
 
     pub(crate) fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
-        self.counts.borrow_mut().writes += u64::from(frame == RouterFrame::Write);
+        if frame == RouterFrame::Write {
+            self.counts.borrow_mut().writes += 1;
+        }
         if let Some(index) = find_interface(node, router) {
             node.send_to_keeper(ToKeeper::Router(index, router.entry, frame));
         }
@@ -254,25 +335,38 @@ impl Pair {
 
     /// Handles a reply that claims to be from a router.
     pub(crate) fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
-        if echo.rank.is_none() {
+        let is_for_test = echo.rank.is_none();
+        if is_for_test {
             self.count_reply(node, echo);
-        } else if self.saved_router().is_some_and(|it| it.entry.mac == from) {
+        } else if self.saved_router().is_some_and(|router| router.entry.mac == from) {
             node.handle(Input::Tiebreaker(CandidateInput::Echo(echo)));
         }
     }
 
     /// Returns `None` unless this node is one of a pair.
     pub(crate) fn status(&self, node: &Context) -> Option<TiebreakerStatus> {
-        let version = partner(node).map(|_| members_version(node))?;
-        let epoch = self.agreed_epoch().filter(|it| it.members == version);
-        let their_test = || self.theirs.borrow().as_ref()?.test;
-        let test = self.report(node).test.or_else(their_test);
+        let _partner = partner(node)?;
+        let epoch = self.agreed_epoch().filter(|epoch| epoch.members == members_version(node));
+
+        // Only one of the two nodes runs the tests.
+        let their_test = self.their_report.borrow().as_ref().and_then(|report| report.test);
+        let test = self.report(node).test.or(their_test);
+
         Some(TiebreakerStatus {
             is_agreed: epoch.is_some(),
             router: epoch.and_then(|epoch| Some(epoch.tiebreaker.router()?.host)),
             problem: test.and_then(Result::err).map(|problem| self.explain(node, problem)),
         })
     }
+}
+
+/// Returns true if some node bids for the VIP, but no other node holds it yet.
+fn awaits_other_holder(node: &Context, vip: IpAddr) -> bool {
+    let core = node.core();
+    let bidders = core.bidders(vip);
+    let is_held_elsewhere =
+        bidders.iter().any(|bidder| bidder.bid.is_holding() && *bidder.node != node.me);
+    !bidders.is_empty() && !is_held_elsewhere
 }
 
 /// Sends a request that keeps the other node busy for the time of `work`.

@@ -6,14 +6,17 @@
 //! Some routers log each change of an entry. So one that has passed is only tested once an hour, and in
 //! between a single ping *checks* that it is still there.
 
-use super::{Pair, RouterTest, ask, is_steady, members_version, partner, router_settings};
+use super::{
+    Pair, RouterTest, ask, may_lead, members_version, partner, router_lease, router_settings,
+};
 use crate::context::Context;
 use crate::core::{FenceState, Input};
 use kube_vip_cluster::requests::{
     PeerRequest, PeerResponse, RouterCounts, RouterSettings, TestStep,
 };
 use kube_vip_holds::{
-    CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
+    CandidateInput, Echo, NodeId, Router, RouterEntry, RouterFrame, RouterProblem, Trial,
+    fingerprint,
 };
 use kube_vip_keeper::frames::link_local_lock;
 use kube_vip_preflight::{list_default_routers, locate_router};
@@ -23,6 +26,7 @@ use smol::future::FutureExt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// The pause between two pings to a router that has passed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// So many checks follow a test that was passed, unless one of them fails.
 const CHECKS_PER_TEST: u32 = 60;
@@ -31,24 +35,69 @@ const FAILED_TEST_PAUSE: Duration = Duration::from_secs(15);
 const DISTURBED_TEST_PAUSE: Duration = Duration::from_secs(1);
 /// How long a frame may take.
 const FRAME_TIME: Duration = Duration::from_millis(100);
-/// No step takes longer.
+/// No [`TestStep`] takes longer.
 const STEP_TIME: Duration = Duration::from_secs(5);
+/// How often a test writes the lock. After a lost write, the replies would seem misdirected.
+const TEST_WRITES: u32 = 3;
 
-/// `None`: a node was disturbed, so nothing is known about the router.
-type Outcome<T> = Result<T, Option<RouterProblem>>;
-
-/// A pair with other nodes has another lock, so a former partner doesn't get in its way.
-fn lock_address(node: &Context) -> IpAddr {
-    let inventory = node.inventory();
-    let number = |text: String| fingerprint(text.bytes()) as u32;
-    let numbers = inventory.nodes().map(|node| number(node.address.to_string()));
-    node.config().lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
+/// Why a test hasn't found a router that may vote.
+#[derive(Clone, Copy, PartialEq)]
+enum TestFailure {
+    Problem(RouterProblem),
+    /// A node was disturbed, so nothing is known about the router.
+    Disturbed,
 }
 
+impl TestFailure {
+    /// Returns true if a short disturbance of the network could have caused this verdict.
+    fn may_be_bad_luck(self) -> bool {
+        use RouterProblem::{Misdirects, Silent, Slow};
+        matches!(self, Self::Problem(Silent(_) | Slow(..) | Misdirects(_)))
+    }
+}
+
+/// Returns the address whose entry in the router is the lock.
+fn lock_address(node: &Context) -> IpAddr {
+    if let Some(configured) = node.config().lock_address {
+        return configured;
+    }
+
+    // A pair with other nodes gets another lock, so a former partner doesn't get in its way. A sum
+    // is the same on both nodes, although each lists itself first.
+    let pair_hash = node
+        .inventory()
+        .nodes()
+        .map(|member| fingerprint(member.address.to_string().bytes()) as u32)
+        .fold(0, u32::wrapping_add);
+    link_local_lock(pair_hash)
+}
+
+/// Returns the number by which this process recognizes the replies to its own reads.
+fn own_asker(node: &Context) -> u64 {
+    node.run.0[0]
+}
+
+fn first_vip_interface(node: &Context) -> Option<String> {
+    node.config().vips.first().map(|vip| node.interface_of(vip))
+}
+
+/// The two nodes in a test.
+///
 /// The holder writes last. If it fails soon after, the standby's write begins a new entry, which Linux
 /// doesn't drop in the middle of the wait.
-fn standby_and_holder<'a>(node: &'a Context, partner: &'a NodeId) -> [&'a NodeId; 2] {
-    if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] }
+struct Roles<'a> {
+    standby: &'a NodeId,
+    holder: &'a NodeId,
+}
+
+impl<'a> Roles<'a> {
+    fn new(node: &'a Context, partner: &'a NodeId) -> Self {
+        if node.core().is_idle() {
+            Self { standby: &node.me, holder: partner }
+        } else {
+            Self { standby: partner, holder: &node.me }
+        }
+    }
 }
 
 /// All that a test depends on. After a change, the router is tested again.
@@ -58,65 +107,87 @@ struct Situation {
     own_settings: RouterSettings,
     their_settings: RouterSettings,
     lease: Duration,
-    /// That of the first VIP. The agreement has its name, which may change.
+    /// The interface of the first VIP. The agreement has its name, which may change.
     interface: Option<String>,
 }
 
 impl Pair {
     /// Returns `None` unless this node is the one that tests, and could do that now.
     fn situation(&self, node: &Context) -> Option<Situation> {
-        let config = node.config();
+        if !may_lead(node) {
+            return None;
+        }
+
         Some(Situation {
-            partner: partner(node).filter(|partner| node.me < *partner && is_steady(node))?,
+            partner: partner(node)?,
             own_settings: router_settings(node),
-            their_settings: self.theirs.borrow().as_ref()?.settings,
-            lease: config.lease,
-            interface: config.vips.first().map(|vip| node.interface_of(vip)),
+            their_settings: self.their_report.borrow().as_ref()?.settings,
+            lease: node.config().lease,
+            interface: first_vip_interface(node),
         })
     }
 
     /// Tests the router regularly, after each new connection, and after a change of its settings.
     pub(crate) async fn keep_testing(&self, node: &Context) {
-        let situation = || self.situation(node);
         loop {
-            let before = node.wait_for(situation).await;
-            let mut result = if before.own_settings.is_off {
-                Err(Some(RouterProblem::Off))
-            } else if before.own_settings != before.their_settings {
-                Err(Some(RouterProblem::OtherSettings))
-            } else {
-                self.test_routers(node, &before.partner).await
-            };
-            // One disturbance of the network is no reason to alarm anybody.
-            if let Err(Some(
-                RouterProblem::Silent(_) | RouterProblem::Slow(..) | RouterProblem::Misdirects(_),
-            )) = result
-            {
-                result = self.test_routers(node, &before.partner).await;
-            }
-            if situation().as_ref() != Some(&before) {
+            let situation = node.wait_for(|| self.situation(node)).await;
+            let result = self.test_with_retry(node, &situation).await;
+            if self.is_outdated(node, &situation) {
                 continue;
             }
 
-            let wait_for_next_test = async {
-                match result {
-                    Ok(router) => {
-                        self.record(node, Ok(router.clone()));
-                        self.keep_checking(node, &before.partner, &router).await;
-                    }
-                    Err(Some(problem)) => {
-                        self.record(node, Err(problem));
-                        runtime::sleep(FAILED_TEST_PAUSE).await;
-                    }
-                    Err(None) => runtime::sleep(DISTURBED_TEST_PAUSE).await,
-                }
-            };
-            let has_changed = || (situation().as_ref() != Some(&before)).then_some(());
-            node.wait_for(has_changed).or(wait_for_next_test).await;
+            let outdated = node.wait_until(|| self.is_outdated(node, &situation));
+            outdated.or(self.record_and_pause(node, &situation.partner, result)).await;
         }
     }
 
-    /// Returns when a router that has passed needs its next test.
+    fn is_outdated(&self, node: &Context, situation: &Situation) -> bool {
+        self.situation(node).as_ref() != Some(situation)
+    }
+
+    /// Looks for a router that may vote, if the settings of both nodes allow one.
+    async fn test_with_retry(
+        &self,
+        node: &Context,
+        situation: &Situation,
+    ) -> Result<Router, TestFailure> {
+        if situation.own_settings.is_off {
+            return Err(TestFailure::Problem(RouterProblem::Off));
+        }
+        if situation.own_settings != situation.their_settings {
+            return Err(TestFailure::Problem(RouterProblem::OtherSettings));
+        }
+
+        match self.test_routers(node, &situation.partner).await {
+            // One disturbance of the network is no reason to alarm anybody.
+            Err(failure) if failure.may_be_bad_luck() => {
+                self.test_routers(node, &situation.partner).await
+            }
+            result => result,
+        }
+    }
+
+    /// Records the result of a test, and waits until the next test is due.
+    async fn record_and_pause(
+        &self,
+        node: &Context,
+        partner: &NodeId,
+        result: Result<Router, TestFailure>,
+    ) {
+        match result {
+            Ok(router) => {
+                self.record(node, Ok(router.clone()));
+                self.keep_checking(node, partner, &router).await;
+            }
+            Err(TestFailure::Problem(problem)) => {
+                self.record(node, Err(problem));
+                runtime::sleep(FAILED_TEST_PAUSE).await;
+            }
+            Err(TestFailure::Disturbed) => runtime::sleep(DISTURBED_TEST_PAUSE).await,
+        }
+    }
+
+    /// Pings a router that has passed, until it needs its next test.
     async fn keep_checking(&self, node: &Context, partner: &NodeId, router: &Router) {
         for _ in 0..CHECKS_PER_TEST {
             runtime::sleep(CHECK_INTERVAL).await;
@@ -133,25 +204,29 @@ impl Pair {
             return false;
         }
 
-        let [standby, holder] = standby_and_holder(node, partner);
+        let Roles { standby, holder } = Roles::new(node, partner);
         let trial = self.run_trial(node, router, holder, standby, TestStep::ReadOnce).await;
-        trial.is_some_and(|trial| trial.at_writer > 0 && trial.at_reader == 0)
+        trial.is_ok_and(|trial| trial.at_writer > 0 && trial.at_reader == 0)
     }
 
+    /// Keeps the result of a test, and logs it if it differs from the last one.
     fn record(&self, node: &Context, result: Result<Router, RouterProblem>) {
         let test = RouterTest { members: members_version(node), result: result.clone() };
-        if self.test.replace(Some(test.clone())) != Some(test) {
-            match result {
-                Ok(router) => {
-                    info!("the router {} has passed its test as the tiebreaker", router.host)
-                }
-                Err(problem) => {
-                    let why = self.explain(node, problem);
-                    info!("no router has passed the test as the tiebreaker: {why}");
-                }
-            }
-            node.notify_change();
+        let old = self.test.replace(Some(test.clone()));
+        if old == Some(test) {
+            return;
         }
+
+        match result {
+            Ok(router) => {
+                info!("the router {} has passed its test as the tiebreaker", router.host)
+            }
+            Err(problem) => {
+                let why = self.explain(node, problem);
+                info!("no router has passed the test as the tiebreaker: {why}");
+            }
+        }
+        node.notify_change();
     }
 
     /// Describes a problem, with the remedy if the link-local lock may be its cause.
@@ -174,51 +249,67 @@ impl Pair {
             return None;
         }
 
-        let named = node.config().tiebreaker.named();
-        let is_allowed = |it: &Router| {
-            named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)
-        };
-        self.saved_router().filter(is_allowed)
+        let router = self.saved_router()?;
+        let is_allowed_host =
+            node.config().tiebreaker.named().is_none_or(|named| named == router.host);
+        if is_allowed_host && router.entry.lock == lock_address(node) { Some(router) } else { None }
     }
 
-    /// Returns the first router that passes, or else the problem of the first one. That is the one which
-    /// votes, if there is any.
-    async fn test_routers(&self, node: &Context, partner: &NodeId) -> Outcome<Router> {
-        let (mut hosts, lock) =
-            (Vec::from_iter(node.config().tiebreaker.named()), lock_address(node));
-        if hosts.is_empty() {
-            let defaults = runtime::run_blocking(list_default_routers).await.map_err(|_| None)?;
-            let current = self.allowed_router(node).map(|it| it.host);
-            let is_other = |it: &IpAddr| Some(*it) != current && (lock.is_ipv6() || it.is_ipv4());
-            hosts
-                .extend(current.into_iter().chain(defaults.iter().map(|it| it.0).filter(is_other)));
-        }
+    /// Returns the first router that passes, or else the problem of the first one that was tested.
+    async fn test_routers(&self, node: &Context, partner: &NodeId) -> Result<Router, TestFailure> {
+        let lock = lock_address(node);
+
         let mut first_problem = None;
-        for host in hosts {
+        for host in self.list_hosts(node, lock).await? {
             match self.test_router(node, partner, host, lock).await {
-                Err(Some(why)) => first_problem.get_or_insert(why),
-                result => return result,
-            };
+                Ok(router) => return Ok(router),
+                Err(TestFailure::Disturbed) => return Err(TestFailure::Disturbed),
+                Err(TestFailure::Problem(problem)) => {
+                    first_problem.get_or_insert(problem);
+                }
+            }
         }
-        Err(first_problem.or(Some(RouterProblem::Missing)))
+        Err(TestFailure::Problem(first_problem.unwrap_or(RouterProblem::Missing)))
     }
 
+    /// Returns the hosts to test: the one that the file names, or else the router that votes now,
+    /// followed by the default routers.
+    async fn list_hosts(&self, node: &Context, lock: IpAddr) -> Result<Vec<IpAddr>, TestFailure> {
+        if let Some(named) = node.config().tiebreaker.named() {
+            return Ok(vec![named]);
+        }
+
+        let defaults = runtime::run_blocking(list_default_routers)
+            .await
+            .map_err(|_| TestFailure::Disturbed)?;
+        let current = self.allowed_router(node).map(|router| router.host);
+
+        let mut hosts = Vec::from_iter(current);
+        for (host, _interface) in defaults {
+            // An IPv4 lock needs a host with an IPv4 address.
+            let fits_lock = lock.is_ipv6() || host.is_ipv4();
+            if fits_lock && Some(host) != current {
+                hosts.push(host);
+            }
+        }
+        Ok(hosts)
+    }
+
+    /// Tests one router with two trials, so that each node is the writer once.
     async fn test_router(
         &self,
         node: &Context,
         partner: &NodeId,
         host: IpAddr,
         lock: IpAddr,
-    ) -> Outcome<Router> {
+    ) -> Result<Router, TestFailure> {
         let router = self.locate(node, partner, host, lock).await?;
 
-        let [standby, holder] = standby_and_holder(node, partner);
-        let first =
-            self.run_trial(node, &router, standby, holder, TestStep::Read).await.ok_or(None)?;
-        let second =
-            self.run_trial(node, &router, holder, standby, TestStep::Read).await.ok_or(None)?;
+        let Roles { standby, holder } = Roles::new(node, partner);
+        let first = self.run_trial(node, &router, standby, holder, TestStep::Read).await?;
+        let second = self.run_trial(node, &router, holder, standby, TestStep::Read).await?;
 
-        router.judge([first, second])?;
+        router.judge([first, second]).map_err(TestFailure::Problem)?;
         Ok(router)
     }
 
@@ -229,22 +320,38 @@ impl Pair {
         partner: &NodeId,
         host: IpAddr,
         lock: IpAddr,
-    ) -> Outcome<Router> {
-        let locate = async |on| match self.run_step(node, on, TestStep::Locate { host, lock }).await
-        {
-            Some(PeerResponse::RouterLocated(result)) => result.map_err(Some),
-            _ => Err(None),
-        };
-        let (own, theirs) = smol::future::zip(locate(&node.me), locate(partner)).await;
-        let ((own, entry), (theirs, their_entry)) = (own?, theirs?);
+    ) -> Result<Router, TestFailure> {
+        let (own, theirs) = smol::future::zip(
+            self.locate_on(node, &node.me, host, lock),
+            self.locate_on(node, partner, host, lock),
+        )
+        .await;
+        let (own_interface, entry) = own?;
+        let (their_interface, their_entry) = theirs?;
         if entry != their_entry {
-            return Err(Some(RouterProblem::Misdirects(host)));
+            return Err(TestFailure::Problem(RouterProblem::Misdirects(host)));
         }
-        let interfaces = [(node.me.clone(), own), (partner.clone(), theirs)].into();
-        let lease = node.config().lease.min(Router::MAX_LEASE);
-        Ok(Router { host, entry, interfaces, lease })
+
+        let interfaces =
+            [(node.me.clone(), own_interface), (partner.clone(), their_interface)].into();
+        Ok(Router { host, entry, interfaces, lease: router_lease(node) })
     }
 
+    /// Lets the node `actor` look for a router. Returns its interface to the router, and what it found.
+    async fn locate_on(
+        &self,
+        node: &Context,
+        actor: &NodeId,
+        host: IpAddr,
+        lock: IpAddr,
+    ) -> Result<(String, RouterEntry), TestFailure> {
+        match self.run_step(node, actor, TestStep::Locate { host, lock }).await {
+            Some(PeerResponse::RouterLocated(result)) => result.map_err(TestFailure::Problem),
+            _ => Err(TestFailure::Disturbed),
+        }
+    }
+
+    /// Lets one node write the lock and the other one read it. Counts where the replies arrive.
     async fn run_trial(
         &self,
         node: &Context,
@@ -252,78 +359,108 @@ impl Pair {
         writer: &NodeId,
         reader: &NodeId,
         read: fn(Router) -> TestStep,
-    ) -> Option<Trial> {
-        let count = async |on, step| match self.run_step(node, on, step).await? {
-            PeerResponse::RouterCounts(counts) => Some(counts),
-            _ => None,
-        };
-        let reader_before = count(reader, TestStep::Count).await?;
-        let writer_before = count(writer, TestStep::Write(router.clone())).await?;
-        let reader_after = count(reader, read(router.clone())).await?;
-        let writer_after = count(writer, TestStep::Count).await?;
-        let trial = Trial {
-            at_writer: writer_after.other_replies.checked_sub(writer_before.other_replies)?,
-            at_reader: reader_after.own_replies.checked_sub(reader_before.own_replies)?,
-        };
-        // The reader may have needed the lock meanwhile.
-        (reader_after.writes == reader_before.writes).then_some(trial)
+    ) -> Result<Trial, TestFailure> {
+        let reader_before = self.count_after(node, reader, TestStep::Count).await?;
+        let writer_before = self.count_after(node, writer, TestStep::Write(router.clone())).await?;
+        let reader_after = self.count_after(node, reader, read(router.clone())).await?;
+        let writer_after = self.count_after(node, writer, TestStep::Count).await?;
+
+        // The reader may have needed the lock meanwhile, and written it.
+        if reader_after.writes != reader_before.writes {
+            return Err(TestFailure::Disturbed);
+        }
+
+        // A count goes down if its node has restarted.
+        let at_writer = writer_after.other_replies.checked_sub(writer_before.other_replies);
+        let at_reader = reader_after.own_replies.checked_sub(reader_before.own_replies);
+        Ok(Trial {
+            at_writer: at_writer.ok_or(TestFailure::Disturbed)?,
+            at_reader: at_reader.ok_or(TestFailure::Disturbed)?,
+        })
     }
 
-    async fn run_step(&self, node: &Context, on: &NodeId, step: TestStep) -> Option<PeerResponse> {
-        match *on == node.me {
-            true => Some(self.do_step(node, step).await),
-            false => ask(node, on, PeerRequest::TestRouter(step.into()), STEP_TIME).await,
+    /// Lets the node `actor` do a step, and returns its counts after that step.
+    async fn count_after(
+        &self,
+        node: &Context,
+        actor: &NodeId,
+        step: TestStep,
+    ) -> Result<RouterCounts, TestFailure> {
+        match self.run_step(node, actor, step).await {
+            Some(PeerResponse::RouterCounts(counts)) => Ok(counts),
+            _ => Err(TestFailure::Disturbed),
+        }
+    }
+
+    /// Lets this node or its partner do a step. Returns `None` if the partner doesn't answer.
+    async fn run_step(
+        &self,
+        node: &Context,
+        actor: &NodeId,
+        step: TestStep,
+    ) -> Option<PeerResponse> {
+        if *actor == node.me {
+            Some(self.do_step(node, step).await)
+        } else {
+            ask(node, actor, PeerRequest::TestRouter(step.into()), STEP_TIME).await
         }
     }
 
     /// Does this node's part of a test.
     pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> PeerResponse {
-        let send = |router: &Router, frame| self.send_to_router(node, router, frame);
+        if node.parts.keeper.is_none() {
+            return PeerResponse::RouterLocated(Err(RouterProblem::Witness));
+        }
+        // Without the fence, a VIP needs longer to go than the lock lasts.
+        if matches!(node.core().fence, FenceState::Unavailable { .. }) {
+            return PeerResponse::RouterLocated(Err(RouterProblem::NoFence));
+        }
+
         match step {
-            _ if node.parts.keeper.is_none() => {
-                return PeerResponse::RouterLocated(Err(RouterProblem::Witness));
-            }
-            // Without the fence, an address needs longer to go than the lock lasts.
-            _ if matches!(node.core().fence, FenceState::Unavailable { .. }) => {
-                return PeerResponse::RouterLocated(Err(RouterProblem::NoFence));
-            }
             TestStep::Locate { host, lock } => {
-                let usual = node.config().vips.first().map(|vip| node.interface_of(vip));
-                let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
-                if let Ok(result) = runtime::run_blocking(locate).await {
+                let usual_interface = first_vip_interface(node).unwrap_or_default();
+                let search =
+                    runtime::run_blocking(move || locate_router(host, lock, &usual_interface));
+                if let Ok(result) = search.await {
                     return PeerResponse::RouterLocated(result);
                 }
             }
             TestStep::Write(router) => {
-                // After a lost write, the replies would seem misdirected.
-                for _ in 0..3 {
+                for _ in 0..TEST_WRITES {
                     node.handle(Input::Tiebreaker(CandidateInput::TestWrite));
-                    send(&router, RouterFrame::Write);
+                    self.send_to_router(node, &router, RouterFrame::Write);
                     runtime::sleep(FRAME_TIME).await;
                 }
             }
             TestStep::Read(router) if router.is_valid() => {
                 for _ in 0..router.test_reads() {
-                    let echo = Echo::for_test(node.run.0[0], now());
-                    send(&router, RouterFrame::Read(echo));
+                    self.send_test_read(node, &router);
                     runtime::sleep(router.test_interval()).await;
                 }
             }
-            TestStep::ReadOnce(router) => {
-                send(&router, RouterFrame::Read(Echo::for_test(node.run.0[0], now())));
-            }
+            TestStep::ReadOnce(router) => self.send_test_read(node, &router),
             TestStep::Read(_) | TestStep::Count => {}
         }
+
         // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
-        match node.is_keeper_alive_during(FRAME_TIME).await {
-            true => PeerResponse::RouterCounts(*self.counts.borrow()),
-            false => PeerResponse::Refused("its keeper process is late".to_owned()),
+        if !node.is_keeper_alive_during(FRAME_TIME).await {
+            return PeerResponse::Refused("its keeper process is late".to_owned());
         }
+        PeerResponse::RouterCounts(*self.counts.borrow())
     }
 
+    fn send_test_read(&self, node: &Context, router: &Router) {
+        let echo = Echo::for_test(own_asker(node), now());
+        self.send_to_router(node, router, RouterFrame::Read(echo));
+    }
+
+    /// Counts the router's reply to a test read of this node or of its partner.
     pub(super) fn count_reply(&self, node: &Context, echo: Echo) {
-        let RouterCounts { own_replies, other_replies, .. } = &mut *self.counts.borrow_mut();
-        let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
-        *count = count.wrapping_add(1);
+        let mut counts = self.counts.borrow_mut();
+        if echo.asker == own_asker(node) {
+            counts.own_replies = counts.own_replies.wrapping_add(1);
+        } else {
+            counts.other_replies = counts.other_replies.wrapping_add(1);
+        }
     }
 }

@@ -3,7 +3,7 @@
 use super::to_millis;
 use crate::context::cluster::Cluster;
 use crate::context::loop_delay::LoopDelay;
-use crate::core::address::Address;
+use crate::core::vip::LocalVip;
 use crate::core::{FenceState, Scope};
 use crate::health::Failure;
 use crate::inventory::{Vip, Voters};
@@ -27,7 +27,7 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
     let mut holders = BTreeMap::new();
     let mut obstacles = BTreeMap::new();
     for vip in &node.inventory().vips {
-        let Some(local) = core.address(vip.address()) else { continue };
+        let Some(local) = core.vip(vip.address()) else { continue };
         holders.insert(vip.address(), local.known_holder(&node.me).map(|(holder, _)| holder));
         if let Some(cause) = find_cause(node, vip) {
             obstacles.insert(vip.address(), cause);
@@ -84,14 +84,14 @@ fn usable_votes(node: &Node) -> Option<UsableVotes> {
 /// Returns why this node can't serve the VIP, or not well.
 pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
     let core = node.core();
-    let local = core.address(vip.address())?;
-    let is_holder = local.held_since().is_some();
+    let local = core.vip(vip.address())?;
+    let is_holder = local.is_held();
 
     // A keeper that is only late changes no bid, because new bids would add to an overload.
     if !is_holder && node.is_keeper_silent() {
         return Some(Obstacle::FrozenKeeper.into());
     }
-    // The holder bears that for a while, but its clients get no answer already.
+    // The holder bears a missing link for a while, but its clients get no answer already.
     if is_holder && !local.has_link() {
         return Some(add_detail(node, vip, Obstacle::NoLink));
     }
@@ -108,16 +108,17 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
     if let Some(failure) = list_failures(node, vip, local).into_iter().next() {
         return Some(failure.cause);
     }
-    match worst {
-        Some(obstacle) => Some(add_detail(node, vip, obstacle)),
-        None => {
-            let (member, obstacle) = core.group_obstacle(local)?;
-            let cause = add_detail(node, node.inventory().vip(member)?, obstacle);
-            Some(Cause { obstacle: Obstacle::Group, detail: Some(format!("{member} ({cause})")) })
-        }
+    if let Some(obstacle) = worst {
+        return Some(add_detail(node, vip, obstacle));
     }
+
+    // The VIP itself is fine, but another one in its group may not be.
+    let (member, obstacle) = core.group_obstacle(local)?;
+    let cause = add_detail(node, node.inventory().vip(member)?, obstacle);
+    Some(Cause { obstacle: Obstacle::Group, detail: Some(format!("{member} ({cause})")) })
 }
 
+/// Turns an obstacle into the cause that users see, with the interface or the failed health checks.
 fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
     match obstacle {
         Obstacle::NoKeeper if node.config().witness => Obstacle::Witness.into(),
@@ -137,7 +138,7 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
 }
 
 /// Returns why clients would get no answer although the VIP itself works on this node.
-fn list_failures(node: &Node, vip: &Vip, local: &Address) -> Vec<Failure> {
+fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     let core = node.core();
     let mut obstacles = core.obstacles(local, Scope::Always);
     if let Some(obstacle) =
@@ -145,13 +146,13 @@ fn list_failures(node: &Node, vip: &Vip, local: &Address) -> Vec<Failure> {
     {
         return vec![Failure { cause: obstacle.into(), since: now(), balancer: None }];
     }
-    node.health.borrow().list_failures(&node.config(), vip, local.held_since().is_some())
+    node.health.borrow().list_failures(&node.config(), vip, local.is_held())
 }
 
 /// Returns the failures of a VIP, counted from the start of this node's current or last hold at the earliest.
 pub(crate) fn list_failures_of_hold(node: &Node, vip: &Vip) -> Vec<Failure> {
     let core = node.core();
-    let Some(local) = core.address(vip.address()) else { return Vec::new() };
+    let Some(local) = core.vip(vip.address()) else { return Vec::new() };
     let Some(added_at) = local.hold.added_at else { return Vec::new() };
 
     let mut failures = list_failures(node, vip, local);
@@ -194,7 +195,7 @@ fn list_problems(node: &Node) -> Vec<Problem> {
 
     let spread = node.spread();
     for vip in &inventory.vips {
-        problems.extend(core.address(vip.address()).and_then(find_claim));
+        problems.extend(core.vip(vip.address()).and_then(find_claim));
         problems.extend(node.hooks.borrow().find_problem(vip.address(), checked_at));
         if let Some(reason) = spread.as_ref().and_then(|spread| spread.find_problem(&vip.config)) {
             problems.push(Problem::NoShare { vip: vip.address(), reason });
@@ -205,13 +206,15 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     problems
 }
 
-fn find_claim(local: &Address) -> Option<Problem> {
+/// Returns a problem if another host has recently claimed a VIP that this node holds.
+fn find_claim(local: &LocalVip) -> Option<Problem> {
     let mac = format_mac(local.tally.conflicting_mac?);
-    let (_, claimed_at) = local.tally.conflicts;
-    let is_current = local.held_since().is_some() && now() < claimed_at? + CONFLICT_LIFETIME;
+    let claimed_at = local.tally.last_conflict_at?;
+    let is_current = local.is_held() && now() < claimed_at + CONFLICT_LIFETIME;
     is_current.then_some(Problem::VipClaimed { vip: local.settings.address, mac })
 }
 
+/// Returns why this node takes no part in the cluster, if another node has shown it a reason.
 fn find_exclusion(node: &Node, cluster: &Cluster) -> Option<Problem> {
     if let Some(other) = cluster.consensus.awaited_log() {
         return Some(Problem::AwaitsLogOf(other));
@@ -219,7 +222,8 @@ fn find_exclusion(node: &Node, cluster: &Cluster) -> Option<Problem> {
     if let Some(other) = cluster.consensus.removed_by() {
         return Some(Problem::RemovedBy(other));
     }
-    Some(Problem::LeftBehindBy(node.core().candidate()?.superseded_by()?.clone()))
+    let other = node.core().candidate()?.superseded_by()?.clone();
+    Some(Problem::LeftBehindBy(other))
 }
 
 /// Returns a problem if the voters aren't the nodes that the file lists.
@@ -255,9 +259,9 @@ pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
         && node.has_quorum()
         && !is_joining(node, cluster)
         && cluster.consensus.raft_status().is_disk_ok
-        && !node
-            .core()
-            .peer_facts
-            .values()
-            .any(|facts| facts.problems.contains(&Problem::UnwritableDisk))
+        && !has_peer_without_disk(node)
+}
+
+fn has_peer_without_disk(node: &Node) -> bool {
+    node.core().peer_facts.values().any(|facts| facts.problems.contains(&Problem::UnwritableDisk))
 }

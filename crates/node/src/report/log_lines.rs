@@ -3,7 +3,6 @@
 use crate::Node;
 use crate::core::event::LogEvent;
 use crate::report::facts;
-use kube_vip_common::log_once::LogOnce;
 use kube_vip_holds::{Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{KernelTask, RemovalReason};
@@ -14,9 +13,10 @@ use std::io::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Maximum number of lines in [`LINE_WINDOW`]: about the VIPs of the configuration, and about
-/// those of Services.
-const MAX_LINES: [u32; 2] = [200, 20];
+/// Maximum number of lines in [`LINE_WINDOW`] about the VIPs of the file.
+const MAX_FILE_LINES: u32 = 200;
+/// Maximum number of lines in [`LINE_WINDOW`] about the VIPs of Services.
+const MAX_SERVICE_LINES: u32 = 20;
 const LINE_WINDOW: Duration = Duration::from_secs(10);
 
 impl LogEvent {
@@ -35,28 +35,27 @@ impl LogEvent {
         }
     }
 
-    fn to_text(&self, node: &Node, address: IpAddr) -> String {
-        let name = name_with_interface(node, address);
+    fn to_text(&self, node: &Node, vip: IpAddr) -> String {
+        let name = name_with_interface(node, vip);
         match *self {
             Self::Taking(ref hold) => {
                 format!(
                     "taking {name}: {}",
-                    node.history.describe_arrival(node, address, hold).describe(&node.me)
+                    node.history.describe_arrival(node, vip, hold).describe(&node.me)
                 )
             }
             Self::Releasing(ref release) => {
-                let why = describe_release(node, address, release);
+                let why = describe_release(node, vip, release);
                 format!("releasing {name} ({}): {why}", release.reason.code())
             }
-            Self::HeldBy(ref holder) => format!("{address} is on {holder}"),
-            Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
+            Self::HeldBy(ref holder) => format!("{vip} is on {holder}"),
+            Self::Held { took } => {
+                format!("now holding {name} (added in {} ms)", format_millis(took))
+            }
             Self::Released { why, took, held_for } => format!(
                 "released {name} after {}: {why} (removed in {} ms)",
-                match held_for.as_millis() as u64 {
-                    ms @ ..1000 => format!("{ms} ms"),
-                    ms => format_elapsed(ms),
-                },
-                to_millis(took)
+                format_hold_time(held_for),
+                format_millis(took)
             ),
             Self::Refused(reason) => format!("can't hold {name}: {reason}"),
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
@@ -95,17 +94,22 @@ impl LogEvent {
     }
 }
 
-fn to_millis(duration: Duration) -> String {
+fn format_hold_time(time: Duration) -> String {
+    let millis = time.as_millis() as u64;
+    if millis < 1000 { format!("{millis} ms") } else { format_elapsed(millis) }
+}
+
+fn format_millis(duration: Duration) -> String {
     format!("{:.1}", duration.as_secs_f64() * 1000.0)
 }
 
 /// Says why this node gives up a VIP.
-fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
-    let obstacle = match (reason, node.inventory().vip(address)) {
-        (Reason::Unable | Reason::Fitter, Some(vip)) => facts::find_cause(node, vip),
+fn describe_release(node: &Node, vip: IpAddr, Release { reason, to }: &Release) -> String {
+    let cause = match (reason, node.inventory().vip(vip)) {
+        (Reason::Unable | Reason::Fitter, Some(known)) => facts::find_cause(node, known),
         _ => None,
     };
-    let why = match reason {
+    let general = match reason {
         Reason::Lost | Reason::NoQuorum => "no quorum of the members acknowledged in time",
         Reason::Stopped => "this node is stopping",
         Reason::Unable => "this node can't have it now",
@@ -116,51 +120,71 @@ fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Relea
         Reason::Handover => "ordered with a command",
         Reason::Preferred => "that node is preferred",
     };
-    let why = obstacle.map_or(why.to_owned(), |it| format!("this node can't serve it: {it}"));
-    to.as_ref().map_or(why.clone(), |to| format!("it moves to {to}: {why}"))
+
+    let why = match cause {
+        Some(cause) => format!("this node can't serve it: {cause}"),
+        None => general.to_owned(),
+    };
+    match to {
+        Some(to) => format!("it moves to {to}: {why}"),
+        None => why,
+    }
 }
 
-/// Returns the VIP as the log shows it: `10.0.0.100/32 on eth0`.
-fn name_with_interface(node: &Node, address: IpAddr) -> String {
-    let prefix = if address.is_ipv4() { 32 } else { 128 };
-    match node.inventory().vip(address).map(|vip| node.interface_of(&vip.config)) {
-        Some(interface) if !interface.is_empty() => format!("{address}/{prefix} on {interface}"),
-        _ => format!("{address}/{prefix}"),
+/// Returns the VIP as log lines show it: `10.0.0.100/32 on eth0`.
+fn name_with_interface(node: &Node, vip: IpAddr) -> String {
+    let prefix = if vip.is_ipv4() { 32 } else { 128 };
+    match node.inventory().vip(vip).map(|known| node.interface_of(&known.config)) {
+        Some(interface) if !interface.is_empty() => format!("{vip}/{prefix} on {interface}"),
+        _ => format!("{vip}/{prefix}"),
     }
 }
 
 /// Writes the lines about VIPs, but not thousands of them.
 #[derive(Default)]
-pub(crate) struct AddressLog {
-    /// The events of both kinds since the window began.
-    counts: [u32; 2],
+pub(crate) struct VipLog {
+    /// Events about the VIPs of the file since the window began.
+    file_events: u32,
+    /// Events about the VIPs of Services since the window began.
+    service_events: u32,
     window_end: Instant,
 }
 
-impl AddressLog {
-    pub(crate) fn write(&mut self, node: &Node, address: IpAddr, event: &LogEvent) {
+impl VipLog {
+    pub(crate) fn write(&mut self, node: &Node, vip: IpAddr, event: &LogEvent) {
         self.report_skipped(now());
-        if self.counts == [0; 2] {
+        if self.file_events == 0 && self.service_events == 0 {
             self.window_end = now() + LINE_WINDOW;
         }
-        let kind =
-            usize::from(node.core().address(address).is_none_or(|it| it.settings.is_service));
-        self.counts[kind] = self.counts[kind].saturating_add(1);
-        if self.counts[kind] <= MAX_LINES[kind] {
-            log!(event.level(), "{}", event.to_text(node, address));
+
+        // A VIP that is forgotten already counts as that of a Service.
+        let is_service = node.core().vip(vip).is_none_or(|local| local.settings.is_service);
+        let is_within_limit = if is_service {
+            self.service_events = self.service_events.saturating_add(1);
+            self.service_events <= MAX_SERVICE_LINES
+        } else {
+            self.file_events = self.file_events.saturating_add(1);
+            self.file_events <= MAX_FILE_LINES
+        };
+        if is_within_limit {
+            log!(event.level(), "{}", event.to_text(node, vip));
         }
     }
 
     /// At the end of a window, says how many lines were left out.
     pub(crate) fn report_skipped(&mut self, now: Instant) {
-        if now >= self.window_end {
-            let counts = std::mem::take(&mut self.counts).into_iter().zip(MAX_LINES);
-            let skipped: u64 =
-                counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
-            if skipped > 0 {
-                info!("and {skipped} more lines about VIPs: see `kube-vip status`");
-            }
+        if now < self.window_end {
+            return;
         }
+
+        let skipped = u64::from(self.file_events.saturating_sub(MAX_FILE_LINES))
+            + u64::from(self.service_events.saturating_sub(MAX_SERVICE_LINES));
+        if skipped > 0 {
+            info!("and {skipped} more lines about VIPs: see `kube-vip status`");
+        }
+
+        self.file_events = 0;
+        self.service_events = 0;
     }
 }
 
@@ -179,11 +203,6 @@ pub(crate) fn log_fence_change(errno: i32) {
             Error::from_raw_os_error(errno)
         );
     }
-}
-
-/// Limits how often the log repeats that a machine claims this node's address.
-pub(crate) fn duplicate_log() -> LogOnce<MacAddress> {
-    LogOnce::new(Duration::from_secs(3600), 16)
 }
 
 pub(crate) fn log_duplicate(mac: MacAddress, node_address: IpAddr) {

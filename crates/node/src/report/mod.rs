@@ -1,14 +1,14 @@
-//! Collects what `kube-vip status` shows. The log and systemd use the same information.
+//! Collects what `kube-vip status` shows. Log lines and systemd use the same information.
 //!
 //! Nothing here changes the node.
 
 pub(crate) mod facts; // what this node says about itself
-pub(crate) mod log_lines; // what the log says about VIPs
+pub(crate) mod log_lines; // the log lines about VIPs
 pub(crate) mod peers; // counters, and what the others say
 
 use crate::Node;
 use crate::context::cluster::Cluster;
-use crate::core::address::Address;
+use crate::core::vip::LocalVip;
 use crate::core::{FenceState, probation};
 use crate::inventory::{Vip, Voters};
 use kube_vip_holds::{Bidder, Instant, NodeId};
@@ -62,7 +62,7 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
     }
 
     for vip in &inventory.vips {
-        let Some(local) = core.address(vip.address()) else { continue };
+        let Some(local) = core.vip(vip.address()) else { continue };
         let lease = leases.sources.get(&vip.source).copied();
         status.vips.push(VipStatus { lease, ..vip_status(node, vip, local, &reports, status.at) });
     }
@@ -73,13 +73,13 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         machine.drain = report.drain;
     }
 
-    judge(&mut status, &|address| core.bidders(address));
+    judge(&mut status, &|vip| core.bidders(vip));
     status
 }
 
 /// Adds the history, and the last moves of each VIP.
 pub fn add_history(node: &Node, status: &mut NodeStatus) {
-    let history = node.history.log.borrow();
+    let history = node.history.recorded.borrow();
     status.history = history.changes().iter().map(ChangeStatus::from).collect();
 
     for vip in &mut status.vips {
@@ -133,11 +133,11 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
 }
 
-/// `unix_now` is the time of the status, in seconds since 1970.
+/// Describes one VIP. `unix_now` is the time of the status, in seconds since 1970.
 fn vip_status(
     node: &Node,
     vip: &Vip,
-    local: &Address,
+    local: &LocalVip,
     reports: &Reports,
     unix_now: u64,
 ) -> VipStatus {
@@ -145,15 +145,15 @@ fn vip_status(
     let config = node.config();
     let address = vip.address();
     let balancers = config.balancers.iter().filter(|balancer| vip.is_served_by(balancer));
-    let (conflicts, _) = local.tally.conflicts;
+    let conflicts = local.tally.conflicts;
 
     let mut status = VipStatus {
         balancers: balancers.map(|balancer| balancer.name.clone()).collect(),
         interface: node.interface_of(&vip.config),
         moves_with: vip.config.moves_with(),
         wanted_on: Bidder::choose(&core.bidders(address)).map(|best| best.node.clone()),
-        held: local.held_since().is_some(),
-        hold_left_ms: local.held_since().is_some().then(|| to_millis(core.deadline(local) - now())),
+        held: local.is_held(),
+        hold_left_ms: local.is_held().then(|| to_millis(core.deadline(local) - now())),
         gains: local.tally.gains,
         silent_ms: local
             .tally
@@ -169,19 +169,19 @@ fn vip_status(
     };
 
     let Some((holder, known_since)) = local.known_holder(&node.me) else {
-        let (_, vacant_since) = local.holder;
-        status.nobody_since =
-            Some(unix_now.saturating_sub(seconds_since(vacant_since.max(core.quorum_since))));
+        let vacant_since = local.holder.since.max(core.quorum_since);
+        status.nobody_since = Some(unix_now.saturating_sub(seconds_since(vacant_since)));
         return status;
     };
 
     // The holder's own measure is right even if this node has started later.
     let reported_secs =
         reports.get(&holder).and_then(|report| report.held_secs.get(&address).copied());
-    status.held_since =
-        Some(unix_now.saturating_sub(reported_secs.unwrap_or(seconds_since(known_since))));
+    let held_secs = reported_secs.unwrap_or(seconds_since(known_since));
+    status.held_since = Some(unix_now.saturating_sub(held_secs));
     status.return_delay = find_return_delay(node, vip, &holder, unix_now);
     status.holder = Some(holder);
+
     if conflicts == 0 {
         // It was the holder that has answered a probe.
         status.last_conflict = None;
@@ -201,7 +201,7 @@ fn find_return_delay(
     holder: &NodeId,
     unix_now: u64,
 ) -> Option<ReturnDelay> {
-    let history = node.history.log.borrow();
+    let history = node.history.recorded.borrow();
     for better in vip.config.prefer.0.iter().take_while(|id| *id != holder) {
         let (failures, failed_at) = history.failures(vip.address(), better);
         if failures > 1 {

@@ -60,7 +60,7 @@ fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
 
     let core = node.core();
     for vip in &node.inventory().vips {
-        let Some(local) = core.address(vip.address()) else { continue };
+        let Some(local) = core.vip(vip.address()) else { continue };
         if let Some(since) = local.held_since() {
             report.held_secs.insert(vip.address(), (now() - since).as_secs());
         }
@@ -74,6 +74,7 @@ fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
     report
 }
 
+/// Returns the state of this node's load balancers, or nothing if they don't answer in time.
 async fn read_balancers(node: &Node) -> Vec<BalancerStatus> {
     let config = node.config();
     if config.balancers.is_empty() {

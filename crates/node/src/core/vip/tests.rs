@@ -1,11 +1,11 @@
-use super::AddressInput::{ClientsReset, Keeper, Timeout};
+use super::VipInput::{ClientsReset, Keeper, Timeout};
 use super::*;
 
 const HOST: MacAddress = [2; 6];
 const TOOK: Duration = Duration::ZERO;
-const PROBING: AddressInput = Keeper(KeeperReport::Probing);
-const CLAIMED: AddressInput = Keeper(KeeperReport::Conflict { mac: HOST });
-const PLAIN: AddressSettings = AddressSettings {
+const PROBING: VipInput = Keeper(KeeperReport::Probing);
+const CLAIMED: VipInput = Keeper(KeeperReport::Conflict { mac: HOST });
+const PLAIN: VipSettings = VipSettings {
     address: IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)),
     source: HoldSource::Sessions,
     has_hooks: false,
@@ -22,42 +22,39 @@ fn at(ms: u64) -> Instant {
 }
 
 /// No holder is known.
-fn acquire(hold: u64) -> AddressInput {
-    AddressInput::Acquire(HoldId(hold), None, Duration::ZERO)
+fn acquire(hold: u64) -> VipInput {
+    VipInput::Acquire { id: HoldId(hold), departure: None, longest_lease: Duration::ZERO }
 }
 
 /// The last holder has left this many ms ago.
-fn take_over(hold: u64, ms: u64) -> AddressInput {
+fn take_over(hold: u64, ms: u64) -> VipInput {
     let ago = Duration::from_millis(ms);
-    AddressInput::Acquire(
-        HoldId(hold),
-        Some(Departure { node: 2.into(), reason: Reason::Lost, ago }),
-        Duration::ZERO,
-    )
+    let departure = Some(Departure { node: 2.into(), reason: Reason::Lost, ago });
+    VipInput::Acquire { id: HoldId(hold), departure, longest_lease: Duration::ZERO }
 }
 
-fn release(reason: Reason) -> AddressInput {
-    AddressInput::Release(Release { reason, to: None })
+fn release(reason: Reason) -> VipInput {
+    VipInput::Release(Release { reason, to: None })
 }
 
-fn held(hold: u64) -> AddressInput {
+fn held(hold: u64) -> VipInput {
     Keeper(KeeperReport::Held { hold: HoldId(hold), took: TOOK })
 }
 
-fn removed(hold: u64, why: RemovalReason) -> AddressInput {
+fn removed(hold: u64, why: RemovalReason) -> VipInput {
     Keeper(KeeperReport::Removed { hold: HoldId(hold), why, took: TOOK })
 }
 
-fn refused(hold: u64, why: RefusalReason) -> AddressInput {
+fn refused(hold: u64, why: RefusalReason) -> VipInput {
     Keeper(KeeperReport::Refused { hold: HoldId(hold), why })
 }
 
-fn link(up: bool) -> AddressInput {
+fn link(up: bool) -> VipInput {
     Keeper(KeeperReport::Link { up })
 }
 
-fn ended(hook: Hook, hold: u64) -> AddressInput {
-    AddressInput::HookEnded(hook, HoldId(hold))
+fn ended(hook: Hook, hold: u64) -> VipInput {
+    VipInput::HookEnded(hook, HoldId(hold))
 }
 
 fn describe(action: Action) -> Option<String> {
@@ -67,33 +64,33 @@ fn describe(action: Action) -> Option<String> {
         Action::Keeper(KeeperOrder::Expire { hold }) => format!("expire {}", hold.0),
         Action::Keeper(KeeperOrder::Probe) => "probe".into(),
         Action::Keeper(KeeperOrder::CloseConnections) => "close".into(),
-        Action::Serve(true) => "serve".into(),
-        Action::Serve(false) => "reset".into(),
+        Action::StartServing => "serve".into(),
+        Action::ResetClients => "reset".into(),
         Action::RunHook(hook, hold) => format!("{hook:?} {}", hold.id.0),
         Action::Source(_, HoldInput::Added(_)) => "is here".into(),
         Action::Source(_, HoldInput::Removed(_)) => "is gone".into(),
         Action::Source(_, offer) => format!("{offer:?}"),
         Action::Log(LogEvent::Conflict(_)) => "warn".into(),
-        Action::Log(_) | Action::Record(..) | Action::RecordSilence(..) => return None,
+        Action::Log(_) | Action::RecordArrival(..) | Action::RecordSilence(..) => return None,
     })
 }
 
-impl Address {
-    fn started(settings: AddressSettings) -> Self {
-        let mut address = Self::new(settings, at(0));
-        address.expect([(0, Timeout, "probe")]);
-        address
+impl LocalVip {
+    fn started(settings: VipSettings) -> Self {
+        let mut vip = Self::new(settings, at(0));
+        vip.expect([(0, Timeout, "probe")]);
+        vip
     }
 
-    fn holding(settings: AddressSettings) -> Self {
-        let mut address = Self::started(settings);
-        address.expect([(1, take_over(1, 0), "serve, add 1"), (2, held(1), "is here")]);
-        address
+    fn holding(settings: VipSettings) -> Self {
+        let mut vip = Self::started(settings);
+        vip.expect([(1, take_over(1, 0), "serve, add 1"), (2, held(1), "is here")]);
+        vip
     }
 
     /// Passes each input at its time in ms, and expects exactly these actions.
     #[track_caller]
-    fn expect<const N: usize>(&mut self, steps: [(u64, AddressInput, &str); N]) -> &mut Self {
+    fn expect<const N: usize>(&mut self, steps: [(u64, VipInput, &str); N]) -> &mut Self {
         for (ms, input, expected) in steps {
             self.handle(input.clone(), at(ms));
             let actions: Vec<String> = self.actions.drain(..).filter_map(describe).collect();
@@ -115,37 +112,37 @@ impl Address {
 
 #[test]
 fn clients_are_served_before_the_address_is_added_and_reset_before_it_is_removed() {
-    let mut address = Address::holding(PLAIN);
-    address.expect([
+    let mut vip = LocalVip::holding(PLAIN);
+    vip.expect([
         (60, release(Reason::Handover), "reset"),
         (62, ClientsReset, "remove 1"),
         (63, ClientsReset, ""),
         (63, release(Reason::NoQuorum), ""),
     ]);
-    assert_eq!(address.held_since(), Some(at(2)));
-    address.expect([(64, removed(1, RemovalReason::Released), "is gone")]);
-    assert_eq!((address.tally.gains, address.held_since()), (1, None));
-    address.expect([(70, take_over(2, 6), "serve, add 2")]);
+    assert_eq!(vip.held_since(), Some(at(2)));
+    vip.expect([(64, removed(1, RemovalReason::Released), "is gone")]);
+    assert_eq!((vip.tally.gains, vip.held_since()), (1, None));
+    vip.expect([(70, take_over(2, 6), "serve, add 2")]);
 }
 
 #[test]
 fn a_slow_balancer_does_not_delay_the_release_for_long() {
-    let mut address = Address::holding(PLAIN);
-    address.expect([(60, release(Reason::Handover), "reset"), (79, Timeout, "")]);
-    assert_eq!(address.next_deadline(), Some(at(80)));
-    address.expect([(80, Timeout, "remove 1")]);
+    let mut vip = LocalVip::holding(PLAIN);
+    vip.expect([(60, release(Reason::Handover), "reset"), (79, Timeout, "")]);
+    assert_eq!(vip.next_deadline(), Some(at(80)));
+    vip.expect([(80, Timeout, "remove 1")]);
 }
 
 #[test]
 fn connections_continue_after_a_loss_until_another_node_has_the_address() {
-    let other = || AddressInput::Holder(Some(2.into()));
-    Address::holding(PLAIN).expect([
+    let other = || VipInput::Holder(Some(2.into()));
+    LocalVip::holding(PLAIN).expect([
         (200, release(Reason::NoQuorum), "expire 1"),
         (201, removed(1, RemovalReason::Deadline), "is gone"),
         (300, take_over(2, 100), "add 2"),
         (301, held(2), "is here"),
         (302, other(), ""), // outdated
-        (303, AddressInput::Holder(None), ""),
+        (303, VipInput::Holder(None), ""),
         (499, removed(2, RemovalReason::Deadline), "is gone"),
         (499, release(Reason::NoQuorum), ""), // the keeper was first
         (600, other(), "reset, close"),
@@ -155,7 +152,7 @@ fn connections_continue_after_a_loss_until_another_node_has_the_address() {
 
 #[test]
 fn the_address_is_gone_only_when_the_keeper_says_that_of_this_hold() {
-    Address::holding(PLAIN).expect([
+    LocalVip::holding(PLAIN).expect([
         (3, removed(1, RemovalReason::Released), "reset, is gone"),
         (4, removed(1, RemovalReason::Released), ""),
         (5, take_over(2, 2), "serve, add 2"),
@@ -171,47 +168,47 @@ fn the_address_is_gone_only_when_the_keeper_says_that_of_this_hold() {
 
 #[test]
 fn the_pause_doubles_with_each_refusal() {
-    let (mut address, mut ms) = (Address::started(PLAIN), 1);
+    let (mut vip, mut ms) = (LocalVip::started(PLAIN), 1);
     for (hold, secs) in [(1, 5), (2, 10), (3, 20), (4, 40), (5, 60), (6, 60)] {
-        address.expect([
+        vip.expect([
             (ms, take_over(hold, 0), &format!("serve, add {hold}")),
             (ms, refused(hold, RefusalReason::Foreign), ""),
             (ms, removed(hold, RemovalReason::Refused), "reset, is gone"),
         ]);
         ms += secs * 1000;
-        address.expect_obstacle(Obstacle::Refused, ms);
+        vip.expect_obstacle(Obstacle::Refused, ms);
     }
-    address.expect([
+    vip.expect([
         (ms, take_over(7, 0), "serve, add 7"),
         (ms, held(7), "is here"),
         (ms, refused(7, RefusalReason::NoInterface), ""),
     ]);
-    address.expect_obstacle(Obstacle::Refused, ms + 5000);
+    vip.expect_obstacle(Obstacle::Refused, ms + 5000);
 }
 
 #[test]
 fn an_address_that_only_the_keeper_has_dropped_is_not_requested_at_once() {
-    Address::holding(PLAIN)
+    LocalVip::holding(PLAIN)
         .expect([(9, removed(1, RemovalReason::NotConfigured), "reset, is gone")])
         .expect_obstacle(Obstacle::Refused, 1009);
 }
 
 #[test]
 fn only_a_holder_counts_claims() {
-    let mut idle = Address::started(PLAIN);
+    let mut idle = LocalVip::started(PLAIN);
     idle.expect([(1, PROBING, ""), (2, CLAIMED, "")]);
-    assert_eq!((idle.tally.conflicts.0, idle.tally.conflicting_mac), (0, Some(HOST)));
-    idle.expect([(3, AddressInput::Holder(Some(2.into())), "")]);
+    assert_eq!((idle.tally.conflicts, idle.tally.conflicting_mac), (0, Some(HOST)));
+    idle.expect([(3, VipInput::Holder(Some(2.into())), "")]);
     assert_eq!(idle.tally.conflicting_mac, None, "it was another node");
-    let mut holder = Address::holding(PLAIN);
+    let mut holder = LocalVip::holding(PLAIN);
     holder.expect([(3, CLAIMED, "warn"), (4, CLAIMED, "")]);
-    assert_eq!((holder.tally.conflicts.0, holder.tally.conflicting_mac), (2, Some(HOST)));
+    assert_eq!((holder.tally.conflicts, holder.tally.conflicting_mac), (2, Some(HOST)));
     assert_eq!((holder.stage, holder.obstacles.len()), (Stage::Held, 0));
 }
 
 #[test]
 fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
-    Address::started(AddressSettings { has_hooks: true, ..PLAIN }).expect([
+    LocalVip::started(VipSettings { has_hooks: true, ..PLAIN }).expect([
         (1, take_over(1, 0), "Gaining 1"),
         (60, ended(Hook::Gaining, 1), "serve, add 1"),
         (61, held(1), "is here, Gained 1"),
@@ -237,9 +234,9 @@ fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
 
 #[test]
 fn without_a_link_nothing_waits_and_connections_stay_open() {
-    let mut address = Address::holding(PLAIN);
-    address.settings.has_hooks = true;
-    address.expect([
+    let mut vip = LocalVip::holding(PLAIN);
+    vip.settings.has_hooks = true;
+    vip.expect([
         (3, link(false), ""),
         (4, release(Reason::Unable), "remove 1"),
         (5, removed(1, RemovalReason::Released), "Lost 1, is gone"),
@@ -248,12 +245,12 @@ fn without_a_link_nothing_waits_and_connections_stay_open() {
 
 #[test]
 fn only_a_true_hook_is_repeated() {
-    Address::holding(PLAIN).expect([
-        (3, AddressInput::RepeatHook, "Gained 1"),
+    LocalVip::holding(PLAIN).expect([
+        (3, VipInput::RepeatHook, "Gained 1"),
         (4, release(Reason::NoQuorum), "expire 1"),
-        (5, AddressInput::RepeatHook, ""),
+        (5, VipInput::RepeatHook, ""),
         (6, removed(1, RemovalReason::Deadline), "is gone"),
-        (7, AddressInput::RepeatHook, "Lost 0"),
+        (7, VipInput::RepeatHook, "Lost 0"),
     ]);
 }
 
@@ -262,16 +259,16 @@ fn the_network_is_asked_only_after_a_gap() {
     for (input, expected) in
         [(take_over(1, 2999), "serve, add 1"), (take_over(1, 3000), "probe"), (acquire(1), "probe")]
     {
-        Address::started(PLAIN).expect([(1, PROBING, ""), (60_000, input, expected)]);
+        LocalVip::started(PLAIN).expect([(1, PROBING, ""), (60_000, input, expected)]);
     }
 }
 
 #[test]
 fn the_probe_at_the_start_counts_for_a_while() {
     let started = || {
-        let mut address = Address::started(PLAIN);
-        address.expect([(100, PROBING, "")]);
-        address
+        let mut vip = LocalVip::started(PLAIN);
+        vip.expect([(100, PROBING, "")]);
+        vip
     };
     started().expect([(500, acquire(1), ""), (999, Timeout, ""), (1000, Timeout, "serve, add 1")]);
     started().expect([(3999, acquire(1), "serve, add 1")]);
@@ -283,11 +280,10 @@ fn the_probe_at_the_start_counts_for_a_while() {
 
 #[test]
 fn a_stranger_keeps_the_address_until_it_is_silent_for_longer() {
-    let mut address = Address::started(PLAIN);
-    address.expect([(1, acquire(1), "probe"), (2, PROBING, ""), (100, CLAIMED, "")]);
-    assert_eq!(address.tally.conflicting_mac, Some(HOST));
-    address
-        .expect([(902, Timeout, "is gone")])
+    let mut vip = LocalVip::started(PLAIN);
+    vip.expect([(1, acquire(1), "probe"), (2, PROBING, ""), (100, CLAIMED, "")]);
+    assert_eq!(vip.tally.conflicting_mac, Some(HOST));
+    vip.expect([(902, Timeout, "is gone")])
         .expect_obstacle(Obstacle::AddressConflict, 10_100)
         .expect([
             (10_100, acquire(2), "probe"),
@@ -295,29 +291,29 @@ fn a_stranger_keeps_the_address_until_it_is_silent_for_longer() {
             (13_099, Timeout, ""),
             (13_100, Timeout, "serve, add 2"),
         ]);
-    assert_eq!(address.tally.conflicting_mac, None);
+    assert_eq!(vip.tally.conflicting_mac, None);
 }
 
 #[test]
 fn news_of_a_holder_ends_a_conflict() {
-    let mut address = Address::started(PLAIN);
-    address.expect([
+    let mut vip = LocalVip::started(PLAIN);
+    vip.expect([
         (1, PROBING, ""),
         (2, acquire(1), ""),
         (3, CLAIMED, ""),
         (4, release(Reason::Unable), "is gone"),
-        (5, AddressInput::Holder(Some(2.into())), ""),
+        (5, VipInput::Holder(Some(2.into())), ""),
     ]);
-    assert_eq!((address.tally.conflicting_mac, address.obstacles.len()), (None, 0));
+    assert_eq!((vip.tally.conflicting_mac, vip.obstacles.len()), (None, 0));
 }
 
 #[test]
 fn silence_means_nothing_without_a_keeper_or_a_link() {
-    Address::started(PLAIN)
+    LocalVip::started(PLAIN)
         .expect([(1, acquire(1), "probe"), (3001, Timeout, "")])
         .expect([(3002, release(Reason::Unable), "is gone")])
         .expect_obstacle(Obstacle::FrozenKeeper, 8001);
-    Address::started(PLAIN).expect([
+    LocalVip::started(PLAIN).expect([
         (1, PROBING, ""),
         (2, acquire(1), ""),
         (3, link(false), ""),
@@ -333,11 +329,11 @@ fn only_a_holder_bears_a_missing_link_or_address_and_only_for_a_lease() {
     for (obstacle, report) in
         [(Obstacle::NoLink, link as fn(_) -> _), (Obstacle::NoAddress, own_address)]
     {
-        let mut standby = Address::started(PLAIN);
+        let mut standby = LocalVip::started(PLAIN);
         standby.expect([(10, report(false), "")]);
         assert!(standby.obstacles.contains_key(&obstacle));
 
-        let mut holder = Address::holding(PLAIN);
+        let mut holder = LocalVip::holding(PLAIN);
         holder.expect([
             (10, report(false), ""),
             (2010, report(true), ""),
