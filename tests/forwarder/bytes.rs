@@ -1,5 +1,6 @@
 //! Everything that goes in comes out: small, large and urgent data, copied or spliced.
 use super::rig::*;
+use kube_vip_balancer::PipeCounts;
 use socket2::SockRef;
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -15,8 +16,11 @@ fn one_byte_writes_arrive_in_order() {
     let text: Vec<u8> = (0..5000u32).map(|i| (i * 7) as u8).collect();
     let mut reader = c.try_clone().expect("clone");
     let sent = text.clone();
-    let writer =
-        thread::spawn(move || sent.iter().for_each(|b| c.write_all(&[*b]).expect("write")));
+    let writer = thread::spawn(move || {
+        for byte in &sent {
+            c.write_all(&[*byte]).expect("write");
+        }
+    });
     let mut got = vec![0; text.len()];
     reader.read_exact(&mut got).expect("read");
     assert!(got == text);
@@ -62,7 +66,7 @@ fn much_data_in_both_directions_arrives_intact() {
         w.shutdown(Shutdown::Write).expect("shutdown");
     });
     down.check(&mut c, 0, big() / 2);
-    let (pipes, _) = rig.ask(|c| c.engine().pipe_counts());
+    let pipes = rig.ask(|c| c.engine().pipe_counts().open);
     assert_eq!(down.check(&mut c, big() / 2, u64::MAX), big());
     assert_eq!(told.recv_timeout(LONG).expect("the server saw the end"), big());
     writer.join().expect("the writer ends");
@@ -119,7 +123,7 @@ fn without_pipes_it_copies() {
         scope.spawn(|| pattern.write(&mut w, 0, 32 << 20).expect("write"));
         assert_eq!(pattern.check(&mut c, 0, 32 << 20), 32 << 20);
     });
-    let (pipes, refused) = rig.ask(|c| c.engine().pipe_counts());
+    let PipeCounts { open: pipes, refused } = rig.ask(|c| c.engine().pipe_counts());
     assert!(pipes == 0 && refused > 0);
 }
 

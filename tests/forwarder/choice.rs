@@ -1,6 +1,7 @@
 //! Which backend gets a connection: weights, backups, sticky clients, and backends that reset
 //! connections.
 use super::rig::*;
+use kube_vip_balancer::BackendHealth;
 use kube_vip_config::{BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BindAddress};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -44,18 +45,20 @@ fn a_backup_takes_over_and_gives_back() {
         BackendConfig { backup: true, ..standby.into() },
     ])]));
     assert_eq!(response(&rig), "m");
-    rig.ask(move |c| c.engine().on_health_result(&member("b", main), false, "status 500"));
+    rig.ask(move |c| {
+        c.engine().on_health_result(&member("b", main), BackendHealth::Down("status 500"))
+    });
     let s = rig.counters();
     assert_eq!(
         (s.backends[0].state.name(), s.backends[0].why.as_deref()),
         ("down", Some("status 500"))
     );
     assert_eq!((response(&rig), response(&rig)), ("s".into(), "s".into()));
-    rig.ask(move |c| c.engine().on_health_result(&member("b", main), true, "status 200"));
+    rig.ask(move |c| c.engine().on_health_result(&member("b", main), BackendHealth::Up));
     assert_eq!((response(&rig), rig.counters().backends[0].why.clone()), ("m".into(), None));
     rig.ask(move |c| {
-        c.engine().on_health_result(&member("b", main), false, "status 500");
-        c.engine().on_health_result(&member("b", standby), false, "status 500");
+        c.engine().on_health_result(&member("b", main), BackendHealth::Down("status 500"));
+        c.engine().on_health_result(&member("b", standby), BackendHealth::Down("status 500"));
     });
     assert_eq!(
         read_out(&mut rig.connect()),
@@ -134,37 +137,45 @@ fn clients_wait_for_the_first_check_of_a_new_backend() {
     let backup = BackendConfig { backup: true, ..backup.into() };
     let rig = Rig::with(spec(vec![with(vec![old.into(), backup.clone()])]));
     let new = wanted(vec![with(vec![replica.into(), primary.into(), backup])]);
-    rig.ask(|it| it.apply_config(new)).expect("the same port");
+    rig.ask(|forwarder| forwarder.apply_config(new)).expect("the same port");
     let mut client = rig.connect();
-    rig.ask(move |it| it.engine().on_health_result(&member("b", replica), false, "a replica"));
+    rig.ask(move |forwarder| {
+        forwarder.engine().on_health_result(&member("b", replica), BackendHealth::Down("a replica"))
+    });
     assert_eq!(rig.counters().accepted, 0);
-    rig.ask(move |it| it.engine().on_health_result(&member("b", primary), true, ""));
+    rig.ask(move |forwarder| {
+        forwarder.engine().on_health_result(&member("b", primary), BackendHealth::Up)
+    });
     assert_eq!(read_out(&mut client).0, b"p");
 }
 
 #[test]
 fn clients_wait_through_a_restart_of_the_only_backend() {
-    let address = TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr()).expect("a port");
+    let address = TcpListener::bind("127.0.0.77:0")
+        .and_then(|listener| listener.local_addr())
+        .expect("a port");
     let rig = Rig::new(&[address]);
     let mut client = rig.connect();
-    rig.until("it was refused", |it| it.backends[0].failed > 0);
+    rig.until("it was refused", |status| status.backends[0].failed > 0);
     let restarted = TcpListener::bind(address).expect("the same port");
     restarted.set_nonblocking(true).expect("an option");
-    rig.until("it is connected", |it| it.backends[0].connected == 1);
-    restarted.accept().and_then(|(mut it, _)| it.write_all(b"r")).expect("a client");
+    rig.until("it is connected", |status| status.backends[0].connected == 1);
+    restarted.accept().and_then(|(mut stream, _)| stream.write_all(b"r")).expect("a client");
     assert_eq!(read_out(&mut client).0, b"r");
 }
 
 #[test]
 fn a_name_that_leads_to_the_balancer_is_down() {
-    let port =
-        TcpListener::bind("0.0.0.0:0").and_then(|it| it.local_addr()).expect("a port").port();
+    let port = TcpListener::bind("0.0.0.0:0")
+        .and_then(|listener| listener.local_addr())
+        .expect("a port")
+        .port();
     let target = BackendTarget::Name { host: "localhost".into(), port };
     let backends = vec![BackendConfig { target, ..letter_backend('a').into() }];
     let rig =
         Rig::with(spec(vec![BalancerConfig::new("b".into(), port, BindAddress::All, backends)]));
-    rig.until("it is down", |it| {
-        it.backends[0].why.as_ref().is_some_and(|why| why.contains("itself"))
+    rig.until("it is down", |status| {
+        status.backends[0].why.as_ref().is_some_and(|why| why.contains("itself"))
     });
     assert_eq!((response(&rig).as_str(), rig.counters().accepted), ("", 1));
 }

@@ -1,5 +1,6 @@
 //! How streams end: with a half-close or a reset, which must never be confused.
 use super::rig::*;
+use kube_vip_balancer::BackendHealth;
 use kube_vip_config::{BackendConfig, BalancerConfig, BindAddress};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
@@ -264,10 +265,12 @@ fn with_close_when_down_clients_of_a_failed_or_removed_backend_are_reset() {
     let (first, server) = (connect(), accept(&at_a));
     let (mut second, mut other_server) = (connect(), accept(&at_b));
     let waiting = connect(); // both backends are full
-    rig.ask(move |f| f.engine().on_health_result(&member("b", a), false, "status 503"));
+    rig.ask(move |f| {
+        f.engine().on_health_result(&member("b", a), BackendHealth::Down("status 503"))
+    });
     is_reset(first);
     is_reset(server);
-    rig.ask(move |f| f.engine().on_health_result(&member("b", a), true, ""));
+    rig.ask(move |f| f.engine().on_health_result(&member("b", a), BackendHealth::Up));
     let server = accept(&at_a);
     rig.ask(move |f| apply(f, database(&[b]))).expect("nothing to open");
     is_reset(waiting);
@@ -286,7 +289,8 @@ fn with_close_when_down_a_server_and_its_backup_never_both_have_clients() {
         vec![BalancerConfig { health_checks: vec![check()], close_when_down: true, ..plain }]
     };
     let rig = Rig::with(spec(database(a.into())));
-    let report = |at, up| rig.ask(move |f| f.engine().on_health_result(&member("b", at), up, ""));
+    let report =
+        |at, up| rig.ask(move |f| f.engine().on_health_result(&member("b", at), health(up)));
     let reload = |first| rig.ask(move |f| apply(f, database(first))).expect("nothing to open");
     let connect = |expected: u8| {
         let (mut client, mut name) = (rig.connect(), [0]);

@@ -41,7 +41,8 @@ fn slow_readers_block_the_sender_and_cost_little_memory() {
         }
         assert!(sent.iter().all(|&n| n < 64 << 20), "the sender is never blocked");
     }
-    let (total, pipes) = (sent.iter().sum::<u64>() >> 20, rig.ask(|c| c.engine().pipe_counts().0));
+    let (total, pipes) =
+        (sent.iter().sum::<u64>() >> 20, rig.ask(|c| c.engine().pipe_counts().open));
     let what = format!("20 blocked flows swallowed {total} MiB in kernel buffers, {pipes} pipes");
     assert_growth_below(6 << 10, own_pid(), before, &what);
     for ((mut c, s), sent) in pairs.into_iter().zip(sent) {
@@ -189,9 +190,9 @@ fn running_out_of_local_ports_is_not_the_backends_fault() {
         c
     };
     let mut served: Vec<_> = (0..4).map(|_| client()).collect();
-    served
-        .iter_mut()
-        .for_each(|c| assert_eq!(read_one(c), Some(b'x'), "the second backend still has ports"));
+    for c in &mut served {
+        assert_eq!(read_one(c), Some(b'x'), "the second backend still has ports");
+    }
     for _ in 0..3 {
         assert_eq!(read_one(&mut client()), None, "no backend has");
     }

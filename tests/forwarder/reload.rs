@@ -1,5 +1,6 @@
 //! Configuration changes while connections are open.
 use super::rig::*;
+use kube_vip_balancer::BackendHealth;
 use kube_vip_balancer::health::CheckedBackendId;
 use kube_vip_config::{BackendConfig, BackendTarget, BalancerConfig, BindAddress};
 use std::io::{ErrorKind, Read, Write};
@@ -142,7 +143,7 @@ fn host_names_add_and_remove_backends() {
     assert_eq!(read_out(&mut rig.connect()).1, Err(ErrorKind::ConnectionReset), "no address yet");
     rig.ask(move |c| c.engine().on_name_resolved("app.example", Ok(vec![server.ip()])));
     let id = CheckedBackendId { target: target.clone(), ..member("web", server) };
-    rig.ask(move |c| c.engine().on_health_result(&id, true, ""));
+    rig.ask(move |c| c.engine().on_health_result(&id, BackendHealth::Up));
     let mut c = rig.connect();
     echoes(&mut c);
     let members = rig.ask(|c| c.engine().backends_to_check());
@@ -190,11 +191,13 @@ fn all_clients_are_served_and_counted_during_changes() {
         let busy = || (left.load(std::sync::atomic::Ordering::SeqCst) as isize) > 0;
         for round in (0..4).cycle().take_while(|_| busy()) {
             rig.ask(move |c| match round {
-                0 => c.engine().on_health_result(&member("b", backends[0]), false, "status 500"),
+                0 => c
+                    .engine()
+                    .on_health_result(&member("b", backends[0]), BackendHealth::Down("status 500")),
                 1 => apply(c, vec![config(vec![capped(1, 2), capped(2, 1)])])
                     .expect("nothing to open"),
                 2 => apply(c, vec![all()]).expect("nothing to open"),
-                _ => c.engine().on_health_result(&member("b", backends[0]), true, "200"),
+                _ => c.engine().on_health_result(&member("b", backends[0]), BackendHealth::Up),
             });
         }
     });

@@ -1,8 +1,8 @@
 //! A forwarder in its own thread, with clients and backends to test it.
 use kube_vip_balancer::health::CheckedBackendId;
 use kube_vip_balancer::{
-    Forwarder, ForwarderConfig, ForwarderHandle, ForwarderLimits, ForwarderOptions, ListenError,
-    start_forwarder,
+    BackendHealth, Forwarder, ForwarderConfig, ForwarderHandle, ForwarderLimits, ForwarderOptions,
+    ListenError, start_forwarder,
 };
 use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
@@ -84,6 +84,11 @@ pub fn counters(forwarder: &Rc<Forwarder>) -> Vec<BalancerStatus> {
     forwarder.engine().counters()
 }
 
+/// Returns the result of a health check, without a reason.
+pub fn health(is_up: bool) -> BackendHealth<'static> {
+    if is_up { BackendHealth::Up } else { BackendHealth::Down("") }
+}
+
 /// Lets all backends that wait for their first check pass it.
 pub fn pass_first_checks(forwarder: &Rc<Forwarder>) {
     for balancer in counters(forwarder) {
@@ -93,7 +98,7 @@ pub fn pass_first_checks(forwarder: &Rc<Forwarder>) {
             .filter(|backend| backend.state == kube_vip_status::BackendState::Unknown)
         {
             let id = member(&balancer.name, backend.address.expect("an address"));
-            forwarder.engine().on_health_result(&id, true, "");
+            forwarder.engine().on_health_result(&id, BackendHealth::Up);
         }
     }
 }
@@ -141,11 +146,12 @@ impl Rig {
         std::mem::forget(self.control.call(async |forwarder| work(&forwarder)));
     }
 
-    /// Reports that the address is held from now on, or was lost.
+    /// Reports that the VIP is held from now on, or was lost.
     pub fn hold(&self, yes: bool) {
-        match yes {
-            true => self.control.start_serving(VIP),
-            false => _ = reactor::block_on(self.control.stop_serving(VIP)).expect("epoll works"),
+        if yes {
+            self.control.start_serving(VIP);
+        } else {
+            reactor::block_on(self.control.stop_serving(VIP)).expect("epoll works");
         }
     }
 

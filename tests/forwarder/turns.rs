@@ -64,7 +64,7 @@ fn an_idle_forwarder_sleeps() {
     // pipes were used; when they are closed, the periodic cleanup stops too
     check_echo(&Pattern::new(1), rig.connect(), 0, 4 << 20);
     let end = Instant::now() + LONG;
-    while rig.ask(|c| c.engine().pipe_counts().0) > 0
+    while rig.ask(|c| c.engine().pipe_counts().open) > 0
         || rig.ask(|c| c.engine().open_connections()) > 0
     {
         assert!(Instant::now() < end, "the pool never shrank");

@@ -1,5 +1,6 @@
 //! UDP: each client has a session with one backend, and replies come from the address that it used.
 use super::rig::*;
+use kube_vip_balancer::BackendHealth;
 use kube_vip_config::{BalancePolicy, BalancerConfig, BindAddress, HealthCheck, HealthCheckKind};
 use kube_vip_status::BackendState;
 use std::collections::BTreeSet;
@@ -144,9 +145,11 @@ fn a_backend_that_dies_or_fails_its_checks_loses_its_clients() {
     let rig = Rig::with(spec(vec![checked]));
     let c = client([127, 0, 0, 1], rig.ports[0]);
     assert_eq!(ask(&c, b"x").0, 'a');
-    rig.ask(move |f| f.engine().on_health_result(&member("b", a), false, "no answer"));
+    rig.ask(move |f| {
+        f.engine().on_health_result(&member("b", a), BackendHealth::Down("no answer"))
+    });
     assert_eq!(ask(&c, b"x").0, 'b', "nobody closes a session, so it would go on there");
-    rig.ask(move |f| f.engine().on_health_result(&member("b", a), true, "answers"));
+    rig.ask(move |f| f.engine().on_health_result(&member("b", a), BackendHealth::Up));
     assert_eq!(ask(&c, b"x").0, 'b', "it stays");
 }
 
@@ -158,7 +161,9 @@ fn with_close_when_down_a_session_ends_without_another_datagram() {
     let rig = Rig::with(spec(vec![checked]));
     let c = client([127, 0, 0, 1], rig.ports[0]);
     assert_eq!((ask(&c, b"x").0, rig.counters().open), ('a', 1));
-    rig.ask(move |f| f.engine().on_health_result(&member("b", a), false, "no answer"));
+    rig.ask(move |f| {
+        f.engine().on_health_result(&member("b", a), BackendHealth::Down("no answer"))
+    });
     assert_eq!(rig.counters().open, 0);
 }
 
@@ -292,7 +297,7 @@ fn sessions_return_from_the_backup_together() {
     let rig = Rig::with(spec(vec![both]));
     let old = client(VIP, rig.ports[0]);
     for (is_up, home) in [(false, 'b'), (true, 'a'), (false, 'b'), (true, 'a')] {
-        rig.ask(move |f| f.engine().on_health_result(&member("b", a), is_up, ""));
+        rig.ask(move |f| f.engine().on_health_result(&member("b", a), health(is_up)));
         assert_eq!([ask(&old, b"x").0, ask(&client(VIP, rig.ports[0]), b"x").0], [home; 2]);
     }
 }

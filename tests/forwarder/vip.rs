@@ -43,7 +43,9 @@ fn connections_to_the_vip_last_only_while_it_is_held() {
         for mut c in quiet.into_iter().chain([busy, on_vip]) {
             assert_eq!(read_out(&mut c).1, Err(ErrorKind::ConnectionReset));
         }
-        writers.into_iter().for_each(|w| w.join().expect("the writer ends"));
+        for writer in writers {
+            writer.join().expect("the writer ends");
+        }
         rig.until("none is left", |s| s.open == 0);
         rig.hold(true);
     }

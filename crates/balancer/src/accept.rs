@@ -2,7 +2,7 @@
 
 use super::connection::{CONNECT_RETRIES, ConnectionSide, ConnectionStage, ForwardedConnection};
 use super::engine::ForwardingEngine;
-use super::listener::{ListenSocket, ListenerState};
+use super::listener::ListenerState;
 use super::pool::{BackendPool, NO_BACKEND_SLOT, TriedBackends};
 use super::transfer::ConnectionHalf;
 use kube_vip_sys::tcp;
@@ -16,61 +16,64 @@ const MAX_ACCEPTS_PER_TURN: usize = 16;
 
 impl ForwardingEngine {
     pub(super) fn accept_connections(&mut self) {
-        for s in 0..self.sockets.len() {
+        for socket_index in 0..self.sockets.len() {
             for _ in 0..MAX_ACCEPTS_PER_TURN {
-                if !self.can_accept(s) {
+                if !self.can_accept(socket_index) {
                     break;
                 }
-                self.accept_connection(s);
+                self.accept_connection(socket_index);
             }
         }
     }
 
-    /// Returns true if clients may be waiting at socket `s` and a backend can take them. Before the
-    /// first checks, and while all backends are at their `maxConnections`, new clients wait in the
-    /// kernel's backlog.
-    pub(super) fn can_accept(&self, s: usize) -> bool {
-        !self.accept_paused
-            && self.sockets[s].as_ref().is_some_and(|socket| {
-                let pool = &self.listeners[socket.listener].pool;
-                socket.has_clients() && !pool.awaits_checks() && !pool.is_full(self.now)
-            })
+    /// Returns true if clients may be waiting at the socket and a backend can take them. Before the
+    /// first health checks, and while all backends are at their `maxConnections`, new clients wait
+    /// in the kernel's backlog.
+    pub(super) fn can_accept(&self, socket_index: usize) -> bool {
+        if self.accept_paused {
+            return false;
+        }
+
+        let Some(socket) = &self.sockets[socket_index] else { return false };
+        let pool = &self.listeners[socket.listener].pool;
+        socket.has_clients() && !pool.awaits_checks() && !pool.is_full(self.now)
     }
 
-    fn accept_connection(&mut self, s: usize) {
+    /// Accepts one client, or pauses accepting if a resource is exhausted.
+    fn accept_connection(&mut self, socket_index: usize) {
         if self.connections.len() >= self.max_connections {
-            return self.pause_accepting(&format!(
+            self.pause_accepting(&format!(
                 "reached the limit of {} open connections",
                 self.max_connections
             ));
+            return;
         }
+
+        // Accept a client only if there will be a descriptor for its backend.
         if self.spare_fd.is_none() {
             match self.reactor.duplicate_fd() {
                 Ok(fd) => self.spare_fd = Some(fd),
-                Err(e) => {
-                    return self.pause_accepting(&format!(
-                        "no file descriptor left for the connection to a backend: {e}"
+                Err(error) => {
+                    self.pause_accepting(&format!(
+                        "no file descriptor left for the connection to a backend: {error}"
                     ));
+                    return;
                 }
             }
         }
-        let Some(socket) = &mut self.sockets[s] else { return };
+
+        let Some(socket) = &mut self.sockets[socket_index] else { return };
         match tcp::accept(&socket.fd) {
             Ok((client, peer)) => {
-                // This node may have got the address after this turn began.
-                let is_served = self.is_served(s) || {
-                    self.apply_hold_changes();
-                    self.is_served(s)
-                };
-                if is_served {
-                    self.start_connection(s, client, peer)
+                if self.admit_client(socket_index) {
+                    self.start_connection(socket_index, client, peer)
                 } else {
                     tcp::close_with_reset(client)
                 }
             }
-            Err(e) if e.kind() == WouldBlock => socket.ready = false,
-            Err(e) if tcp::is_local_shortage(&e) => {
-                self.pause_accepting(&format!("can't accept connections: {e}"))
+            Err(error) if error.kind() == WouldBlock => socket.ready = false,
+            Err(error) if tcp::is_local_shortage(&error) => {
+                self.pause_accepting(&format!("can't accept connections: {error}"))
             }
             // accept(2) also reports errors of the waiting connection. The next one may be fine.
             Err(_) => {}
@@ -78,73 +81,93 @@ impl ForwardingEngine {
     }
 
     /// Closes a listening socket. The kernel resets the clients that wait to be accepted.
-    pub(super) fn close_socket(&mut self, s: usize) {
-        if let Some(socket) = self.sockets[s].take() {
+    pub(super) fn close_socket(&mut self, socket_index: usize) {
+        if let Some(socket) = self.sockets[socket_index].take() {
             // UDP sessions send their answers through this socket.
-            self.end_sessions_where(|session| session.flow.socket == s);
+            self.end_sessions_where(|session| session.flow.socket == socket_index);
             self.free_drained_listener(socket.listener);
         }
     }
 
     /// Makes the listener's entry available again if it is no longer configured and its last client
     /// is gone.
-    pub(super) fn free_drained_listener(&mut self, i: usize) {
-        let listener = &mut self.listeners[i];
-        if listener.state == ListenerState::Draining
-            && listener.counters.open == 0
-            && !self.sockets.iter().flatten().any(|socket| socket.listener == i)
-        {
-            (listener.state, listener.pool) = (ListenerState::Vacant, BackendPool::default());
+    pub(super) fn free_drained_listener(&mut self, listener_index: usize) {
+        let listener = &mut self.listeners[listener_index];
+        if listener.state != ListenerState::Draining || listener.counters.open > 0 {
+            return;
+        }
+
+        let has_socket =
+            self.sockets.iter().flatten().any(|socket| socket.listener == listener_index);
+        if !has_socket {
+            listener.state = ListenerState::Vacant;
+            listener.pool = BackendPool::default();
         }
     }
 
     /// Updates the counters after a connection or UDP session has ended.
-    pub(super) fn on_client_ended(&mut self, i: usize, backend_slot: u16) {
-        self.listeners[i].counters.open -= 1;
+    pub(super) fn on_client_ended(&mut self, listener_index: usize, backend_slot: u16) {
+        self.listeners[listener_index].counters.open -= 1;
         if backend_slot != NO_BACKEND_SLOT {
-            self.listeners[i].pool.on_connection_closed(backend_slot);
+            self.listeners[listener_index].pool.on_connection_closed(backend_slot);
         }
-        self.free_drained_listener(i);
+        self.free_drained_listener(listener_index);
     }
 
-    fn start_connection(&mut self, s: usize, client: OwnedFd, peer: SocketAddr) {
-        let Some(&ListenSocket { listener: i, vip, .. }) = self.sockets[s].as_ref() else { return };
-        let listener = &mut self.listeners[i];
+    /// Takes on an accepted client, and begins to connect it to a backend.
+    fn start_connection(&mut self, socket_index: usize, client: OwnedFd, peer: SocketAddr) {
+        let Some(socket) = &self.sockets[socket_index] else { return };
+        let listener_index = socket.listener;
+        let listener = &mut self.listeners[listener_index];
         listener.counters.accepted += 1;
         listener.counters.open += 1;
-        let local_address =
-            vip.or_else(|| tcp::local_address(&client).map(|local| local.ip().to_canonical()));
+
+        // Only a socket for all addresses has to ask the kernel where the client has connected.
+        let local_address = socket
+            .vip
+            .or_else(|| tcp::local_address(&client).map(|local| local.ip().to_canonical()));
         let conn = ForwardedConnection {
             client: ConnectionHalf::new(Some(client)),
             backend: ConnectionHalf::new(None),
             tried: TriedBackends::default(),
             last_active: self.now,
             client_address: peer,
-            listener: i,
+            listener: listener_index,
             local_address,
             backend_slot: NO_BACKEND_SLOT,
             stage: ConnectionStage::Connecting,
             flags: 0,
             retries_left: CONNECT_RETRIES,
         };
+
         let key = self.connections.insert(conn);
         match self.register_side(key, ConnectionSide::Client) {
             Ok(()) => self.connect_next_backend(key),
-            Err(e) => self.pause_and_reset(key, &format!("can't add a socket to epoll: {e}")),
+            Err(error) => {
+                self.pause_and_reset(key, &format!("can't add a socket to epoll: {error}"))
+            }
         }
     }
 
-    /// Returns true if this node currently serves the address of socket `s`.
-    pub(super) fn is_served(&self, s: usize) -> bool {
-        let is_held = |vip| self.held_vips.contains(&vip);
-        self.sockets[s]
-            .as_ref()
-            .is_some_and(|socket| self.serve_vip_always || socket.vip.is_none_or(is_held))
+    /// Returns true if this node currently serves the address that the socket is bound to.
+    pub(super) fn is_served(&self, socket_index: usize) -> bool {
+        let Some(socket) = &self.sockets[socket_index] else { return false };
+        self.serve_vip_always || socket.vip.is_none_or(|vip| self.held_vips.contains(&vip))
     }
 
-    /// Returns true if socket `s` belongs to listener `i`.
-    pub(super) fn is_socket_of(&self, s: usize, i: usize) -> bool {
-        self.sockets[s].as_ref().is_some_and(|socket| socket.listener == i)
+    /// Decides whether to serve a client that has arrived at the socket.
+    pub(super) fn admit_client(&mut self, socket_index: usize) -> bool {
+        if self.is_served(socket_index) {
+            return true;
+        }
+
+        // This node may have got the VIP after this turn began.
+        self.apply_vip_changes();
+        self.is_served(socket_index)
+    }
+
+    pub(super) fn is_socket_of(&self, socket_index: usize, listener_index: usize) -> bool {
+        self.sockets[socket_index].as_ref().is_some_and(|socket| socket.listener == listener_index)
     }
 
     /// Stops accepting until the next sweep or until a connection has ended. New connections wait

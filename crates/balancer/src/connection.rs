@@ -2,7 +2,7 @@
 
 use super::engine::{ForwardingEngine, SWEEP_INTERVAL, event_token};
 use super::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
-use super::proxy_protocol;
+use super::proxy_protocol::{self, ProxiedAddresses};
 use super::slab::SlabKey;
 use super::transfer::{
     ConnectionHalf, DEAD, FIN_SENT, READABLE, ScratchBuffers, TransferStep, WRITABLE,
@@ -25,7 +25,7 @@ pub(crate) enum ConnectionSide {
 pub(crate) enum ConnectionStage {
     /// Waiting for a backend to accept the connection.
     Connecting,
-    /// No backend has accepted it in time. They are tried again at the next sweep.
+    /// No backend has accepted the connection in time. All are tried again at the next sweep.
     AwaitingRetry,
     Open,
 }
@@ -35,7 +35,7 @@ pub(crate) const CONN_QUEUED: u8 = 1;
 /// The client's VIP is gone, or its backend stands by: reset the connection in its next turn.
 pub(crate) const CONN_MUST_RESET: u8 = 1 << 1;
 /// A timeout has passed, or the backend shouldn't be used any more: in its next turn, an open
-/// connection is reset, and another one tries the next backend.
+/// connection is reset, and one that is still connecting tries the next backend.
 pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
 /// Set the socket options for long connections in the next turn.
 const CONN_MUST_TUNE: u8 = 1 << 3;
@@ -83,6 +83,29 @@ pub(crate) enum TurnOutcome {
     Reset,
 }
 
+/// What a turn of an open connection has done.
+struct Transfer {
+    outcome: TurnOutcome,
+    bytes_from_client: usize,
+    bytes_from_backend: usize,
+}
+
+/// How the peers learn that their connection has ended.
+#[derive(Clone, Copy)]
+enum CloseWith {
+    Fin,
+    Reset,
+}
+
+/// The immediate result of trying one backend.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConnectAttempt {
+    Started,
+    TryNextBackend,
+    /// The connection is gone, and needs no backend any more.
+    Abandoned,
+}
+
 impl ForwardedConnection {
     /// Returns true if any of `flags` is set.
     pub(crate) const fn has_flag(&self, flags: u8) -> bool {
@@ -107,38 +130,49 @@ impl ForwardedConnection {
     }
 
     /// Reads once from each side and sends the data to the other.
-    ///
-    /// Also returns the number of bytes read from the client and from the backend.
-    fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> (TurnOutcome, [usize; 2]) {
-        let (client, backend) = (&mut self.client, &mut self.backend);
-        (buffers.bytes_read, buffers.bytes_flushed) = (0, 0);
-        let from_client = client.transfer_to(backend, buffers);
-        let bytes_in = std::mem::take(&mut buffers.bytes_read);
-        let from_backend = backend.transfer_to(client, buffers);
-        let outcome = match [from_client, from_backend] {
-            [TransferStep::Broken, _] | [_, TransferStep::Broken] => TurnOutcome::Reset,
-            [TransferStep::Idle, TransferStep::Idle] => self.pass_fins(TurnOutcome::Idle),
+    fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> Transfer {
+        buffers.bytes_flushed = 0;
+
+        buffers.bytes_read = 0;
+        let client_step = self.client.transfer_to(&mut self.backend, buffers);
+        let bytes_from_client = buffers.bytes_read;
+
+        buffers.bytes_read = 0;
+        let backend_step = self.backend.transfer_to(&mut self.client, buffers);
+        let bytes_from_backend = buffers.bytes_read;
+
+        let outcome = match (client_step, backend_step) {
+            (TransferStep::Broken, _) | (_, TransferStep::Broken) => TurnOutcome::Reset,
+            (TransferStep::Idle, TransferStep::Idle) => self.pass_fins(TurnOutcome::Idle),
             _ => self.pass_fins(TurnOutcome::Again),
         };
-        (outcome, [bytes_in, buffers.bytes_read])
+        Transfer { outcome, bytes_from_client, bytes_from_backend }
     }
 
     /// Passes FINs on, and returns `otherwise` unless the connection is complete or broken.
     fn pass_fins(&mut self, otherwise: TurnOutcome) -> TurnOutcome {
-        let (client, backend) = (&mut self.client, &mut self.backend);
-        if client.has_flag(DEAD) && client.is_finished()
-            || backend.has_flag(DEAD) && backend.is_finished()
-        {
+        let Self { client, backend, .. } = self;
+
+        // A finished side isn't read any more, so no read would notice its reset.
+        let is_client_gone = client.has_flag(DEAD) && client.is_finished();
+        let is_backend_gone = backend.has_flag(DEAD) && backend.is_finished();
+        if is_client_gone || is_backend_gone {
             return TurnOutcome::Reset;
         }
-        if client.is_finished() && backend.is_finished() {
-            return TurnOutcome::Complete; // close(2) sends the missing FINs
+
+        let receiver = match (client.is_finished(), backend.is_finished()) {
+            (false, false) => return otherwise,
+            (true, true) => return TurnOutcome::Complete, // close(2) sends the missing FINs
+            (true, false) => backend,
+            (false, true) => client,
+        };
+        if receiver.has_flag(FIN_SENT) {
+            return otherwise;
         }
-        let broke_backend =
-            client.is_finished() && !backend.has_flag(FIN_SENT) && !backend.send_fin();
-        let broke_client =
-            backend.is_finished() && !client.has_flag(FIN_SENT) && !client.send_fin();
-        if broke_backend || broke_client { TurnOutcome::Again } else { otherwise }
+
+        // A broken receiver needs another turn, which reads its last data.
+        let is_sent = receiver.send_fin();
+        if is_sent { otherwise } else { TurnOutcome::Again }
     }
 
     /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
@@ -152,10 +186,12 @@ impl ForwardedConnection {
         if now >= self.last_active + timeout {
             self.flags |= CONN_EXPIRED;
         }
+
         // Most short connections end before the first sweep, and so avoid the system calls.
         if self.is_open() && !self.has_flag(CONN_TUNED) {
             self.flags |= CONN_MUST_TUNE;
         }
+
         self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
     }
 }
@@ -165,72 +201,85 @@ impl ForwardingEngine {
     /// none, the client waits for a retry, or is reset.
     pub(super) fn connect_next_backend(&mut self, key: SlabKey) {
         while let Some(conn) = self.connections.get_mut(key) {
-            let listener = &mut self.listeners[conn.listener];
+            let pool = &mut self.listeners[conn.listener].pool;
             let mut request = PickRequest {
                 now: self.now,
                 client: conn.client_address.ip(),
                 tried: &mut conn.tried,
             };
-            let Some(slot) = listener.pool.pick_backend(&mut request) else {
-                if conn.retries_left > 0 && listener.pool.has_usable_backend() {
-                    (conn.stage, conn.tried) =
-                        (ConnectionStage::AwaitingRetry, TriedBackends::default());
-                    conn.retries_left -= 1;
-                    return;
-                }
-                listener.counters.no_backend += 1;
-                return self.end_connection(key, true);
-            };
-            conn.backend_slot = slot;
-            if self.start_connect(key, slot) {
+            let Some(slot) = pool.pick_backend(&mut request) else {
+                self.on_no_backend_left(key);
                 return;
+            };
+
+            conn.backend_slot = slot;
+            match self.start_connect(key, slot) {
+                ConnectAttempt::Started | ConnectAttempt::Abandoned => return,
+                ConnectAttempt::TryNextBackend => {}
             }
         }
     }
 
-    /// Starts to connect to the backend in `slot`. Returns false if that failed immediately and
-    /// another backend should be tried.
-    fn start_connect(&mut self, key: SlabKey, slot: u16) -> bool {
-        let Some(conn) = self.connections.get_mut(key) else { return true };
+    /// Lets the client wait for another round through the backends, or resets it if that is
+    /// hopeless.
+    fn on_no_backend_left(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        let listener = &mut self.listeners[conn.listener];
+
+        if conn.retries_left > 0 && listener.pool.has_usable_backend() {
+            conn.stage = ConnectionStage::AwaitingRetry;
+            conn.tried = TriedBackends::default();
+            conn.retries_left -= 1;
+        } else {
+            listener.counters.no_backend += 1;
+            self.reset_connection(key);
+        }
+    }
+
+    /// Starts to connect to the backend in `slot`, which already counts this connection.
+    fn start_connect(&mut self, key: SlabKey, slot: u16) -> ConnectAttempt {
+        let Some(conn) = self.connections.get_mut(key) else { return ConnectAttempt::Abandoned };
         let pool = &mut self.listeners[conn.listener].pool;
-        let Some(address) = pool.get(slot).map(|backend| backend.address) else { return false };
-        let connected = match tcp::connect(address) {
-            Err(e) if tcp::is_local_shortage(&e) && self.spare_fd.take().is_some() => {
-                tcp::connect(address)
-            }
-            result => result,
-        };
-        match connected {
+        let Some(backend) = pool.get(slot) else { return ConnectAttempt::TryNextBackend };
+        let address = backend.address;
+
+        let mut result = tcp::connect(address);
+        if result.as_ref().is_err_and(tcp::is_local_shortage) && self.spare_fd.is_some() {
+            // Closing the reserved descriptor makes room for the socket.
+            self.spare_fd = None;
+            result = tcp::connect(address);
+        }
+
+        match result {
             Ok(fd) => self.on_connect_started(key, fd),
-            Err(e) if tcp::is_local_shortage(&e) => {
-                self.pause_and_reset(key, &format!("can't connect to backends: {e}"))
+            Err(error) if tcp::is_local_shortage(&error) => {
+                self.pause_and_reset(key, &format!("can't connect to backends: {error}"));
+                ConnectAttempt::Abandoned
             }
-            Err(e)
-                if e.kind() == io::ErrorKind::AddrNotAvailable
-                    && !tcp::has_no_source_address(address, &e) =>
-            {
+            Err(error) if is_out_of_ports(address, &error) => {
                 // The kernel counts local ports per destination, so the next backend may have some.
                 conn.backend_slot = NO_BACKEND_SLOT;
                 pool.on_connection_closed(slot);
-                self.log_ports_exhausted(address, &e);
-                return false;
+                self.log_ports_exhausted(address, &error);
+                ConnectAttempt::TryNextBackend
             }
-            Err(e) => {
-                self.on_connect_failed(key, &e);
-                return false;
+            Err(error) => {
+                self.on_connect_failed(key, &error);
+                ConnectAttempt::TryNextBackend
             }
         }
-        true
     }
 
-    fn on_connect_started(&mut self, key: SlabKey, fd: OwnedFd) {
-        if let Some(conn) = self.connections.get_mut(key) {
-            conn.backend = ConnectionHalf::new(Some(fd));
-            conn.last_active = self.now;
+    fn on_connect_started(&mut self, key: SlabKey, fd: OwnedFd) -> ConnectAttempt {
+        let Some(conn) = self.connections.get_mut(key) else { return ConnectAttempt::Abandoned };
+        conn.backend = ConnectionHalf::new(Some(fd));
+        conn.last_active = self.now;
+
+        if let Err(error) = self.register_side(key, ConnectionSide::Backend) {
+            self.pause_and_reset(key, &format!("can't add a socket to epoll: {error}"));
+            return ConnectAttempt::Abandoned;
         }
-        if let Err(e) = self.register_side(key, ConnectionSide::Backend) {
-            self.pause_and_reset(key, &format!("can't add a socket to epoll: {e}"));
-        }
+        ConnectAttempt::Started
     }
 
     /// Adds the socket of one side to epoll, for all events.
@@ -241,14 +290,16 @@ impl ForwardingEngine {
         }
     }
 
-    fn on_connect_failed(&mut self, key: SlabKey, e: &io::Error) {
+    /// Counts the failure against the connection's backend, and detaches the connection from it.
+    fn on_connect_failed(&mut self, key: SlabKey, error: &io::Error) {
         let Some(conn) = self.connections.get_mut(key) else { return };
         let slot = std::mem::replace(&mut conn.backend_slot, NO_BACKEND_SLOT);
-        self.listeners[conn.listener].on_backend_failed(slot, self.now, e);
+        self.listeners[conn.listener].on_backend_failed(slot, self.now, error);
     }
 
+    /// Gives up a client for which this machine lacks resources, and lets further clients wait.
     pub(super) fn pause_and_reset(&mut self, key: SlabKey, reason: &str) {
-        self.end_connection(key, true);
+        self.reset_connection(key);
         self.pause_accepting(reason);
     }
 
@@ -256,16 +307,20 @@ impl ForwardingEngine {
     pub(super) fn run_connection(&mut self, key: SlabKey) -> usize {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         conn.flags &= !CONN_QUEUED;
+
         if conn.has_flag(CONN_MUST_RESET) {
-            self.end_connection(key, true);
+            self.reset_connection(key);
             return 0;
         }
+
         if conn.has_flag(CONN_MUST_TUNE) {
-            conn.flags = conn.flags & !CONN_MUST_TUNE | CONN_TUNED;
+            conn.flags &= !CONN_MUST_TUNE;
+            conn.flags |= CONN_TUNED;
             if let Some(fd) = conn.backend.fd() {
                 tcp::set_keepalive(fd, Some(self.limits.user_timeout));
             }
         }
+
         match conn.stage {
             ConnectionStage::Connecting => return self.run_connecting(key),
             ConnectionStage::AwaitingRetry if conn.has_flag(CONN_EXPIRED) => {
@@ -274,41 +329,56 @@ impl ForwardingEngine {
                 self.connect_next_backend(key)
             }
             ConnectionStage::AwaitingRetry => {}
-            ConnectionStage::Open if conn.has_flag(CONN_EXPIRED) => self.end_connection(key, true),
+            ConnectionStage::Open if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
             ConnectionStage::Open => return self.run_open(key),
         }
         0
     }
 
+    /// Handles the result of a connect, if there is one. Returns the number of bytes read.
     fn run_connecting(&mut self, key: SlabKey) -> usize {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
-        let expired = conn.has_flag(CONN_EXPIRED);
+        let is_expired = conn.has_flag(CONN_EXPIRED);
         conn.flags &= !CONN_EXPIRED;
+
         if conn.client.has_flag(DEAD) {
-            self.end_connection(key, true);
-        } else if conn.backend.has_flag(DEAD) || expired {
-            let error = conn.backend.fd().filter(|_| !expired).and_then(tcp::take_error);
-            conn.backend.take_socket(&mut self.scratch.pipes);
-            self.on_connect_failed(key, &error.unwrap_or_else(|| io::ErrorKind::TimedOut.into()));
-            self.connect_next_backend(key);
-        } else if conn.backend.has_flag(WRITABLE) {
-            return self.on_backend_connected(key);
+            self.reset_connection(key);
+            return 0;
         }
-        0
+
+        if conn.backend.has_flag(DEAD) || is_expired {
+            let socket_error =
+                if is_expired { None } else { conn.backend.fd().and_then(tcp::take_error) };
+            let error = socket_error.unwrap_or_else(|| io::ErrorKind::TimedOut.into());
+            drop(conn.backend.take_socket(&mut self.scratch.pipes));
+
+            self.on_connect_failed(key, &error);
+            self.connect_next_backend(key);
+            return 0;
+        }
+
+        // A socket becomes writable when its connect has succeeded.
+        if conn.backend.has_flag(WRITABLE) { self.on_backend_connected(key) } else { 0 }
     }
 
-    /// Starts to forward after the backend has accepted the connection.
+    /// Starts to forward after the backend has accepted the connection. Returns the number of bytes
+    /// read.
     ///
     /// The kernel delays the last ACK of the handshake, so that it leaves together with the
     /// client's first data. If there is no data yet, the ACK is sent alone.
     fn on_backend_connected(&mut self, key: SlabKey) -> usize {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
-        (conn.stage, conn.last_active) = (ConnectionStage::Open, self.now);
+        conn.stage = ConnectionStage::Open;
+        conn.last_active = self.now;
         self.listeners[conn.listener].on_backend_connected(conn.backend_slot);
+
         let sent_header = self.send_proxy_header(key);
         let bytes = self.run_open(key);
+
         match self.connections.get_mut(key).and_then(|conn| conn.backend.fd()) {
+            // The kernel may still hold the header back, waiting for more data.
             Some(fd) if sent_header => tcp::flush_pending(fd),
+            // No data has carried the ACK, and the backend may want to speak first.
             Some(fd) if bytes == 0 => tcp::acknowledge_now(fd),
             _ => {}
         }
@@ -325,50 +395,70 @@ impl ForwardingEngine {
         let Some(version) = self.listeners[conn.listener].config.send_proxy else {
             return false;
         };
-        let destination = conn.client.fd().and_then(tcp::local_address);
-        let header = proxy_protocol::proxy_header(
-            version,
-            destination.map(|destination| [conn.client_address, destination]),
-        );
-        let more = conn.client.has_flag(READABLE);
-        let sent = conn.backend.fd().map_or(0, |fd| tcp::send(fd, &header, more).unwrap_or(0));
-        // This also discards what is left of the header for a backend tried before. If sending
-        // failed, the next attempt reports the error.
-        conn.client.prepend_bytes(&header[sent..]);
+
+        let addresses = conn
+            .client
+            .fd()
+            .and_then(tcp::local_address)
+            .map(|destination| ProxiedAddresses { source: conn.client_address, destination });
+        let header = proxy_protocol::proxy_header(version, addresses);
+
+        let data_follows = conn.client.has_flag(READABLE);
+        let sent = match conn.backend.fd() {
+            // If sending fails, the whole header is stored, and the next attempt reports the error.
+            Some(fd) => tcp::send(fd, &header, data_follows).unwrap_or(0),
+            None => 0,
+        };
+        conn.client.store_unsent(&header[sent..]);
         true
     }
 
+    /// Forwards data in both directions once. Returns the number of bytes read.
     fn run_open(&mut self, key: SlabKey) -> usize {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
-        let half_closed = conn.is_half_closed();
-        let (outcome, [bytes_in, bytes_out]) = conn.transfer_once(&mut self.scratch);
-        let bytes = bytes_in + bytes_out;
-        if bytes > 0 || self.scratch.bytes_flushed > 0 || conn.is_half_closed() != half_closed {
+        debug_assert!(conn.is_open(), "data flows only after a backend has accepted");
+
+        let was_half_closed = conn.is_half_closed();
+        let transfer = conn.transfer_once(&mut self.scratch);
+        let bytes_read = transfer.bytes_from_client + transfer.bytes_from_backend;
+
+        let has_passed_fin = conn.is_half_closed() != was_half_closed;
+        if bytes_read > 0 || self.scratch.bytes_flushed > 0 || has_passed_fin {
             conn.last_active = self.now;
         }
+
         let counters = &mut self.listeners[conn.listener].counters;
-        counters.bytes_in += bytes_in as u64;
-        counters.bytes_out += bytes_out as u64;
-        match outcome {
+        counters.bytes_in += transfer.bytes_from_client as u64;
+        counters.bytes_out += transfer.bytes_from_backend as u64;
+
+        match transfer.outcome {
             TurnOutcome::Idle => {}
             TurnOutcome::Again => self.enqueue_connection(key),
-            TurnOutcome::Complete => self.end_connection(key, false),
-            TurnOutcome::Reset => self.end_connection(key, true),
+            TurnOutcome::Complete => self.end_connection(key, CloseWith::Fin),
+            TurnOutcome::Reset => self.reset_connection(key),
         }
-        bytes
+        bytes_read
     }
 
-    /// Closes both sockets, with a RST if `reset` is true.
-    pub(super) fn end_connection(&mut self, key: SlabKey, reset: bool) {
+    /// Ends a connection, and sends a RST to both sides.
+    pub(super) fn reset_connection(&mut self, key: SlabKey) {
+        self.end_connection(key, CloseWith::Reset);
+    }
+
+    fn end_connection(&mut self, key: SlabKey, close_with: CloseWith) {
         let Some(mut conn) = self.connections.remove(key) else { return };
         self.on_client_ended(conn.listener, conn.backend_slot);
+
         for half in [&mut conn.client, &mut conn.backend] {
-            match half.take_socket(&mut self.scratch.pipes) {
-                Some(fd) if reset => tcp::close_with_reset(fd),
-                fd => drop(fd),
+            let Some(fd) = half.take_socket(&mut self.scratch.pipes) else { continue };
+            match close_with {
+                CloseWith::Fin => drop(fd),
+                CloseWith::Reset => tcp::close_with_reset(fd),
             }
         }
-        self.accept_paused = false; // the next accept pauses again if it still fails
+
+        // Descriptors are free now. If they aren't enough, the next accept pauses again.
+        self.accept_paused = false;
     }
 
     /// Runs once a second: finds expired connections, resumes accepting and closes unused pipes.
@@ -377,6 +467,7 @@ impl ForwardingEngine {
         self.accept_paused = false;
         self.scratch.pipes.trim();
         self.sweep_sessions();
+
         let mut due = Vec::new();
         for (key, conn) in self.connections.iter_mut() {
             let timeouts = &self.listeners[conn.listener].config.timeouts;
@@ -388,6 +479,11 @@ impl ForwardingEngine {
             self.enqueue_connection(key);
         }
     }
+}
+
+/// Returns true if a connect to `backend` has failed because all local ports are in use.
+fn is_out_of_ports(backend: SocketAddr, error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::AddrNotAvailable && !tcp::has_no_source_address(backend, error)
 }
 
 #[cfg(test)]

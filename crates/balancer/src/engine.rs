@@ -2,7 +2,7 @@
 
 use super::PoolState;
 use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
-use super::forwarder_handle::AddressHoldChange;
+use super::forwarder_handle::VipChange;
 use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
 use super::pool::{PoolBackend, ResolvedHosts};
 use super::slab::{Slab, SlabKey};
@@ -28,11 +28,32 @@ use std::time::Duration;
 /// Approximate time limit for a batch of connections, so that health checks and messages get their
 /// turn.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(1);
-/// How long the engine may spend on resetting the clients of a lost address before it serves other
-/// clients again. The removal of the address waits for it.
+/// How long the engine may spend on resetting the clients of a lost VIP before it serves other
+/// clients again. The removal of the VIP waits for these resets.
 const MAX_RESET_TIME: Duration = Duration::from_millis(3);
 /// How often the engine checks timeouts and resumes accepting.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+// Reading the clock is a system call on some ARM boards, so batches read it only now and then.
+const TURNS_PER_CLOCK_READ: usize = 8;
+const BYTES_PER_CLOCK_READ: usize = 128 << 10;
+const RESETS_PER_CLOCK_READ: usize = 16;
+
+/// The usual soft limit on open files, assumed if the limit can't be raised.
+const USUAL_FD_LIMIT: usize = 1024;
+
+/// Number of low bits of an [`event_token`] that tell the kind of socket.
+const TOKEN_KIND_BITS: u32 = 2;
+const TOKEN_KIND_MASK: u32 = (1 << TOKEN_KIND_BITS) - 1;
+
+/// How the pipes for splice(2) are used.
+#[derive(Clone, Copy, Debug)]
+pub struct PipeCounts {
+    /// Pipes that exist now, whether borrowed or idle.
+    pub open: usize,
+    /// How often a connection had to copy because no pipe was free.
+    pub refused: u64,
+}
 
 /// Forwards connections and datagrams. Owns all sockets, connections and backend pools.
 pub struct ForwardingEngine {
@@ -63,7 +84,7 @@ pub struct ForwardingEngine {
     pub(super) serve_vip_always: bool,
     /// The forwarder is shutting down and accepts no more connections.
     pub(super) stopped: bool,
-    hold_changes: UnboundedReceiver<AddressHoldChange>,
+    vip_changes: UnboundedReceiver<VipChange>,
     pub(super) now: Instant,
     pub(super) next_sweep: Instant,
     pub(super) accept_paused: bool,
@@ -76,7 +97,39 @@ pub struct ForwardingEngine {
 /// It consists of the generation (32 bits, never 0), the index (30 bits) and `kind`: a
 /// [`ConnectionSide`] or [`SESSION_TOKEN_KIND`]. The token of a listening socket is its index.
 pub(super) fn event_token(key: SlabKey, kind: u32) -> u64 {
-    u64::from(key.generation) << 32 | u64::from(key.index << 2 | kind)
+    debug_assert!(key.generation != 0, "generation 0 marks a listening socket");
+    debug_assert!(kind <= TOKEN_KIND_MASK);
+
+    let low_half = (key.index << TOKEN_KIND_BITS) | kind;
+    (u64::from(key.generation) << 32) | u64::from(low_half)
+}
+
+/// The socket that an epoll event is about.
+enum EventSource {
+    ListenSocket { index: usize },
+    Connection(SlabKey, ConnectionSide),
+    Session(SlabKey),
+}
+
+impl EventSource {
+    /// The inverse of [`event_token`].
+    fn from_token(token: u64) -> Self {
+        let generation = (token >> 32) as u32;
+        let low_half = token as u32;
+        if generation == 0 {
+            return Self::ListenSocket { index: low_half as usize };
+        }
+
+        let key = SlabKey { index: low_half >> TOKEN_KIND_BITS, generation };
+        let kind = low_half & TOKEN_KIND_MASK;
+        if kind >= SESSION_TOKEN_KIND {
+            Self::Session(key)
+        } else if kind == ConnectionSide::Client as u32 {
+            Self::Connection(key, ConnectionSide::Client)
+        } else {
+            Self::Connection(key, ConnectionSide::Backend)
+        }
+    }
 }
 
 impl ForwardingEngine {
@@ -84,11 +137,12 @@ impl ForwardingEngine {
     pub(super) fn open(
         limits: ForwarderLimits,
         serve_vip_always: bool,
-        hold_changes: UnboundedReceiver<AddressHoldChange>,
+        vip_changes: UnboundedReceiver<VipChange>,
     ) -> Result<Self, ListenError> {
-        let max_fds =
-            process::raise_fd_limit().map_or(1024, |n| usize::try_from(n).unwrap_or(usize::MAX));
+        let max_fds = process::raise_fd_limit()
+            .map_or(USUAL_FD_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
         let now = clock::now();
+
         Ok(Self {
             reactor: reactor::current_reactor()?,
             connections: Slab::default(),
@@ -109,7 +163,7 @@ impl ForwardingEngine {
             node_addresses: Vec::new(),
             serve_vip_always,
             stopped: false,
-            hold_changes,
+            vip_changes,
             now,
             next_sweep: now,
             accept_paused: false,
@@ -119,13 +173,18 @@ impl ForwardingEngine {
     }
 
     /// Waits until there is work, then does one batch of it.
+    ///
+    /// # Errors
+    /// Waiting on epoll has failed.
     pub fn run_turn(&mut self) -> io::Result<()> {
         let reactor = self.reactor.clone();
         self.now = reactor.wait(self.sleep_timeout(), |event| self.on_event(event))?;
-        self.apply_hold_changes();
+
+        self.apply_vip_changes();
         self.accept_connections();
         self.run_sessions();
         self.run_connections();
+
         if self.now >= self.next_sweep {
             self.sweep_timeouts();
         }
@@ -134,10 +193,11 @@ impl ForwardingEngine {
 
     /// Returns how long the loop may sleep, or None if only an event can bring new work.
     fn sleep_timeout(&self) -> Option<Duration> {
-        let can_accept = (0..self.sockets.len()).any(|s| self.can_accept(s));
+        let can_accept = (0..self.sockets.len()).any(|index| self.can_accept(index));
         if can_accept || !self.ready_queue.is_empty() || self.has_session_work() {
             return Some(Duration::ZERO);
         }
+
         let needs_sweep = !self.connections.is_empty()
             || !self.sessions.is_empty()
             || self.accept_paused
@@ -145,22 +205,21 @@ impl ForwardingEngine {
         needs_sweep.then(|| self.next_sweep.since(clock::now()))
     }
 
+    /// Notes which socket has work. The socket may have been closed since the event.
     fn on_event(&mut self, event: ReadyEvent) {
-        let (generation, low) = ((event.token >> 32) as u32, event.token as u32);
-        if generation == 0 {
-            if let Some(Some(socket)) = self.sockets.get_mut(low as usize) {
-                socket.ready = true;
+        match EventSource::from_token(event.token) {
+            EventSource::ListenSocket { index } => {
+                if let Some(Some(socket)) = self.sockets.get_mut(index) {
+                    socket.ready = true;
+                }
             }
-            return;
-        }
-        let (key, kind) = (SlabKey { index: low >> 2, generation }, low & 3);
-        if kind >= SESSION_TOKEN_KIND {
-            self.sessions.enqueue(key);
-        } else if let Some(conn) = self.connections.get_mut(key) {
-            let is_client = kind == ConnectionSide::Client as u32;
-            conn.side(if is_client { ConnectionSide::Client } else { ConnectionSide::Backend })
-                .on_event(event);
-            self.enqueue_connection(key);
+            EventSource::Connection(key, side) => {
+                if let Some(conn) = self.connections.get_mut(key) {
+                    conn.side(side).on_event(event);
+                    self.enqueue_connection(key);
+                }
+            }
+            EventSource::Session(key) => self.sessions.enqueue(key),
         }
     }
 
@@ -174,15 +233,18 @@ impl ForwardingEngine {
         }
     }
 
+    /// Gives one turn each to a batch of queued connections, for about [`MAX_BATCH_TIME`] at most.
     fn run_connections(&mut self) {
         let deadline = self.now + MAX_BATCH_TIME;
-        let mut bytes_since_check = 0;
-        for turns in 1..=self.ready_queue.len().min(MAX_EVENTS_PER_WAIT) {
+        let batch_size = self.ready_queue.len().min(MAX_EVENTS_PER_WAIT);
+        let mut bytes_since_clock_read = 0;
+
+        for turn in 1..=batch_size {
             let Some(key) = self.ready_queue.pop_front() else { return };
-            bytes_since_check += self.run_connection(key);
-            // Reading the clock is a system call on some ARM boards, so not after each small turn.
-            if turns % 8 == 0 || bytes_since_check > 128 << 10 {
-                bytes_since_check = 0;
+            bytes_since_clock_read += self.run_connection(key);
+
+            if turn % TURNS_PER_CLOCK_READ == 0 || bytes_since_clock_read > BYTES_PER_CLOCK_READ {
+                bytes_since_clock_read = 0;
                 if clock::now() > deadline {
                     return;
                 }
@@ -192,43 +254,62 @@ impl ForwardingEngine {
 
     /// Logs that there was no free local port to connect to `backend`. That isn't the backend's
     /// fault, so its state stays the same.
-    pub(super) fn log_ports_exhausted(&self, backend: SocketAddr, e: &io::Error) {
+    pub(super) fn log_ports_exhausted(&self, backend: SocketAddr, error: &io::Error) {
         if self.log_once.should_log(self.now, "no ports") {
             log::warn!(
-                "no free local port to connect to backend {backend} ({e}); trying other backends. \
+                "no free local port to connect to backend {backend} ({error}); trying other backends. \
                  Widen sysctl net.ipv4.ip_local_port_range or add backends (logged once a minute)"
             );
         }
     }
 
-    /// Applies the daemon's messages about addresses that this node got or lost.
-    pub(super) fn apply_hold_changes(&mut self) {
-        while let Ok(AddressHoldChange { address, held }) = self.hold_changes.try_recv() {
-            if held {
-                if self.held_vips.is_empty() {
-                    for listener in &mut self.listeners {
-                        listener.pool.forget_failed_connects();
-                    }
-                }
-                self.held_vips.insert(address);
-            } else if self.held_vips.remove(&address) && !self.serve_vip_always {
-                self.reset_vip_clients(address);
+    /// Applies the daemon's messages about VIPs that this node got or lost.
+    pub(super) fn apply_vip_changes(&mut self) {
+        while let Ok(change) = self.vip_changes.try_recv() {
+            match change {
+                VipChange::Gained(vip) => self.on_vip_gained(vip),
+                VipChange::Lost(vip) => self.on_vip_lost(vip),
             }
         }
     }
 
-    /// Resets all clients of a lost address. If that takes more than [`MAX_RESET_TIME`], the rest
+    fn on_vip_gained(&mut self, vip: IpAddr) {
+        // A standby gets no clients at the VIPs, so what it knows of failed connects is out of
+        // date.
+        let was_standby = self.held_vips.is_empty();
+        if was_standby {
+            for listener in &mut self.listeners {
+                listener.pool.forget_failed_connects();
+            }
+        }
+
+        self.held_vips.insert(vip);
+    }
+
+    fn on_vip_lost(&mut self, vip: IpAddr) {
+        let was_held = self.held_vips.remove(&vip);
+        if was_held && !self.serve_vip_always {
+            self.reset_vip_clients(vip);
+        }
+    }
+
+    /// Resets all clients of a lost VIP. If that takes more than [`MAX_RESET_TIME`], the rest
     /// are reset when they have their turn.
     fn reset_vip_clients(&mut self, vip: IpAddr) {
         self.end_sessions_where(|session| session.local_address == vip);
         let lost = self.flag_connections(CONN_MUST_RESET, &|conn| conn.local_address == Some(vip));
+
         let deadline = clock::now() + MAX_RESET_TIME;
-        let mut late = false;
-        for (i, key) in lost.into_iter().enumerate() {
-            late |= i % 16 == 15 && clock::now() > deadline;
-            match late {
-                true => self.enqueue_connection(key),
-                false => self.end_connection(key, true),
+        let mut is_late = false;
+        for (count, key) in (1..).zip(lost) {
+            if count % RESETS_PER_CLOCK_READ == 0 && clock::now() > deadline {
+                is_late = true;
+            }
+
+            if is_late {
+                self.enqueue_connection(key);
+            } else {
+                self.reset_connection(key);
             }
         }
     }
@@ -250,12 +331,16 @@ impl ForwardingEngine {
     /// Closes the listeners and resets every connection.
     pub fn close_all(&mut self) {
         self.stopped = true;
-        (0..self.sockets.len()).for_each(|s| self.close_socket(s));
+        for socket_index in 0..self.sockets.len() {
+            self.close_socket(socket_index);
+        }
+
         for key in self.flag_connections(CONN_MUST_RESET, &|_| true) {
-            self.end_connection(key, true);
+            self.reset_connection(key);
         }
     }
 
+    /// Returns the number of TCP clients, including those that still wait for a backend.
     pub fn open_connections(&self) -> usize {
         self.connections.len()
     }
@@ -266,26 +351,31 @@ impl ForwardingEngine {
         self.accept_pauses
     }
 
-    /// Returns the number of pipes, and how often a connection had to copy because none was free.
-    pub fn pipe_counts(&self) -> (usize, u64) {
-        (self.scratch.pipes.count(), self.scratch.pipes.refused)
+    /// Returns how the pipes for splice(2) are used.
+    pub fn pipe_counts(&self) -> PipeCounts {
+        PipeCounts { open: self.scratch.pipes.count(), refused: self.scratch.pipes.refused }
     }
 
     /// See [`ForwarderHandle::counters`](super::ForwarderHandle::counters).
     pub fn counters(&self) -> Vec<BalancerStatus> {
-        let status = |&index: &usize| {
-            let listener = &self.listeners[index];
-            let unresolved =
-                listener.config.backends.iter().filter_map(|b| self.unresolved_status(b));
-            BalancerStatus {
-                name: listener.config.name.clone(),
-                serving: (0..self.sockets.len())
-                    .any(|s| self.is_socket_of(s, index) && self.is_served(s)),
-                backends: listener.pool.backends().map(backend_status).chain(unresolved).collect(),
-                ..listener.counters.clone()
-            }
-        };
-        self.listener_order.iter().map(status).collect()
+        self.listener_order.iter().map(|&index| self.balancer_status(index)).collect()
+    }
+
+    fn balancer_status(&self, listener_index: usize) -> BalancerStatus {
+        let listener = &self.listeners[listener_index];
+        let serving = (0..self.sockets.len())
+            .any(|socket| self.is_socket_of(socket, listener_index) && self.is_served(socket));
+
+        let resolved = listener.pool.backends().map(backend_status);
+        let unresolved =
+            listener.config.backends.iter().filter_map(|backend| self.unresolved_status(backend));
+
+        BalancerStatus {
+            name: listener.config.name.clone(),
+            serving,
+            backends: resolved.chain(unresolved).collect(),
+            ..listener.counters.clone()
+        }
     }
 
     pub(crate) fn pool_states(&self) -> BTreeMap<String, PoolState> {
@@ -299,12 +389,14 @@ impl ForwardingEngine {
 
     /// See [`HealthSummary::refused_until`](crate::HealthSummary::refused_until).
     pub(crate) fn refused_until(&self) -> BTreeMap<String, Instant> {
-        let listeners = self.listener_order.iter().map(|&index| &self.listeners[index]);
-        listeners
-            .filter_map(|listener| {
-                Some((listener.config.name.clone(), listener.pool.refused_until()?))
-            })
-            .collect()
+        let mut by_balancer = BTreeMap::new();
+        for &index in &self.listener_order {
+            let listener = &self.listeners[index];
+            if let Some(until) = listener.pool.refused_until() {
+                by_balancer.insert(listener.config.name.clone(), until);
+            }
+        }
+        by_balancer
     }
 
     /// Returns true if the state of a backend may have changed since the last call.
@@ -318,10 +410,13 @@ impl ForwardingEngine {
 
     /// Returns the status of a backend whose host name has no addresses.
     fn unresolved_status(&self, backend: &BackendConfig) -> Option<BackendStatus> {
-        let reason = match self.host_addresses.get(backend.target.host()?) {
-            Some(result) => result.as_ref().err()?.to_string(),
+        let host = backend.target.host()?;
+        let reason = match self.host_addresses.get(host) {
+            Some(Ok(_)) => return None,
+            Some(Err(error)) => error.to_string(),
             None => "no answer yet".to_owned(),
         };
+
         Some(BackendStatus {
             host: Some(backend.target.to_string()),
             state: BackendState::Down,

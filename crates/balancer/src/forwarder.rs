@@ -7,13 +7,14 @@
 //!                                                           HealthChecker ─┘
 //! ```
 
-use super::health::{CheckSubject, HealthChecker, HealthFinding};
-use super::resolve::{self, Resolver};
-use super::service_monitor::{FailingService, FailingServices, ServiceMonitor};
+use super::health::{CheckSubject, FindingCallback, HealthChecker, HealthFinding};
+use super::listener::ClosedSocket;
+use super::resolve::{self, ResolveCallback, Resolver};
 use super::task_spawner::TaskSpawner;
-use super::{CheckResult, HealthSummary};
+use super::vip_monitor::{FailingService, FailingServices, VipMonitor};
+use super::{BackendHealth, CheckResult, HealthSummary};
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
-use crate::forwarder_handle::{AddressHoldChange, ForwarderTask};
+use crate::forwarder_handle::{ForwarderTask, VipChange};
 use event_listener::Event;
 use futures_channel::mpsc::UnboundedReceiver;
 use kube_vip_config::BalancerConfig;
@@ -40,36 +41,40 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Opens all listeners, reports that to `started`, and forwards until `tasks` is closed.
 pub(super) fn run_forwarder(
     options: ForwarderOptions,
-    hold_changes: UnboundedReceiver<AddressHoldChange>,
+    vip_changes: UnboundedReceiver<VipChange>,
     mut tasks: UnboundedReceiver<ForwarderTask>,
     started: &Sender<Result<(), ListenError>>,
 ) {
     // With the daemon's real-time priority, it would take the processor from the clients and
     // servers that it works for.
     process::set_normal_priority();
+
     let executor = Rc::new(LocalExecutor::new());
-    let open = || {
-        let engine =
-            ForwardingEngine::open(options.limits, options.serve_vip_always, hold_changes)?;
-        let forwarder = Forwarder::new(engine, &executor);
-        forwarder.apply_config(options.config).map(|()| forwarder)
+    let forwarder = match Forwarder::open(options, vip_changes, &executor) {
+        Ok(forwarder) => forwarder,
+        Err(error) => {
+            let _ = started.send(Err(error));
+            return;
+        }
     };
-    let Ok(forwarder) = open().map_err(|e| started.send(Err(e))) else { return };
     let _ = started.send(Ok(()));
+
     let start_tasks = async {
         while let Some(task) = tasks.next().await {
-            // The daemon may have sent a hold change before this task.
-            forwarder.engine().apply_hold_changes();
+            // The daemon may have reported a gained or lost VIP before this task.
+            forwarder.engine().apply_vip_changes();
             executor.spawn(task(forwarder.clone())).detach();
         }
     };
+
     let reactor = forwarder.engine().reactor.clone();
-    if let Err(e) = reactor.run(executor.run(start_tasks), || forwarder.run_turn()) {
+    if let Err(error) = reactor.run(executor.run(start_tasks), || forwarder.run_turn()) {
         // epoll only fails for an invalid descriptor, which is a bug. After the abort, the keeper
         // removes the VIPs, and systemd restarts both processes.
-        log::error!("the forwarder's event loop failed: {e}; aborting");
+        log::error!("the forwarder's event loop failed: {error}; aborting");
         std::process::abort();
     }
+
     forwarder.engine().close_all();
 }
 
@@ -78,7 +83,7 @@ pub struct Forwarder {
     engine: Rc<RefCell<ForwardingEngine>>,
     health_checker: Rc<HealthChecker>,
     resolver: Resolver,
-    pub(super) service_monitor: ServiceMonitor,
+    pub(super) vip_monitor: VipMonitor,
     /// The [`HealthSummary`] may have changed.
     changed: Rc<Event>,
     spawner: TaskSpawner,
@@ -89,39 +94,37 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
+    /// Creates the forwarder, and applies its first configuration.
+    fn open(
+        options: ForwarderOptions,
+        vip_changes: UnboundedReceiver<VipChange>,
+        executor: &Rc<LocalExecutor<'static>>,
+    ) -> Result<Rc<Self>, ListenError> {
+        let engine = ForwardingEngine::open(options.limits, options.serve_vip_always, vip_changes)?;
+        let forwarder = Self::new(engine, executor);
+        forwarder.apply_config(options.config)?;
+        Ok(forwarder)
+    }
+
     fn new(engine: ForwardingEngine, executor: &Rc<LocalExecutor<'static>>) -> Rc<Self> {
-        let (engine, spawner) = (Rc::new(RefCell::new(engine)), TaskSpawner::new(executor));
-        let checked_engine = engine.clone();
-        let on_finding = move |subject: &CheckSubject, finding: HealthFinding<'_>| {
-            let CheckSubject::Backend(backend) = subject else { return };
-            let (is_up, reason) = match finding {
-                HealthFinding::Up => (true, ""),
-                HealthFinding::Down { reason, .. } => (false, reason),
-                HealthFinding::InDoubt(_) => return, // only matters for the checks of a VIP
-            };
-            checked_engine.borrow_mut().on_health_result(backend, is_up, reason);
-        };
-        let health_checker = Rc::new(HealthChecker::new(spawner.clone(), Box::new(on_finding)));
-        let (resolved_engine, checker) = (engine.clone(), health_checker.clone());
+        let engine = Rc::new(RefCell::new(engine));
+        let spawner = TaskSpawner::new(executor);
         let changed = Rc::new(Event::new());
-        let on_change = changed.clone();
-        let on_resolved = move |host: &str, addresses| {
-            resolved_engine.borrow_mut().on_name_resolved(host, addresses);
-            let backends = resolved_engine.borrow().backends_to_check();
-            checker.check_backends(backends);
-            on_change.notify(usize::MAX);
-        };
+
+        let health_checker =
+            Rc::new(HealthChecker::new(spawner.clone(), pass_findings_to(engine.clone())));
         let resolver = Resolver::new(
             spawner.clone(),
             resolve::RESOLVE_INTERVAL,
             Arc::new(resolve::look_up_with_system),
-            Rc::new(on_resolved),
+            pass_addresses_to(engine.clone(), health_checker.clone(), changed.clone()),
         );
+
         Rc::new(Self {
             engine,
             health_checker,
             resolver,
-            service_monitor: ServiceMonitor::new(spawner.clone(), changed.clone()),
+            vip_monitor: VipMonitor::new(spawner.clone(), changed.clone()),
             changed,
             spawner,
             host_names: RefCell::default(),
@@ -140,14 +143,13 @@ impl Forwarder {
     /// Waits until the summary differs from `known`, and returns it.
     pub(super) async fn wait_for_change(&self, known: &HealthSummary) -> HealthSummary {
         loop {
+            // Listen first, so that no change is missed.
             let changed = self.changed.listen();
             let pools = self.engine().pool_states();
             let refused_until = self.engine().refused_until();
-            let summary = HealthSummary {
-                failing: self.service_monitor.list_failing(),
-                pools,
-                refused_until,
-            };
+            let summary =
+                HealthSummary { failing: self.vip_monitor.list_failing(), pools, refused_until };
+
             if summary != *known {
                 return summary;
             }
@@ -155,6 +157,7 @@ impl Forwarder {
         }
     }
 
+    /// Borrows the engine. Don't keep the borrow across an `await`: the event loop needs it too.
     pub fn engine(&self) -> RefMut<'_, ForwardingEngine> {
         self.engine.borrow_mut()
     }
@@ -170,6 +173,7 @@ impl Forwarder {
         self.apply_config(config)
     }
 
+    /// Starts to look up the host names that `config` adds, and waits a while for the answers.
     async fn resolve_new_names(&self, config: &ForwarderConfig) {
         let old_names = self.host_names.borrow().clone();
         let names = backend_host_names(&config.balancers);
@@ -177,63 +181,115 @@ impl Forwarder {
         if new_names.is_empty() {
             return;
         }
+
+        // The old names stay, because the new configuration may still be refused.
         self.resolver.set_names(&old_names.union(&names).cloned().collect());
+
         let deadline = now() + NEW_NAMES_TIMEOUT;
-        while now() < deadline
-            && !new_names.iter().all(|host| self.engine().host_addresses.contains_key(*host))
-        {
+        while now() < deadline {
+            let has_all_answers =
+                new_names.iter().all(|host| self.engine().host_addresses.contains_key(*host));
+            if has_all_answers {
+                return;
+            }
             sleep(NEW_NAMES_POLL_INTERVAL).await;
         }
     }
 
-    /// Applies the whole configuration, or changes nothing if a new listener can't be opened. At the
-    /// start, such a listener is tried again later.
+    /// Applies the whole configuration. At the start, a listener that can't be opened is tried
+    /// again later.
+    ///
+    /// # Errors
+    /// After the start, a new listener can't be opened. Nothing has changed then.
     pub fn apply_config(self: &Rc<Self>, config: ForwarderConfig) -> Result<(), ListenError> {
         let names = backend_host_names(&config.balancers);
-        let (health_check, node_address) =
-            (config.health_check.clone(), config.node_addresses.first().copied());
+        let health_checks = config.health_check.clone();
+        let node_address = config.node_addresses.first().copied();
+
         let applied = self.engine().apply_config(config.clone());
         if applied.is_ok() {
             self.retry_closed_sockets(config);
             self.host_names.replace(names);
             let node_address = node_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-            self.service_monitor.monitor_services(&health_check, node_address);
+            self.vip_monitor.set_health_checks(&health_checks, node_address);
         }
+
+        // Also after an error, so that the names of a refused configuration are no longer looked
+        // up.
         self.resolver.set_names(&self.host_names.borrow());
         let backends = self.engine().backends_to_check();
         self.health_checker.check_backends(backends);
         applied
     }
 
-    /// Reports the load balancers that can't listen, and applies the configuration again until all can.
+    /// Reports the load balancers that can't listen, and applies the configuration again until all
+    /// can.
     fn retry_closed_sockets(self: &Rc<Self>, config: ForwarderConfig) {
         let this = self.clone();
         let retry = async move {
             let since = now();
-            while this.report_closed_sockets(&config.vips, since) {
+            loop {
+                let closed = this.engine().closed_sockets.clone().unwrap_or_default();
+                this.report_closed_sockets(&closed, &config.vips, since);
+                if closed.is_empty() {
+                    return;
+                }
+
                 sleep(LISTEN_RETRY_INTERVAL).await;
                 // An error changes nothing, and the next attempt may succeed.
                 let _ = this.engine().apply_config(config.clone());
             }
         };
+
+        // Dropping the old task ends the retries of the previous configuration.
         self.listen_retry.replace(self.spawner.spawn(retry));
     }
 
-    /// Returns false if all balancers listen.
-    fn report_closed_sockets(&self, vips: &[IpAddr], since: Instant) -> bool {
-        let closed = self.engine().closed_sockets.clone().unwrap_or_default();
+    /// Reports each closed socket as an obstacle for the VIPs at which it should listen.
+    fn report_closed_sockets(&self, closed: &[ClosedSocket], vips: &[IpAddr], since: Instant) {
         let mut failing = FailingServices::new();
-        for socket in &closed {
-            let addresses = vips.iter().filter(|vip| socket.vip.is_none_or(|own| own == **vip));
-            failing.extend(addresses.map(|address| FailingService {
-                address: *address,
-                obstacle: Obstacle::NoListener,
-                result: CheckResult::Fails { reason: socket.reason.clone(), since },
-            }));
+        for socket in closed {
+            for &vip in vips {
+                let is_affected = socket.vip.is_none_or(|bound| bound == vip);
+                if is_affected {
+                    failing.push(FailingService {
+                        address: vip,
+                        obstacle: Obstacle::NoListener,
+                        result: CheckResult::Fails { reason: socket.reason.clone(), since },
+                    });
+                }
+            }
         }
-        self.service_monitor.update_balancers(failing);
-        !closed.is_empty()
+        self.vip_monitor.update_balancers(failing);
     }
+}
+
+/// Returns a callback that tells the engine which backends are up.
+fn pass_findings_to(engine: Rc<RefCell<ForwardingEngine>>) -> FindingCallback {
+    Box::new(move |subject, finding| {
+        let CheckSubject::Backend(backend) = subject else { return };
+        let health = match finding {
+            HealthFinding::Up => BackendHealth::Up,
+            HealthFinding::Down { reason, .. } => BackendHealth::Down(reason),
+            HealthFinding::InDoubt(_) => return, // only matters for the health checks of a VIP
+        };
+        engine.borrow_mut().on_health_result(backend, health);
+    })
+}
+
+/// Returns a callback that turns the addresses of a host name into backends, and has them checked.
+fn pass_addresses_to(
+    engine: Rc<RefCell<ForwardingEngine>>,
+    checker: Rc<HealthChecker>,
+    changed: Rc<Event>,
+) -> ResolveCallback {
+    Rc::new(move |host, addresses| {
+        engine.borrow_mut().on_name_resolved(host, addresses);
+
+        let backends = engine.borrow().backends_to_check();
+        checker.check_backends(backends);
+        changed.notify(usize::MAX);
+    })
 }
 
 fn backend_host_names(balancers: &[BalancerConfig]) -> BTreeSet<String> {

@@ -27,9 +27,9 @@ use std::thread::{Builder, JoinHandle};
 ///
 /// Messages about a VIP have to be sent in this order:
 ///
-/// - before the keeper adds it: `start_serving(address)`
-/// - before the keeper removes it: wait up to 10 ms for `stop_serving(address)`
-/// - when another node has got a lost VIP: `stop_serving(address)`, without waiting
+/// - before the keeper adds it: `start_serving(vip)`
+/// - before the keeper removes it: wait briefly for `stop_serving(vip)`
+/// - when another node has got a lost VIP: `stop_serving(vip)`, without waiting
 ///
 /// There is no need to wait for `start_serving`, because clients can only connect after the keeper
 /// has added the VIP, and the forwarder checks for new messages before it refuses a client.
@@ -40,7 +40,7 @@ pub struct ForwarderHandle(Option<Arc<ForwarderThread>>);
 
 struct ForwarderThread {
     /// The forwarder also reads these while it accepts clients.
-    hold_changes: UnboundedSender<AddressHoldChange>,
+    vip_changes: UnboundedSender<VipChange>,
     /// The thread ends when this is closed.
     tasks: UnboundedSender<ForwarderTask>,
     join_handle: Option<JoinHandle<()>>,
@@ -51,9 +51,9 @@ pub(super) type ForwarderTask = Box<dyn FnOnce(Rc<Forwarder>) -> LocalFuture<()>
 
 /// Reports to the forwarder that this node got or lost a VIP.
 #[derive(Debug)]
-pub(super) struct AddressHoldChange {
-    pub address: IpAddr,
-    pub held: bool,
+pub(super) enum VipChange {
+    Gained(IpAddr),
+    Lost(IpAddr),
 }
 
 /// Opens all listeners and starts the forwarder's thread. It runs until the last
@@ -64,38 +64,44 @@ pub(super) struct AddressHoldChange {
 /// # Errors
 /// The thread or its epoll instance can't be created.
 pub fn start_forwarder(options: ForwarderOptions) -> Result<ForwarderHandle, ListenError> {
-    let (hold_changes, received_changes) = mpsc::unbounded();
+    let (vip_changes, received_changes) = mpsc::unbounded();
     let (tasks, received_tasks) = mpsc::unbounded();
     let (reply, started) = std::sync::mpsc::channel();
-    let run = move || run_forwarder(options, received_changes, received_tasks, &reply);
-    let join_handle = Some(Builder::new().name("forwarder".into()).spawn(run)?);
-    started.recv().map_err(io::Error::other)??;
-    Ok(ForwarderHandle(Some(Arc::new(ForwarderThread { hold_changes, tasks, join_handle }))))
+
+    let join_handle = Builder::new()
+        .name("forwarder".into())
+        .spawn(move || run_forwarder(options, received_changes, received_tasks, &reply))?;
+    let start_result = started.recv().map_err(io::Error::other)?;
+    start_result?;
+
+    let thread = ForwarderThread { vip_changes, tasks, join_handle: Some(join_handle) };
+    Ok(ForwarderHandle(Some(Arc::new(thread))))
 }
 
 impl ForwarderHandle {
-    /// A handle without a forwarder, for simulations. Nothing is served, and no service ever fails.
+    /// A handle without a forwarder, for simulations. Nothing is served, and no health check ever
+    /// fails.
     pub const fn disabled() -> Self {
         Self(None)
     }
 
     /// Serves the clients of a VIP. Until then, their connections are reset.
-    pub fn start_serving(&self, address: IpAddr) {
-        self.set_held(address, true);
+    pub fn start_serving(&self, vip: IpAddr) {
+        self.send_vip_change(VipChange::Gained(vip));
     }
 
     /// Stops serving a VIP and resets its clients. Clients of other VIPs aren't affected.
     ///
     /// Completes when the resets have been sent, which is only possible while this node has the
     /// VIP. If that takes more than 3 ms, it completes early and the remaining resets follow.
-    pub fn stop_serving(&self, address: IpAddr) -> impl Future<Output = Option<()>> + use<> {
-        self.set_held(address, false);
+    pub fn stop_serving(&self, vip: IpAddr) -> impl Future<Output = Option<()>> + use<> {
+        self.send_vip_change(VipChange::Lost(vip));
         self.call(async |_| ()) // the forwarder applies all changes before it starts a task
     }
 
-    fn set_held(&self, address: IpAddr, held: bool) {
+    fn send_vip_change(&self, change: VipChange) {
         if let Some(thread) = &self.0 {
-            let _ = thread.hold_changes.unbounded_send(AddressHoldChange { address, held });
+            let _ = thread.vip_changes.unbounded_send(change);
         }
     }
 
@@ -118,15 +124,16 @@ impl ForwarderHandle {
 
     /// Waits until the summary differs from `known`, and returns it.
     pub async fn watch_health(&self, known: HealthSummary) -> HealthSummary {
-        match self.call(async move |forwarder| forwarder.wait_for_change(&known).await).await {
+        let changed = self.call(async move |forwarder| forwarder.wait_for_change(&known).await);
+        match changed.await {
             Some(summary) => summary,
             None => pending().await, // no forwarder, so nothing will ever change
         }
     }
 
-    /// Runs the health checks of the VIPs now, because one has arrived.
+    /// Runs the health checks of the VIPs now, because a VIP has arrived.
     pub async fn check_services(&self) {
-        self.call(async |forwarder| forwarder.service_monitor.check_now()).await;
+        self.call(async |forwarder| forwarder.vip_monitor.check_now()).await;
     }
 
     /// Runs a program with normal priority; see [`ProgramSpec::run`].
@@ -154,16 +161,22 @@ impl ForwarderHandle {
         let (mut reply, receiver) = oneshot::channel();
         let task: ForwarderTask = Box::new(|forwarder| {
             Box::pin(async move {
+                // The caller cancels the task by dropping the receiver.
                 let cancelled = async {
                     relay(reply.cancellation()).await;
                     None
                 };
-                if let Some(result) = cancelled.or(async { Some(start(forwarder).await) }).await {
+                let finished = async { Some(start(forwarder).await) };
+                if let Some(result) = cancelled.or(finished).await {
                     let _ = reply.send(result);
                 }
             })
         });
-        let is_sent = self.0.as_ref().is_some_and(|it| it.tasks.unbounded_send(task).is_ok());
+
+        let is_sent = match &self.0 {
+            Some(thread) => thread.tasks.unbounded_send(task).is_ok(),
+            None => false,
+        };
         async move { if is_sent { relay(receiver).await.ok() } else { None } }
     }
 }

@@ -5,7 +5,7 @@
 //!  daemon's thread │ forwarder's thread: one epoll loop, normal priority
 //!  ForwarderHandle ┼─▶ forwarder ─┬▶ resolve: addresses of host names
 //!                  │       │      ├▶ health: which backends work
-//!                  │       │      └▶ service_monitor: health checks of the VIPs
+//!                  │       │      └▶ vip_monitor: health checks of the VIPs
 //!                  │       ▼
 //!                  │    engine ─┬▶ pool: picks a backend
 //!                  │            ├▶ accept ─▶ connection ─▶ transfer: copies or splices
@@ -30,20 +30,21 @@ mod pool;
 mod proxy_protocol;
 mod reload;
 pub mod resolve;
-mod service_monitor;
 mod slab;
 mod summary; // what the daemon decides from
 mod task_spawner;
 mod transfer;
 mod udp;
 mod udp_sessions;
+mod vip_monitor;
 
-pub use engine::ForwardingEngine;
+pub use engine::{ForwardingEngine, PipeCounts};
 pub use forwarder::Forwarder;
 pub use forwarder_handle::{ForwarderHandle, start_forwarder};
 pub use listener::ListenError;
-pub use service_monitor::{CheckResult, FailingService, FailingServices};
+pub use pool::BackendHealth;
 pub use summary::{HealthSummary, PoolState};
+pub use vip_monitor::{CheckResult, FailingService, FailingServices};
 
 use kube_vip_config::{
     BackendTarget, BalancerConfig, Config, HealthCheck, ProxyVersion, VipHealthCheck,
@@ -57,16 +58,18 @@ pub struct ForwarderOptions {
     /// The part that can change while the forwarder runs.
     pub config: ForwarderConfig,
     /// Serve the VIPs even while this node doesn't hold them. Set with `disableVIP`, where another
-    /// program manages the addresses.
+    /// program manages the VIPs.
     pub serve_vip_always: bool,
+    /// Fixed until the forwarder ends.
     pub limits: ForwarderLimits,
 }
 
 /// What to forward, according to the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct ForwarderConfig {
+    /// In the order of the file, which `status` keeps.
     pub balancers: Vec<BalancerConfig>,
-    /// The addresses on which a load balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
+    /// The VIPs on which a load balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
     /// listens, even before this node holds them.
     pub vips: Vec<IpAddr>,
     /// The health checks of each VIP, which run on this node.
@@ -77,14 +80,21 @@ pub struct ForwarderConfig {
 
 impl From<&Config> for ForwarderConfig {
     fn from(config: &Config) -> Self {
-        let followed = config.vips.iter().filter(|_| config.can_hold());
+        // A node that never holds a VIP needn't know whether it could serve one.
+        let mut health_check = Vec::new();
+        if config.can_hold() {
+            for vip in &config.vips {
+                if let Some(check) = &vip.health_check {
+                    health_check.push((vip.address, check.clone()));
+                }
+            }
+        }
+
         let nodes = std::iter::once(&config.local).chain(&config.remotes);
         Self {
             balancers: config.balancers.clone(),
             vips: config.vips.iter().map(|vip| vip.address).collect(),
-            health_check: followed
-                .filter_map(|vip| Some((vip.address, vip.health_check.clone()?)))
-                .collect(),
+            health_check,
             node_addresses: nodes.map(|node| node.address.ip()).collect(),
         }
     }
@@ -132,10 +142,13 @@ impl Default for ForwarderLimits {
 /// A backend address, and how to check it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedBackend {
+    /// The name of the load balancer.
     pub balancer: String,
+    /// Where clients are forwarded to. A health check may name another port.
     pub address: SocketAddr,
     /// The configured backend that the address belongs to.
     pub target: BackendTarget,
+    /// All of them must pass. Empty if the load balancer has no health checks.
     pub checks: Vec<HealthCheck>,
     /// Version of the PROXY protocol header that the backend expects first.
     pub send_proxy: Option<ProxyVersion>,

@@ -30,11 +30,12 @@ pub(crate) struct ListenSocket {
     pub port: u16,
     pub udp: bool,
     pub fd: OwnedFd,
+    /// epoll has reported the socket, and it hasn't been found empty since.
     pub ready: bool,
 }
 
 impl ListenSocket {
-    /// Opens a socket for a load balancer.
+    /// Opens a socket for a load balancer. The caller must set its `listener`.
     pub(crate) fn open(
         balancer: &BalancerConfig,
         vip: Option<IpAddr>,
@@ -46,16 +47,23 @@ impl ListenSocket {
         } else {
             tcp::listen(address, vip.is_some(), limits.backlog)
         };
-        let fd = opened.map_err(|e| ClosedSocket {
+        let fd = opened.map_err(|error| ClosedSocket {
             vip,
             port: balancer.port,
             udp: balancer.udp,
-            reason: explain_listen_error(balancer, address, &e),
+            reason: explain_listen_error(balancer, address, &error),
         })?;
+
         if !balancer.udp {
-            tcp::set_keepalive(&fd, None); // a client may pause
+            // Accepted sockets inherit this. They get no user timeout, because a client may pause.
+            tcp::set_keepalive(&fd, None);
         }
         Ok(Self { listener: 0, vip, port: balancer.port, udp: balancer.udp, fd, ready: false })
+    }
+
+    /// Returns true if the socket has the port and the protocol of `balancer`.
+    pub(crate) const fn has_port_of(&self, balancer: &BalancerConfig) -> bool {
+        self.port == balancer.port && self.udp == balancer.udp
     }
 
     /// Returns true if connections may be waiting to be accepted.
@@ -72,7 +80,7 @@ impl ListenSocket {
 /// A configured socket that can't be opened at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClosedSocket {
-    /// The VIP that it belongs to, or None if it would listen on all addresses.
+    /// The VIP that the socket belongs to, or None if it would listen on all addresses.
     pub vip: Option<IpAddr>,
     pub port: u16,
     pub udp: bool,
@@ -83,7 +91,7 @@ pub(crate) struct ClosedSocket {
 impl ClosedSocket {
     /// Returns true if both are the same configured socket. The reasons may differ.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (self.vip, self.port, self.udp) == (other.vip, other.port, other.udp)
+        self.vip == other.vip && self.port == other.port && self.udp == other.udp
     }
 }
 
@@ -117,8 +125,8 @@ impl BalancerListener {
     }
 
     /// Records that the backend in `slot` can't be reached.
-    pub(crate) fn on_backend_failed(&mut self, slot: u16, now: Instant, e: &io::Error) {
-        let change = self.pool.on_connect_failed(slot, now, || e.to_string());
+    pub(crate) fn on_backend_failed(&mut self, slot: u16, now: Instant, error: &io::Error) {
+        let change = self.pool.on_connect_failed(slot, now, || error.to_string());
         self.log_backend_changes(change);
     }
 
@@ -128,6 +136,7 @@ impl BalancerListener {
             let host = host.map(|host| format!(" ({host})")).unwrap_or_default();
             let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
             let name = state.name();
+
             match (state, up_count) {
                 (BackendState::Up, _) => {
                     log::info!("balancer {balancer}: backend {address}{host} is up")
@@ -151,13 +160,14 @@ impl BalancerListener {
 #[derive(Debug, thiserror::Error)]
 #[error("{}", problems.join("\n"))]
 pub struct ListenError {
+    /// One sentence for each problem.
     pub problems: Vec<String>,
 }
 
 impl From<io::Error> for ListenError {
-    fn from(e: io::Error) -> Self {
+    fn from(error: io::Error) -> Self {
         let problem = format!(
-            "can't open the forwarder's epoll instance: {e}; raise the limit on open files \
+            "can't open the forwarder's epoll instance: {error}; raise the limit on open files \
              (ulimit -n)"
         );
         Self { problems: vec![problem] }
@@ -171,12 +181,19 @@ pub(crate) fn match_listeners(
     old: &[(usize, ListenKey)],
     new: &[BalancerConfig],
 ) -> Vec<Option<usize>> {
-    let mut free = old.to_vec();
-    let mut take = |balancer: &BalancerConfig| {
-        let i = free.iter().position(|(_, key)| *key == balancer.listen_key())?;
-        Some(free.remove(i).0)
-    };
-    new.iter().map(&mut take).collect()
+    let mut unclaimed = old.to_vec();
+    let mut matches = Vec::new();
+
+    for balancer in new {
+        match unclaimed.iter().position(|(_, key)| *key == balancer.listen_key()) {
+            Some(position) => {
+                let (listener_index, _) = unclaimed.remove(position);
+                matches.push(Some(listener_index));
+            }
+            None => matches.push(None),
+        }
+    }
+    matches
 }
 
 /// Returns the VIPs that a load balancer listens on. None stands for all addresses of this machine.
@@ -188,9 +205,13 @@ pub(crate) fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Ve
     }
 }
 
-fn explain_listen_error(balancer: &BalancerConfig, address: SocketAddr, e: &io::Error) -> String {
-    let mut why = tcp::explain_bind_error(e, address.port(), balancer.udp);
-    if e.kind() == io::ErrorKind::AddrInUse && balancer.bind == BindAddress::All {
+fn explain_listen_error(
+    balancer: &BalancerConfig,
+    address: SocketAddr,
+    error: &io::Error,
+) -> String {
+    let mut why = tcp::explain_bind_error(error, address.port(), balancer.udp);
+    if error.kind() == io::ErrorKind::AddrInUse && balancer.bind == BindAddress::All {
         why += ", or listen on the VIPs only (`listen: vip:PORT`)";
     }
     format!("balancer {}: can't listen on {address}: {why}", balancer.name)

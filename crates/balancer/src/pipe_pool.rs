@@ -24,10 +24,11 @@ impl PipePool {
 
     /// Returns an empty pipe, or None if the limit or the quota is reached.
     pub(crate) fn borrow_pipe(&mut self) -> Option<Pipe> {
-        let pipe = self
-            .idle
-            .pop()
-            .or_else(|| if self.borrowed < self.limit { Pipe::new().ok() } else { None });
+        let mut pipe = self.idle.pop();
+        if pipe.is_none() && self.borrowed < self.limit {
+            pipe = Pipe::new().ok();
+        }
+
         match pipe {
             Some(_) => self.borrowed += 1,
             None => self.refused += 1,
@@ -38,8 +39,10 @@ impl PipePool {
 
     /// Takes a pipe back. Closes it if it still has data, which belongs to an ended connection.
     pub(crate) fn return_pipe(&mut self, pipe: Pipe) {
+        debug_assert!(self.borrowed > 0, "only a borrowed pipe comes back");
         self.borrowed -= 1;
-        if pipe.len == 0 && self.idle.len() + self.borrowed < self.limit {
+
+        if pipe.len == 0 && self.count() < self.limit {
             self.idle.push(pipe);
         }
     }

@@ -4,14 +4,31 @@
 use kube_vip_config::ProxyVersion;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+/// Version 2, for a connection that the proxy makes on its own behalf.
+const V2_LOCAL: u8 = 0x20;
+/// Version 2, for a connection on behalf of a client.
+const V2_PROXY: u8 = 0x21;
+const UNSPECIFIED_TRANSPORT: u8 = 0;
+const TCP_OVER_IPV4: u8 = 0x11;
+const TCP_OVER_IPV6: u8 = 0x21;
+/// The length of two IPv4 addresses with their ports.
+const IPV4_BLOCK_BYTES: u8 = 12;
+/// The length of two IPv6 addresses with their ports.
+const IPV6_BLOCK_BYTES: u8 = 36;
+
+/// The two ends of a client's connection to the load balancer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProxiedAddresses {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
 /// Returns the header for a connection with these source and destination addresses.
 ///
 /// Health checks have no client and pass None. If one address is IPv6 and the other IPv4, the IPv4
 /// address is written in its mapped form (`::ffff:192.0.2.1`).
-pub(crate) fn proxy_header(version: ProxyVersion, addresses: Option<[SocketAddr; 2]>) -> Vec<u8> {
-    let addresses = addresses.map(|both| {
-        both.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()))
-    });
+pub(crate) fn proxy_header(version: ProxyVersion, addresses: Option<ProxiedAddresses>) -> Vec<u8> {
     match version {
         ProxyVersion::V1 => text_header(addresses).into_bytes(),
         ProxyVersion::V2 => binary_header(addresses),
@@ -26,45 +43,57 @@ pub(crate) const fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
     }
 }
 
-fn text_header(addresses: Option<[SocketAddr; 2]>) -> String {
-    let Some([source, destination]) = addresses else { return "PROXY UNKNOWN\r\n".to_owned() };
+fn text_header(addresses: Option<ProxiedAddresses>) -> String {
+    let Some(ProxiedAddresses { source, destination }) = addresses else {
+        return "PROXY UNKNOWN\r\n".to_owned();
+    };
     let ports = format!("{} {}\r\n", source.port(), destination.port());
-    match (source.ip(), destination.ip()) {
+
+    match (source.ip().to_canonical(), destination.ip().to_canonical()) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
             format!("PROXY TCP4 {source} {destination} {ports}")
         }
         (source, destination) => {
-            let [source, destination] = [source, destination].map(to_ipv6);
-            format!("PROXY TCP6 {source} {destination} {ports}")
+            format!("PROXY TCP6 {} {} {ports}", to_ipv6(source), to_ipv6(destination))
         }
     }
 }
 
-/// Consists of a signature, version and command, address family and transport, the length of the
-/// rest, and the addresses.
-fn binary_header(addresses: Option<[SocketAddr; 2]>) -> Vec<u8> {
-    let mut header = b"\r\n\r\n\0\r\nQUIT\n".to_vec();
-    let Some([source, destination]) = addresses else {
-        header.extend([0x20, 0, 0, 0]);
+/// Returns a header of version 2: a signature, version and command, address family and transport,
+/// the length of the rest in two bytes, and the addresses.
+fn binary_header(addresses: Option<ProxiedAddresses>) -> Vec<u8> {
+    let mut header = V2_SIGNATURE.to_vec();
+    let Some(ProxiedAddresses { source, destination }) = addresses else {
+        header.extend([V2_LOCAL, UNSPECIFIED_TRANSPORT, 0, 0]);
         return header;
     };
-    match (source.ip(), destination.ip()) {
+
+    match (source.ip().to_canonical(), destination.ip().to_canonical()) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
-            header.extend([0x21, 0x11, 0, 12]);
-            header.extend([source.octets(), destination.octets()].concat());
+            header.extend([V2_PROXY, TCP_OVER_IPV4, 0, IPV4_BLOCK_BYTES]);
+            header.extend(source.octets());
+            header.extend(destination.octets());
         }
         (source, destination) => {
-            header.extend([0x21, 0x21, 0, 36]);
-            header.extend([to_ipv6(source).octets(), to_ipv6(destination).octets()].concat());
+            header.extend([V2_PROXY, TCP_OVER_IPV6, 0, IPV6_BLOCK_BYTES]);
+            header.extend(to_ipv6(source).octets());
+            header.extend(to_ipv6(destination).octets());
         }
     }
-    header.extend([source, destination].map(|address| address.port().to_be_bytes()).concat());
+
+    header.extend(source.port().to_be_bytes());
+    header.extend(destination.port().to_be_bytes());
     header
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(addresses: [&str; 2]) -> ProxiedAddresses {
+        let [source, destination] = addresses.map(|address| address.parse().expect("an address"));
+        ProxiedAddresses { source, destination }
+    }
 
     #[test]
     fn headers_are_as_specified() {
@@ -95,7 +124,7 @@ mod tests {
                 36,
             ),
         ] {
-            let addresses = Some(both.map(|address| address.parse().expect("an address")));
+            let addresses = Some(parse(both));
             assert_eq!(
                 String::from_utf8(proxy_header(ProxyVersion::V1, addresses)),
                 Ok(format!("PROXY {line}\r\n"))
@@ -108,10 +137,7 @@ mod tests {
             assert_eq!(binary.len(), 16 + usize::from(block));
         }
         let addresses = ["192.168.0.1:56324", "192.168.0.11:443"];
-        let ipv4 = proxy_header(
-            ProxyVersion::V2,
-            Some(addresses.map(|address| address.parse().expect("an address"))),
-        );
+        let ipv4 = proxy_header(ProxyVersion::V2, Some(parse(addresses)));
         assert_eq!(ipv4[16..], [192, 168, 0, 1, 192, 168, 0, 11, 0xDC, 0x04, 0x01, 0xBB]);
         assert_eq!(proxy_header(ProxyVersion::V1, None), b"PROXY UNKNOWN\r\n");
         assert_eq!(proxy_header(ProxyVersion::V2, None), b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0");

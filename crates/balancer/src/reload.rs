@@ -7,146 +7,237 @@ use super::health::{self, CheckedBackendId};
 use super::listener::{
     self, BalancerListener, ClosedSocket, ListenError, ListenSocket, ListenerState,
 };
-use super::pool::{PoolBackend, PoolChanges};
+use super::pool::{BackendHealth, PoolBackend, PoolChanges};
 use super::{CheckedBackend, ForwarderConfig, udp_sessions};
 use kube_vip_config::{BalancerConfig, BindAddress};
 use kube_vip_sys::{host, tcp};
 use std::io;
 use std::net::IpAddr;
 
-/// File descriptors reserved for the rest of the process: raft, control socket, files, standard
+/// File descriptors reserved for the rest of the process: Raft, control socket, files, standard
 /// streams.
 const RESERVED_FDS: usize = 64;
 
-/// The sockets of a load balancer: the index of each, and the socket itself if it was just opened.
-type ListenerSockets = Vec<(usize, Option<ListenSocket>)>;
+/// This many connections are allowed even if the limit on open files seems too low for them.
+const MIN_CONNECTION_LIMIT: usize = 16;
+
+/// The sockets for a new configuration. Dropping the plan leaves the engine as it was.
+#[derive(Default)]
+struct SocketPlan {
+    /// In the order of the configuration.
+    by_balancer: Vec<Vec<PlannedSocket>>,
+    /// The sockets that can't be opened.
+    closed: Vec<ClosedSocket>,
+}
+
+struct PlannedSocket {
+    /// The index in [`ForwardingEngine::sockets`].
+    index: usize,
+    /// `None` if the socket at that index is reused.
+    opened: Option<ListenSocket>,
+}
+
+impl SocketPlan {
+    fn sockets(&self) -> impl Iterator<Item = &PlannedSocket> {
+        self.by_balancer.iter().flatten()
+    }
+}
 
 impl ForwardingEngine {
     /// Applies a new configuration.
     ///
     /// At the start, everything else works without the sockets that can't be opened. Apply the same
-    /// configuration again to try them again. Later, nothing changes if a new socket can't be
-    /// opened, because that is more likely a mistake in the file.
+    /// configuration again to try them again.
+    ///
+    /// # Errors
+    /// After the start, a new socket can't be opened, which is more likely a mistake in the file.
+    /// Or epoll refuses a socket. Nothing has changed then.
     pub fn apply_config(&mut self, config: ForwarderConfig) -> Result<(), ListenError> {
         let ForwarderConfig { balancers, vips, node_addresses, .. } = config;
-        let old = self.listeners.iter().enumerate().filter(|(_, l)| l.state == ListenerState::Open);
-        let old: Vec<_> = old.map(|(i, l)| (i, l.config.listen_key())).collect();
-        let kept = listener::match_listeners(&old, &balancers);
-        let (sockets, closed) = self.prepare_sockets(&balancers, &kept, &vips);
-        if let Some(known) = &self.closed_sockets {
-            let is_new = |socket: &&ClosedSocket| !known.iter().any(|old| old.is_same(socket));
-            let problems: Vec<String> =
-                closed.iter().filter(is_new).map(|socket| socket.reason.clone()).collect();
-            if !problems.is_empty() {
-                return Err(ListenError { problems });
-            }
-        }
-        for (s, socket) in sockets.iter().flatten() {
-            if let Some(socket) = socket {
+
+        let kept_listeners = self.find_kept_listeners(&balancers);
+        let plan = self.plan_sockets(&balancers, &kept_listeners, &vips);
+        self.refuse_new_failures(&plan.closed)?;
+        for planned in plan.sockets() {
+            if let Some(socket) = &planned.opened {
                 // If this fails, dropping the new sockets also removes them from epoll.
-                self.reactor.add_source(&socket.fd, *s as u64)?;
+                self.reactor.add_source(&socket.fd, planned.index as u64)?;
             }
         }
+
         // Nothing can fail from here on.
-        self.log_closed_sockets(&closed);
-        (self.closed_sockets, self.node_addresses) = (Some(closed), node_addresses);
-        let socket_count = sockets.iter().map(Vec::len).sum();
-        self.max_connections = self.connection_limit(&balancers, socket_count);
-        self.accept_paused = false; // the next accept checks the new limit
+        self.log_closed_sockets(&plan.closed);
+        self.node_addresses = node_addresses;
         self.vips = vips;
-        self.host_addresses.retain(|host, _| balancers.iter().any(|b| has_backend_host(b, host)));
-        for s in 0..self.sockets.len() {
-            if !sockets.iter().flatten().any(|(used, _)| *used == s) {
-                self.close_socket(s);
+        self.max_connections = self.connection_limit(&balancers, plan.sockets().count());
+        self.accept_paused = false; // the next accept checks the new limit
+        self.host_addresses
+            .retain(|host, _| balancers.iter().any(|balancer| has_backend_host(balancer, host)));
+
+        self.retire_unused(&plan, &kept_listeners);
+        self.install_listeners(balancers, &kept_listeners, plan.by_balancer);
+        self.closed_sockets = Some(plan.closed);
+        Ok(())
+    }
+
+    /// Returns for each load balancer the index of the open listener that it takes over, if any.
+    fn find_kept_listeners(&self, balancers: &[BalancerConfig]) -> Vec<Option<usize>> {
+        let open: Vec<_> = self
+            .listeners
+            .iter()
+            .enumerate()
+            .filter(|(_, listener)| listener.state == ListenerState::Open)
+            .map(|(index, listener)| (index, listener.config.listen_key()))
+            .collect();
+        listener::match_listeners(&open, balancers)
+    }
+
+    /// Fails if one of the `closed` sockets wasn't closed in the previous configuration already.
+    fn refuse_new_failures(&self, closed: &[ClosedSocket]) -> Result<(), ListenError> {
+        // The first configuration is never refused.
+        let Some(known) = &self.closed_sockets else { return Ok(()) };
+
+        let mut problems = Vec::new();
+        for socket in closed {
+            if !known.iter().any(|old| old.is_same(socket)) {
+                problems.push(socket.reason.clone());
             }
         }
-        for i in (0..self.listeners.len()).filter(|&i| !kept.contains(&Some(i))) {
-            self.drain_listener(i);
+        if problems.is_empty() { Ok(()) } else { Err(ListenError { problems }) }
+    }
+
+    /// Closes the sockets and drains the listeners that the new configuration doesn't use.
+    fn retire_unused(&mut self, plan: &SocketPlan, kept_listeners: &[Option<usize>]) {
+        for index in 0..self.sockets.len() {
+            if !plan.sockets().any(|planned| planned.index == index) {
+                self.close_socket(index);
+            }
         }
+
+        for index in 0..self.listeners.len() {
+            if !kept_listeners.contains(&Some(index)) {
+                self.drain_listener(index);
+            }
+        }
+    }
+
+    /// Gives each load balancer its listener and sockets. All three lists have the same order.
+    fn install_listeners(
+        &mut self,
+        balancers: Vec<BalancerConfig>,
+        kept_listeners: &[Option<usize>],
+        sockets: Vec<Vec<PlannedSocket>>,
+    ) {
+        debug_assert_eq!(balancers.len(), kept_listeners.len());
+        debug_assert_eq!(balancers.len(), sockets.len());
+
         self.listener_order.clear();
-        for ((balancer, kept), sockets) in balancers.into_iter().zip(kept).zip(sockets) {
-            let i = match kept {
-                Some(i) => self.update_listener(i, balancer),
+        for ((balancer, &kept), sockets) in balancers.into_iter().zip(kept_listeners).zip(sockets) {
+            let index = match kept {
+                Some(index) => {
+                    self.update_listener(index, balancer);
+                    index
+                }
                 None if self.stopped => continue,
                 None => self.add_listener(balancer),
             };
-            self.exclude_loops(i);
-            self.listener_order.push(i);
-            self.attach_sockets(i, sockets);
+            self.exclude_loops(index);
+            self.listener_order.push(index);
+            self.attach_sockets(index, sockets);
         }
+
         // Another listener may have taken over the last socket of a draining one.
-        (0..self.listeners.len()).for_each(|i| self.free_drained_listener(i));
-        Ok(())
+        for index in 0..self.listeners.len() {
+            self.free_drained_listener(index);
+        }
     }
 
     /// Logs which sockets can't be opened any more, and which ones are open now.
     fn log_closed_sockets(&self, closed: &[ClosedSocket]) {
-        let old = self.closed_sockets.as_deref().unwrap_or_default();
-        for socket in closed.iter().filter(|socket| !old.contains(socket)) {
-            log::warn!("{}. Until then, everything else works", socket.reason);
+        let closed_before = self.closed_sockets.as_deref().unwrap_or_default();
+
+        for socket in closed {
+            if !closed_before.contains(socket) {
+                log::warn!("{}. Until then, everything else works", socket.reason);
+            }
         }
-        for socket in old.iter().filter(|old| !closed.iter().any(|socket| socket.is_same(old))) {
-            log::info!("port {} is free now, or no longer configured", socket.port);
+
+        for socket in closed_before {
+            let is_still_closed = closed.iter().any(|other| other.is_same(socket));
+            if !is_still_closed {
+                log::info!("port {} is free now, or no longer configured", socket.port);
+            }
         }
     }
 
-    /// Finds or opens the sockets of each load balancer. Also returns those that can't be opened.
-    fn prepare_sockets(
+    /// Finds or opens the sockets of each load balancer.
+    fn plan_sockets(
         &self,
         balancers: &[BalancerConfig],
-        kept: &[Option<usize>],
+        kept_listeners: &[Option<usize>],
         vips: &[IpAddr],
-    ) -> (Vec<ListenerSockets>, Vec<ClosedSocket>) {
-        let entries = || self.sockets.iter().enumerate();
-        let mut old: Vec<(usize, &ListenSocket)> =
-            entries().filter_map(|(s, socket)| Some((s, socket.as_ref()?))).collect();
-        let vacant = entries().filter(|(_, socket)| socket.is_none()).map(|(s, _)| s);
-        let mut free_indexes = vacant.chain(self.sockets.len()..);
-        let (mut all, mut closed) = (Vec::new(), Vec::new());
-        for (balancer, kept) in balancers.iter().zip(kept) {
-            let mut sockets = ListenerSockets::new();
+    ) -> SocketPlan {
+        let mut unclaimed: Vec<_> = self.sockets.iter().map(Option::as_ref).collect();
+        let mut free_index = self.find_free_socket_index(0);
+        let mut plan = SocketPlan::default();
+
+        for (balancer, &kept) in balancers.iter().zip(kept_listeners) {
+            let mut sockets = Vec::new();
             for vip in listener::listen_addresses(balancer, vips) {
-                let fits = |socket: &ListenSocket| {
-                    (socket.vip, socket.port, socket.udp) == (vip, balancer.port, balancer.udp)
-                };
-                let is_own = |socket: &ListenSocket| Some(socket.listener) == *kept;
-                let own = old.iter().position(|(_, socket)| fits(socket) && is_own(socket));
-                let reusable = own.or_else(|| old.iter().position(|(_, socket)| fits(socket)));
-                if let Some(found) = reusable {
-                    sockets.push((old.remove(found).0, None));
+                if let Some(index) = find_reusable_socket(&unclaimed, balancer, vip, kept) {
+                    unclaimed[index] = None;
+                    sockets.push(PlannedSocket { index, opened: None });
                     continue;
                 }
                 if self.stopped {
                     continue;
                 }
+
                 match ListenSocket::open(balancer, vip, &self.limits) {
-                    Ok(socket) => sockets.extend(free_indexes.next().map(|s| (s, Some(socket)))),
-                    Err(socket) => closed.push(ClosedSocket {
-                        reason: self.explain_rebind(balancer, vip).unwrap_or(socket.reason),
-                        ..socket
-                    }),
+                    Ok(socket) => {
+                        sockets.push(PlannedSocket { index: free_index, opened: Some(socket) });
+                        free_index = self.find_free_socket_index(free_index + 1);
+                    }
+                    Err(socket) => {
+                        let reason = self.explain_rebind(balancer, vip).unwrap_or(socket.reason);
+                        plan.closed.push(ClosedSocket { reason, ..socket });
+                    }
                 }
             }
-            all.push(sockets);
+            plan.by_balancer.push(sockets);
         }
-        (all, closed)
+        plan
+    }
+
+    /// Returns the first index from `start` on that has no socket. It may lie beyond the list.
+    fn find_free_socket_index(&self, start: usize) -> usize {
+        let mut index = start;
+        while self.sockets.get(index).is_some_and(Option::is_some) {
+            index += 1;
+        }
+        index
     }
 
     /// Explains why a socket can't be opened if this process already listens on the port, but on
     /// other addresses.
     fn explain_rebind(&self, balancer: &BalancerConfig, vip: Option<IpAddr>) -> Option<String> {
-        let BalancerConfig { name, port, udp, .. } = balancer;
-        let conflicts = |socket: &ListenSocket| {
-            (socket.port, socket.udp) == (*port, *udp)
-                && *port != 0
-                && socket.vip.is_none() != vip.is_none()
-        };
-        self.sockets.iter().flatten().any(conflicts).then(|| {
-            format!(
-                "balancer {name}: the addresses of port {port} can't change while running; \
-                 restart kube-vip or choose another port"
-            )
-        })
+        let BalancerConfig { name, port, .. } = balancer;
+        if *port == 0 {
+            return None; // the kernel chooses a free port
+        }
+
+        // A socket for all addresses and a socket for one VIP can't share a port.
+        let mut sockets = self.sockets.iter().flatten();
+        let has_conflict = sockets
+            .any(|socket| socket.has_port_of(balancer) && socket.vip.is_none() != vip.is_none());
+        if !has_conflict {
+            return None;
+        }
+
+        Some(format!(
+            "balancer {name}: the addresses of port {port} can't change while running; \
+             restart kube-vip or choose another port"
+        ))
     }
 
     /// Returns the maximum number of open connections. Each needs two file descriptors, and the
@@ -154,11 +245,14 @@ impl ForwardingEngine {
     fn connection_limit(&self, balancers: &[BalancerConfig], listen_sockets: usize) -> usize {
         let has_checks = balancers.iter().any(|balancer| !balancer.health_checks.is_empty());
         let has_udp = balancers.iter().any(|balancer| balancer.udp);
+
         let check_fds = if has_checks { health::MAX_PARALLEL_CHECKS } else { 0 };
         let udp_fds = if has_udp { 2 * udp_sessions::max_sessions(self.max_fds) } else { 0 };
         let pipe_fds = 2 * self.limits.max_pipes;
         let other_fds = RESERVED_FDS + check_fds + udp_fds + pipe_fds + listen_sockets;
-        (self.max_fds.saturating_sub(other_fds) / 2).max(16).min(self.limits.max_connections)
+
+        let affordable = self.max_fds.saturating_sub(other_fds) / 2;
+        affordable.max(MIN_CONNECTION_LIMIT).min(self.limits.max_connections)
     }
 
     /// Adds a listener without sockets, and returns its index.
@@ -166,10 +260,11 @@ impl ForwardingEngine {
         let mut listener = BalancerListener::new(balancer);
         listener.pool.configure(&listener.config, &self.host_addresses);
         listener.pool.choose_tier(self.now);
-        match self.listeners.iter().position(|l| l.state == ListenerState::Vacant) {
-            Some(i) => {
-                self.listeners[i] = listener;
-                i
+
+        match self.listeners.iter().position(|entry| entry.state == ListenerState::Vacant) {
+            Some(listener_index) => {
+                self.listeners[listener_index] = listener;
+                listener_index
             }
             None => {
                 self.listeners.push(listener);
@@ -178,35 +273,40 @@ impl ForwardingEngine {
         }
     }
 
-    fn update_listener(&mut self, i: usize, balancer: BalancerConfig) -> usize {
-        let listener = &mut self.listeners[i];
-        (listener.config, listener.state) = (balancer, ListenerState::Open);
-        self.update_backends(i);
-        i
+    fn update_listener(&mut self, listener_index: usize, balancer: BalancerConfig) {
+        let listener = &mut self.listeners[listener_index];
+        listener.config = balancer;
+        listener.state = ListenerState::Open;
+        self.update_backends(listener_index);
     }
 
-    /// Assigns sockets to listener `i`.
-    fn attach_sockets(&mut self, i: usize, sockets: ListenerSockets) {
+    /// Assigns sockets to a listener, and notes their addresses for `status`.
+    fn attach_sockets(&mut self, listener_index: usize, sockets: Vec<PlannedSocket>) {
         let mut addresses = Vec::new();
-        for (s, opened) in sockets {
-            if self.sockets.len() <= s {
-                self.sockets.resize_with(s + 1, || None);
+        for PlannedSocket { index, opened } in sockets {
+            if self.sockets.len() <= index {
+                self.sockets.resize_with(index + 1, || None);
             }
             if opened.is_some() {
-                self.sockets[s] = opened;
+                debug_assert!(self.sockets[index].is_none(), "a new socket gets a free index");
+                self.sockets[index] = opened;
             }
-            if let Some(socket) = &mut self.sockets[s] {
-                socket.listener = i;
-                addresses.extend(tcp::local_address(&socket.fd).map(|address| address.to_string()));
+
+            let Some(socket) = &mut self.sockets[index] else { continue };
+            socket.listener = listener_index;
+            if let Some(address) = tcp::local_address(&socket.fd) {
+                addresses.push(address.to_string());
             }
         }
-        let listener = &mut self.listeners[i];
+
+        let listener = &mut self.listeners[listener_index];
         let protocol = if listener.config.udp { "UDP " } else { "" };
         listener.counters.listen = format!("{protocol}{}", addresses.join(", "));
     }
 
-    fn drain_listener(&mut self, i: usize) {
-        let listener = &mut self.listeners[i];
+    /// Retires a listener that is no longer configured.
+    fn drain_listener(&mut self, listener_index: usize) {
+        let listener = &mut self.listeners[listener_index];
         if listener.state == ListenerState::Open {
             log::info!(
                 "balancer {}: removed from the configuration; {}",
@@ -214,15 +314,16 @@ impl ForwardingEngine {
                 describe_drain(listener.counters.open, &listener.config)
             );
             listener.state = ListenerState::Draining;
-            self.close_lost_clients(i);
+            self.close_lost_clients(listener_index);
         }
     }
 
-    /// Updates the backends of listener `i` after its configuration or an address has changed.
-    fn update_backends(&mut self, i: usize) {
-        let listener = &mut self.listeners[i];
+    /// Updates the backends of a listener after its configuration or an address has changed.
+    fn update_backends(&mut self, listener_index: usize) {
+        let listener = &mut self.listeners[listener_index];
         let PoolChanges { joined, left } =
             listener.pool.configure(&listener.config, &self.host_addresses);
+
         let name = &listener.config.name;
         for address in joined {
             log::info!("balancer {name}: added backend {address}");
@@ -231,50 +332,71 @@ impl ForwardingEngine {
             let drain = describe_drain(open, &listener.config);
             log::info!("balancer {name}: removed backend {address}; {drain}");
         }
-        self.close_lost_clients(i);
+        self.close_lost_clients(listener_index);
     }
 
-    /// Ends the connections and sessions of listener `i` to backends that stand by. With
+    /// Ends the connections and sessions of a listener to backends that stand by. With
     /// `closeWhenDown`, also those to backends that fail their checks or are no longer configured.
-    pub(super) fn close_lost_clients(&mut self, i: usize) {
-        self.listeners[i].pool.choose_tier(self.now);
-        let BalancerListener { config, state, pool, .. } = &self.listeners[i];
-        let is_gone = |backend: &PoolBackend| *state != ListenerState::Open || !backend.is_usable();
+    pub(super) fn close_lost_clients(&mut self, listener_index: usize) {
+        let BalancerListener { config, state, pool, .. } = &mut self.listeners[listener_index];
+        pool.choose_tier(self.now);
+
         let lost_slots = pool.find_slots(|backend| {
-            backend.open_connections > 0
-                && (pool.is_standing_by(backend) || config.close_when_down && is_gone(backend))
-        });
-        for slot in lost_slots {
-            let BalancerListener { config, pool, log_once, .. } = &self.listeners[i];
-            let Some(backend) = pool.get(slot) else { continue };
-            if !config.udp || log_once.should_log(self.now, "closing") {
-                let (name, open, address) =
-                    (&config.name, backend.open_connections, backend.address);
-                log::info!("balancer {name}: closing {open} open connections to {address}");
+            if backend.open_connections == 0 {
+                return false;
             }
-            // An unfinished connect tries the next backend, unless that would blame a good one.
-            let flag = if backend.is_usable() { CONN_MUST_RESET } else { CONN_EXPIRED };
-            let is_down = backend.is_down();
-            let lost = self
-                .flag_connections(flag, &|conn| (conn.listener, conn.backend_slot) == (i, slot));
-            lost.into_iter().for_each(|key| self.enqueue_connection(key));
-            self.take_sessions_from(i, slot, is_down);
+            let is_gone = *state != ListenerState::Open || !backend.is_usable();
+            pool.is_standing_by(backend) || (config.close_when_down && is_gone)
+        });
+
+        for slot in lost_slots {
+            self.close_backend_clients(listener_index, slot);
         }
+    }
+
+    /// Takes all connections and sessions away from the backend in `slot`.
+    fn close_backend_clients(&mut self, listener_index: usize, slot: u16) {
+        let BalancerListener { config, pool, log_once, .. } = &self.listeners[listener_index];
+        let Some(backend) = pool.get(slot) else { return };
+        let is_down = backend.is_down();
+
+        if !config.udp || log_once.should_log(self.now, "closing") {
+            log::info!(
+                "balancer {}: closing {} open connections to {}",
+                config.name,
+                backend.open_connections,
+                backend.address
+            );
+        }
+
+        // Both flags reset an open connection. With `CONN_EXPIRED`, an unfinished connect tries the
+        // next backend instead. But that counts as a failure, so it isn't for a backend that works.
+        let flag = if backend.is_usable() { CONN_MUST_RESET } else { CONN_EXPIRED };
+        let lost = self.flag_connections(flag, &|conn| {
+            conn.listener == listener_index && conn.backend_slot == slot
+        });
+        for key in lost {
+            self.enqueue_connection(key);
+        }
+
+        self.take_sessions_from(listener_index, slot, is_down);
     }
 
     /// Replaces the addresses of a host name. Each address is a backend of its own.
     pub fn on_name_resolved(&mut self, host: &str, addresses: io::Result<Vec<IpAddr>>) {
-        // After an error, the last known addresses stay.
-        if let Some(Ok(old)) = self.host_addresses.get(host)
-            && !addresses.as_ref().is_ok_and(|new| new != old)
-        {
-            return;
+        if let Some(Ok(old)) = self.host_addresses.get(host) {
+            // After an error, the last known addresses stay.
+            let Ok(new) = &addresses else { return };
+            if new == old {
+                return;
+            }
         }
+
         self.host_addresses.insert(host.to_string(), addresses);
-        for i in self.listener_order.clone() {
-            if has_backend_host(&self.listeners[i].config, host) {
-                self.update_backends(i);
-                self.exclude_loops(i);
+        for listener_index in self.listener_order.clone() {
+            if has_backend_host(&self.listeners[listener_index].config, host) {
+                self.update_backends(listener_index);
+                self.exclude_loops(listener_index);
             }
         }
     }
@@ -282,29 +404,37 @@ impl ForwardingEngine {
     /// Returns true if a host name leads back to this load balancer, here or on another node. The
     /// configuration can only refuse that for addresses.
     fn is_loop(&self, balancer: &BalancerConfig, backend: &PoolBackend) -> bool {
+        if backend.target.host().is_none() || backend.address.port() != balancer.port {
+            return false;
+        }
+
         let ip = backend.address.ip();
-        let is_own = || {
-            ip.is_loopback()
-                || ip.is_unspecified()
-                || self.node_addresses.contains(&ip)
-                || host::list_addresses().contains(&ip)
-        };
-        backend.target.host().is_some()
-            && backend.address.port() == balancer.port
-            && (balancer.bind.includes(ip) && self.vips.contains(&ip)
-                || balancer.bind == BindAddress::All && is_own())
+        let is_own_vip = balancer.bind.includes(ip) && self.vips.contains(&ip);
+        is_own_vip || (balancer.bind == BindAddress::All && self.leads_to_a_node(ip))
     }
 
-    /// Marks such backends of listener `i` as down. They aren't checked, so they stay down.
-    fn exclude_loops(&mut self, i: usize) {
-        let BalancerListener { config, pool, .. } = &self.listeners[i];
-        let loops = pool.backends().filter(|backend| self.is_loop(config, backend));
-        let loops: Vec<_> = loops.map(|it| (it.address, it.target.clone())).collect();
+    /// Returns true if `ip` is any address of this machine, or the node address of another one.
+    fn leads_to_a_node(&self, ip: IpAddr) -> bool {
+        ip.is_loopback()
+            || ip.is_unspecified()
+            || self.node_addresses.contains(&ip)
+            || host::list_addresses().contains(&ip)
+    }
+
+    /// Marks the backends that lead back to the load balancer as down. They get no health checks,
+    /// so they stay down.
+    fn exclude_loops(&mut self, listener_index: usize) {
+        let BalancerListener { config, pool, .. } = &self.listeners[listener_index];
+        let loops: Vec<_> = pool
+            .backends()
+            .filter(|backend| self.is_loop(config, backend))
+            .map(|backend| (backend.address, backend.target.clone()))
+            .collect();
+
+        let listener = &mut self.listeners[listener_index];
+        let health = BackendHealth::Down("its name leads to the load balancer itself");
         for (address, target) in loops {
-            let (listener, reason) =
-                (&mut self.listeners[i], "its name leads to the load balancer itself");
-            let changes =
-                listener.pool.on_health_result((address, &target), false, reason, self.now);
+            let changes = listener.pool.on_health_result(address, &target, health, self.now);
             listener.log_backend_changes(changes);
         }
     }
@@ -312,48 +442,78 @@ impl ForwardingEngine {
     /// Returns all configured backends, with their health checks.
     pub fn backends_to_check(&self) -> Vec<CheckedBackend> {
         let mut all = Vec::new();
-        for &i in &self.listener_order {
-            let BalancerListener { config, pool, .. } = &self.listeners[i];
-            let checked = |backend: &PoolBackend| CheckedBackend {
-                balancer: config.name.clone(),
-                address: backend.address,
-                target: backend.target.clone(),
-                checks: config.health_checks.clone(),
-                send_proxy: config.send_proxy,
-                is_in_use: backend.is_usable() && backend.open_connections > 0,
-            };
-            all.extend(
-                pool.backends().filter(|it| !it.draining && !self.is_loop(config, it)).map(checked),
-            );
+        for &listener_index in &self.listener_order {
+            let BalancerListener { config, pool, .. } = &self.listeners[listener_index];
+            for backend in pool.backends() {
+                if backend.draining || self.is_loop(config, backend) {
+                    continue;
+                }
+
+                all.push(CheckedBackend {
+                    balancer: config.name.clone(),
+                    address: backend.address,
+                    target: backend.target.clone(),
+                    checks: config.health_checks.clone(),
+                    send_proxy: config.send_proxy,
+                    is_in_use: backend.is_usable() && backend.open_connections > 0,
+                });
+            }
         }
         all
     }
 
-    /// Records the result of a health check, which may be the same as before. `reason` explains why
-    /// the backend is down.
-    pub fn on_health_result(&mut self, backend: &CheckedBackendId, up: bool, reason: &str) {
-        let CheckedBackendId { balancer, address, target } = backend;
-        // A late result for a load balancer whose checks were just removed is ignored. If it marked the
-        // backend as down, no later check would mark it as up again.
-        let is_checked = |i: &usize| {
-            let config = &self.listeners[*i].config;
-            config.name == *balancer && !config.health_checks.is_empty()
-        };
-        let Some(i) = self.listener_order.iter().copied().find(is_checked) else { return };
-        let listener = &mut self.listeners[i];
-        let changes = listener.pool.on_health_result((*address, target), up, reason, self.now);
+    /// Records the result of a health check, which may be the same as before.
+    pub fn on_health_result(&mut self, backend: &CheckedBackendId, health: BackendHealth<'_>) {
+        // A late result for a load balancer whose checks were just removed is ignored. If it marked
+        // the backend as down, no later check would mark it as up again.
+        let checked_listener = self.listener_order.iter().copied().find(|&index| {
+            let config = &self.listeners[index].config;
+            config.name == backend.balancer && !config.health_checks.is_empty()
+        });
+        let Some(listener_index) = checked_listener else { return };
+
+        let listener = &mut self.listeners[listener_index];
+        let changes =
+            listener.pool.on_health_result(backend.address, &backend.target, health, self.now);
         listener.log_backend_changes(changes);
-        self.close_lost_clients(i);
+        self.close_lost_clients(listener_index);
     }
 }
 
 /// Describes what happens to the clients of a removed balancer or backend.
 fn describe_drain(open: u64, config: &BalancerConfig) -> String {
-    match (config.udp, config.close_when_down) {
-        (true, _) => format!("closing its {open} sessions"),
-        (_, true) => format!("closing its {open} open connections"),
-        _ => format!("its {open} open connections continue"),
+    if config.udp {
+        format!("closing its {open} sessions")
+    } else if config.close_when_down {
+        format!("closing its {open} open connections")
+    } else {
+        format!("its {open} open connections continue")
     }
+}
+
+/// Returns the index of a socket that already listens at `vip` and the load balancer's port.
+/// Prefers a socket of the listener that the load balancer takes over.
+fn find_reusable_socket(
+    sockets: &[Option<&ListenSocket>],
+    balancer: &BalancerConfig,
+    vip: Option<IpAddr>,
+    kept_listener: Option<usize>,
+) -> Option<usize> {
+    let mut fallback = None;
+    for (index, socket) in sockets.iter().enumerate() {
+        let Some(socket) = socket else { continue };
+        if socket.vip != vip || !socket.has_port_of(balancer) {
+            continue;
+        }
+
+        if Some(socket.listener) == kept_listener {
+            return Some(index);
+        }
+        if fallback.is_none() {
+            fallback = Some(index);
+        }
+    }
+    fallback
 }
 
 /// Returns true if the load balancer has a backend with this host name.

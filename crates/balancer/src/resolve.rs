@@ -1,7 +1,7 @@
 //! Looks up the host names of backends at regular intervals. Lookups run on other threads,
 //! because the system's resolver blocks.
 
-use super::task_spawner::TaskSpawner;
+use super::task_spawner::{TaskSpawner, with_jitter};
 use kube_vip_common::text::join_all;
 use kube_vip_sys::name_lookup;
 use kube_vip_sys::reactor::{self, sleep};
@@ -60,51 +60,68 @@ impl Resolver {
     pub(crate) fn set_names(&self, hosts: &BTreeSet<String>) {
         let mut names = self.names.borrow_mut();
         names.retain(|host, _| hosts.contains(host));
+
         for host in hosts {
-            let start = || self.lookup.spawner.spawn(self.lookup.clone().run(host.clone()));
-            names.entry(host.clone()).or_insert_with(start);
+            if !names.contains_key(host) {
+                let task = self.lookup.spawner.spawn(self.lookup.clone().run(host.clone()));
+                names.insert(host.clone(), task);
+            }
         }
     }
 }
 
 impl NameLookup {
+    /// Looks up `host` again and again, and reports each change.
     async fn run(self, host: String) {
-        let (mut known, mut failing) = (Vec::new(), false);
+        let mut known = Vec::new();
+        let mut was_failing = false;
+
         loop {
-            match self.look_up_host(&host).await {
+            let result = self.look_up_host(&host).await;
+            let is_failing = result.is_err();
+            match result {
                 Ok(addresses) if addresses != known => {
-                    let before = match known.is_empty() {
-                        true => String::new(),
-                        false => format!(" (was {})", join_all(&known)),
-                    };
-                    log::info!("resolved {host} to {}{before}", join_all(&addresses));
-                    (self.on_change)(&host, Ok(addresses.clone()));
-                    (known, failing) = (addresses, false);
+                    self.report_addresses(&host, &addresses, &known);
+                    known = addresses;
                 }
-                Ok(_) if failing => {
-                    log::info!("{host} can be resolved again: {}", join_all(&known));
-                    failing = false;
+                Ok(_) if was_failing => {
+                    log::info!("{host} can be resolved again: {}", join_all(&known))
                 }
-                Err(reason) if !failing => {
-                    let fallback = match known.is_empty() {
-                        true => "it has no backends until a lookup succeeds".to_owned(),
-                        false => format!("keeping its last addresses: {}", join_all(&known)),
-                    };
-                    log::warn!("can't resolve {host}: {reason}; {fallback}");
-                    failing = true;
-                    (self.on_change)(&host, Err(reason));
-                }
-                _ => {}
+                Err(error) if !was_failing => self.report_failure(&host, error, &known),
+                Ok(_) | Err(_) => {} // nothing new
             }
+            was_failing = is_failing;
+
             let pause =
-                if failing { self.interval.min(RESOLVE_RETRY_INTERVAL) } else { self.interval };
-            sleep(pause.mul_f64(0.9 + 0.2 * fastrand::f64())).await;
+                if is_failing { self.interval.min(RESOLVE_RETRY_INTERVAL) } else { self.interval };
+            sleep(with_jitter(pause)).await;
         }
     }
 
+    fn report_addresses(&self, host: &str, new: &[IpAddr], old: &[IpAddr]) {
+        if old.is_empty() {
+            log::info!("resolved {host} to {}", join_all(new));
+        } else {
+            log::info!("resolved {host} to {} (was {})", join_all(new), join_all(old));
+        }
+        (self.on_change)(host, Ok(new.to_vec()));
+    }
+
+    fn report_failure(&self, host: &str, error: io::Error, known: &[IpAddr]) {
+        let fallback = if known.is_empty() {
+            "it has no backends until a lookup succeeds".to_owned()
+        } else {
+            format!("keeping its last addresses: {}", join_all(known))
+        };
+        log::warn!("can't resolve {host}: {error}; {fallback}");
+        (self.on_change)(host, Err(error));
+    }
+
     async fn look_up_host(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        let (look_up, host) = (self.look_up.clone(), host.to_owned());
+        let look_up = self.look_up.clone();
+        let host = host.to_owned();
         let mut addresses = reactor::relay(smol::unblock(move || look_up(&host))).await?;
+
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES_PER_NAME);

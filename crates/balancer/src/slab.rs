@@ -18,9 +18,14 @@ pub(crate) struct SlabKey {
 /// A slab that frees its memory when the last entry is removed.
 #[derive(Debug)]
 pub(crate) struct Slab<T> {
-    /// Each value with its generation.
-    entries: slab::Slab<(u32, T)>,
+    entries: slab::Slab<Entry<T>>,
     last_generation: u32,
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    generation: u32,
+    value: T,
 }
 
 impl<T> Default for Slab<T> {
@@ -40,21 +45,25 @@ impl<T> Slab<T> {
 
     /// Adds an entry. The caller must keep the number of entries below 2^30.
     pub(crate) fn insert(&mut self, value: T) -> SlabKey {
+        // Wrap around to 1, because a generation is never 0.
         self.last_generation = self.last_generation.checked_add(1).unwrap_or(1);
         let generation = self.last_generation;
-        SlabKey { index: self.entries.insert((generation, value)) as u32, generation }
+
+        let index = self.entries.insert(Entry { generation, value });
+        SlabKey { index: index as u32, generation }
     }
 
     /// Returns the entry, or None if it was removed.
     pub(crate) fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
-        let (generation, value) = self.entries.get_mut(key.index as usize)?;
+        let Entry { generation, value } = self.entries.get_mut(key.index as usize)?;
         (*generation == key.generation).then_some(value)
     }
 
     /// Removes and returns the entry, or returns None if it was removed before.
     pub(crate) fn remove(&mut self, key: SlabKey) -> Option<T> {
-        self.get_mut(key)?;
-        let (_, value) = self.entries.remove(key.index as usize);
+        self.get_mut(key)?; // checks the generation
+        let Entry { value, .. } = self.entries.remove(key.index as usize);
+
         if self.is_empty() && self.entries.capacity() > KEPT_CAPACITY {
             self.entries = slab::Slab::new();
         }
@@ -63,7 +72,7 @@ impl<T> Slab<T> {
 
     /// Returns all entries with their keys.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (SlabKey, &mut T)> {
-        self.entries.iter_mut().map(|(index, (generation, value))| {
+        self.entries.iter_mut().map(|(index, Entry { generation, value })| {
             (SlabKey { index: index as u32, generation: *generation }, value)
         })
     }

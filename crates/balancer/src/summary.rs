@@ -9,23 +9,27 @@ use std::collections::BTreeMap;
 /// Maximum number of backends that a [`PoolState`] names.
 const MAX_NAMED_BACKENDS: usize = 3;
 
+/// Everything from the forwarder that affects which node should hold a VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthSummary {
+    /// The health checks of VIPs that don't pass, and the load balancers that can't listen.
     pub failing: FailingServices,
-    /// By the name of the load balancer.
+    /// The state of each load balancer's backends, by its name.
     pub pools: BTreeMap<String, PoolState>,
-    /// For load balancers without checks: until when clients have shown the last failure. The next client,
-    /// who shows that it is over, may come hours later.
+    /// For load balancers without health checks, by name: until when the last failure is known to
+    /// have lasted. The client that shows the recovery may come hours later.
     pub refused_until: BTreeMap<String, Instant>,
 }
 
-/// Whether a load balancer has a backend for its clients. Each text names some backends with their errors.
+/// Whether a load balancer has a backend for its clients. Each text names some backends with their
+/// errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PoolState {
+    /// At least one backend is up and takes clients.
     Working,
     /// The first checks are still running.
     Pending,
-    /// No check says so, but the last connection to each backend has failed.
+    /// No health check rules out all backends, but the last connection to each backend has failed.
     Refusing(String),
     /// Each backend fails its checks, has no address, or has the weight 0.
     Dead(String),
@@ -46,7 +50,7 @@ impl PoolState {
         if passes_checks { Self::Refusing(errors) } else { Self::Dead(errors) }
     }
 
-    /// Returns `None` unless clients get no backend.
+    /// Returns some backends with their errors, if clients get no backend.
     pub fn errors(&self) -> Option<&str> {
         match self {
             Self::Working | Self::Pending => None,

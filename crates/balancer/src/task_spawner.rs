@@ -2,6 +2,7 @@
 
 use smol::{LocalExecutor, Task};
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 /// A weak reference to the forwarder's executor.
 ///
@@ -21,4 +22,9 @@ impl TaskSpawner {
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> Option<Task<()>> {
         Some(self.executor.upgrade()?.spawn(task))
     }
+}
+
+/// Varies the interval of a periodic task by up to 10 %, so that tasks don't stay in step.
+pub(crate) fn with_jitter(interval: Duration) -> Duration {
+    interval.mul_f64(0.9 + 0.2 * fastrand::f64())
 }

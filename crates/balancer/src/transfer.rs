@@ -23,6 +23,11 @@ const SLOW_READ_BYTES: usize = 16 << 10;
 /// Splices of fewer bytes aren't worth a pipe.
 const MIN_SPLICE_BYTES: usize = 16 << 10;
 
+/// After this many full reads in a row, a direction begins to splice.
+const FULL_READS_BEFORE_SPLICE: u8 = 2;
+/// After this many small splices in a row, a direction copies again.
+const SMALL_SPLICES_BEFORE_COPY: u8 = 4;
+
 /// The socket may have data to read.
 pub(crate) const READABLE: u16 = 1;
 /// The socket has room to send.
@@ -35,7 +40,9 @@ const HUP: u16 = 1 << 3;
 pub(crate) const DEAD: u16 = 1 << 4;
 /// All data up to the peer's FIN was read.
 const EOF: u16 = 1 << 5;
+/// We have shut down the sending direction of the socket.
 pub(crate) const FIN_SENT: u16 = 1 << 6;
+/// The next read uses splice(2), unless [`URGENT`] is set.
 const USE_SPLICE: u16 = 1 << 7;
 /// This direction has used splice at least once.
 const HAS_SPLICED: u16 = 1 << 8;
@@ -72,10 +79,18 @@ impl ScratchBuffers {
 pub(crate) enum TransferStep {
     /// Wait for the next event.
     Idle,
-    /// Call it again after other connections had their turn.
+    /// Transfer again after other connections had their turn.
     Again,
     /// The source was reset, and the data that it had sent before is passed on.
     Broken,
+}
+
+/// How far the sending of stored data has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flush {
+    Complete,
+    /// The destination has no room for the rest.
+    Blocked,
 }
 
 #[derive(Debug)]
@@ -89,6 +104,18 @@ enum UnsentData {
 struct UnsentBytes {
     bytes: Box<[u8]>,
     sent: usize,
+}
+
+impl UnsentBytes {
+    /// Sends as many of the remaining bytes as `to` accepts.
+    fn send_to(&mut self, to: BorrowedFd<'_>) -> io::Result<Flush> {
+        match tcp::send(to, &self.bytes[self.sent..], false) {
+            Ok(len) => self.sent += len,
+            Err(error) if error.kind() == WouldBlock => return Ok(Flush::Blocked),
+            Err(error) => return Err(error),
+        }
+        Ok(if self.sent < self.bytes.len() { Flush::Blocked } else { Flush::Complete })
+    }
 }
 
 /// One socket of a connection, and the data that was read from it.
@@ -125,20 +152,24 @@ impl ConnectionHalf {
     pub(crate) fn on_event(&mut self, event: ReadyEvent) {
         // HUP without an error is a reset whose error was already returned by another call, unless
         // we have sent FIN.
-        let dead = event.has_error() || event.is_hung_up() && !self.has_flag(FIN_SENT);
-        let ended = event.is_read_closed() || event.is_hung_up() || dead;
+        let is_silent_reset = event.is_hung_up() && !self.has_flag(FIN_SENT);
+        let is_dead = event.has_error() || is_silent_reset;
+        // The end of the stream is handled by the read that finds it.
+        let has_ended = event.is_read_closed() || event.is_hung_up() || is_dead;
+
         for (is_set, flag) in [
-            (event.is_readable() || ended, READABLE),
+            (event.is_readable() || has_ended, READABLE),
             (event.is_writable(), WRITABLE),
             (event.is_read_closed(), RDHUP),
             (event.is_hung_up(), HUP),
             (event.has_urgent_data(), URGENT),
-            (dead, DEAD),
+            (is_dead, DEAD),
         ] {
             if is_set {
                 self.set_flags(flag);
             }
         }
+
         if event.has_urgent_data()
             && let Some(fd) = self.fd()
         {
@@ -158,19 +189,22 @@ impl ConnectionHalf {
     /// Sends FIN on this socket. Returns false if the connection is broken.
     pub(crate) fn send_fin(&mut self) -> bool {
         self.set_flags(FIN_SENT);
-        let sent = self.fd().is_none_or(|fd| tcp::shutdown_write(fd).is_ok());
-        if !sent {
+
+        let Some(fd) = self.fd() else { return true };
+        if tcp::shutdown_write(fd).is_err() {
             self.mark_broken();
+            return false;
         }
-        sent
+        true
     }
 
-    /// Sends `bytes` to the other side before any data from this socket, of which none may have
-    /// been read yet.
-    pub(crate) fn prepend_bytes(&mut self, bytes: &[u8]) {
-        self.unsent = match bytes.is_empty() {
-            true => UnsentData::Nothing,
-            false => UnsentData::Bytes(Box::new(UnsentBytes { bytes: bytes.into(), sent: 0 })),
+    /// Replaces the stored data. The other side gets `bytes` before whatever is read next.
+    pub(crate) fn store_unsent(&mut self, bytes: &[u8]) {
+        debug_assert!(!matches!(self.unsent, UnsentData::Pipe(_)), "a borrowed pipe would be lost");
+        self.unsent = if bytes.is_empty() {
+            UnsentData::Nothing
+        } else {
+            UnsentData::Bytes(Box::new(UnsentBytes { bytes: bytes.into(), sent: 0 }))
         };
     }
 
@@ -188,7 +222,8 @@ impl ConnectionHalf {
     }
 
     fn drop_unsent(&mut self, pipes: &mut PipePool) {
-        if let UnsentData::Pipe(pipe) = std::mem::replace(&mut self.unsent, UnsentData::Nothing) {
+        let unsent = std::mem::replace(&mut self.unsent, UnsentData::Nothing);
+        if let UnsentData::Pipe(pipe) = unsent {
             pipes.return_pipe(pipe);
         }
     }
@@ -201,19 +236,23 @@ impl ConnectionHalf {
     ) -> TransferStep {
         if dst.has_flag(DEAD) {
             self.drop_unsent(&mut buffers.pipes);
+            // The opposite direction first passes on what `dst` sent before it broke.
             return if self.has_flag(DEAD) { TransferStep::Broken } else { TransferStep::Idle };
         }
         if !dst.has_flag(WRITABLE) {
             return TransferStep::Idle;
         }
+
         match self.flush_to(dst, buffers) {
-            Ok(true) => {}
-            Ok(false) => return TransferStep::Idle,
+            Ok(Flush::Complete) => {}
+            Ok(Flush::Blocked) => return TransferStep::Idle,
             Err(_) => {
                 dst.mark_broken();
                 return TransferStep::Again;
             }
         }
+        debug_assert!(matches!(self.unsent, UnsentData::Nothing), "new data must not overtake");
+
         if self.has_flag(EOF) || !self.has_flag(READABLE) {
             return TransferStep::Idle;
         }
@@ -222,80 +261,109 @@ impl ConnectionHalf {
         } else {
             self.copy_to(dst, buffers)
         };
-        let can_continue = dst.has_flag(DEAD)
-            || self.has_flag(READABLE) && !self.has_flag(EOF) && dst.has_flag(WRITABLE);
-        if step == TransferStep::Idle && can_continue { TransferStep::Again } else { step }
+
+        // The sockets are edge-triggered, so no event will announce the work that is left.
+        let has_more_data = self.has_flag(READABLE) && !self.has_flag(EOF);
+        let has_work = dst.has_flag(DEAD) || (has_more_data && dst.has_flag(WRITABLE));
+        if step == TransferStep::Idle && has_work { TransferStep::Again } else { step }
     }
 
-    /// Sends the stored data. Returns true if everything was sent, false if `dst` is blocked, and
-    /// an error if `dst` is broken.
+    /// Sends the stored data. An error means that `dst` is broken.
     fn flush_to(
         &mut self,
         dst: &mut ConnectionHalf,
         buffers: &mut ScratchBuffers,
-    ) -> io::Result<bool> {
-        let Some(to) = dst.fd() else { return Ok(false) };
-        let blocked = match &mut self.unsent {
-            UnsentData::Nothing => return Ok(true),
-            UnsentData::Bytes(rest) => match tcp::send(to, &rest.bytes[rest.sent..], false) {
-                Ok(n) => {
-                    rest.sent += n;
-                    buffers.bytes_flushed += n;
-                    rest.sent < rest.bytes.len()
-                }
-                Err(e) if e.kind() == WouldBlock => true,
-                Err(e) => return Err(e),
-            },
+    ) -> io::Result<Flush> {
+        let Some(to) = dst.fd() else { return Ok(Flush::Blocked) };
+
+        let flush = match &mut self.unsent {
+            UnsentData::Nothing => return Ok(Flush::Complete),
+            UnsentData::Bytes(bytes) => {
+                let sent_before = bytes.sent;
+                let flush = bytes.send_to(to)?;
+                buffers.bytes_flushed += bytes.sent - sent_before;
+                flush
+            }
             UnsentData::Pipe(pipe) => {
                 let len_before = pipe.len;
-                let blocked = drain_pipe(pipe, to)?;
+                let flush = drain_pipe(pipe, to)?;
                 buffers.bytes_flushed += len_before - pipe.len;
-                blocked
+                flush
             }
         };
-        match blocked {
-            true => dst.clear_flags(WRITABLE),
-            false => self.drop_unsent(&mut buffers.pipes),
+
+        match flush {
+            Flush::Blocked => dst.clear_flags(WRITABLE),
+            Flush::Complete => self.drop_unsent(&mut buffers.pipes),
         }
-        Ok(!blocked)
+        Ok(flush)
     }
 
+    /// Reads once into the shared buffer and sends the data to `dst`. Stores what doesn't fit
+    /// there.
     fn copy_to(&mut self, dst: &mut ConnectionHalf, buffers: &mut ScratchBuffers) -> TransferStep {
         let (Some(from), Some(to)) = (self.fd(), dst.fd()) else { return TransferStep::Idle };
-        let max = if self.has_flag(DESTINATION_SLOW) { SLOW_READ_BYTES } else { MAX_READ_BYTES };
-        let n = match tcp::recv(from, &mut buffers.buf[..max]) {
+
+        let limit = if self.has_flag(DESTINATION_SLOW) { SLOW_READ_BYTES } else { MAX_READ_BYTES };
+        let len = match tcp::recv(from, &mut buffers.buf[..limit]) {
             Ok(0) => return self.on_end_of_stream(dst),
-            Ok(n) => n,
-            Err(e) => return self.on_read_error(&e),
+            Ok(len) => len,
+            Err(error) => return self.on_read_error(&error),
         };
-        buffers.bytes_read += n;
+        buffers.bytes_read += len;
+
         // A short read has emptied the socket. If the peer has also sent FIN, and didn't reset the
-        // connection, this was the last data.
-        let drained = n < max && !self.has_flag(URGENT | HUP | DEAD);
-        let last = drained && self.has_flag(RDHUP);
-        let sent = match tcp::send(to, &buffers.buf[..n], last) {
+        // connection, this was the last data, which the kernel can send together with our FIN.
+        let is_drained = len < limit && !self.has_flag(URGENT | HUP | DEAD);
+        let fin_follows = is_drained && self.has_flag(RDHUP);
+        let sent = match tcp::send(to, &buffers.buf[..len], fin_follows) {
             Ok(sent) => sent,
-            Err(e) if e.kind() == WouldBlock => 0,
+            Err(error) if error.kind() == WouldBlock => 0,
             Err(_) => {
                 dst.mark_broken();
                 return TransferStep::Idle;
             }
         };
-        self.clear_flags(if drained { READABLE | DESTINATION_SLOW } else { DESTINATION_SLOW });
-        self.set_flags(if last { EOF } else { 0 });
-        if sent < n {
-            self.prepend_bytes(&buffers.buf[sent..n]);
+
+        if is_drained {
+            self.clear_flags(READABLE);
+        }
+        if fin_follows {
+            self.set_flags(EOF);
+        }
+        if sent < len {
+            self.store_unsent(&buffers.buf[sent..len]);
             self.set_flags(DESTINATION_SLOW);
             dst.clear_flags(WRITABLE);
+        } else {
+            self.clear_flags(DESTINATION_SLOW);
         }
-        self.streak = if n == max { self.streak.saturating_add(1) } else { 0 };
-        if self.streak >= 2 && !self.has_flag(URGENT) {
-            self.streak = 0;
-            self.set_flags(USE_SPLICE);
-        }
+
+        self.record_copy(len, limit);
         TransferStep::Idle
     }
 
+    /// Switches to splicing if several reads in a row have reached their `limit`.
+    fn record_copy(&mut self, len: usize, limit: usize) {
+        self.streak = if len == limit { self.streak.saturating_add(1) } else { 0 };
+        if self.streak >= FULL_READS_BEFORE_SPLICE && !self.has_flag(URGENT) {
+            self.streak = 0;
+            self.set_flags(USE_SPLICE);
+        }
+    }
+
+    /// Switches back to copying if several splices in a row were small.
+    fn record_splice(&mut self, len: usize) {
+        self.set_flags(HAS_SPLICED);
+
+        self.streak = if len < MIN_SPLICE_BYTES { self.streak + 1 } else { 0 };
+        if self.streak >= SMALL_SPLICES_BEFORE_COPY {
+            self.streak = 0;
+            self.clear_flags(USE_SPLICE);
+        }
+    }
+
+    /// Reads once into a borrowed pipe and sends the data to `dst`. Copies if no pipe is free.
     fn splice_to(
         &mut self,
         dst: &mut ConnectionHalf,
@@ -306,29 +374,28 @@ impl ConnectionHalf {
             self.clear_flags(USE_SPLICE);
             return self.copy_to(dst, buffers);
         };
+
         let filled = pipe.fill_from(from);
-        if matches!(filled, Ok(1..)) {
+        if filled.as_ref().is_ok_and(|&len| len > 0) {
             self.unsent = UnsentData::Pipe(pipe);
         } else {
             buffers.pipes.return_pipe(pipe);
         }
-        let n = match filled {
+
+        let len = match filled {
             Ok(0) => return self.on_end_of_stream(dst),
-            Ok(n) => n,
-            Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS)) => {
+            Ok(len) => len,
+            // This system can't splice sockets.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS)) => {
                 buffers.pipes.disable();
                 self.clear_flags(USE_SPLICE);
                 return TransferStep::Idle;
             }
-            Err(e) => return self.on_read_error(&e),
+            Err(error) => return self.on_read_error(&error),
         };
-        buffers.bytes_read += n;
-        self.set_flags(HAS_SPLICED);
-        self.streak = if n < MIN_SPLICE_BYTES { self.streak + 1 } else { 0 };
-        if self.streak >= 4 {
-            self.streak = 0;
-            self.clear_flags(USE_SPLICE);
-        }
+        buffers.bytes_read += len;
+        self.record_splice(len);
+
         if self.flush_to(dst, buffers).is_err() {
             dst.mark_broken();
         }
@@ -343,6 +410,7 @@ impl ConnectionHalf {
         let lost_error = dst.has_flag(HAS_SPLICED)
             && !self.has_flag(FIN_SENT)
             && self.fd().is_some_and(tcp::is_closed);
+
         if self.has_flag(DEAD) || lost_error {
             return TransferStep::Broken;
         }
@@ -351,8 +419,8 @@ impl ConnectionHalf {
         TransferStep::Idle
     }
 
-    fn on_read_error(&mut self, e: &io::Error) -> TransferStep {
-        if e.kind() != WouldBlock || self.has_flag(DEAD) {
+    fn on_read_error(&mut self, error: &io::Error) -> TransferStep {
+        if error.kind() != WouldBlock || self.has_flag(DEAD) {
             return TransferStep::Broken;
         }
         self.clear_flags(READABLE);
@@ -360,15 +428,15 @@ impl ConnectionHalf {
     }
 }
 
-/// Sends the content of `pipe` to `to`. Returns true if that blocked before the pipe was empty.
-fn drain_pipe(pipe: &mut Pipe, to: BorrowedFd<'_>) -> io::Result<bool> {
+/// Sends the content of `pipe` to `to`. An error means that `to` is broken.
+fn drain_pipe(pipe: &mut Pipe, to: BorrowedFd<'_>) -> io::Result<Flush> {
     while pipe.len > 0 {
         match pipe.drain_to(to) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(_) => {}
-            Err(e) if e.kind() == WouldBlock => return Ok(true),
-            Err(e) => return Err(e),
+            Err(error) if error.kind() == WouldBlock => return Ok(Flush::Blocked),
+            Err(error) => return Err(error),
         }
     }
-    Ok(false)
+    Ok(Flush::Complete)
 }

@@ -21,14 +21,15 @@ const DATAGRAMS_PER_TURN: usize = 16;
 impl ForwardingEngine {
     /// Returns true if datagrams may be waiting.
     pub(super) fn has_session_work(&self) -> bool {
-        !self.sessions.queue.is_empty() || (0..self.sockets.len()).any(|s| self.can_receive(s))
+        !self.sessions.queue.is_empty()
+            || (0..self.sockets.len()).any(|socket_index| self.can_receive(socket_index))
     }
 
-    /// Before the first checks, datagrams wait in the socket.
-    fn can_receive(&self, s: usize) -> bool {
-        self.sockets[s].as_ref().is_some_and(|socket| {
-            socket.has_datagrams() && !self.listeners[socket.listener].pool.awaits_checks()
-        })
+    /// Returns true if the socket should be read. Before the first health checks, datagrams wait
+    /// there.
+    fn can_receive(&self, socket_index: usize) -> bool {
+        let Some(socket) = &self.sockets[socket_index] else { return false };
+        socket.has_datagrams() && !self.listeners[socket.listener].pool.awaits_checks()
     }
 
     /// Gives one turn to each socket with datagrams.
@@ -36,52 +37,62 @@ impl ForwardingEngine {
         if !self.has_session_work() {
             return;
         }
+
+        // The buffer is taken out for this turn, so that the methods below can borrow the engine.
         let mut buffer = self.sessions.buffer.take().unwrap_or_else(|| vec![0; MAX_DATAGRAM_BYTES]);
-        for s in 0..self.sockets.len() {
-            self.receive_from_clients(s, &mut buffer);
+        for socket_index in 0..self.sockets.len() {
+            self.receive_from_clients(socket_index, &mut buffer);
         }
-        for _ in 0..self.sessions.queue.len().min(epoll::MAX_EVENTS_PER_WAIT) {
+
+        let batch_size = self.sessions.queue.len().min(epoll::MAX_EVENTS_PER_WAIT);
+        for _ in 0..batch_size {
             let Some(key) = self.sessions.dequeue() else { break };
             self.receive_from_backend(key, &mut buffer);
         }
         self.sessions.buffer = Some(buffer);
     }
 
-    fn receive_from_clients(&mut self, s: usize, buffer: &mut [u8]) {
+    fn receive_from_clients(&mut self, socket_index: usize, buffer: &mut [u8]) {
         for _ in 0..DATAGRAMS_PER_TURN {
-            let can_receive = self.can_receive(s);
-            let Some(socket) = self.sockets[s].as_mut().filter(|_| can_receive) else { return };
+            if !self.can_receive(socket_index) {
+                return;
+            }
+
+            let Some(socket) = &mut self.sockets[socket_index] else { return };
             let Ok((len, endpoints)) = udp::receive(socket.fd.as_fd(), buffer) else {
                 socket.ready = false;
                 return;
             };
-            if !self.is_served(s) {
-                // This node may have got the address after this turn began.
-                self.apply_hold_changes();
-            }
-            if self.is_served(s) {
-                self.forward_to_backend(s, endpoints, &buffer[..len]);
+
+            if self.admit_client(socket_index) {
+                self.forward_to_backend(socket_index, endpoints, &buffer[..len]);
             }
         }
     }
 
-    fn forward_to_backend(&mut self, s: usize, endpoints: Endpoints, datagram: &[u8]) {
-        let flow = FlowKey { endpoints, socket: s };
+    /// Sends a client's datagram to the backend of its session, or to the next one that is
+    /// reachable.
+    fn forward_to_backend(&mut self, socket_index: usize, endpoints: Endpoints, datagram: &[u8]) {
+        let flow = FlowKey { endpoints, socket: socket_index };
         let Some(key) = self.find_or_start_session(flow) else { return };
+
+        // The session ends when it has no backend left to switch to.
         while let Some(session) = self.sessions.slab.get_mut(key) {
             let Some(fd) = &session.fd else { return };
+            // This is a plain send(2), which suits a connected UDP socket too.
             match tcp::send(fd.as_fd(), datagram, false) {
-                Err(e) if is_backend_error(&e) => self.switch_session_backend(key, &e),
-                // If the kernel has no room for the datagram, it is lost, as on any network.
-                sent => {
-                    if sent.is_err() {
-                        udp::discard_errors(fd.as_fd());
-                    }
-                    session.record_client_datagram(datagram, self.now);
-                    self.listeners[session.listener].counters.bytes_in += datagram.len() as u64;
-                    return;
+                Ok(_) => {}
+                Err(error) if is_backend_error(&error) => {
+                    self.switch_session_backend(key, &error);
+                    continue;
                 }
+                // If the kernel has no room for the datagram, it is lost, as on any network.
+                Err(_) => udp::discard_errors(fd.as_fd()),
             }
+
+            session.record_client_datagram(datagram, self.now);
+            self.listeners[session.listener].counters.bytes_in += datagram.len() as u64;
+            return;
         }
     }
 
@@ -90,36 +101,46 @@ impl ForwardingEngine {
         for _ in 0..DATAGRAMS_PER_TURN {
             let Some(session) = self.sessions.slab.get_mut(key) else { return };
             let Some(fd) = &session.fd else { return };
+
+            // This is a plain recv(2), which suits a connected UDP socket too.
             let answer = match tcp::recv(fd.as_fd(), buffer) {
                 Ok(len) => &buffer[..len],
-                Err(e) if e.kind() == ErrorKind::WouldBlock => return,
-                Err(e) if is_backend_error(&e) => return self.switch_session_backend(key, &e),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) if is_backend_error(&error) => {
+                    self.switch_session_backend(key, &error);
+                    return;
+                }
                 // After another error, answers may still be waiting.
                 Err(_) => {
                     udp::discard_errors(fd.as_fd());
                     continue;
                 }
             };
+
             if let Some(Some(socket)) = self.sockets.get(session.flow.socket) {
                 // An answer that can't be sent is lost.
                 let _ = udp::send(socket.fd.as_fd(), answer, session.flow.endpoints);
             }
             session.record_answer(answer, self.now);
             self.listeners[session.listener].counters.bytes_out += answer.len() as u64;
+
             let is_finished = session.is_finished();
             self.confirm_session_backend(key, BackendContact::Answered);
             if is_finished {
-                return self.end_session(key);
+                self.end_session(key);
+                return;
             }
         }
+
+        // More answers may be waiting, and epoll will not report them again.
         self.sessions.enqueue(key);
     }
 }
 
 /// Returns true if an ICMP error reported that the backend can't be reached.
-fn is_backend_error(e: &io::Error) -> bool {
+fn is_backend_error(error: &io::Error) -> bool {
     matches!(
-        e.kind(),
+        error.kind(),
         ErrorKind::ConnectionRefused
             | ErrorKind::HostUnreachable
             | ErrorKind::NetworkUnreachable

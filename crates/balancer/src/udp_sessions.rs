@@ -6,8 +6,9 @@
 //! continue to use it.
 
 use super::engine::{ForwardingEngine, event_token};
+use super::health::{DNS_HEADER_BYTES, DNS_RESPONSE_FLAG};
 use super::listener::{ListenSocket, ListenerState};
-use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends, hash_client};
+use super::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends, hash_client};
 use super::slab::{Slab, SlabKey};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::udp::Endpoints;
@@ -24,6 +25,13 @@ const MAX_REPLAY_BYTES: usize = 4 << 10;
 /// After this time without an error, a backend counts as reachable even if it hasn't answered.
 /// The kernel looks for its hardware address three times, for 1 s each, before it reports an error.
 const UNREACHABLE_DELAY: Duration = Duration::from_secs(4);
+
+/// When the table is full, one in this many sessions is ended.
+const EVICT_ONE_IN: usize = 32;
+/// A client address with more than one in this many sessions loses them first.
+const FAIR_SHARE_ONE_IN: usize = 8;
+/// Sessions are counted by this many bits of the hash of their client's address.
+const CLIENT_BUCKET_BITS: u32 = 14;
 
 /// Marks the epoll tokens of sessions. See [`event_token`].
 pub(crate) const SESSION_TOKEN_KIND: u32 = 2;
@@ -48,7 +56,7 @@ pub(crate) struct FlowKey {
 pub(crate) enum BackendContact {
     /// It isn't known yet whether the backend can be reached.
     Unconfirmed,
-    /// There was no error for [`UNREACHABLE_DELAY`]. Some services never answer.
+    /// There was no error for [`UNREACHABLE_DELAY`]. Some servers never answer.
     Silent,
     Answered,
 }
@@ -80,6 +88,14 @@ pub(crate) struct UdpSession {
     client_datagrams: u8,
 }
 
+/// Orders sessions for eviction. The first field that differs decides, and the lowest go first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionRank {
+    is_within_fair_share: bool,
+    is_dialogue: bool,
+    last_active: Instant,
+}
+
 impl UdpSession {
     /// Returns true if the client expects nothing more.
     pub(crate) fn is_finished(&self) -> bool {
@@ -91,11 +107,30 @@ impl UdpSession {
         self.client_datagrams > 1 && self.contact == BackendContact::Answered
     }
 
+    fn uses_backend(&self, listener_index: usize, slot: u16) -> bool {
+        self.listener == listener_index && self.backend_slot == slot
+    }
+
+    /// Returns a small number that all sessions from this client's address share.
+    fn client_bucket(&self) -> usize {
+        let hash = hash_client(self.flow.endpoints.peer.ip());
+        (hash >> (u64::BITS - CLIENT_BUCKET_BITS)) as usize
+    }
+
+    /// `bucket_sizes` has the number of sessions for each [`Self::client_bucket`].
+    fn eviction_rank(&self, bucket_sizes: &[usize], fair_share: usize) -> EvictionRank {
+        EvictionRank {
+            is_within_fair_share: bucket_sizes[self.client_bucket()] <= fair_share,
+            is_dialogue: self.is_dialogue(),
+            last_active: self.last_active,
+        }
+    }
+
     /// Records a datagram from the backend.
     pub(crate) fn record_answer(&mut self, datagram: &[u8], now: Instant) {
         self.last_active = now;
         if let Some(queries) = &mut self.dns_queries {
-            queries.record_message(datagram, true);
+            queries.record_message(datagram, DnsMessage::Answer);
         }
     }
 
@@ -104,12 +139,14 @@ impl UdpSession {
         self.last_active = now;
         self.client_datagrams = self.client_datagrams.saturating_add(1);
         if let Some(queries) = &mut self.dns_queries {
-            queries.record_message(datagram, false);
+            queries.record_message(datagram, DnsMessage::Query);
         }
+
+        // Keep the datagram for the next backend, in case this one is unreachable.
         if self.contact == BackendContact::Unconfirmed
             && self.unanswered.len() + datagram.len() <= MAX_REPLAY_BYTES
         {
-            self.unanswered.reserve_exact(2 + datagram.len());
+            self.unanswered.reserve_exact(size_of::<u16>() + datagram.len());
             self.unanswered.extend_from_slice(&(datagram.len() as u16).to_ne_bytes());
             self.unanswered.extend_from_slice(datagram);
         }
@@ -134,7 +171,9 @@ impl UdpSessionTable {
 
     /// Queues a session that may have answers, unless it is queued already.
     pub(crate) fn enqueue(&mut self, key: SlabKey) {
-        if let Some(session) = self.slab.get_mut(key).filter(|session| !session.is_queued) {
+        if let Some(session) = self.slab.get_mut(key)
+            && !session.is_queued
+        {
             session.is_queued = true;
             self.queue.push_back(key);
         }
@@ -154,30 +193,42 @@ impl ForwardingEngine {
     /// Returns the session for `flow`, after starting it if necessary. Returns None if the client
     /// can't be served.
     pub(super) fn find_or_start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
-        if let Some(&key) = self.sessions.by_flow.get(&flow) {
-            let session = self.sessions.slab.get_mut(key)?;
-            let listener = &self.listeners[session.listener];
-            let backend = listener.pool.get(session.backend_slot);
-            // Another session may have found out that the backend can't be reached any more.
-            let is_trying = session.contact == BackendContact::Unconfirmed;
-            let works =
-                |b: &PoolBackend| b.is_usable() && (is_trying || !b.is_backing_off(self.now));
-            if backend.is_some_and(works) && listener.state == ListenerState::Open {
-                return Some(key);
+        let Some(&key) = self.sessions.by_flow.get(&flow) else { return self.start_session(flow) };
+        let session = self.sessions.slab.get_mut(key)?;
+        let listener = &self.listeners[session.listener];
+
+        // Another session may have found out that the backend can't be reached any more. But a
+        // session that is just trying the backend waits for its own result.
+        let is_trying = session.contact == BackendContact::Unconfirmed;
+        let backend_works = match listener.pool.get(session.backend_slot) {
+            Some(backend) => {
+                backend.is_usable() && (is_trying || !backend.is_backing_off(self.now))
             }
-            self.end_session(key);
+            None => false,
+        };
+        if backend_works && listener.state == ListenerState::Open {
+            return Some(key);
         }
+
+        self.end_session(key);
         self.start_session(flow)
     }
 
+    /// Starts a session for a new client. Returns None if no backend can take the client.
     fn start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
-        let &ListenSocket { listener: i, vip, .. } = self.sockets[flow.socket].as_ref()?;
-        if self.sessions.slab.len() >= max_sessions(self.max_fds).min(self.limits.max_connections) {
+        let &ListenSocket { listener: listener_index, vip, .. } =
+            self.sockets[flow.socket].as_ref()?;
+        debug_assert!(!self.sessions.by_flow.contains_key(&flow), "a flow has only one session");
+
+        let limit = max_sessions(self.max_fds).min(self.limits.max_connections);
+        if self.sessions.slab.len() >= limit {
             self.evict_sessions();
         }
-        let listener = &mut self.listeners[i];
+
+        let listener = &mut self.listeners[listener_index];
         listener.counters.accepted += 1;
         listener.counters.open += 1;
+
         let dns_queries = listener.config.is_for_dns().then(PendingDnsQueries::default);
         let session = UdpSession {
             fd: None,
@@ -187,7 +238,7 @@ impl ForwardingEngine {
             tried: TriedBackends::default(),
             last_active: self.now,
             connected_at: self.now,
-            listener: i,
+            listener: listener_index,
             local_address: vip.unwrap_or(flow.endpoints.local_address),
             backend_slot: NO_BACKEND_SLOT,
             contact: BackendContact::Unconfirmed,
@@ -196,6 +247,8 @@ impl ForwardingEngine {
         };
         let key = self.sessions.slab.insert(session);
         self.sessions.by_flow.insert(flow, key);
+
+        // If no backend can be connected, the session ends at once.
         self.connect_session_backend(key);
         self.sessions.by_flow.get(&flow).copied()
     }
@@ -211,30 +264,38 @@ impl ForwardingEngine {
                 "reached the limit of {total} UDP sessions; ending the least used ones (logged once a minute)"
             );
         }
-        let mut counts = vec![0; 1 << 14];
-        let bucket =
-            |session: &UdpSession| (hash_client(session.flow.endpoints.peer.ip()) >> 50) as usize;
-        self.sessions.slab.iter_mut().for_each(|(_, session)| counts[bucket(session)] += 1);
-        let rank = |session: &UdpSession| {
-            (counts[bucket(session)] <= total / 8, session.is_dialogue(), session.last_active)
-        };
-        let mut ranks: Vec<_> = self.sessions.slab.iter_mut().map(|(_, s)| rank(s)).collect();
+
+        let mut bucket_sizes = vec![0; 1 << CLIENT_BUCKET_BITS];
+        for (_, session) in self.sessions.slab.iter_mut() {
+            bucket_sizes[session.client_bucket()] += 1;
+        }
+
+        let fair_share = total / FAIR_SHARE_ONE_IN;
+        let sessions = self.sessions.slab.iter_mut();
+        let mut ranks: Vec<_> =
+            sessions.map(|(_, session)| session.eviction_rank(&bucket_sizes, fair_share)).collect();
         ranks.sort_unstable();
-        let last = ranks.get(total / 32).copied().unwrap_or_default();
-        self.end_sessions_where(|session| rank(session) <= last);
+
+        let Some(&cutoff) = ranks.get(total / EVICT_ONE_IN) else { return };
+        self.end_sessions_where(|session| {
+            session.eviction_rank(&bucket_sizes, fair_share) <= cutoff
+        });
     }
 
-    /// Ends the sessions of listener `i` with the backend in `slot`. If that is down, another one
-    /// gets the sessions that it hasn't answered.
-    pub(super) fn take_sessions_from(&mut self, i: usize, slot: u16, is_down: bool) {
-        let is_there = |s: &UdpSession| (s.listener, s.backend_slot) == (i, slot);
-        for key in self.find_sessions(is_there) {
-            let Some(session) = self.sessions.slab.get_mut(key).filter(|s| is_there(s)) else {
+    /// Ends the sessions with the backend in `slot`. If that backend `is_down`, the sessions that
+    /// haven't reached it yet move to another backend instead.
+    pub(super) fn take_sessions_from(&mut self, listener_index: usize, slot: u16, is_down: bool) {
+        for key in self.find_sessions(|session| session.uses_backend(listener_index, slot)) {
+            // Moving an earlier session can change the serving tier, and so end or move this one.
+            let Some(session) = self.sessions.slab.get_mut(key) else { continue };
+            if !session.uses_backend(listener_index, slot) {
                 continue;
-            };
+            }
+
             if is_down && session.contact == BackendContact::Unconfirmed {
-                (session.fd, session.backend_slot) = (None, NO_BACKEND_SLOT);
-                self.listeners[i].pool.on_connection_closed(slot);
+                session.fd = None;
+                session.backend_slot = NO_BACKEND_SLOT;
+                self.listeners[listener_index].pool.on_connection_closed(slot);
                 self.connect_session_backend(key);
             } else {
                 self.end_session(key);
@@ -245,12 +306,17 @@ impl ForwardingEngine {
     /// Connects a session to the next backend that it hasn't tried. Ends it if there is none.
     fn connect_session_backend(&mut self, key: SlabKey) {
         while let Some(session) = self.sessions.slab.get_mut(key) {
-            let i = session.listener;
-            let listener = &mut self.listeners[i];
-            if listener.pool.choose_tier(self.now) {
-                self.close_lost_clients(i);
+            let listener_index = session.listener;
+            let listener = &mut self.listeners[listener_index];
+
+            // A failed backend may make the backups take over, or the other way round. That ends
+            // sessions, so this one is looked up again.
+            let has_tier_changed = listener.pool.choose_tier(self.now);
+            if has_tier_changed {
+                self.close_lost_clients(listener_index);
                 continue;
             }
+
             let mut request = PickRequest {
                 now: self.now,
                 client: session.flow.endpoints.peer.ip(),
@@ -258,14 +324,19 @@ impl ForwardingEngine {
             };
             let Some(slot) = listener.pool.pick_backend(&mut request) else {
                 listener.counters.no_backend += 1;
-                return self.end_session(key);
+                self.end_session(key);
+                return;
             };
+
             let Some(address) = listener.pool.get(slot).map(|backend| backend.address) else {
                 continue;
             };
             match self.open_session_socket(key, address) {
-                Ok(fd) => return self.on_session_connected(key, slot, fd),
-                Err(e) => self.on_session_connect_failed(key, slot, &e),
+                Ok(fd) => {
+                    self.on_session_connected(key, slot, fd);
+                    return;
+                }
+                Err(error) => self.on_session_connect_failed(key, slot, &error),
             }
         }
     }
@@ -279,39 +350,49 @@ impl ForwardingEngine {
     /// Assigns a backend to a session, and sends it the datagrams that the last one didn't answer.
     fn on_session_connected(&mut self, key: SlabKey, slot: u16, fd: OwnedFd) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
+
+        // Each stored datagram follows its length. One that can't be sent is lost.
         let mut unanswered = &session.unanswered[..];
-        while let Some((len, rest)) = unanswered.split_first_chunk() {
-            let (datagram, rest) = rest.split_at(u16::from_ne_bytes(*len).into());
+        while let Some((len_bytes, after_len)) = unanswered.split_first_chunk() {
+            let len = usize::from(u16::from_ne_bytes(*len_bytes));
+            let (datagram, rest) = after_len.split_at(len);
             let _ = tcp::send(fd.as_fd(), datagram, false);
             unanswered = rest;
         }
-        (session.fd, session.backend_slot, session.connected_at) = (Some(fd), slot, self.now);
+
+        session.fd = Some(fd);
+        session.backend_slot = slot;
+        session.connected_at = self.now;
         session.contact = BackendContact::Unconfirmed;
     }
 
-    fn on_session_connect_failed(&mut self, key: SlabKey, slot: u16, e: &io::Error) {
+    fn on_session_connect_failed(&mut self, key: SlabKey, slot: u16, error: &io::Error) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         let listener = &mut self.listeners[session.listener];
+
         // connect(2) returns EAGAIN if there is no free local port.
-        let no_port = e.kind() == ErrorKind::WouldBlock;
-        if !no_port && !tcp::is_local_shortage(e) {
-            return listener.on_backend_failed(slot, self.now, e);
+        let is_out_of_ports = error.kind() == ErrorKind::WouldBlock;
+        if !is_out_of_ports && !tcp::is_local_shortage(error) {
+            listener.on_backend_failed(slot, self.now, error);
+            return;
         }
+
+        // This machine lacks something, which doesn't count against the backend.
         let address = listener.pool.get(slot).map(|backend| backend.address);
         listener.pool.on_connection_closed(slot);
         self.end_session(key);
-        match address.filter(|_| no_port) {
-            Some(address) => self.log_ports_exhausted(address, e),
-            None => self.pause_accepting(&format!("can't connect to backends: {e}")),
+        match address {
+            Some(address) if is_out_of_ports => self.log_ports_exhausted(address, error),
+            _ => self.pause_accepting(&format!("can't connect to backends: {error}")),
         }
     }
 
     /// Connects a session to another backend after the network has reported an error for this one.
-    pub(super) fn switch_session_backend(&mut self, key: SlabKey, e: &io::Error) {
+    pub(super) fn switch_session_backend(&mut self, key: SlabKey, error: &io::Error) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         session.fd = None;
         let slot = std::mem::replace(&mut session.backend_slot, NO_BACKEND_SLOT);
-        self.listeners[session.listener].on_backend_failed(slot, self.now, e);
+        self.listeners[session.listener].on_backend_failed(slot, self.now, error);
         self.connect_session_backend(key);
     }
 
@@ -319,7 +400,7 @@ impl ForwardingEngine {
     pub(super) fn confirm_session_backend(&mut self, key: SlabKey, contact: BackendContact) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
         if session.contact == BackendContact::Unconfirmed {
-            session.unanswered = Vec::new();
+            session.unanswered = Vec::new(); // no other backend will need these datagrams
             self.listeners[session.listener].on_backend_connected(session.backend_slot);
         }
         session.contact = contact;
@@ -332,7 +413,9 @@ impl ForwardingEngine {
     }
 
     pub(super) fn end_sessions_where(&mut self, condition: impl Fn(&UdpSession) -> bool) {
-        self.find_sessions(condition).into_iter().for_each(|key| self.end_session(key));
+        for key in self.find_sessions(condition) {
+            self.end_session(key);
+        }
     }
 
     fn find_sessions(&mut self, condition: impl Fn(&UdpSession) -> bool) -> Vec<SlabKey> {
@@ -343,15 +426,34 @@ impl ForwardingEngine {
     /// Runs once a second: confirms backends and ends idle sessions.
     pub(super) fn sweep_sessions(&mut self) {
         let now = self.now;
-        let is_reachable = |session: &UdpSession| {
+
+        let silent = self.find_sessions(|session| {
             session.contact == BackendContact::Unconfirmed
                 && now >= session.connected_at + UNREACHABLE_DELAY
-        };
-        for key in self.find_sessions(is_reachable) {
+        });
+        for key in silent {
             self.confirm_session_backend(key, BackendContact::Silent);
         }
-        let idle: Vec<_> = self.listeners.iter().map(|it| it.config.timeouts.idle).collect();
-        self.end_sessions_where(|session| now >= session.last_active + idle[session.listener]);
+
+        let idle_timeouts: Vec<_> =
+            self.listeners.iter().map(|listener| listener.config.timeouts.idle).collect();
+        self.end_sessions_where(|session| {
+            now >= session.last_active + idle_timeouts[session.listener]
+        });
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DnsMessage {
+    Query,
+    Answer,
+}
+
+impl DnsMessage {
+    /// Returns `None` if the datagram is too short for DNS.
+    fn kind_of(datagram: &[u8]) -> Option<Self> {
+        let [_, _, flags, ..] = *datagram.first_chunk::<DNS_HEADER_BYTES>()?;
+        Some(if flags & DNS_RESPONSE_FLAG == 0 { Self::Query } else { Self::Answer })
     }
 }
 
@@ -368,16 +470,21 @@ impl PendingDnsQueries {
     /// The session has other messages too, or too many queries.
     const NOT_DNS: u8 = u8::MAX;
 
-    fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
-        self.count = match *datagram {
-            [a, b, flags, _, _, _, _, _, _, _, _, _, ..]
-                if (flags & 0x80 != 0) == is_answer && self.count != Self::NOT_DNS =>
-            {
-                self.id_xor ^= u16::from_be_bytes([a, b]);
-                if is_answer { self.count.wrapping_sub(1) } else { self.count + 1 }
-            }
-            _ => Self::NOT_DNS,
+    /// Counts a datagram, which should be a DNS message of the `expected` kind.
+    fn record_message(&mut self, datagram: &[u8], expected: DnsMessage) {
+        if self.count == Self::NOT_DNS || DnsMessage::kind_of(datagram) != Some(expected) {
+            self.count = Self::NOT_DNS;
+            return;
         }
+
+        let id = u16::from_be_bytes([datagram[0], datagram[1]]);
+        self.id_xor ^= id;
+
+        // Both too many queries and an answer without a query lead to `NOT_DNS`.
+        self.count = match expected {
+            DnsMessage::Query => self.count + 1,
+            DnsMessage::Answer => self.count.checked_sub(1).unwrap_or(Self::NOT_DNS),
+        };
     }
 
     const fn is_all_answered(self) -> bool {
@@ -396,23 +503,30 @@ mod tests {
         let dns = |id: u16, flags: u8| {
             [&id.to_be_bytes()[..], &[flags, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat()
         };
-        let is_finished_after = |messages: &[(u16, u8, bool)]| {
+        let is_finished_after = |messages: &[(u16, u8, DnsMessage)]| {
             let mut queries = PendingDnsQueries::default();
-            for &(id, flags, from_backend) in messages {
-                queries.record_message(&dns(id, flags), from_backend);
+            for &(id, flags, expected) in messages {
+                queries.record_message(&dns(id, flags), expected);
             }
             queries.is_all_answered()
         };
-        let (query, answer) = (|id| (id, QUERY, false), |id| (id, ANSWER, true));
+        let (query, answer) =
+            (|id| (id, QUERY, DnsMessage::Query), |id| (id, ANSWER, DnsMessage::Answer));
         assert!(is_finished_after(&[query(7), answer(7)]));
         assert!(is_finished_after(&[query(7), query(8), answer(8), answer(7)]), "in any order");
         assert!(!is_finished_after(&[query(7), query(8), answer(8)]));
         assert!(!is_finished_after(&[query(7), answer(9)]), "the answer to another query");
-        assert!(!is_finished_after(&[query(7), (7, QUERY, true)]), "the backend sends a query");
-        assert!(!is_finished_after(&[(7, ANSWER, false), answer(7)]), "the client sends an answer");
+        assert!(
+            !is_finished_after(&[query(7), (7, QUERY, DnsMessage::Answer)]),
+            "the backend sends a query"
+        );
+        assert!(
+            !is_finished_after(&[(7, ANSWER, DnsMessage::Query), answer(7)]),
+            "the client sends an answer"
+        );
         assert!(!is_finished_after(&[query(7), answer(7), answer(7), query(7)]), "answered twice");
         let mut queries = PendingDnsQueries::default();
-        queries.record_message(b"ping", false);
+        queries.record_message(b"ping", DnsMessage::Query);
         assert!(!queries.is_all_answered(), "not a DNS message");
     }
 }

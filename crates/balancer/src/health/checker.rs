@@ -3,7 +3,7 @@
 use super::probe::{HealthProbe, ProbeOutcome};
 use super::rise_fall::RiseFallCounter;
 use crate::CheckedBackend;
-use crate::task_spawner::TaskSpawner;
+use crate::task_spawner::{TaskSpawner, with_jitter};
 use event_listener::Event;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{BackendTarget, HealthCheck};
@@ -34,18 +34,19 @@ pub type FindingCallback = Box<dyn Fn(&CheckSubject, HealthFinding<'_>)>;
 /// The result of a check, together with earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthFinding<'a> {
-    /// The service works. Reported after each good check of a service that is up, because failed
+    /// The server works. Reported after each good check of a server that is up, because failed
     /// connections may have marked it as down meanwhile.
     Up,
-    /// The service doesn't work, for this reason. Reported again when the reason changes.
+    /// The server doesn't work, for this reason. Reported again when the reason changes.
     Down {
+        /// For example `status 503`.
         reason: &'a str,
         /// When the first of the checks in a row has failed.
         since: Instant,
-        /// It would pass as a standby's check.
+        /// The server answers at the node's address, so the check would pass on a standby.
         is_only_at_vip: bool,
     },
-    /// `true` while the service is unreliable: its VIP may stay on this node,
+    /// `true` while the server is unreliable: its VIP may stay on this node,
     /// but none should move here. Reported after each check.
     InDoubt(bool),
 }
@@ -64,27 +65,30 @@ struct CheckerContext {
     report: FindingCallback,
     check_slots: Semaphore,
     shortage_log: LogOnce<()>,
+    /// Ends the wait for the next round of checks.
     hurry: Event,
 }
 
 /// A check to run from now on.
 #[derive(Debug)]
 pub struct RequestedCheck {
-    pub(super) subject: CheckSubject,
-    /// At least one. They run one after another, with the timing of the first, and all must succeed.
-    pub(super) probes: Vec<HealthProbe>,
-    /// The service worked according to the check that this one replaces.
-    pub(super) was_up: bool,
+    pub(crate) subject: CheckSubject,
+    /// At least one. They run one after another, with the timing of the first, and all must
+    /// succeed.
+    pub(crate) probes: Vec<HealthProbe>,
+    /// The server worked according to the check that this one replaces.
+    pub(crate) was_up: bool,
     /// How many more good results than `rise` end a doubt.
-    pub(super) extra_rise: u32,
+    pub(crate) extra_rise: u32,
 }
 
 /// What a check is about.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CheckSubject {
+    /// A backend of a load balancer.
     Backend(CheckedBackendId),
-    /// A service on this node: its VIP, and the key in `healthCheck`.
-    Service(IpAddr, &'static str),
+    /// A server on this node: its VIP, and the key in `healthCheck`.
+    Vip(IpAddr, &'static str),
 }
 
 /// Identifies one address of a backend.
@@ -93,10 +97,38 @@ pub enum CheckSubject {
 /// requests contain the name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckedBackendId {
+    /// The name of the load balancer.
     pub balancer: String,
+    /// Where clients are forwarded to.
     pub address: SocketAddr,
     /// The backend as configured.
     pub target: BackendTarget,
+}
+
+impl RequestedCheck {
+    /// Returns `None` if the backend has no health checks.
+    fn for_backend(backend: CheckedBackend) -> Option<Self> {
+        if backend.checks.is_empty() {
+            return None;
+        }
+
+        let mut probes = Vec::with_capacity(backend.checks.len());
+        for check in &backend.checks {
+            let mut probe = HealthProbe::new(check, backend.address, &backend.target);
+            // Other ports of the backend don't expect the PROXY protocol header.
+            if probe.to == backend.address {
+                probe.proxy_version = backend.send_proxy;
+            }
+            probes.push(probe);
+        }
+
+        let subject = CheckSubject::Backend(CheckedBackendId {
+            balancer: backend.balancer,
+            address: backend.address,
+            target: backend.target,
+        });
+        Some(Self { subject, probes, was_up: backend.is_in_use, extra_rise: 0 })
+    }
 }
 
 struct HealthCheckTask {
@@ -106,13 +138,14 @@ struct HealthCheckTask {
     /// Counts the same results with stricter limits, for [`HealthFinding::InDoubt`].
     strict_counter: RiseFallCounter,
     extra_rise: u32,
-    /// The last reported reason, while the service is down.
+    /// The last reported reason, while the server is down.
     down_reason: Option<String>,
     /// When the first of the last checks in a row has failed.
     failing_since: Option<Instant>,
 }
 
 impl HealthChecker {
+    /// Creates a checker without checks. Each finding goes to `report`.
     pub fn new(spawner: TaskSpawner, report: FindingCallback) -> Self {
         let check_slots = Semaphore::new(MAX_PARALLEL_CHECKS);
         let context = CheckerContext {
@@ -129,57 +162,37 @@ impl HealthChecker {
     ///
     /// Checks that haven't changed continue. New ones start soon.
     pub(crate) fn check_backends(&self, backends: Vec<CheckedBackend>) {
-        let request_check = |backend: CheckedBackend| {
-            let build_probe = |check| {
-                let probe = HealthProbe::new(check, backend.address, &backend.target);
-                // Other ports of the backend don't expect the header.
-                let proxy_version = backend.send_proxy.filter(|_| probe.to == backend.address);
-                HealthProbe { proxy_version, ..probe }
-            };
-            let probes: Vec<_> = backend.checks.iter().map(build_probe).collect();
-            let was_up = backend.is_in_use;
-            let subject = CheckSubject::Backend(CheckedBackendId {
-                balancer: backend.balancer,
-                address: backend.address,
-                target: backend.target,
-            });
-            (!probes.is_empty()).then_some(RequestedCheck {
-                subject,
-                probes,
-                was_up,
-                extra_rise: 0,
-            })
-        };
-        self.set_checks(backends.into_iter().filter_map(request_check).collect());
+        self.set_checks(backends.into_iter().filter_map(RequestedCheck::for_backend).collect());
     }
 
     /// Runs these checks from now on, and no others. Checks that haven't changed continue.
     pub(crate) fn set_checks(&self, requested: Vec<RequestedCheck>) {
-        let (mut running, mut checks) = (self.checks.take(), HashMap::new());
-        let start_spread = START_SPREAD_PER_CHECK
-            .saturating_mul(u32::try_from(requested.len()).unwrap_or(u32::MAX))
-            .min(MAX_START_SPREAD);
-        for RequestedCheck { subject, probes, was_up, extra_rise } in requested {
-            let key = (subject, probes);
-            let start = || {
-                let (subject, probes) = key.clone();
-                let delay = start_spread.min(probes[0].check.interval).mul_f64(fastrand::f64());
-                let counter =
-                    if was_up { RiseFallCounter::KNOWN_UP } else { RiseFallCounter::default() };
-                let check = HealthCheckTask {
-                    subject,
-                    probes,
-                    counter,
-                    strict_counter: counter,
-                    extra_rise,
-                    down_reason: None,
-                    failing_since: None,
-                };
-                self.context.spawner.spawn(check.run(self.context.clone(), now() + delay))
+        let count = u32::try_from(requested.len()).unwrap_or(u32::MAX);
+        let start_spread = START_SPREAD_PER_CHECK.saturating_mul(count).min(MAX_START_SPREAD);
+
+        // The tasks that are left in `old_checks` end when it is dropped.
+        let mut old_checks = self.checks.take();
+        let mut checks = HashMap::new();
+        for request in requested {
+            let key = (request.subject.clone(), request.probes.clone());
+            if checks.contains_key(&key) {
+                continue; // a backend may be listed twice
+            }
+
+            let task = match old_checks.remove(&key) {
+                Some(task) => task,
+                None => self.start_check(request, start_spread),
             };
-            checks.entry(key.clone()).or_insert_with(|| running.remove(&key).unwrap_or_else(start));
+            checks.insert(key, task);
         }
         self.checks.replace(checks);
+    }
+
+    /// Starts a check after a random part of `spread`, or of its interval if that is shorter.
+    fn start_check(&self, request: RequestedCheck, spread: Duration) -> Option<Task<()>> {
+        let task = HealthCheckTask::new(request);
+        let delay = spread.min(task.timing().interval).mul_f64(fastrand::f64());
+        self.context.spawner.spawn(task.run(self.context.clone(), now() + delay))
     }
 
     /// Runs the next round of all checks now.
@@ -187,6 +200,7 @@ impl HealthChecker {
         self.context.hurry.notify(usize::MAX);
     }
 
+    /// Returns the number of running checks.
     #[cfg(test)]
     pub fn check_count(&self) -> usize {
         self.checks.borrow().len()
@@ -194,6 +208,31 @@ impl HealthChecker {
 }
 
 impl HealthCheckTask {
+    fn new(request: RequestedCheck) -> Self {
+        let RequestedCheck { subject, probes, was_up, extra_rise } = request;
+        debug_assert!(!probes.is_empty(), "the first probe gives the timing");
+
+        let counter = if was_up { RiseFallCounter::KNOWN_UP } else { RiseFallCounter::default() };
+        Self {
+            subject,
+            probes,
+            counter,
+            strict_counter: counter,
+            extra_rise,
+            down_reason: None,
+            failing_since: None,
+        }
+    }
+
+    /// Returns the check whose `interval`, `rise` and `fall` apply to all probes.
+    fn timing(&self) -> &HealthCheck {
+        &self.probes[0].check
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.strict_counter.is_up() == Some(false)
+    }
+
     /// Runs the check forever.
     ///
     /// Intervals begin when a check starts. A check that is late or slow delays the next one, so
@@ -202,7 +241,7 @@ impl HealthCheckTask {
         let mut next_start = first_start;
         loop {
             // A doubt has to last until the other nodes have noticed the recovery too.
-            let must_keep_pace = self.extra_rise > 0 && self.strict_counter.is_up() == Some(false);
+            let must_keep_pace = self.extra_rise > 0 && self.is_in_doubt();
             if must_keep_pace {
                 sleep_until(next_start).await;
             } else {
@@ -210,11 +249,10 @@ impl HealthCheckTask {
             }
 
             let slot = context.check_slots.acquire().await;
-            let jitter = 0.9 + 0.2 * fastrand::f64();
-            next_start = now() + self.probes[0].check.interval.mul_f64(jitter);
+            next_start = now() + with_jitter(self.timing().interval);
             let outcome = or(self.run_probes(), self.report_slow_response(&context)).await;
             drop(slot);
-            self.record_outcome(outcome, &context);
+            self.record_outcome(&outcome, &context);
         }
     }
 
@@ -230,62 +268,71 @@ impl HealthCheckTask {
 
     /// Reports a DNS server as unreliable if half of the timeout passes without a response.
     ///
-    /// When the upstream of DNS servers is slow, they are slow on all nodes at once, so moving an
-    /// address wouldn't help.
+    /// When the upstream of DNS servers is slow, they are slow on all nodes at once, so moving a
+    /// VIP wouldn't help. Never completes.
     async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
         if self.probes[0].is_dns() {
-            sleep_until(now() + self.probes[0].check.timeout / 2).await;
+            sleep_until(now() + self.timing().timeout / 2).await;
             (context.report)(&self.subject, HealthFinding::InDoubt(true));
         }
         pending().await
     }
 
-    fn record_outcome(&mut self, outcome: ProbeOutcome, context: &CheckerContext) {
-        let HealthCheck { rise, fall, .. } = self.probes[0].check;
-        let is_only_at_vip = matches!(outcome, ProbeOutcome::BadAtVip(_));
-        let failure = match outcome {
-            ProbeOutcome::Good => None,
-            ProbeOutcome::Bad(reason)
-            | ProbeOutcome::BadAtVip(reason)
-            | ProbeOutcome::Refused(reason) => Some(reason),
-            ProbeOutcome::Inconclusive(reason) => {
-                if context.shortage_log.should_log(now(), ()) {
-                    log::warn!(
-                        "can't run health checks ({reason}); keeping the last known state of the backends"
-                    );
-                }
-                return;
+    /// Counts the outcome of one round, and reports what follows from it.
+    fn record_outcome(&mut self, outcome: &ProbeOutcome, context: &CheckerContext) {
+        if let ProbeOutcome::Inconclusive(reason) = outcome {
+            if context.shortage_log.should_log(now(), ()) {
+                log::warn!(
+                    "can't run health checks ({reason}); keeping the last known state of the backends"
+                );
             }
+            return;
+        }
+
+        let failure = outcome.failure();
+        self.log_change(failure);
+        self.count_result(failure.is_none());
+        (context.report)(&self.subject, HealthFinding::InDoubt(self.is_in_doubt()));
+
+        let Some(reason) = failure else {
+            self.failing_since = None;
+            if self.counter.is_up() == Some(true) {
+                self.down_reason = None;
+                (context.report)(&self.subject, HealthFinding::Up);
+            }
+            return;
         };
-        let since = self.failing_since.unwrap_or_else(now);
+
+        let since = *self.failing_since.get_or_insert_with(now);
+        let is_down = self.counter.is_up() == Some(false);
+        let is_reported = self.down_reason.as_deref() == Some(reason);
+        if is_down && !is_reported {
+            self.down_reason = Some(reason.to_owned());
+            let is_only_at_vip = matches!(outcome, ProbeOutcome::BadAtVip(_));
+            (context.report)(&self.subject, HealthFinding::Down { reason, since, is_only_at_vip });
+        }
+    }
+
+    fn count_result(&mut self, is_good: bool) {
+        let HealthCheck { rise, fall, .. } = *self.timing();
+        self.counter.record_result(is_good, rise, fall);
+
+        // One bad result is enough for doubt.
+        self.strict_counter.record_result(is_good, rise.saturating_add(self.extra_rise), 1);
+    }
+
+    /// Logs the first failure after a pass, and the first pass after a failure.
+    fn log_change(&self, failure: Option<&str>) {
+        let HealthCheck { rise, fall, .. } = self.timing();
         let target = self.probes[0].to;
-        match (&failure, self.failing_since) {
-            (Some(reason), None) => log::debug!(
+        let was_failing = self.failing_since.is_some();
+
+        match failure {
+            Some(reason) if !was_failing => log::debug!(
                 "health check of {target} has failed, and counts after {fall} in a row: {reason}"
             ),
-            (None, Some(_)) => {
+            None if was_failing => {
                 log::debug!("health check of {target} has passed, and counts after {rise} in a row")
-            }
-            _ => {}
-        }
-        self.failing_since = failure.is_some().then_some(since);
-
-        let is_good = failure.is_none();
-        let (counter, strict_counter) = (&mut self.counter, &mut self.strict_counter);
-        counter.record_result(is_good, rise, fall);
-        // One bad result is enough for doubt.
-        strict_counter.record_result(is_good, rise.saturating_add(self.extra_rise), 1);
-        let in_doubt = strict_counter.is_up() == Some(false);
-        let report = |finding| (context.report)(&self.subject, finding);
-        report(HealthFinding::InDoubt(in_doubt));
-        match (&failure, counter.is_up()) {
-            (None, Some(true)) => {
-                self.down_reason = None;
-                report(HealthFinding::Up);
-            }
-            (Some(reason), Some(false)) if self.down_reason != failure => {
-                self.down_reason.clone_from(&failure);
-                report(HealthFinding::Down { reason, since, is_only_at_vip });
             }
             _ => {}
         }

@@ -13,14 +13,16 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// The port of the discard protocol. Usually nothing listens there, so the machine that has the
-/// address refuses the connection, which proves that it is reachable.
+/// VIP refuses the connection, which proves that it is reachable.
 const DISCARD_PORT: u16 = 9;
+const DNS_PORT: u16 = 53;
+const WEB_PORTS: [u16; 2] = [80, 443];
 /// How long a load balancer may need to reset a client when it has no backend left to try.
 const RESET_TIME: Duration = Duration::from_millis(700);
 /// No visit to a load balancer takes longer, however many backends it has to try.
 const LONGEST_VISIT: Duration = Duration::from_secs(20);
 
-/// A port at which clients of an address may ask.
+/// A port at which clients of a VIP may ask.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
     number: u16,
@@ -29,50 +31,84 @@ pub struct ClientPort {
 }
 
 impl ClientPort {
-    /// Returns the ports for a drill: the `chosen` one, or those that are meant for clients, or those
-    /// in `healthCheck`. Without any, it is one that only shows whether a machine has the address. UDP has
-    /// no handshake, so only DNS servers are among them.
+    /// Returns the ports for a drill: the `chosen` one, or else those that are meant for clients,
+    /// or else those in `healthCheck`, or else one that only shows whether a machine has the VIP.
+    ///
+    /// UDP has no handshake, so the only UDP ports are those of DNS servers.
     pub fn list(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
-        let tcp = |number| Self { number, kind: HealthCheckKind::Tcp };
         if let Some(number) = chosen {
-            return vec![tcp(number)];
+            return vec![Self::tcp(number)];
         }
-        let spread = vip.spread.iter().filter(|port| !port.is_udp);
-        let mut ports: Vec<Self> = spread.map(|port| tcp(port.port)).collect();
-        for balancer in config.balancers.iter().filter(|it| it.bind.includes(vip.address)) {
-            let mut kinds = balancer.health_checks.iter().map(|check| &check.kind);
-            let kind = match balancer.udp {
-                true => kinds.find(|it| matches!(it, HealthCheckKind::Dns(_))).cloned(),
-                false => Some(HealthCheckKind::Tcp),
-            };
-            ports.extend(kind.map(|kind| Self { number: balancer.port, kind }));
-        }
-        let (has_others, mut only_checked) = (!ports.is_empty(), Vec::new());
-        ports.extend(vip.redirect.iter().filter(|port| !port.is_udp).map(|port| tcp(port.port)));
+
+        let mut for_clients: Vec<Self> = Self::tcp_ports_in(&vip.spread).collect();
+        let balancers =
+            config.balancers.iter().filter(|balancer| balancer.bind.includes(vip.address));
+        for_clients.extend(balancers.filter_map(Self::of_balancer));
+        let has_balanced_ports = !for_clients.is_empty();
+        for_clients.extend(Self::tcp_ports_in(&vip.redirect));
+
+        let mut only_checked = Vec::new();
         for (_, check) in vip.health_check.iter().flat_map(|health_check| &health_check.checks) {
-            let Some(number) = check.port else { continue };
-            let is_udp = matches!(check.kind, HealthCheckKind::Dns(_));
-            let named = SpreadPort { port: number, is_udp };
-            let is_for_clients = match check.kind {
-                _ if vip.spread.contains(&named) || vip.redirect.contains(&named) => true,
-                HealthCheckKind::Dns(_) => number == 53 || !has_others,
-                HealthCheckKind::Http { .. } => matches!(number, 80 | 443) && !has_others,
-                _ => !has_others,
-            };
-            let port = if is_udp { Self { number, kind: check.kind.clone() } } else { tcp(number) };
-            if !ports.iter().any(|it| (it.number, it.is_udp()) == (number, is_udp)) {
-                if is_for_clients { ports.push(port) } else { only_checked.push(port) }
+            let Some(port) = Self::of_health_check(check) else { continue };
+            if for_clients.iter().any(|listed| listed.as_port() == port.as_port()) {
+                continue;
+            }
+
+            if is_for_clients(port.as_port(), &check.kind, vip, has_balanced_ports) {
+                for_clients.push(port);
+            } else {
+                only_checked.push(port);
             }
         }
-        let first_with_ports = [ports, only_checked].into_iter().find(|it| !it.is_empty());
-        first_with_ports.unwrap_or_else(|| vec![tcp(DISCARD_PORT)])
+
+        if !for_clients.is_empty() {
+            for_clients
+        } else if !only_checked.is_empty() {
+            only_checked
+        } else {
+            vec![Self::tcp(DISCARD_PORT)]
+        }
+    }
+
+    fn tcp(number: u16) -> Self {
+        Self { number, kind: HealthCheckKind::Tcp }
+    }
+
+    fn tcp_ports_in(ports: &[SpreadPort]) -> impl Iterator<Item = Self> {
+        ports.iter().filter(|port| !port.is_udp).map(|port| Self::tcp(port.port))
+    }
+
+    /// Returns `None` for a UDP load balancer without a DNS health check, which would tell what to
+    /// ask.
+    fn of_balancer(balancer: &BalancerConfig) -> Option<Self> {
+        if !balancer.udp {
+            return Some(Self::tcp(balancer.port));
+        }
+
+        let dns_check = balancer
+            .health_checks
+            .iter()
+            .find(|check| matches!(check.kind, HealthCheckKind::Dns(_)))?;
+        Some(Self { number: balancer.port, kind: dns_check.kind.clone() })
+    }
+
+    fn of_health_check(check: &HealthCheck) -> Option<Self> {
+        let number = check.port?;
+        match check.kind {
+            HealthCheckKind::Dns(_) => Some(Self { number, kind: check.kind.clone() }),
+            _ => Some(Self::tcp(number)),
+        }
+    }
+
+    fn as_port(&self) -> SpreadPort {
+        SpreadPort { port: self.number, is_udp: self.is_udp() }
     }
 
     fn is_udp(&self) -> bool {
         self.kind != HealthCheckKind::Tcp
     }
 
-    /// Returns true if it only shows whether a machine has the address.
+    /// Returns true if this port only shows whether a machine has the VIP.
     pub fn has_no_service(&self) -> bool {
         self.number == DISCARD_PORT
     }
@@ -85,6 +121,7 @@ impl ClientPort {
         let check = HealthCheck { kind: self.kind.clone(), timeout, ..HealthCheck::default() };
         let to = (host, self.number).into();
         let probe = HealthProbe { check, to, node_address: None, proxy_version: None };
+
         match probe.run_probe().await {
             ProbeOutcome::Good => Ok(()),
             ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
@@ -96,24 +133,55 @@ impl ClientPort {
     }
 }
 
+/// Guesses whether clients use the `port` of a health check of this `kind`.
+///
+/// If the VIP has a load balancer or `spread`, clients more likely use those ports.
+fn is_for_clients(
+    port: SpreadPort,
+    kind: &HealthCheckKind,
+    vip: &VipConfig,
+    has_balanced_ports: bool,
+) -> bool {
+    if vip.spread.contains(&port) || vip.redirect.contains(&port) {
+        return true;
+    }
+
+    match kind {
+        HealthCheckKind::Dns(_) if port.port == DNS_PORT => true,
+        HealthCheckKind::Http { .. } if !WEB_PORTS.contains(&port.port) => false,
+        _ => !has_balanced_ports,
+    }
+}
+
+/// Returns how long the load balancer may take to reset a client if no backend works.
+fn time_until_reset(balancer: &BalancerConfig) -> Duration {
+    // With health checks, the load balancer knows its dead backends, and tries none of them.
+    if !balancer.health_checks.is_empty() || balancer.backends.is_empty() {
+        return RESET_TIME;
+    }
+
+    let time_per_backend = balancer.timeouts.connect + SWEEP_INTERVAL;
+    let if_all_time_out = time_per_backend * balancer.backends.len() as u32;
+    let if_all_refuse = SWEEP_INTERVAL * u32::from(CONNECT_RETRIES);
+    if_all_time_out.max(if_all_refuse) + RESET_TIME
+}
+
 /// Opens a real connection to a load balancer, so that it tries its backends.
 ///
 /// # Errors
-/// It resets the connection, because none of them answers.
+/// The load balancer can't be reached, or resets the connection because no backend answers.
 pub async fn visit_balancer(balancer: &BalancerConfig, host: IpAddr) -> io::Result<()> {
     let at = SocketAddr::new(host, balancer.port);
-    // A backend that is switched off is as silent as one that waits for a request.
-    let unchecked = if balancer.health_checks.is_empty() { balancer.backends.len() } else { 0 };
-    let attempt = balancer.timeouts.connect + SWEEP_INTERVAL;
-    let retries = SWEEP_INTERVAL * if unchecked > 0 { CONNECT_RETRIES.into() } else { 0 };
-    let time = ((attempt * unchecked as u32).max(retries) + RESET_TIME).min(LONGEST_VISIT);
     let visit = async {
         let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
         let stream = AsyncFd::<TcpStream>::connect(socket, at).await?;
         (&stream).read(&mut [0]).await.map(drop)
     };
+
+    // A backend that waits for a request is as silent as one that is switched off. So silence is
+    // good only if it lasts until the load balancer would have given up.
     let silence = async {
-        reactor::sleep(time).await;
+        reactor::sleep(time_until_reset(balancer).min(LONGEST_VISIT)).await;
         Ok(())
     };
     smol::future::or(visit, silence).await

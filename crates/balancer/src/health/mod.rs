@@ -1,4 +1,4 @@
-//! Health checks: regularly tests each backend, and the services of the VIPs on this
+//! Health checks: regularly tests each backend, and the servers behind the VIPs on this
 //! node, and reports changes.
 //!
 //! ```text
@@ -8,7 +8,7 @@
 //!                              └──────────▶ rise_fall.rs (pure): does the state change?
 //! ```
 //!
-//! Every node runs the checks, so that a new holder of an address knows its backends at once.
+//! Every node runs the checks, so that a new holder of a VIP knows its backends at once.
 
 mod checker;
 mod client;
@@ -27,5 +27,6 @@ pub use checker::{
 };
 pub use client::{ClientPort, visit_balancer};
 pub use protocol::judge_response;
-pub(crate) use vip::build_vip_checks;
+pub(crate) use protocol::{DNS_HEADER_BYTES, DNS_RESPONSE_FLAG};
+pub(crate) use vip::build_vip_probe;
 pub use vip::probe_services_once;

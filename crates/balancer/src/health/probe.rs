@@ -1,6 +1,6 @@
-//! A single check: connects to a service, sends a request and waits for the response.
+//! A single check: connects to a server, sends a request and waits for the response.
 
-use super::protocol::{self, CheckVerdict};
+use super::protocol::{self, CheckVerdict, PASSED};
 use crate::proxy_protocol;
 use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
@@ -17,31 +17,43 @@ use std::time::Duration;
 
 /// Within this time, this machine or one of its containers refuses a datagram to a closed port.
 const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
+/// How long a holder whose health check has failed waits for the result that a standby would get.
+const MAX_STANDBY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct HealthProbe {
+pub(crate) struct HealthProbe {
     pub check: HealthCheck,
     /// Port 0 for a program that needs no address.
     pub to: SocketAddr,
     /// This node's address, for a health check of a VIP.
     pub node_address: Option<IpAddr>,
-    /// Version of the PROXY protocol header that the service expects first.
+    /// Version of the PROXY protocol header that the server expects first.
     pub proxy_version: Option<ProxyVersion>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProbeOutcome {
     Good,
-    /// The service doesn't work, for this reason.
+    /// The server doesn't work, for this reason.
     Bad(String),
-    /// The service works on the holder, but not where its clients arrive.
+    /// The server works on the holder, but not where its clients arrive.
     BadAtVip(String),
-    /// The same, and the reason is that the machine answers, but nothing listens at the port.
+    /// The machine answers, but nothing listens at the port.
     Refused(String),
     /// The check couldn't run, because this machine lacks descriptors, memory or ports. That says
-    /// nothing about the service.
+    /// nothing about the server.
     Inconclusive(String),
+}
+
+impl ProbeOutcome {
+    /// Returns what is wrong with the server, if the probe has shown that something is.
+    pub(super) fn failure(&self) -> Option<&str> {
+        match self {
+            Self::Bad(reason) | Self::BadAtVip(reason) | Self::Refused(reason) => Some(reason),
+            Self::Good | Self::Inconclusive(_) => None,
+        }
+    }
 }
 
 /// How far a check has come, for the case that it fails.
@@ -50,43 +62,74 @@ struct ProbeProgress {
     response: RefCell<Vec<u8>>,
 }
 
-/// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would show
-/// that too, but many services would log it.
+/// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would
+/// show that too, but many servers would log it.
 fn has_udp_socket(to: SocketAddr) -> bool {
-    // A socket for all IPv6 addresses usually gets IPv4, too.
-    let has_all = |at: &SocketAddr| at.ip().is_unspecified() && (at.is_ipv6() || to.is_ipv4());
-    host::list_listeners(true).iter().any(|at| *at == to || at.port() == to.port() && has_all(at))
+    let udp_sockets = host::list_listeners(true);
+    udp_sockets.iter().any(|bound| {
+        // A socket for all IPv6 addresses usually gets IPv4, too.
+        let is_wildcard = bound.ip().is_unspecified() && (bound.is_ipv6() || to.is_ipv4());
+        *bound == to || (is_wildcard && bound.port() == to.port())
+    })
 }
 
+/// Checks that something listens at each of the ports.
 async fn check_ports(address: IpAddr, ports: &[SpreadPort]) -> CheckVerdict {
-    for SpreadPort { port, is_udp } in ports.iter().copied() {
-        let (to, name) = (SocketAddr::new(address, port), if is_udp { "UDP" } else { "TCP" });
-        check_port(to, is_udp).await.map_err(|e| format!("{name} to {to}: {}", error_text(&e)))?;
+    for &SpreadPort { port, is_udp } in ports {
+        let to = SocketAddr::new(address, port);
+        let result = if is_udp { check_udp_port(to).await } else { check_tcp_port(to).await };
+
+        if let Err(error) = result {
+            let protocol = if is_udp { "UDP" } else { "TCP" };
+            return Err(format!("{protocol} to {to}: {}", error_text(&error)));
+        }
     }
     Ok(())
 }
 
-/// Checks that a service has this port. Ports that Docker or kube-proxy publish may have no socket.
-async fn check_port(to: SocketAddr, is_udp: bool) -> io::Result<()> {
-    if !is_udp {
-        AsyncFd::<TcpStream>::connect(tcp::open_probe_socket(to)?, to).await?;
-    } else if !has_udp_socket(to) {
-        let socket = UdpSocket::from(udp::connect(to)?);
-        socket.send(&[])?;
-        reactor::sleep(UDP_REFUSAL_TIME).await;
-        socket.take_error()?.map_or(Ok(()), Err)?;
-    }
+/// Checks that a TCP handshake with `to` succeeds.
+async fn check_tcp_port(to: SocketAddr) -> io::Result<()> {
+    let socket = tcp::open_probe_socket(to)?;
+    AsyncFd::<TcpStream>::connect(socket, to).await?;
     Ok(())
+}
+
+/// Checks that this machine doesn't refuse datagrams for `to`.
+async fn check_udp_port(to: SocketAddr) -> io::Result<()> {
+    if has_udp_socket(to) {
+        return Ok(());
+    }
+
+    // Ports that Docker or kube-proxy publish may have no socket.
+    let socket = UdpSocket::from(udp::connect(to)?);
+    socket.send(&[])?;
+    reactor::sleep(UDP_REFUSAL_TIME).await;
+    match socket.take_error()? {
+        Some(refusal) => Err(refusal),
+        None => Ok(()),
+    }
+}
+
+/// Runs the program of a health check, and tells it the address `to` unless the port is 0.
+async fn run_command(command: &[String], user: Option<&str>, to: SocketAddr) -> CheckVerdict {
+    let mut variables = Vec::new();
+    if to.port() > 0 {
+        variables.push(("backend".to_owned(), to.ip().to_string()));
+        variables.push(("backend_port".to_owned(), to.port().to_string()));
+    }
+
+    let result = programs::run_program(user, command, &variables, std::future::pending()).await;
+    result.map_err(|error| error.to_string())
 }
 
 impl HealthProbe {
-    /// Creates the probe for the server `target` at `address`, from which it takes the host name and
-    /// the port if the check has none.
+    /// Creates the probe for the server `target` at `address`, from which it takes the host name
+    /// and the port if the check has none.
     pub(super) fn new(check: &HealthCheck, address: SocketAddr, target: &BackendTarget) -> Self {
         let mut check = check.clone();
         let to = SocketAddr::new(address.ip(), check.port.unwrap_or(address.port()));
-        if let HealthCheckKind::Http { host: host @ None, .. } | HealthCheckKind::Tls(host @ None) =
-            &mut check.kind
+        if let HealthCheckKind::Http { host, .. } | HealthCheckKind::Tls(host) = &mut check.kind
+            && host.is_none()
         {
             *host = Some(host_header(target, to.port()));
         }
@@ -97,59 +140,68 @@ impl HealthProbe {
         matches!(self.check.kind, HealthCheckKind::Dns(_))
     }
 
+    /// Runs the health check. After a failure on the holder, finds out whether it is only at the
+    /// VIP.
     pub(super) async fn run_probe(&self) -> ProbeOutcome {
         let outcome = self.run_once().await;
-        let (ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason)) = &outcome else {
+        let Some(reason) = outcome.failure() else { return outcome };
+        if !self.asks_as_holder() {
             return outcome;
-        };
-        if self.asks_as_holder() {
-            // If this passes, the fault would seem to be gone as soon as the address has left.
-            let mut standby = self.clone();
-            standby.check.is_redirected = true;
-            standby.check.timeout = self.check.timeout.min(Duration::from_secs(1));
-            if standby.run_once().await == ProbeOutcome::Good {
-                return ProbeOutcome::BadAtVip(format!(
-                    "it runs, but doesn't answer at the VIP ({reason})"
-                ));
-            }
         }
-        outcome
+
+        // If a standby's check passes, the fault would seem to be gone as soon as the VIP has left.
+        let mut standby = self.clone();
+        standby.check.is_redirected = true; // asks at the node's address
+        standby.check.timeout = self.check.timeout.min(MAX_STANDBY_TIMEOUT);
+        if standby.run_once().await == ProbeOutcome::Good {
+            ProbeOutcome::BadAtVip(format!("it runs, but doesn't answer at the VIP ({reason})"))
+        } else {
+            outcome
+        }
     }
 
     async fn run_once(&self) -> ProbeOutcome {
         let progress =
             ProbeProgress { stage: Cell::new("no answer"), response: RefCell::default() };
+
         // `or` polls the probe first. So a response that arrived in time counts, even if this
         // machine was too busy to read it before the timeout.
         let finished = or(async { Some(self.try_addresses(&progress).await) }, async {
             reactor::sleep(self.check.timeout).await;
             None
         });
-        match finished.await {
-            Some(Ok(Ok(()))) => ProbeOutcome::Good,
-            Some(Ok(Err(reason))) => ProbeOutcome::Bad(reason),
-            Some(Err(e)) if tcp::is_local_failure(self.to, &e) => {
-                ProbeOutcome::Inconclusive(error_text(&e))
-            }
-            Some(Err(e)) => {
-                let reason = format!("{}: {}", progress.stage.get(), error_text(&e));
-                match e.kind() {
-                    io::ErrorKind::ConnectionRefused => ProbeOutcome::Refused(reason),
-                    _ => ProbeOutcome::Bad(reason),
-                }
-            }
-            None => {
-                let response = progress.response.take();
-                let verdict = protocol::judge_response(&self.check.kind, &response, true);
-                ProbeOutcome::Bad(match verdict {
-                    Some(Err(reason)) if !response.is_empty() => reason,
-                    _ => format!("no answer within {:?}", self.check.timeout),
-                })
-            }
+        let Some(result) = finished.await else {
+            return ProbeOutcome::Bad(self.explain_timeout(&progress.response.take()));
+        };
+
+        match result {
+            Ok(Ok(())) => ProbeOutcome::Good,
+            Ok(Err(reason)) => ProbeOutcome::Bad(reason),
+            Err(error) => self.judge_io_error(&error, progress.stage.get()),
         }
     }
 
-    /// Returns this node's addresses in the network of the shared one, or else the one that it has
+    fn judge_io_error(&self, error: &io::Error, stage: &str) -> ProbeOutcome {
+        if tcp::is_local_failure(self.to, error) {
+            return ProbeOutcome::Inconclusive(error_text(error));
+        }
+
+        let reason = format!("{stage}: {}", error_text(error));
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => ProbeOutcome::Refused(reason),
+            _ => ProbeOutcome::Bad(reason),
+        }
+    }
+
+    /// Says what is wrong with the part of the response that came in time, or that none came.
+    fn explain_timeout(&self, response: &[u8]) -> String {
+        match protocol::judge_response(&self.check.kind, response, true) {
+            Some(Err(reason)) if !response.is_empty() => reason,
+            _ => format!("no answer within {:?}", self.check.timeout),
+        }
+    }
+
+    /// Returns this node's addresses in the network of the VIP, or else the address that it has
     /// for other nodes. The kernel redirects clients to one of them.
     fn node_addresses(&self) -> Vec<IpAddr> {
         let mut own = host::node_addresses_near(self.to.ip());
@@ -160,23 +212,34 @@ impl HealthProbe {
         own
     }
 
-    /// Asks where clients arrive: on the holder at the VIP.
+    /// Asks at the address where clients arrive, or would arrive.
+    ///
+    /// An I/O error means that no server has answered. The verdict judges a server that has.
     async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
+        // A backend has only one address.
         let Some(node_address) = self.node_address else {
             return self.try_address(self.to, progress).await;
         };
-        if !self.check.is_private && !self.asks_as_holder() {
-            return self.try_as_standby(progress).await;
-        }
-        match self.try_address(self.to, progress).await {
-            Err(_) if self.check.is_private => {
-                self.try_address((node_address, self.to.port()).into(), progress).await
+
+        // A server that isn't meant for clients listens on 127.0.0.1, or else on the node address.
+        if self.check.is_private {
+            if let Ok(verdict) = self.try_address(self.to, progress).await {
+                return Ok(verdict);
             }
-            result => result,
+            return self.try_address(SocketAddr::new(node_address, self.to.port()), progress).await;
+        }
+
+        if self.asks_as_holder() {
+            self.try_address(self.to, progress).await
+        } else {
+            self.try_as_standby(progress).await
         }
     }
 
-    /// A link-local VIP can't be asked without its interface, so the holder checks it like a standby.
+    /// Returns true if this is the health check of a VIP, and it should now ask at the VIP itself.
+    ///
+    /// A link-local VIP can't be asked without its interface, so the holder checks it like a
+    /// standby.
     fn asks_as_holder(&self) -> bool {
         let HealthCheck { is_private, is_redirected, .. } = self.check;
         self.node_address.is_some()
@@ -186,20 +249,22 @@ impl HealthProbe {
             && host::list_addresses().contains(&self.to.ip())
     }
 
-    /// Asks at this node's addresses. If the service only listens on the shared one, that has to
-    /// be enough.
+    /// Asks at this node's addresses until one passes.
     async fn try_as_standby(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
-        let mut result = Ok(Ok(()));
+        let mut result = Ok(PASSED);
         for own in self.node_addresses() {
-            result = self.try_address((own, self.to.port()).into(), progress).await;
-            if matches!(result, Ok(Ok(()))) {
+            result = self.try_address(SocketAddr::new(own, self.to.port()), progress).await;
+            if result.as_ref().is_ok_and(|verdict| verdict.is_ok()) {
                 break;
             }
         }
-        match result {
-            Err(_) if host::list_listeners(self.is_dns()).contains(&self.to) => Ok(Ok(())),
-            result => result,
+
+        // A standby can't ask a server that listens only on the VIP. Its socket has to be enough.
+        let is_udp = self.is_dns();
+        if result.is_err() && host::list_listeners(is_udp).contains(&self.to) {
+            return Ok(PASSED);
         }
+        result
     }
 
     async fn try_address(
@@ -209,24 +274,12 @@ impl HealthProbe {
     ) -> io::Result<CheckVerdict> {
         match &self.check.kind {
             HealthCheckKind::Command { command, user } => {
-                let [address, port] = [to.ip().to_string(), to.port().to_string()];
-                let mut variables = Vec::new();
-                if to.port() > 0 {
-                    variables.push(("backend".to_owned(), address));
-                    variables.push(("backend_port".to_owned(), port));
-                }
-                Ok(programs::run_program(
-                    user.as_deref(),
-                    command,
-                    &variables,
-                    std::future::pending(),
-                )
-                .await
-                .map_err(|e| e.to_string()))
+                Ok(run_command(command, user.as_deref(), to).await)
             }
             HealthCheckKind::Tcp => {
                 progress.stage.set("connect");
-                AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
+                check_tcp_port(to).await?;
+                Ok(PASSED)
             }
             HealthCheckKind::Ports(ports) => Ok(check_ports(to.ip(), ports).await),
             _ => self.send_request(to, progress).await,
@@ -238,24 +291,18 @@ impl HealthProbe {
         to: SocketAddr,
         progress: &ProbeProgress,
     ) -> io::Result<CheckVerdict> {
-        let proxy_version = self.proxy_version.filter(|_| !self.is_dns());
-        let header = proxy_version.map(|version| proxy_protocol::proxy_header(version, None));
-        let (header, request) =
-            (header.unwrap_or_default(), protocol::build_request(&self.check.kind));
+        let header = match self.proxy_version {
+            Some(version) if !self.is_dns() => proxy_protocol::proxy_header(version, None),
+            _ => Vec::new(),
+        };
+        let request = protocol::build_request(&self.check.kind);
+
         progress.stage.set("connect");
-        progress.response.take();
-        let socket_type = if self.is_dns() { Type::DGRAM } else { Type::STREAM };
-        let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
-        if self.is_dns() && self.asks_as_holder() {
-            // A server may reply from the address that is nearest to its client. Those of other
-            // machines ignore such a reply, and this check must do so too.
-            let own = self.node_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
-            let _ = own.map(|own| socket.bind(&SocketAddr::new(own, 0).into()));
-        } else if !request.is_empty() {
-            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
-        }
-        // also sends and receives datagrams
+        progress.response.take(); // discards what another address has sent
+        let socket = self.open_socket(to, &request)?;
+        // Around a UDP socket, a `TcpStream` sends and receives datagrams.
         let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
+
         progress.stage.set("no answer");
         #[cfg(feature = "https")]
         if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
@@ -267,6 +314,26 @@ impl HealthProbe {
         self.exchange(&stream, &[header, request].concat(), progress).await
     }
 
+    /// Returns an unconnected socket from which to send `request`: UDP for DNS, and otherwise TCP.
+    fn open_socket(&self, to: SocketAddr, request: &[u8]) -> io::Result<Socket> {
+        let socket_type = if self.is_dns() { Type::DGRAM } else { Type::STREAM };
+        let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
+
+        if self.is_dns() && self.asks_as_holder() {
+            // A server may reply from the address that is nearest to its client, instead of the
+            // VIP. Clients ignore such a reply. To notice that fault, don't ask from the VIP
+            // itself.
+            let source =
+                self.node_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
+            if let Some(source) = source {
+                let _ = socket.bind(&SocketAddr::new(source, 0).into());
+            }
+        } else if !request.is_empty() {
+            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
+        }
+        Ok(socket)
+    }
+
     /// Sends the request, and reads until the response can be judged.
     async fn exchange(
         &self,
@@ -276,15 +343,21 @@ impl HealthProbe {
     ) -> io::Result<CheckVerdict> {
         stream.write_all(request).await?;
         stream.flush().await?;
+
         let mut chunk = [0; 4096];
         loop {
-            let n = match stream.read(&mut chunk).await {
-                Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => 0, // TLS without its goodbye
+            let len = match stream.read(&mut chunk).await {
+                // Many TLS servers close the connection without a close_notify.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                 result => result?,
             };
+            let is_complete = len == 0;
+
             let mut response = progress.response.borrow_mut();
-            response.extend_from_slice(&chunk[..n]);
-            if let Some(verdict) = protocol::judge_response(&self.check.kind, &response, n == 0) {
+            response.extend_from_slice(&chunk[..len]);
+            if let Some(verdict) =
+                protocol::judge_response(&self.check.kind, &response, is_complete)
+            {
                 return Ok(verdict);
             }
         }

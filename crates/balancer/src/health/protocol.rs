@@ -3,19 +3,39 @@
 use kube_vip_common::url::HttpUrl;
 use kube_vip_config::HealthCheckKind;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 /// Maximum length of a response that is searched for a text.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 const MAX_RESPONSE_HEADERS: usize = 100;
+/// How much of an unexpected response is quoted.
+const MAX_QUOTED_BYTES: usize = 24;
+
+// A TLS record begins with its type, two bytes of version and two of length (RFC 8446 §5.1).
+const TLS_ALERT: u8 = 21;
+const TLS_HANDSHAKE: u8 = 22;
+const TLS_MAJOR: u8 = 3;
+/// The size of a whole alert record: the header, a level and a description.
+const TLS_ALERT_BYTES: usize = 7;
+/// A handshake message has at least its type and three bytes of length.
+const MIN_HANDSHAKE_BYTES: u16 = 4;
+
 /// Size of the header of DNS queries and responses (RFC 1035 §4.1.1).
-const DNS_HEADER_BYTES: usize = 12;
+pub(crate) const DNS_HEADER_BYTES: usize = 12;
+/// Set in the third byte of a DNS header if the message is a response.
+pub(crate) const DNS_RESPONSE_FLAG: u8 = 0x80;
+/// The bits of the response code in the fourth byte of a DNS header.
+const DNS_CODE_MASK: u8 = 0x0f;
+const DNS_SERVFAIL: u8 = 2;
+const DNS_REFUSED: u8 = 5;
 /// The ID of each query.
 const DNS_QUERY_ID: &[u8; 2] = b"kv";
 
-/// `Ok` if a service works, otherwise what is wrong.
+/// `Ok` if a server works, otherwise what is wrong.
 pub(super) type CheckVerdict = Result<(), String>;
+pub(super) const PASSED: CheckVerdict = Ok(());
 
-/// Returns what to send to the service.
+/// Returns what to send to the server.
 pub(super) fn build_request(kind: &HealthCheckKind) -> Vec<u8> {
     match kind {
         HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
@@ -34,31 +54,36 @@ pub(super) fn build_request(kind: &HealthCheckKind) -> Vec<u8> {
 /// far, and never if `is_complete` is true.
 ///
 /// # Errors
-/// What is wrong with the service.
+/// What is wrong with the server.
 pub fn judge_response(
     kind: &HealthCheckKind,
     response: &[u8],
     is_complete: bool,
 ) -> Option<CheckVerdict> {
     let is_complete = is_complete || response.len() >= MAX_RESPONSE_BYTES;
+    if response.is_empty() {
+        return is_complete.then(|| Err("closed without an answer".to_owned()));
+    }
+
     let verdict = match kind {
-        _ if response.is_empty() => None,
         HealthCheckKind::Text { expected, .. } => {
             find_texts("response", response, expected, is_complete)
         }
         HealthCheckKind::Tls(_) => judge_tls_response(response),
-        HealthCheckKind::Http { status, text, .. } => {
-            judge_http_response(response, is_complete, *status, text)
+        HealthCheckKind::Http { status: (first, last), text, .. } => {
+            judge_http_response(response, is_complete, *first..=*last, text)
         }
         HealthCheckKind::Dns(_) => Some(judge_dns_response(response)),
         // These need no response.
         HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
-            Some(Ok(()))
+            Some(PASSED)
         }
     };
-    let reason =
-        if response.is_empty() { "closed without an answer" } else { "incomplete response" };
-    verdict.or_else(|| is_complete.then(|| Err(reason.to_owned())))
+
+    if verdict.is_none() && is_complete {
+        return Some(Err("incomplete response".to_owned()));
+    }
+    verdict
 }
 
 /// Searches `data` for texts in this order. Returns `None` if the rest of the data may have them.
@@ -75,7 +100,7 @@ fn find_texts(
         };
         data = &data[start + text.len()..];
     }
-    Some(Ok(()))
+    Some(PASSED)
 }
 
 /// Returns the name or address in a `Host` header, without the port.
@@ -89,12 +114,10 @@ pub(super) fn server_name(host: &str) -> String {
 /// It contains no key. A server with TLS 1.3 then asks for one, which costs it no cryptography.
 fn build_client_hello(host: &str) -> Vec<u8> {
     let name = server_name(host);
-    let mut extensions = Vec::new();
-    if !name.is_empty() && name.parse::<IpAddr>().is_err() {
-        let entry = [&[0][..], &with_length(name.as_bytes())].concat(); // 0: a host name
-        extensions = [&[0, 0][..], &with_length(&with_length(&entry))].concat(); // server_name
-    }
+    let is_host_name = !name.is_empty() && name.parse::<IpAddr>().is_err();
+    let mut extensions = if is_host_name { server_name_extension(&name) } else { Vec::new() };
     extensions.extend_from_slice(TLS_EXTENSIONS);
+
     let hello = [
         &[3, 3][..], // TLS 1.2; later versions are in an extension
         &[b'k'; 32], // a random number, which nothing depends on here
@@ -104,8 +127,20 @@ fn build_client_hello(host: &str) -> Vec<u8> {
         &with_length(&extensions),
     ]
     .concat();
-    let message = [&[1, 0][..], &with_length(&hello)].concat(); // ClientHello, and a longer length
-    [&[22, 3, 1][..], &with_length(&message)].concat() // a handshake record
+
+    // Type 1 is ClientHello. Its length has three bytes, of which the first is 0 here.
+    let message = [&[1, 0][..], &with_length(&hello)].concat();
+    [&[TLS_HANDSHAKE, TLS_MAJOR, 1][..], &with_length(&message)].concat()
+}
+
+/// Returns the TLS extension that tells a server which host is meant (RFC 6066 §3).
+fn server_name_extension(name: &str) -> Vec<u8> {
+    const EXTENSION_TYPE: &[u8] = &[0, 0];
+    const HOST_NAME_TYPE: &[u8] = &[0];
+
+    let entry = [HOST_NAME_TYPE, &with_length(name.as_bytes())].concat();
+    let list = with_length(&entry);
+    [EXTENSION_TYPE, &with_length(&list)].concat()
 }
 
 /// Returns `bytes` after their length, which takes two bytes.
@@ -132,28 +167,39 @@ const TLS_EXTENSIONS: &[u8] = b"\
 /// good, an alert isn't.
 fn judge_tls_response(response: &[u8]) -> Option<CheckVerdict> {
     match *response {
-        [22, 3, _, high, low, _, ..] if (high, low) >= (0, 4) => Some(Ok(())),
-        [21, 3, _, 0, 2, _, alert, ..] => {
-            let meaning = match alert {
-                40 => " (handshake failure)",
-                70 => " (protocol version)",
-                80 => " (internal error)",
-                112 => " (unrecognized name)",
-                _ => "",
-            };
-            Some(Err(format!("TLS alert {alert}{meaning}")))
+        [TLS_HANDSHAKE, TLS_MAJOR, _minor, len_high, len_low, _message_type, ..]
+            if u16::from_be_bytes([len_high, len_low]) >= MIN_HANDSHAKE_BYTES =>
+        {
+            Some(PASSED)
         }
-        [21 | 22] => None,
-        [21 | 22, 3, ..] if response.len() < 7 => None,
+        // An alert always has the length 2.
+        [TLS_ALERT, TLS_MAJOR, _minor, 0, 2, _level, alert, ..] => Some(Err(describe_alert(alert))),
+
+        // Looks like TLS so far, but is too short to judge.
+        [TLS_ALERT | TLS_HANDSHAKE] => None,
+        [TLS_ALERT | TLS_HANDSHAKE, TLS_MAJOR, ..] if response.len() < TLS_ALERT_BYTES => None,
+
         _ => Some(Err(unexpected_protocol("TLS", response))),
     }
+}
+
+/// Describes a TLS alert, with the meaning of the common ones (RFC 8446 §6).
+fn describe_alert(alert: u8) -> String {
+    let meaning = match alert {
+        40 => " (handshake failure)",
+        70 => " (protocol version)",
+        80 => " (internal error)",
+        112 => " (unrecognized name)",
+        _ => "",
+    };
+    format!("TLS alert {alert}{meaning}")
 }
 
 /// Describes a response that isn't `expected`, with its first line.
 fn unexpected_protocol(expected: &str, response: &[u8]) -> String {
     let line = response.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let line = line.trim_ascii_end();
-    format!("not {expected}: \"{}\"", line[..line.len().min(24)].escape_ascii())
+    format!("not {expected}: \"{}\"", line[..line.len().min(MAX_QUOTED_BYTES)].escape_ascii())
 }
 
 /// Returns an HTTP request. The configuration ensures that `path` and `host` have no spaces or
@@ -167,12 +213,13 @@ fn build_http_request(path: &str, host: &str) -> String {
 
 /// Judges an HTTP response.
 ///
-/// It is good if its status is in `expected_status` (first and last) and its body contains
-/// `expected_texts`. Chunks of the body aren't joined, so a text that the server splits isn't found.
+/// It is good if its status is in `expected_status` and its body contains
+/// `expected_texts`. Chunks of the body aren't joined, so a text that the server splits isn't
+/// found.
 fn judge_http_response(
     response: &[u8],
     is_complete: bool,
-    expected_status: (u16, u16),
+    expected_status: RangeInclusive<u16>,
     expected_texts: &[String],
 ) -> Option<CheckVerdict> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_RESPONSE_HEADERS];
@@ -182,8 +229,9 @@ fn judge_http_response(
         Ok(httparse::Status::Partial) => &[],
         Err(_) => return Some(Err(unexpected_protocol("HTTP", response))),
     };
+
     let status = head.code?;
-    if !(expected_status.0..=expected_status.1).contains(&status) {
+    if !expected_status.contains(&status) {
         return Some(Err(format!("status {status}")));
     }
     find_texts("body", body, expected_texts, is_complete)
@@ -198,19 +246,23 @@ fn build_dns_query(name: &str) -> Vec<u8> {
         query.push(label.len() as u8);
         query.extend_from_slice(label.as_bytes());
     }
-    query.extend_from_slice(&[0, 0, 1, 0, 1]); // type A, class IN
+    query.extend_from_slice(&[0, 0, 1, 0, 1]); // end of the name, type A, class IN
     query
 }
 
 /// Judges the response to a DNS query. "No such name" is a good response too.
 fn judge_dns_response(response: &[u8]) -> CheckVerdict {
-    if response.len() < DNS_HEADER_BYTES || response[..2] != *DNS_QUERY_ID || response[2] < 0x80 {
+    let is_our_response = response.len() >= DNS_HEADER_BYTES
+        && response.starts_with(DNS_QUERY_ID)
+        && response[2] & DNS_RESPONSE_FLAG != 0;
+    if !is_our_response {
         return Err("not a DNS response".into());
     }
-    match response[3] & 15 {
-        2 => Err("SERVFAIL".into()),
-        5 => Err("REFUSED".into()),
-        _ => Ok(()),
+
+    match response[3] & DNS_CODE_MASK {
+        DNS_SERVFAIL => Err("SERVFAIL".into()),
+        DNS_REFUSED => Err("REFUSED".into()),
+        _ => PASSED,
     }
 }
 

@@ -1,16 +1,16 @@
-//! Decides from the results of its checks whether a service is up. Pure.
+//! Decides from the results of its checks whether a server is up. Pure.
 //!
-//! A service goes down after `fall` bad results in a row, and up after `rise` good ones.
+//! A server goes down after `fall` bad results in a row, and up after `rise` good ones.
 //!
 //! It is different until the first good result, because there is no history yet:
 //! - Each result counts at once. A node that has just started may become the holder a moment later,
 //!   and must know its backends after one check of each.
 //! - If that first check failed by chance (a lost packet, a network that comes up late), the next
 //!   good one corrects it without waiting for `rise`.
-//! - After `fall` bad results in a row the service is down like any other and needs `rise` good
+//! - After `fall` bad results in a row the server is down like any other and needs `rise` good
 //!   ones.
 
-/// The state of one service and its latest results.
+/// The state of one server and its latest results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RiseFallCounter {
     state: HealthState,
@@ -29,26 +29,27 @@ enum HealthState {
 }
 
 impl RiseFallCounter {
-    /// For a service that was up before a reload replaced its check. It goes down only after `fall`
+    /// For a server that was up before a reload replaced its check. It goes down only after `fall`
     /// bad results.
     pub(super) const KNOWN_UP: Self = Self { state: HealthState::Up, streak: 0 };
 
     pub(super) fn record_result(&mut self, is_good: bool, rise: u32, fall: u32) {
-        let contradicts_state = is_good == (self.state == HealthState::Down);
-        self.streak = if contradicts_state { self.streak.saturating_add(1) } else { 0 };
-        let new_state = match self.state {
-            HealthState::Unknown if is_good => Some(HealthState::Up),
-            HealthState::Unknown | HealthState::Up => {
-                (self.streak >= fall).then_some(HealthState::Down)
-            }
-            HealthState::Down => (self.streak >= rise).then_some(HealthState::Up),
+        let contradicts_state = match self.state {
+            HealthState::Unknown | HealthState::Up => !is_good,
+            HealthState::Down => is_good,
         };
-        if let Some(state) = new_state {
-            *self = Self { state, streak: 0 };
-        }
+        self.streak = if contradicts_state { self.streak.saturating_add(1) } else { 0 };
+
+        let new_state = match self.state {
+            HealthState::Unknown if is_good => HealthState::Up,
+            HealthState::Unknown | HealthState::Up if self.streak >= fall => HealthState::Down,
+            HealthState::Down if self.streak >= rise => HealthState::Up,
+            _ => return,
+        };
+        *self = Self { state: new_state, streak: 0 };
     }
 
-    /// Returns true if the service is up, or `None` before the first result.
+    /// Returns true if the server is up, or `None` before the first result.
     pub(super) const fn is_up(&self) -> Option<bool> {
         match self.state {
             HealthState::Unknown if self.streak == 0 => None,
@@ -69,7 +70,7 @@ mod tests {
         counter.is_up().filter(|_| counter.is_up() != before)
     }
 
-    /// Takes `+` for a good and `-` for a bad result. Returns for each `U` if the service went up,
+    /// Takes `+` for a good and `-` for a bad result. Returns for each `U` if the server went up,
     /// `D` if it went down, and `.` if nothing changed.
     fn changes(results: &str, rise: u32, fall: u32) -> String {
         let mut counter = RiseFallCounter::default();
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_worked_before_survives_the_first_bad_result() {
+    fn a_server_that_worked_before_survives_the_first_bad_result() {
         let mut counter = RiseFallCounter::KNOWN_UP;
         assert_eq!(
             [false, false, true, false, false, false].map(|is_good| record(

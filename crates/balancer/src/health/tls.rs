@@ -23,7 +23,8 @@ pub(super) async fn connect(
     stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin> {
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
-    TlsConnector::from(CONFIG.clone().map_err(io::Error::other)?).connect(name, stream).await
+    let config = CONFIG.clone().map_err(io::Error::other)?;
+    TlsConnector::from(config).connect(name, stream).await
 }
 
 #[expect(

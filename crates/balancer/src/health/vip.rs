@@ -1,57 +1,41 @@
-//! The health checks of VIPs, which test services on this node.
+//! The health checks of VIPs, which test servers on this node.
 
-use super::checker::{CheckSubject, RequestedCheck};
-use super::probe::{HealthProbe, ProbeOutcome};
-use kube_vip_config::{BackendTarget, Config, HealthCheckKind, VipHealthCheck};
+use super::probe::HealthProbe;
+use kube_vip_config::{BackendTarget, Config, HealthCheck, HealthCheckKind};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::reactor;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// Returns the health checks of the VIP `address`.
-///
-/// `was_up` returns true if the service with this key has worked so far.
-pub(crate) fn build_vip_checks(
-    address: IpAddr,
-    health_check: &VipHealthCheck,
-    node_address: IpAddr,
-    mut was_up: impl FnMut(&'static str) -> bool,
-) -> Vec<RequestedCheck> {
-    let request_check = |(key, probe)| RequestedCheck {
-        subject: CheckSubject::Service(address, key),
-        probes: vec![probe],
-        was_up: was_up(key),
-        // If a service recovers on all nodes at once, the holder must not be the last to notice.
-        extra_rise: if health_check.strict { 0 } else { 2 },
-    };
-    build_vip_probes(address, health_check, node_address).map(request_check).collect()
-}
+/// [`probe_services_once`] starts no further health check after this time.
+const TOTAL_PROBE_TIME: Duration = Duration::from_secs(5);
+/// [`probe_services_once`] waits no longer than this for one health check.
+const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs each health check of the VIPs once, and returns the problems.
 ///
-/// Skips programs, because the caller may have more permissions than they should run with. Stops after a
-/// few seconds, because the user waits.
+/// Skips programs, because the caller may have more permissions than they should run with. Stops
+/// after a few seconds, because the user waits.
 pub fn probe_services_once(config: &Config) -> Vec<String> {
     let node_address = config.local.address.ip();
-    let deadline = now() + Duration::from_secs(5);
+    let deadline = now() + TOTAL_PROBE_TIME;
     let mut problems = Vec::new();
-    for (vip, health_check) in
-        config.vips.iter().filter_map(|vip| Some((vip, vip.health_check.as_ref()?)))
-    {
-        for (key, mut probe) in build_vip_probes(vip.address, health_check, node_address) {
-            if key == "command" || now() > deadline {
+
+    for vip in &config.vips {
+        let Some(health_check) = &vip.health_check else { continue };
+        for (key, check) in &health_check.checks {
+            if *key == "command" || now() > deadline {
                 continue;
             }
-            probe.check.timeout = probe.check.timeout.min(Duration::from_secs(1));
-            if let Ok(
-                ProbeOutcome::Bad(reason)
-                | ProbeOutcome::BadAtVip(reason)
-                | ProbeOutcome::Refused(reason),
-            ) = reactor::block_on(probe.run_probe())
-            {
-                let address = vip.address;
+
+            let mut probe = build_vip_probe(vip.address, check, node_address);
+            probe.check.timeout = probe.check.timeout.min(MAX_PROBE_TIMEOUT);
+            let Ok(outcome) = reactor::block_on(probe.run_probe()) else { continue };
+
+            if let Some(reason) = outcome.failure() {
                 problems.push(format!(
-                    "{address}: healthCheck: {key} fails on this machine now: {reason}"
+                    "{}: healthCheck: {key} fails on this machine now: {reason}",
+                    vip.address
                 ));
             }
         }
@@ -59,25 +43,29 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
     problems
 }
 
-/// Returns the probe for each check of `healthCheck`, and its key.
-fn build_vip_probes(
-    address: IpAddr,
-    health_check: &VipHealthCheck,
+/// Returns the probe for one entry in the `healthCheck` of `vip`.
+pub(crate) fn build_vip_probe(
+    vip: IpAddr,
+    check: &HealthCheck,
     node_address: IpAddr,
-) -> impl Iterator<Item = (&'static str, HealthProbe)> {
-    health_check.checks.iter().map(move |(key, check)| {
-        let port = check.port.unwrap_or_default();
-        let is_program = matches!(check.kind, HealthCheckKind::Command { .. });
-        let to = (if check.is_private { Ipv4Addr::LOCALHOST.into() } else { address }, port).into();
-        let probe = HealthProbe::new(check, to, &BackendTarget::Address(to));
-        (*key, HealthProbe { node_address: Some(node_address).filter(|_| !is_program), ..probe })
-    })
+) -> HealthProbe {
+    let ip = if check.is_private { Ipv4Addr::LOCALHOST.into() } else { vip };
+    // Port 0 stands for a health check that has no single port.
+    let to = SocketAddr::new(ip, check.port.unwrap_or(0));
+    let mut probe = HealthProbe::new(check, to, &BackendTarget::Address(to));
+
+    // A program runs alike on the holder and on a standby.
+    let is_program = matches!(check.kind, HealthCheckKind::Command { .. });
+    if !is_program {
+        probe.node_address = Some(node_address);
+    }
+    probe
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_config::HealthCheck;
+    use crate::health::probe::ProbeOutcome;
 
     #[test]
     fn a_server_that_listens_only_on_the_nodes_address_is_found() {
@@ -86,11 +74,8 @@ mod tests {
         let port = Some(listener.local_addr().expect("bound").port());
         let check =
             HealthCheck { port, timeout: Duration::from_secs(60), ..HealthCheck::default() };
-        let health_check = VipHealthCheck { checks: vec![("tcp", check)], strict: false };
         let run_probe = || {
-            let (_, probe) = build_vip_probes(node_address, &health_check, node_address)
-                .next()
-                .expect("a check");
+            let probe = build_vip_probe(node_address, &check, node_address);
             reactor::block_on(probe.run_probe()).expect("epoll works")
         };
         assert_eq!(run_probe(), ProbeOutcome::Good);

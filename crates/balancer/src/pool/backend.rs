@@ -10,7 +10,7 @@ use std::time::Duration;
 /// How long a backend comes last after a failed connect. So a dead backend delays one connection
 /// per second instead of all.
 pub(crate) const CONNECT_BACKOFF: Duration = Duration::from_secs(1);
-/// The same for UDP, where it takes this long to learn whether a backend can be reached.
+/// [`CONNECT_BACKOFF`] for UDP, where it takes this long to learn whether a backend can be reached.
 pub(crate) const UDP_BACKOFF: Duration = Duration::from_secs(5);
 /// How often failed connects may log that a backend is down, because its state may change with
 /// every client.
@@ -19,9 +19,9 @@ pub(crate) const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// What the health checks say about a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckState {
-    /// There is no result yet, so it gets no clients.
+    /// There is no result yet, so the backend gets no clients.
     Pending,
-    /// Also if the load balancer has no checks.
+    /// The health checks pass, or the load balancer has none.
     Passing,
     Failing,
 }
@@ -53,11 +53,11 @@ pub(crate) struct PoolBackend {
     pub backoff_until: Option<Instant>,
     /// The end of the backoff after the last failed connect. Later attempts don't extend this.
     pub failed_until: Option<Instant>,
-    /// `failed_until` at its last recovery.
+    /// `failed_until` at the backend's last recovery.
     pub refused_until: Option<Instant>,
     pub logged_state: BackendState,
-    /// When the log last reported failed connects.
-    down_logged_at: Option<Instant>,
+    /// When failed connects were last logged.
+    pub down_logged_at: Option<Instant>,
 }
 
 impl PoolBackend {
@@ -86,8 +86,9 @@ impl PoolBackend {
 
     /// Applies a changed configuration.
     pub(crate) fn configure(&mut self, backend: &BackendConfig) {
-        (self.weight, self.max_connections, self.backup) =
-            (backend.weight, backend.max_connections, backend.backup);
+        self.weight = backend.weight;
+        self.max_connections = backend.max_connections;
+        self.backup = backend.backup;
         self.target.clone_from(&backend.target);
         self.draining = false;
     }
@@ -139,28 +140,30 @@ impl PoolBackend {
     pub(crate) fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
         self.connect_failures += 1;
         self.failed_until = Some(backoff_end);
-        self.backoff_until.replace(backoff_end).is_none()
+
+        let is_first_failure = self.backoff_until.is_none();
+        self.backoff_until = Some(backoff_end);
+        is_first_failure
     }
 
-    /// Returns true if failed connects may be logged now, and remembers that they were.
-    pub(crate) fn can_log_down(&mut self, now: Instant) -> bool {
-        let can_log = self.logged_state != BackendState::Down
-            && self.down_logged_at.is_none_or(|at| now.since(at) >= DOWN_LOG_INTERVAL);
-        if can_log {
-            self.down_logged_at = Some(now);
-        }
-        can_log
+    /// Returns true if a failed connect should now be logged as the backend going down.
+    pub(crate) fn should_log_down(&self, now: Instant) -> bool {
+        let is_news = self.state() == BackendState::Down && self.logged_state != BackendState::Down;
+        is_news && self.down_logged_at.is_none_or(|at| now.since(at) >= DOWN_LOG_INTERVAL)
     }
 
-    /// Must be called when health checks succeed, or when they are removed from the configuration.
-    /// Returns true if checks failed before. Then earlier failed connects don't count any more.
-    pub(crate) fn mark_healthy(&mut self) -> bool {
-        let was_failing =
-            std::mem::replace(&mut self.checks, CheckState::Passing) == CheckState::Failing;
-        if was_failing {
-            self.clear_failure();
+    /// Makes the backend usable in a load balancer without health checks. Doesn't log a recovery.
+    pub(crate) fn assume_healthy(&mut self) {
+        let was_failing = self.checks == CheckState::Failing;
+        self.checks = CheckState::Passing;
+        if !was_failing {
+            return;
         }
-        was_failing
+
+        self.clear_failure();
+        if !self.draining {
+            self.logged_state = self.state();
+        }
     }
 
     /// Returns true if health checks or the last connect failed.
@@ -168,12 +171,21 @@ impl PoolBackend {
         self.checks == CheckState::Failing || self.backoff_until.is_some()
     }
 
-    /// Ends the effect of a failed connect if the backoff is over. For a good health check of a
-    /// backend whose checks didn't fail.
+    /// Makes the backend usable. A failed connect no longer counts if the health checks have just
+    /// recovered, or if its backoff is over.
     pub(crate) fn on_check_passed(&mut self, now: Instant) {
-        if self.backoff_until.is_some_and(|until| now >= until) {
+        let has_recovered = self.checks == CheckState::Failing;
+        let is_backoff_over = self.backoff_until.is_some_and(|until| now >= until);
+
+        self.checks = CheckState::Passing;
+        if has_recovered || is_backoff_over {
             self.clear_failure();
         }
+    }
+
+    pub(crate) fn on_check_failed(&mut self, reason: &str) {
+        self.checks = CheckState::Failing;
+        self.down_reason = Some(reason.to_string());
     }
 
     /// Forgets that a connect failed.

@@ -2,7 +2,7 @@
 //! their slot, counters and state.
 
 use super::backend::PoolBackend;
-use super::{BackendPool, NO_BACKEND_SLOT};
+use super::{BackendPool, NO_BACKEND_SLOT, Tier};
 use kube_vip_config::{BackendConfig, BackendTarget, BalancerConfig};
 use std::collections::BTreeMap;
 use std::io;
@@ -19,6 +19,31 @@ pub(crate) struct PoolChanges {
     pub left: Vec<(SocketAddr, u64)>,
 }
 
+/// One address of a backend in the new configuration.
+struct WantedBackend<'a> {
+    address: SocketAddr,
+    config: &'a BackendConfig,
+}
+
+/// How closely an existing backend must resemble a wanted one to become it.
+#[derive(Clone, Copy)]
+enum Likeness {
+    SameTarget,
+    SameAddress,
+}
+
+impl WantedBackend<'_> {
+    fn resembles(&self, backend: &PoolBackend, likeness: Likeness) -> bool {
+        if backend.address != self.address {
+            return false;
+        }
+        match likeness {
+            Likeness::SameTarget => backend.target == self.config.target && !backend.draining,
+            Likeness::SameAddress => true,
+        }
+    }
+}
+
 impl BackendPool {
     /// Applies a load balancer's configuration. Connections to backends that are no longer in it
     /// continue.
@@ -27,61 +52,78 @@ impl BackendPool {
         balancer: &BalancerConfig,
         hosts: &ResolvedHosts,
     ) -> PoolChanges {
-        (self.balance, self.has_checks) = (balancer.balance, !balancer.health_checks.is_empty());
+        self.balance = balancer.balance;
+        self.has_checks = !balancer.health_checks.is_empty();
         self.is_udp = balancer.udp;
-        self.serving_tier =
-            (balancer.udp || balancer.close_when_down).then(|| self.serving_tier.unwrap_or(0));
+
+        let serves_one_tier = balancer.udp || balancer.close_when_down;
+        if !serves_one_tier {
+            self.serving_tier = None;
+        } else if self.serving_tier.is_none() {
+            self.serving_tier = Some(Tier::Normal);
+        }
+
         let wanted = list_backend_addresses(balancer, hosts);
         let existing_slots = self.match_slots(&wanted);
         let left = self.drain_others(&existing_slots);
-        let mut joined = Vec::new();
-        let mut order = Vec::with_capacity(wanted.len());
-        for ((address, config), slot) in wanted.into_iter().zip(existing_slots) {
-            match slot.and_then(|slot| self.get_mut(slot).map(|backend| (slot, backend))) {
-                Some((slot, backend)) => {
-                    backend.configure(config);
-                    order.push(slot);
-                }
-                None => {
-                    let Some(slot) = self.find_free_slot() else { continue };
-                    self.slots[usize::from(slot)] = Some(PoolBackend::new(address, config));
-                    order.push(slot);
-                    joined.push(address);
-                }
-            }
-        }
-        let is_draining = |slot: &u16| self.get(*slot).is_some_and(|backend| backend.draining);
-        order.extend(self.order.iter().copied().filter(is_draining));
-        self.order = order;
+        let joined = self.place_backends(&wanted, &existing_slots);
+
         if !self.has_checks {
             for backend in self.slots.iter_mut().flatten() {
-                if backend.mark_healthy() && !backend.draining {
-                    backend.logged_state = backend.state();
-                }
+                backend.assume_healthy();
             }
         }
         self.refresh_tiers();
         PoolChanges { joined, left }
     }
 
+    /// Updates each wanted backend in its existing slot, or adds it. Returns the added addresses.
+    fn place_backends(
+        &mut self,
+        wanted: &[WantedBackend<'_>],
+        existing_slots: &[Option<u16>],
+    ) -> Vec<SocketAddr> {
+        debug_assert_eq!(wanted.len(), existing_slots.len());
+        let mut joined = Vec::new();
+        let mut order = Vec::with_capacity(wanted.len());
+
+        for (wanted, &existing_slot) in wanted.iter().zip(existing_slots) {
+            if let Some(slot) = existing_slot
+                && let Some(backend) = self.get_mut(slot)
+            {
+                backend.configure(wanted.config);
+                order.push(slot);
+            } else if let Some(slot) = self.find_free_slot() {
+                self.slots[usize::from(slot)] =
+                    Some(PoolBackend::new(wanted.address, wanted.config));
+                order.push(slot);
+                joined.push(wanted.address);
+            }
+        }
+
+        order.extend(self.find_slots(|backend| backend.draining));
+        self.order = order;
+        joined
+    }
+
     /// Returns the slot of each wanted backend that exists already. Prefers backends with the same
     /// target, then takes any with the same address.
-    fn match_slots(&self, wanted: &[(SocketAddr, &BackendConfig)]) -> Vec<Option<u16>> {
-        let mut is_taken = vec![false; self.slots.len()];
+    fn match_slots(&self, wanted: &[WantedBackend<'_>]) -> Vec<Option<u16>> {
+        let mut unclaimed: Vec<_> = self.slots.iter().map(Option::as_ref).collect();
         let mut matches = vec![None; wanted.len()];
-        for same_target in [true, false] {
-            for (matching_slot, (address, config)) in
-                matches.iter_mut().zip(wanted).filter(|(slot, _)| slot.is_none())
-            {
-                let is_match = |backend: &PoolBackend| {
-                    backend.address == *address
-                        && (!same_target || backend.target == config.target && !backend.draining)
-                };
-                let slot = (0..self.slots.len())
-                    .find(|&i| !is_taken[i] && self.slots[i].as_ref().is_some_and(is_match));
-                if let Some(slot) = slot {
-                    is_taken[slot] = true;
-                    *matching_slot = Some(slot as u16);
+
+        for likeness in [Likeness::SameTarget, Likeness::SameAddress] {
+            for (index, wanted) in wanted.iter().enumerate() {
+                if matches[index].is_some() {
+                    continue;
+                }
+
+                let found = unclaimed.iter().position(|entry| {
+                    entry.is_some_and(|backend| wanted.resembles(backend, likeness))
+                });
+                if let Some(slot) = found {
+                    unclaimed[slot] = None;
+                    matches[index] = Some(slot as u16);
                 }
             }
         }
@@ -93,10 +135,13 @@ impl BackendPool {
     fn drain_others(&mut self, kept: &[Option<u16>]) -> Vec<(SocketAddr, u64)> {
         let mut left = Vec::new();
         for slot in self.order.clone() {
-            let Some(backend) = self.get_mut(slot).filter(|_| !kept.contains(&Some(slot))) else {
+            if kept.contains(&Some(slot)) {
                 continue;
-            };
-            if !std::mem::replace(&mut backend.draining, true) {
+            }
+            let Some(backend) = self.get_mut(slot) else { continue };
+
+            if !backend.draining {
+                backend.draining = true;
                 left.push((backend.address, backend.open_connections));
             }
             if backend.open_connections == 0 {
@@ -123,19 +168,24 @@ impl BackendPool {
 fn list_backend_addresses<'a>(
     balancer: &'a BalancerConfig,
     hosts: &ResolvedHosts,
-) -> Vec<(SocketAddr, &'a BackendConfig)> {
-    let mut addresses = Vec::new();
-    for backend in &balancer.backends {
-        match &backend.target {
-            BackendTarget::Address(address) => addresses.push((*address, backend)),
+) -> Vec<WantedBackend<'a>> {
+    let mut wanted = Vec::new();
+    for config in &balancer.backends {
+        match &config.target {
+            BackendTarget::Address(address) => {
+                wanted.push(WantedBackend { address: *address, config })
+            }
             BackendTarget::Name { host, port } => {
-                let mut ips: Vec<IpAddr> =
-                    hosts.get(host).into_iter().flatten().flatten().copied().collect();
+                let Some(Ok(ips)) = hosts.get(host) else { continue };
+                let mut ips = ips.clone();
                 ips.sort_unstable(); // DNS servers rotate the order
                 ips.dedup();
-                addresses.extend(ips.into_iter().map(|ip| (SocketAddr::new(ip, *port), backend)));
+
+                for ip in ips {
+                    wanted.push(WantedBackend { address: SocketAddr::new(ip, *port), config });
+                }
             }
         }
     }
-    addresses
+    wanted
 }

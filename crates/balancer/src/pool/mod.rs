@@ -67,7 +67,16 @@ impl TriedBackends {
     }
 }
 
-/// A new state of a backend, for the log.
+/// What the health checks of a backend have concluded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendHealth<'a> {
+    /// The backend may get clients.
+    Up,
+    /// The backend fails, for this reason.
+    Down(&'a str),
+}
+
+/// A new state of a backend, to be logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackendChange {
     pub address: SocketAddr,
@@ -80,6 +89,50 @@ pub(crate) struct BackendChange {
     pub up_count: usize,
 }
 
+/// Whether a backend is marked as `backup`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tier {
+    Normal,
+    Backup,
+}
+
+impl Tier {
+    const fn of(backend: &PoolBackend) -> Self {
+        if backend.backup { Self::Backup } else { Self::Normal }
+    }
+
+    const fn other(self) -> Self {
+        match self {
+            Self::Normal => Self::Backup,
+            Self::Backup => Self::Normal,
+        }
+    }
+}
+
+/// Backends that compete for a connection on equal terms.
+#[derive(Clone, Copy)]
+struct BackendGroup {
+    tier: Tier,
+    is_backing_off: bool,
+}
+
+/// With health checks, a backend whose latest connect failed still comes before the backups, so
+/// that one lost connect doesn't move everybody to a backup.
+const ORDER_WITH_CHECKS: [BackendGroup; 4] = [
+    BackendGroup { tier: Tier::Normal, is_backing_off: false },
+    BackendGroup { tier: Tier::Normal, is_backing_off: true },
+    BackendGroup { tier: Tier::Backup, is_backing_off: false },
+    BackendGroup { tier: Tier::Backup, is_backing_off: true },
+];
+
+/// Without health checks, a failed connect is the only sign of a dead backend.
+const ORDER_WITHOUT_CHECKS: [BackendGroup; 4] = [
+    BackendGroup { tier: Tier::Normal, is_backing_off: false },
+    BackendGroup { tier: Tier::Backup, is_backing_off: false },
+    BackendGroup { tier: Tier::Normal, is_backing_off: true },
+    BackendGroup { tier: Tier::Backup, is_backing_off: true },
+];
+
 /// Backends that can get connections, either the normal ones or the backups.
 #[derive(Debug, Default)]
 struct PoolTier {
@@ -90,50 +143,80 @@ struct PoolTier {
     has_equal_weights: bool,
 }
 
+impl PoolTier {
+    /// Returns the index in the ring that is `steps` after `start`. Avoids a division.
+    fn index_after(&self, start: usize, steps: usize) -> usize {
+        let len = self.ring.len();
+        debug_assert!(start < len && steps <= len);
+
+        let index = start + steps;
+        if index < len { index } else { index - len }
+    }
+}
+
 /// The backends of one balancer.
 #[derive(Debug, Default)]
 pub(crate) struct BackendPool {
     slots: Vec<Option<PoolBackend>>,
     /// Slots in the order of the configuration, followed by draining backends.
     order: Vec<u16>,
-    /// Normal backends, and backups.
+    /// Indexed by [`Tier`].
     tiers: [PoolTier; 2],
     balance: BalancePolicy,
     has_checks: bool,
     is_udp: bool,
     /// The only tier that may have clients. `None` if both may.
-    serving_tier: Option<usize>,
+    serving_tier: Option<Tier>,
     /// Reused by each choice, to save allocations.
     candidates: Vec<BackendCandidate>,
-    /// The state of a backend may have changed. Whoever passes that on resets it.
+    /// The state of a backend may have changed. Whoever reports the change resets this flag.
     pub has_changed: bool,
 }
 
 impl BackendPool {
     /// Returns the slot of the backend to connect to next, and counts the connection.
-    ///
-    /// Backends whose latest connect failed come last. With health checks they still come before
-    /// the backups, so that one lost connect doesn't move everybody to a backup.
     pub(crate) fn pick_backend(&mut self, request: &mut PickRequest<'_>) -> Option<u16> {
-        let attempts = match self.has_checks {
-            true => [(0, false), (0, true), (1, false), (1, true)],
-            false => [(0, false), (1, false), (0, true), (1, true)],
-        };
-        // A client that is tried again must not go to a backup because the others are only busy.
-        let is_merely_full =
-            |backend: &PoolBackend| backend.is_full() && !backend.is_backing_off(request.now);
-        let mut normal = self.tiers[0].ring.iter().filter_map(|&slot| self.get(slot));
-        let spares_backups = !self.tiers[1].ring.is_empty() && normal.any(is_merely_full);
+        let groups = if self.has_checks { ORDER_WITH_CHECKS } else { ORDER_WITHOUT_CHECKS };
+        let required_tier = self.required_tier(request.now);
 
-        let serving_tier = self.serving_tier.or(spares_backups.then_some(0));
-        let slot = attempts
-            .into_iter()
-            .filter(|(tier, _)| serving_tier.is_none_or(|serving| serving == *tier))
-            .find_map(|(tier, backing_off)| self.pick_from_tier(tier, backing_off, request))?;
-        request.tried.insert(usize::from(slot));
-        let backoff_end = self.backoff_end(request.now);
-        self.get_mut(slot)?.on_connect_started(backoff_end);
-        Some(slot)
+        for group in groups {
+            if required_tier.is_some_and(|tier| tier != group.tier) {
+                continue;
+            }
+            let Some(slot) = self.pick_from_group(group, request) else { continue };
+
+            request.tried.insert(usize::from(slot));
+            let backoff_end = self.backoff_end(request.now);
+            self.get_mut(slot)?.on_connect_started(backoff_end);
+            return Some(slot);
+        }
+        None
+    }
+
+    /// Returns the only tier that may get a new connection, or `None` if both may.
+    fn required_tier(&self, now: Instant) -> Option<Tier> {
+        if self.serving_tier.is_some() {
+            return self.serving_tier;
+        }
+        if self.is_tier_empty(Tier::Backup) {
+            return None;
+        }
+
+        // A client that is tried again must not go to a backup because the others are only busy.
+        let is_merely_full = self
+            .backends_of(Tier::Normal)
+            .any(|backend| backend.is_full() && !backend.is_backing_off(now));
+        is_merely_full.then_some(Tier::Normal)
+    }
+
+    /// Returns those backends of a tier that can get connections.
+    fn backends_of(&self, tier: Tier) -> impl Iterator<Item = &PoolBackend> {
+        self.tiers[tier as usize].ring.iter().filter_map(|&slot| self.get(slot))
+    }
+
+    /// Returns true if no backend of the tier can get connections.
+    fn is_tier_empty(&self, tier: Tier) -> bool {
+        self.tiers[tier as usize].ring.is_empty()
     }
 
     fn backoff_end(&self, now: Instant) -> Instant {
@@ -141,40 +224,64 @@ impl BackendPool {
     }
 
     /// Decides whether the normal backends or the backups serve, if only one tier may. Returns true
-    /// if that has changed. The caller must then end the clients of all that [stand by].
-    ///
-    /// Clients leave working backups only for a backend that has passed a check. With TCP, only
-    /// checks count against a backend, so that one lost connect doesn't reset everybody.
+    /// if the tier has changed. The caller must then end the clients of all backends that
+    /// [stand by].
     ///
     /// [stand by]: Self::is_standing_by
     pub(crate) fn choose_tier(&mut self, now: Instant) -> bool {
-        let Some(old) = self.serving_tier.filter(|_| !self.awaits_checks()) else { return false };
-        let has = |tier: usize, condition: &dyn Fn(&PoolBackend) -> bool| {
-            self.tiers[tier].ring.iter().filter_map(|&slot| self.get(slot)).any(condition)
-        };
-        let works = |tier| has(tier, &|backend| !self.is_udp || !backend.is_backing_off(now));
-        let is_back = has(0, &|backend| self.has_checks && !backend.is_down());
-        let new = match (works(0), works(1)) {
-            (true, true) if old == 1 && !is_back => has(1, &|b| b.open_connections > 0).into(),
-            (true, _) => 0,
-            (false, true) => 1,
-            // Backends whose connects have failed are the last resort.
-            (false, false) if !has(old, &|_| true) && has(1 - old, &|_| true) => 1 - old,
-            (false, false) => old,
-        };
+        let Some(old) = self.serving_tier else { return false };
+        if self.awaits_checks() {
+            return false;
+        }
+
+        let new = self.best_tier(old, now);
         self.serving_tier = Some(new);
         new != old
     }
 
+    /// Returns the tier that should serve from now on.
+    fn best_tier(&self, current: Tier, now: Instant) -> Tier {
+        let backups_work = self.tier_works(Tier::Backup, now);
+        if backups_work && current == Tier::Backup && self.should_stay_with_backups() {
+            return Tier::Backup;
+        }
+
+        if self.tier_works(Tier::Normal, now) {
+            Tier::Normal
+        } else if backups_work {
+            Tier::Backup
+        } else if self.is_tier_empty(current) && !self.is_tier_empty(current.other()) {
+            // Backends whose connects have failed are the last resort.
+            current.other()
+        } else {
+            current
+        }
+    }
+
+    /// Returns true if a backend of the tier works. With TCP, only health checks count against a
+    /// backend, so that one lost connect doesn't reset everybody.
+    fn tier_works(&self, tier: Tier, now: Instant) -> bool {
+        self.backends_of(tier).any(|backend| !self.is_udp || !backend.is_backing_off(now))
+    }
+
+    /// Clients leave working backups only for a normal backend that has passed a health check.
+    fn should_stay_with_backups(&self) -> bool {
+        let is_normal_back =
+            self.has_checks && self.backends_of(Tier::Normal).any(|backend| !backend.is_down());
+        !is_normal_back
+            && self.backends_of(Tier::Backup).any(|backend| backend.open_connections > 0)
+    }
+
     /// Returns true if the backend may have no clients, because the other tier serves.
     pub(crate) fn is_standing_by(&self, backend: &PoolBackend) -> bool {
-        self.serving_tier.is_some_and(|tier| tier != usize::from(backend.backup))
+        self.serving_tier.is_some_and(|tier| tier != Tier::of(backend))
     }
 
     /// Returns true if new clients should wait: no normal backend works yet, and one hasn't been
     /// checked.
     pub(crate) fn awaits_checks(&self) -> bool {
-        self.tiers[0].ring.is_empty() && self.backends().any(|it| it.checks == CheckState::Pending)
+        self.is_tier_empty(Tier::Normal)
+            && self.backends().any(|backend| backend.checks == CheckState::Pending)
     }
 
     /// Returns true if a backend may get connections, according to its checks.
@@ -193,42 +300,42 @@ impl BackendPool {
             .filter(|backend| !backend.is_backing_off(now) && !self.is_standing_by(backend));
         let Some(first) = usable.next() else { return false };
 
+        // The first usable backend tells which tier would get the connection.
         let mut rest_of_tier = usable.take_while(|backend| backend.backup == first.backup);
         first.is_full() && rest_of_tier.all(PoolBackend::is_full)
     }
 
-    /// Chooses among those backends of a tier that are backing off, or among those that aren't.
-    fn pick_from_tier(
-        &mut self,
-        tier: usize,
-        backing_off: bool,
-        request: &mut PickRequest<'_>,
-    ) -> Option<u16> {
-        let Self { slots, tiers, balance, candidates, .. } = self;
-        let PoolTier { ring, next, has_equal_weights } = &mut tiers[tier];
-        let (len, start, tried, now) = (ring.len(), *next, *request.tried, request.now);
-        let is_candidate = |backend: &&PoolBackend, slot: usize| {
-            !tried.contains(slot)
-                && backend.is_backing_off(now) == backing_off
-                && !backend.is_full()
-        };
-        let candidate = |offset: usize| {
-            let ring_index =
-                if start + offset < len { start + offset } else { start + offset - len };
-            let slot = usize::from(ring[ring_index]);
-            let backend = slots[slot].as_ref().filter(|backend| is_candidate(backend, slot))?;
-            Some(BackendCandidate { ring_index, slot, weight: backend.weight.into() })
-        };
-        let picked = if *has_equal_weights && *balance == BalancePolicy::RoundRobin {
-            (0..len).find_map(candidate) // the usual case: the first candidate is the right one
+    /// Applies the balancing policy to the backends of a group that can take this connection.
+    fn pick_from_group(&mut self, group: BackendGroup, request: &PickRequest<'_>) -> Option<u16> {
+        let tier = &mut self.tiers[group.tier as usize];
+
+        let mut candidates = (0..tier.ring.len()).filter_map(|steps| {
+            let ring_index = tier.index_after(tier.next, steps);
+            let slot = usize::from(tier.ring[ring_index]);
+            let backend = self.slots[slot].as_ref()?;
+
+            let is_candidate = !request.tried.contains(slot)
+                && backend.is_backing_off(request.now) == group.is_backing_off
+                && !backend.is_full();
+            is_candidate.then_some(BackendCandidate {
+                ring_index,
+                slot,
+                weight: backend.weight.into(),
+            })
+        });
+
+        let picked = if tier.has_equal_weights && self.balance == BalancePolicy::RoundRobin {
+            // The usual case needs no comparison.
+            candidates.next()?
         } else {
-            candidates.clear();
-            candidates.extend((0..len).filter_map(candidate));
-            pick_candidate(*balance, slots, candidates, request.client)
+            self.candidates.clear();
+            self.candidates.extend(candidates);
+            pick_candidate(self.balance, &mut self.slots, &self.candidates, request.client)?
         };
-        let picked = picked?;
-        if tried.is_empty() {
-            *next = if picked.ring_index + 1 < len { picked.ring_index + 1 } else { 0 };
+
+        // Only a connection's first try moves the ring on.
+        if request.tried.is_empty() {
+            tier.next = tier.index_after(picked.ring_index, 1);
         }
         Some(picked.slot as u16)
     }
@@ -237,7 +344,10 @@ impl BackendPool {
     pub(crate) fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
         let backend = self.get_mut(slot)?;
         backend.connect_successes += 1;
-        if backend.backoff_until.take().is_some() && backend.checks != CheckState::Failing {
+
+        let had_failed = backend.backoff_until.is_some();
+        backend.backoff_until = None;
+        if had_failed && backend.checks != CheckState::Failing {
             backend.down_reason = None;
             backend.refused_until = backend.failed_until;
             self.has_changed = true;
@@ -256,18 +366,26 @@ impl BackendPool {
     ) -> Option<BackendChange> {
         let backoff_end = self.backoff_end(now);
         let backend = self.get_mut(slot)?;
+
         let is_first_failure = backend.on_connect_failed(backoff_end);
         if is_first_failure && backend.checks != CheckState::Failing {
             backend.down_reason = Some(reason());
         }
-        let should_log =
-            !backend.draining && backend.state() == BackendState::Down && backend.can_log_down(now);
-        self.has_changed |= is_first_failure;
+
+        let should_log = backend.should_log_down(now);
+        if should_log {
+            backend.down_logged_at = Some(now);
+        }
+
+        if is_first_failure {
+            self.has_changed = true;
+        }
         self.on_connection_closed(slot);
         if should_log { self.take_state_change(slot) } else { None }
     }
 
-    /// Returns until when a backend that works again is known to have refused clients. `None` if checks tell.
+    /// Returns the latest time until which a recovered backend is known to have refused clients.
+    /// Always `None` with health checks, which notice a recovery without clients.
     pub(crate) fn refused_until(&self) -> Option<Instant> {
         if self.has_checks {
             return None;
@@ -275,12 +393,13 @@ impl BackendPool {
         self.backends().filter_map(|backend| backend.refused_until).max()
     }
 
-    /// Without checks, only clients show that a backend works again. So this is for a load balancer that
-    /// has had none for a while.
+    /// Gives all backends a new chance, after the load balancer has had no clients for a while.
+    /// Only needed without health checks, where only clients show that a backend works again.
     pub(crate) fn forget_failed_connects(&mut self) {
         if self.has_checks {
             return;
         }
+
         for backend in self.slots.iter_mut().flatten() {
             backend.clear_failure();
         }
@@ -290,7 +409,9 @@ impl BackendPool {
     /// Must be called when a connection has ended, or when its connect was cancelled.
     pub(crate) fn on_connection_closed(&mut self, slot: u16) {
         let Some(backend) = self.get_mut(slot) else { return };
+        debug_assert!(backend.open_connections > 0, "`pick_backend` has counted the connection");
         backend.open_connections -= 1;
+
         if backend.draining && backend.open_connections == 0 {
             self.remove_backend(slot);
         }
@@ -298,33 +419,40 @@ impl BackendPool {
 
     /// Records the result of a health check.
     ///
-    /// It applies to all backends with this address and target. Another host name with the same
-    /// address has its own checks.
+    /// The result applies to all backends with this address and target. Another host name with the
+    /// same address has its own checks.
     pub(crate) fn on_health_result(
         &mut self,
-        (address, target): (SocketAddr, &BackendTarget),
-        is_up: bool,
-        reason: &str,
+        address: SocketAddr,
+        target: &BackendTarget,
+        health: BackendHealth<'_>,
         now: Instant,
     ) -> Vec<BackendChange> {
         let mut updated = Vec::new();
         for (slot, backend) in self.slots.iter_mut().enumerate() {
             let Some(backend) = backend else { continue };
-            let is_checked = backend.address == address && backend.target == *target;
-            if !is_checked || backend.draining || is_up && backend.state() == BackendState::Up {
+            let is_subject = backend.address == address && backend.target == *target;
+            if !is_subject || backend.draining {
                 continue;
             }
-            if !is_up {
-                backend.checks = CheckState::Failing;
-                backend.down_reason = Some(reason.to_string());
-            } else if !backend.mark_healthy() {
-                backend.on_check_passed(now);
+
+            match health {
+                BackendHealth::Up if backend.state() == BackendState::Up => continue,
+                BackendHealth::Up => backend.on_check_passed(now),
+                BackendHealth::Down(reason) => backend.on_check_failed(reason),
             }
             updated.push(slot as u16);
             self.has_changed = true;
         }
         self.refresh_tiers();
-        updated.into_iter().filter_map(|slot| self.take_state_change(slot)).collect()
+
+        let mut changes = Vec::new();
+        for slot in updated {
+            if let Some(change) = self.take_state_change(slot) {
+                changes.push(change);
+            }
+        }
+        changes
     }
 
     /// Returns the state of the backend in `slot` if it differs from the last one that was logged.
@@ -335,12 +463,13 @@ impl BackendPool {
             return None;
         }
         backend.logged_state = state;
+
         let backend = self.get(slot)?;
         Some(BackendChange {
             address: backend.address,
             host: backend.target.host().map(str::to_owned),
             state,
-            reason: backend.down_reason.clone().filter(|_| state == BackendState::Down),
+            reason: if state == BackendState::Down { backend.down_reason.clone() } else { None },
             up_count: self.backends().filter(|other| other.state() == BackendState::Up).count(),
         })
     }
@@ -351,8 +480,7 @@ impl BackendPool {
 
     /// Returns the slots of the backends that fulfil a condition.
     pub(crate) fn find_slots(&self, condition: impl Fn(&PoolBackend) -> bool) -> Vec<u16> {
-        let is_match = |slot: &u16| self.get(*slot).is_some_and(&condition);
-        self.order.iter().copied().filter(is_match).collect()
+        self.order.iter().copied().filter(|&slot| self.get(slot).is_some_and(&condition)).collect()
     }
 
     fn get_mut(&mut self, slot: u16) -> Option<&mut PoolBackend> {
@@ -366,24 +494,37 @@ impl BackendPool {
 
     fn remove_backend(&mut self, slot: u16) {
         self.slots[usize::from(slot)] = None;
-        self.order.retain(|&s| s != slot);
+        self.order.retain(|&other| other != slot);
     }
 
     /// Assigns the backends that can get connections to their tiers. Must be called after every
     /// change of a backend except a connect.
     fn refresh_tiers(&mut self) {
-        for (i, tier) in self.tiers.iter_mut().enumerate() {
-            let belongs_here = |slot: &u16| {
-                let backend = self.slots[usize::from(*slot)].as_ref();
-                backend.is_some_and(|b| b.can_take_connections() && usize::from(b.backup) == i)
-            };
-            tier.ring.clear();
-            tier.ring.extend(self.order.iter().filter(|slot| belongs_here(slot)));
-            if tier.next >= tier.ring.len() {
-                tier.next = 0;
+        self.refresh_tier(Tier::Normal);
+        self.refresh_tier(Tier::Backup);
+    }
+
+    fn refresh_tier(&mut self, tier: Tier) {
+        let PoolTier { ring, next, has_equal_weights } = &mut self.tiers[tier as usize];
+        ring.clear();
+        *has_equal_weights = true;
+
+        let mut previous_weight = None;
+        for &slot in &self.order {
+            let Some(backend) = &self.slots[usize::from(slot)] else { continue };
+            if !backend.can_take_connections() || Tier::of(backend) != tier {
+                continue;
             }
-            let weight = |slot: &u16| self.slots[usize::from(*slot)].as_ref().map(|b| b.weight);
-            tier.has_equal_weights = tier.ring.windows(2).all(|w| weight(&w[0]) == weight(&w[1]));
+
+            ring.push(slot);
+            if previous_weight.is_some_and(|weight| weight != backend.weight) {
+                *has_equal_weights = false;
+            }
+            previous_weight = Some(backend.weight);
+        }
+
+        if *next >= ring.len() {
+            *next = 0;
         }
     }
 }

@@ -18,26 +18,46 @@ pub(crate) struct BackendCandidate {
     pub weight: u64,
 }
 
+/// Chooses by the policy `balance`. Returns `None` if there are no candidates.
 pub(crate) fn pick_candidate(
     balance: BalancePolicy,
     slots: &mut [Option<PoolBackend>],
     candidates: &[BackendCandidate],
     client: IpAddr,
 ) -> Option<BackendCandidate> {
-    let backend = |candidate: &BackendCandidate| slots[candidate.slot].as_ref();
-    let client = hash_client(client);
-    // The candidate with the lowest cost per weight wins, and among equals the first.
-    let cost = |candidate: &BackendCandidate| {
-        let cost = backend(candidate).map_or(f64::INFINITY, |backend| match balance {
-            BalancePolicy::SourceHash => rendezvous_cost(client, backend.hash),
-            _ => (backend.open_connections + 1) as f64,
-        });
-        cost / candidate.weight as f64
-    };
     match balance {
         BalancePolicy::RoundRobin => pick_round_robin(slots, candidates),
-        _ => candidates.iter().copied().min_by(|a, b| cost(a).total_cmp(&cost(b))),
+        BalancePolicy::SourceHash => {
+            let client_hash = hash_client(client);
+            pick_cheapest(slots, candidates, |backend| rendezvous_cost(client_hash, backend.hash))
+        }
+        BalancePolicy::LeastConnections => {
+            // The new connection counts too, so that weights also matter among idle backends.
+            pick_cheapest(slots, candidates, |backend| (backend.open_connections + 1) as f64)
+        }
     }
+}
+
+/// Returns the candidate with the lowest cost per weight, and among equals the first.
+fn pick_cheapest(
+    slots: &[Option<PoolBackend>],
+    candidates: &[BackendCandidate],
+    cost_of: impl Fn(&PoolBackend) -> f64,
+) -> Option<BackendCandidate> {
+    let mut cheapest = None;
+    let mut lowest_cost = f64::INFINITY;
+
+    for &candidate in candidates {
+        debug_assert!(candidate.weight > 0, "backends with weight 0 are in no tier");
+        let Some(backend) = &slots[candidate.slot] else { continue };
+
+        let cost = cost_of(backend) / candidate.weight as f64;
+        if cheapest.is_none() || cost < lowest_cost {
+            cheapest = Some(candidate);
+            lowest_cost = cost;
+        }
+    }
+    cheapest
 }
 
 /// Smooth weighted round robin.
@@ -48,15 +68,18 @@ fn pick_round_robin(
     slots: &mut [Option<PoolBackend>],
     candidates: &[BackendCandidate],
 ) -> Option<BackendCandidate> {
-    let (mut total_weight, mut best) = (0, None);
+    let mut total_weight = 0;
+    let mut best = None;
     for &candidate in candidates {
         let Some(backend) = slots[candidate.slot].as_mut() else { continue };
         backend.round_robin_credit += candidate.weight as i64;
         total_weight += candidate.weight as i64;
+
         if best.is_none_or(|(_, most_credit)| backend.round_robin_credit > most_credit) {
             best = Some((candidate, backend.round_robin_credit));
         }
     }
+
     let (picked, _) = best?;
     if let Some(backend) = slots[picked.slot].as_mut() {
         backend.round_robin_credit -= total_weight;
@@ -87,7 +110,8 @@ pub(crate) fn hash_backend(address: SocketAddr) -> u64 {
 /// When a backend is removed, only its own clients move. When its weight increases, it takes
 /// clients evenly from all others.
 fn rendezvous_cost(client: u64, backend: u64) -> f64 {
-    -(mix_bits(client ^ backend) as f64 / u64::MAX as f64).ln()
+    let uniform = mix_bits(client ^ backend) as f64 / u64::MAX as f64; // from 0 to 1
+    -uniform.ln()
 }
 
 #[cfg(test)]

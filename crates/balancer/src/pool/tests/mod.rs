@@ -94,10 +94,11 @@ impl Rig {
     }
 
     fn report_check(&mut self, i: usize, up: bool) -> Vec<BackendChange> {
+        let health = if up { BackendHealth::Up } else { BackendHealth::Down("status 500") };
         self.pool.on_health_result(
-            (address(i), &BackendTarget::Address(address(i))),
-            up,
-            "status 500",
+            address(i),
+            &BackendTarget::Address(address(i)),
+            health,
             self.now,
         )
     }
