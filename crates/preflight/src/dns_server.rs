@@ -2,7 +2,8 @@
 
 use kube_vip_spread::SpreadPort;
 use kube_vip_sys::host;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 const DNS_PORT: u16 = 53;
@@ -10,32 +11,44 @@ const DNS_PORT: u16 = 53;
 const DNS_QUESTION: &[u8] = b"kv\0\0\0\x01\0\0\0\0\0\0\0\0\x02\0\x01";
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the ports that the DNS server certainly needs in `redirect` for this address: it only
-/// listens on the machine's address, or answers from there.
+/// Returns the ports that the DNS server certainly needs in `redirect` for this VIP: the server
+/// only listens on the machine's address, or answers from there.
 pub fn dns_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
-    let own = host::node_addresses_near(vip);
-    let is_needed = |&SpreadPort { port, is_udp }: &SpreadPort| {
-        let listeners = host::list_listeners(is_udp);
-        let has = |address: IpAddr| listeners.contains(&(address, port).into());
-        // A socket for all IPv6 addresses usually gets IPv4, too.
-        let has_all = has([0u8; 16].into()) || vip.is_ipv4() && has([0; 4].into());
-        match has_all {
-            _ if has(vip) => false,
-            true => is_udp && answers_from_another_address(),
-            false => own.iter().copied().any(has),
-        }
-    };
-    let ports = [true, false].map(|is_udp| SpreadPort { port: DNS_PORT, is_udp });
-    ports.into_iter().filter(is_needed).collect()
+    let node_addresses = host::node_addresses_near(vip);
+    let udp = SpreadPort { port: DNS_PORT, is_udp: true };
+    let tcp = SpreadPort { port: DNS_PORT, is_udp: false };
+    [udp, tcp].into_iter().filter(|&port| needs_redirect(port, vip, &node_addresses)).collect()
+}
+
+fn needs_redirect(port: SpreadPort, vip: IpAddr, node_addresses: &[IpAddr]) -> bool {
+    let listeners = host::list_listeners(port.is_udp);
+    if listeners.contains(&SocketAddr::new(vip, port.port)) {
+        return false;
+    }
+
+    // A socket for all IPv6 addresses usually gets IPv4, too.
+    let has_all_ipv6 = listeners.contains(&(Ipv6Addr::UNSPECIFIED, port.port).into());
+    let has_all_ipv4 = listeners.contains(&(Ipv4Addr::UNSPECIFIED, port.port).into());
+    if has_all_ipv6 || (vip.is_ipv4() && has_all_ipv4) {
+        // Queries to the VIP arrive. But with UDP, the answer may come from the wrong address.
+        return port.is_udp && answers_from_another_address();
+    }
+
+    node_addresses.iter().any(|&address| listeners.contains(&SocketAddr::new(address, port.port)))
 }
 
 /// Asks the DNS server at a second loopback address, and looks where the answer comes from.
 fn answers_from_another_address() -> bool {
     let server = SocketAddr::from(([127, 0, 0, 2], DNS_PORT));
-    let answer = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| {
-        socket.set_read_timeout(Some(DNS_TIMEOUT))?;
-        socket.send_to(DNS_QUESTION, server)?;
-        socket.recv_from(&mut [0; 512])
-    });
-    answer.is_ok_and(|(_, from)| from != server)
+    find_answer_source(server).is_ok_and(|source| source != server)
+}
+
+/// Sends a DNS query to `server`, and returns the sender of the answer.
+fn find_answer_source(server: SocketAddr) -> io::Result<SocketAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.set_read_timeout(Some(DNS_TIMEOUT))?;
+    socket.send_to(DNS_QUESTION, server)?;
+
+    let (_, source) = socket.recv_from(&mut [0; 512])?;
+    Ok(source)
 }

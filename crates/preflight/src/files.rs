@@ -13,6 +13,16 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+/// The bits of a directory's mode that let its owner create files there.
+const OWNER_WRITE_AND_SEARCH: u32 = 0o300;
+
+/// What the daemon keeps in a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DirectoryUse {
+    State,
+    ControlSocket,
+}
+
 /// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
 /// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
@@ -27,6 +37,7 @@ pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagno
 fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
     let name = &program.command[0];
     let error = find_executable(name).err()?;
+
     let is_hidden = ["/home/", "/root/"].iter().any(|home| name.starts_with(home));
     let advice = if is_hidden {
         ". The systemd unit can't see home directories. Move the program to /usr/local/bin"
@@ -43,21 +54,36 @@ pub fn find_replaceable_program(command: &[String], user: &str) -> Option<OpenPl
     let (name, arguments) = command.split_first()?;
     let file = if name.contains('/') { Some(name.into()) } else { find_executable(name).ok() };
     let (uid, _) = capabilities::find_user(user).ok()?;
-    let find = |path: &Path| {
-        find_open_place(path, None).filter(|place| place.writer != Writer::Owner(uid))
-    };
-    let mut paths = arguments.iter().map(Path::new).filter(|path| path.is_absolute());
-    let in_argument = |path| find(path).filter(|place| may_become_script(path, &place.path));
-    file.and_then(|file| find(&file)).or_else(|| paths.find_map(in_argument))
+
+    if let Some(file) = file
+        && let Some(place) = find_place_open_to_others(&file, uid)
+    {
+        return Some(place);
+    }
+
+    for path in arguments.iter().map(Path::new).filter(|path| path.is_absolute()) {
+        if let Some(place) = find_place_open_to_others(path, uid)
+            && may_become_script(path, &place.path)
+        {
+            return Some(place);
+        }
+    }
+    None
+}
+
+/// Like [`find_open_place`], but returns `None` if the place that it finds belongs to `user`.
+fn find_place_open_to_others(path: &Path, user: Uid) -> Option<OpenPlace> {
+    find_open_place(path, None).filter(|place| place.writer != Writer::Owner(user))
 }
 
 /// Returns true if whoever can change `place` can put a script at `path`. That isn't so for
-/// /dev/null or a service's own directory. A missing file in /tmp is taken for output.
+/// /dev/null or a server's own directory. A missing file in /tmp is taken for output.
 fn may_become_script(path: &Path, place: &Path) -> bool {
     let kind = place.symlink_metadata().map(|meta| meta.file_type());
     let is_readable = kind.is_ok_and(|kind| kind.is_file() || kind.is_fifo() || kind.is_symlink());
     let is_of_kernel = place.starts_with("/proc") || path.parent() == Some(Path::new("/dev"));
-    !is_of_kernel && (is_readable || path != place)
+    let is_on_the_way = path != place;
+    !is_of_kernel && (is_readable || is_on_the_way)
 }
 
 /// Reports why programs can't run as their own `user`. The daemon calls this, too, when it reloads
@@ -71,43 +97,54 @@ pub(super) fn check_program_users(
     let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
     let users: BTreeSet<(&'static str, &str)> = users_by_key.collect();
     let Some((first_key, _)) = users.first() else { return };
-    for (key, reason) in
-        users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
-    {
-        diagnostics.add_problem(key, reason.to_string());
+
+    for (key, user) in &users {
+        if let Err(error) = capabilities::find_login(user) {
+            diagnostics.add_problem(key, error.to_string());
+        }
     }
-    let describe_replaceable = |program: ConfiguredProgram<'_>| {
-        let user = program.user?;
-        let place = find_replaceable_program(program.command, user)?;
-        let (path, advice) = (quote_path(&place.path), place.advice());
-        let text = format!(
-            "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}. If it is only data in an argument, move the command into a script"
-        );
-        Some((program.key, text))
-    };
-    for (key, text) in config.programs().filter_map(describe_replaceable).collect::<BTreeSet<_>>() {
+
+    let replaceable: BTreeSet<_> = config.programs().filter_map(describe_replaceable).collect();
+    for (key, text) in replaceable {
         diagnostics.add_problem(key, text);
     }
+
     if daemon.is_root() {
         let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add `user: kube-vip`, or another user, at the top level of the file";
         diagnostics.add_problem(first_key, reason);
     }
 }
 
+/// Returns the program's key and the problem, if it has its own `user` and others can replace it.
+fn describe_replaceable(program: ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
+    let user = program.user?;
+    let place = find_replaceable_program(program.command, user)?;
+
+    let path = quote_path(&place.path);
+    let advice = place.advice();
+    let text = format!(
+        "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}. If it is only data in an argument, move the command into a script"
+    );
+    Some((program.key, text))
+}
+
 /// Finds the program of a command, like execvp(3).
 fn find_executable(name: &str) -> Result<PathBuf, Errno> {
-    let check_executable = |file: &Path| {
-        access(file, AccessFlags::X_OK)?;
-        if file.is_dir() { Err(Errno::EISDIR) } else { Ok(file.to_owned()) }
-    };
     if name.contains('/') {
-        return check_executable(Path::new(name));
+        check_executable(Path::new(name))?;
+        return Ok(name.into());
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
-        .map(|dir| check_executable(&dir.join(name)))
-        .find(Result::is_ok)
-        .unwrap_or(Err(Errno::ENOENT))
+
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&search_path)
+        .map(|directory| directory.join(name))
+        .find(|file| check_executable(file).is_ok())
+        .ok_or(Errno::ENOENT)
+}
+
+fn check_executable(file: &Path) -> Result<(), Errno> {
+    access(file, AccessFlags::X_OK)?;
+    if file.is_dir() { Err(Errno::EISDIR) } else { Ok(()) }
 }
 
 /// Reports if the daemon can't write to its state directory or to that of its control socket.
@@ -116,64 +153,81 @@ fn find_executable(name: &str) -> Result<PathBuf, Errno> {
 /// The node also works while these disks are full or read-only.
 pub(super) fn check_directories(
     resolved: &ResolvedConfig,
-    (uid, gid): (Uid, Gid),
+    uid: Uid,
+    gid: Gid,
     diagnostics: &mut Diagnostics,
 ) {
     let config = &resolved.config;
-    let state = (config.holder_choice != HolderChoice::SingleNode).then_some((
-        "stateDir",
-        config.state_dir.as_path(),
-        "set stateDir to another directory",
-    ));
-    let socket = config.control_socket.parent().map(|directory| ("", directory, "start as root"));
-    for (key, directory, advice) in state.into_iter().chain(socket) {
-        let existing =
-            directory.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(directory);
-        let Err(error) = try_write(existing) else { continue };
-        // Without CAP_DAC_OVERRIDE, root can't write to a directory that an earlier start gave to
-        // the daemon's user. That's fine: the daemon can.
-        let belongs_to_daemon = existing
-            .metadata()
-            .is_ok_and(|meta| meta.uid() == uid.as_raw() && meta.mode() & 0o300 == 0o300);
-        if error.kind() == io::ErrorKind::PermissionDenied && belongs_to_daemon {
-            continue;
-        }
-        let path = quote_path(directory);
-        if matches!(
-            error.kind(),
-            io::ErrorKind::ReadOnlyFilesystem
-                | io::ErrorKind::StorageFull
-                | io::ErrorKind::QuotaExceeded
-        ) {
-            let text = format!(
-                "can't write to {path}: {error}. Until that works, this node forgets its votes when it restarts, and then has to wait before it can vote again"
-            );
-            diagnostics.add_warning(key, text);
-            continue;
-        }
-        let existing = quote_path(existing);
-        let text = format!(
-            "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
-        );
-        if key.is_empty() {
-            // The control socket can be in another directory.
-            diagnostics.add_warning(key, text);
-            continue;
-        }
-        diagnostics.add_problem(key, text);
-        if let (io::ErrorKind::PermissionDenied, Some(problem)) =
-            (error.kind(), diagnostics.problems.last_mut())
-        {
-            problem.is_missing_privilege = true;
-        }
+    if config.holder_choice != HolderChoice::SingleNode {
+        check_directory(&config.state_dir, DirectoryUse::State, uid, gid, diagnostics);
     }
+    if let Some(directory) = config.control_socket.parent() {
+        check_directory(directory, DirectoryUse::ControlSocket, uid, gid, diagnostics);
+    }
+}
+
+/// Reports if a daemon with these IDs can't write to `directory`, or if that can't be created.
+fn check_directory(
+    directory: &Path,
+    usage: DirectoryUse,
+    uid: Uid,
+    gid: Gid,
+    diagnostics: &mut Diagnostics,
+) {
+    let existing = directory.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(directory);
+    let Err(error) = try_write(existing) else { return };
+
+    // Without CAP_DAC_OVERRIDE, root can't write to a directory that an earlier start gave to
+    // the daemon's user. That's fine: the daemon can.
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    if can_write_as_owner(existing, uid) && is_denied {
+        return;
+    }
+
+    let (key, advice) = match usage {
+        DirectoryUse::State => ("stateDir", "set stateDir to another directory"),
+        DirectoryUse::ControlSocket => ("", "start as root"),
+    };
+    let path = quote_path(directory);
+    if is_disk_full_or_read_only(&error) {
+        let text = format!(
+            "can't write to {path}: {error}. Until that works, this node forgets its votes when it restarts, and then has to wait before it can vote again"
+        );
+        diagnostics.add_warning(key, text);
+        return;
+    }
+
+    let existing = quote_path(existing);
+    let text = format!(
+        "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
+    );
+    if usage == DirectoryUse::ControlSocket {
+        // The control socket can be in another directory.
+        diagnostics.add_warning(key, text);
+        return;
+    }
+
+    diagnostics.add_problem(key, text);
+    if is_denied && let Some(problem) = diagnostics.problems.last_mut() {
+        problem.is_missing_privilege = true;
+    }
+}
+
+fn can_write_as_owner(directory: &Path, uid: Uid) -> bool {
+    let Ok(meta) = directory.metadata() else { return false };
+    meta.uid() == uid.as_raw() && meta.mode() & OWNER_WRITE_AND_SEARCH == OWNER_WRITE_AND_SEARCH
+}
+
+fn is_disk_full_or_read_only(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), ReadOnlyFilesystem | StorageFull | QuotaExceeded)
 }
 
 /// Creates a file without a name, which disappears when it is closed.
 fn try_write(directory: &Path) -> io::Result<()> {
     match File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory) {
         // The permissions are fine, but this file system doesn't support files without a name.
-        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
+        Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
         opened => opened.map(drop),
     }
 }

@@ -14,59 +14,76 @@ pub(super) fn warn_unreachable_vips(
     interfaces: &[HostInterface],
     diagnostics: &mut Diagnostics,
 ) {
+    if !resolved.config.can_hold() {
+        return;
+    }
+
     let vips = &resolved.config.vips;
-    for vip in vips.iter().filter(|_| resolved.config.can_hold()) {
-        let Some(mut interface) = interfaces.iter().find(|i| i.name == vip.interface).cloned()
+    for vip in vips {
+        let Some(interface) = interfaces.iter().find(|interface| interface.name == vip.interface)
         else {
             continue;
         };
-        interface.networks.retain(|own| {
-            own.addr().is_ipv4() == vip.address.is_ipv4()
-                && !vips.iter().any(|vip| vip.address == own.addr())
-        });
-        // On loopback and dummy interfaces, a routing daemon announces it.
-        if vip.prefix_len.is_some() || is_ipv6_link_local(vip.address) || !interface.has_neighbors {
-            continue;
-        }
 
-        if vip.address.is_ipv4() && interface.networks.is_empty() {
-            let text = format!(
-                "{0} has no other address, so its holder has no route to the network of {1}. Add the prefix length of that network, like {1}/24",
-                vip.interface, vip.address
-            );
-            diagnostics.add_warning("vip", text);
-        } else if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
-            let node_addresses: Vec<IpAddr> =
-                interface.networks.iter().map(|own| own.addr()).collect();
-            let text = format!(
-                "{} is not in the network of {}, whose addresses are {}. Other machines can't reach it, unless a router has a route to it. Choose an unused address \
-                 of that network",
-                vip.address,
-                vip.interface,
-                join_first(&node_addresses, ", ")
-            );
+        let mut interface = interface.clone();
+        interface.networks.retain(|own| {
+            let is_same_family = own.addr().is_ipv4() == vip.address.is_ipv4();
+            let is_vip = vips.iter().any(|other| other.address == own.addr());
+            is_same_family && !is_vip
+        });
+
+        if let Some(text) = explain_unreachable(vip, &interface) {
             diagnostics.add_warning("vip", text);
         }
     }
 }
 
-/// Also warns about each interface that would answer ARP for a VIP that this machine
-/// doesn't hold there.
+/// Returns a warning if other machines can't reach `vip`. `interface` must list only the node's own
+/// addresses of the VIP's family.
+fn explain_unreachable(vip: &VipConfig, interface: &HostInterface) -> Option<String> {
+    let brings_its_network = vip.prefix_len.is_some() || is_ipv6_link_local(vip.address);
+    // On loopback and dummy interfaces, a routing daemon announces the VIP.
+    if brings_its_network || !interface.has_neighbors {
+        return None;
+    }
+
+    if vip.address.is_ipv4() && interface.networks.is_empty() {
+        return Some(format!(
+            "{0} has no other address, so its holder has no route to the network of {1}. Add the prefix length of that network, like {1}/24",
+            vip.interface, vip.address
+        ));
+    }
+    if interface.networks.is_empty() || interface.is_in_network_of(vip.address) {
+        return None;
+    }
+
+    let node_addresses: Vec<IpAddr> = interface.networks.iter().map(|own| own.addr()).collect();
+    Some(format!(
+        "{} is not in the network of {}, whose addresses are {}. Other machines can't reach it, unless a router has a route to it. Choose an unused address \
+         of that network",
+        vip.address,
+        vip.interface,
+        join_first(&node_addresses, ", ")
+    ))
+}
+
+/// Warns about unreachable VIPs, and about each interface that would answer ARP for a VIP that this
+/// machine doesn't hold there.
 pub(super) fn check_networks(
     resolved: &ResolvedConfig,
-    all: &[HostInterface],
+    interfaces: &[HostInterface],
     diagnostics: &mut Diagnostics,
 ) {
     if !resolved.config.can_hold() {
         return;
     }
-    warn_unreachable_vips(resolved, all, diagnostics);
+    warn_unreachable_vips(resolved, interfaces, diagnostics);
+
     let mut reported: Vec<String> = Vec::new();
     for vip in resolved.config.vips.iter().filter(|vip| vip.address.is_ipv4()) {
-        for text in
-            all.iter().filter(|i| i.up).filter_map(|interface| find_arp_conflict(vip, interface))
-        {
-            // Several addresses of one network cause the same warning.
+        for interface in interfaces.iter().filter(|interface| interface.up) {
+            let Some(text) = find_arp_conflict(vip, interface) else { continue };
+            // Several VIPs of one network cause the same warning.
             if !reported.contains(&text) {
                 diagnostics.add_warning("interface", &text);
                 reported.push(text);

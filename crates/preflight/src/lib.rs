@@ -1,7 +1,7 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
 #![warn(missing_docs, unreachable_pub)]
 
-mod dns_server; // whether it needs `redirect`
+mod dns_server; // whether the DNS server needs `redirect`
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for a VIP it doesn't hold
 mod privileges; // who may own the file and the directories
@@ -30,16 +30,21 @@ use std::sync::OnceLock;
 /// A configuration that this machine can run.
 #[derive(Clone, Debug)]
 pub struct Runnable {
+    /// As it was passed in: the checks change nothing.
     pub config: Config,
-    /// Those of `secretFile` or its default places. Nodes that find each other have none there.
+    /// The secrets in `secretFile` or its default places. Nodes that find each other have none
+    /// there.
     pub secrets: Vec<ClusterSecret>,
+    /// Warnings about the file, followed by those about this machine.
     pub warnings: Vec<ConfigWarning>,
 }
 
 /// What a node runs with before a reload.
 #[derive(Clone, Copy, Debug)]
 pub struct Running<'a> {
+    /// The configuration that the reload would replace.
     pub config: &'a Config,
+    /// The node uses a secret, so a reload that finds none is refused.
     pub has_secret: bool,
 }
 
@@ -64,7 +69,9 @@ pub fn check_machine(
         running.map(|running| running.config),
         &mut diagnostics,
     );
-    resolved.warnings.extend(diagnostics.finish(&resolved.config.file)?);
+
+    let warnings = diagnostics.finish(&resolved.config.file)?;
+    resolved.warnings.extend(warnings);
     Ok(Runnable {
         config: resolved.config,
         secrets: facts.secrets.all,
@@ -83,8 +90,8 @@ pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
     diagnostics.finish(&resolved.config.file).unwrap_or_default()
 }
 
-/// Returns the kernel's name of the interface that a VIP would get now. Empty if the configuration names
-/// none, and none is in its network.
+/// Returns the kernel's name of the interface that a VIP would get now. Empty if the configuration
+/// names none, and none is in its network.
 ///
 /// This is for checks and commands. In a running node, the keeper chooses.
 pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
@@ -97,6 +104,7 @@ pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
     chosen.map(|interface| interface.name.clone()).unwrap_or_default()
 }
 
+/// Returns a copy in which each VIP names its [`expected_interface`].
 fn with_expected_interfaces(resolved: &ResolvedConfig) -> ResolvedConfig {
     let mut named = resolved.clone();
     for vip in &mut named.config.vips {
@@ -105,8 +113,8 @@ fn with_expected_interfaces(resolved: &ResolvedConfig) -> ResolvedConfig {
     named
 }
 
-/// The permissions with which this program was started. The daemon gives most of them up, but the next
-/// start has them again.
+/// The permissions with which this program was started. The daemon gives most of them up, but the
+/// next start has them again.
 #[derive(Clone, Copy, Debug)]
 struct StartPrivileges {
     capabilities: Option<CapabilitySet>,
@@ -150,31 +158,41 @@ fn gather_facts(
 ) -> MachineFacts {
     let config = &resolved.config;
     let StartPrivileges { capabilities, is_root, can_change_user } = StartPrivileges::get();
-    let user_ids = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| diagnostics.add_problem("user", e.to_string()));
+    let own_ids = (geteuid(), getegid());
 
-    let secrets = find_secrets(config, running)
-        .map_err(|reason| diagnostics.add_problem("secretFile", reason))
-        .unwrap_or_default();
-    let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
+    // After a problem, go on with a substitute, so that all problems are reported at once.
+    let (daemon_uid, daemon_gid) = match capabilities::find_user_ids(config.user.as_deref()) {
+        Ok(ids) => ids,
+        Err(error) => {
+            diagnostics.add_problem("user", error.to_string());
+            own_ids
+        }
+    };
+    let secrets = match find_secrets(config, running) {
+        Ok(secrets) => secrets,
+        Err(reason) => {
+            diagnostics.add_problem("secretFile", reason);
+            ClusterSecrets::default()
+        }
+    };
+
     // The directories can't change without a restart.
     if running.is_none() {
-        files::check_directories(resolved, daemon_ids, diagnostics);
-    }
-    if can_change_user
-        && running.is_none()
-        && let Some(problem) = privileges::find_state_problem(config, daemon_ids.0)
-    {
-        diagnostics.add_problem("stateDir", problem);
+        files::check_directories(resolved, daemon_uid, daemon_gid, diagnostics);
+        if can_change_user && let Some(problem) = privileges::find_state_problem(config, daemon_uid)
+        {
+            diagnostics.add_problem("stateDir", problem);
+        }
     }
     files::check_programs(resolved, diagnostics);
-    files::check_program_users(resolved, daemon_ids.0, diagnostics);
+    files::check_program_users(resolved, daemon_uid, diagnostics);
+
     MachineFacts {
         interfaces: list_interfaces(),
         capabilities,
         is_root,
         first_unprivileged_port: first_unprivileged_port(),
-        changes_user: daemon_ids != (geteuid(), getegid()),
+        changes_user: (daemon_uid, daemon_gid) != own_ids,
         secrets,
     }
 }
@@ -182,14 +200,15 @@ fn gather_facts(
 /// Returns the cluster's secrets.
 ///
 /// # Errors
-/// They can't be read. Or this node had a secret and finds none now: without it, the node would
-/// trust any program that uses the address of another node.
+/// The secrets can't be read. Or this node had a secret and finds none now: without it, the node
+/// would trust any program that uses the address of another node.
 fn find_secrets(config: &Config, running: Option<Running>) -> Result<ClusterSecrets, String> {
     if config.holder_choice != HolderChoice::ListedNodes {
         return Ok(ClusterSecrets::default());
     }
 
-    let secrets = secret::read_secrets(config.secret_file.as_deref()).map_err(|e| e.to_string())?;
+    let secrets =
+        secret::read_secrets(config.secret_file.as_deref()).map_err(|error| error.to_string())?;
     if !secrets.all.is_empty() {
         return Ok(secrets);
     }
@@ -210,12 +229,17 @@ fn find_secrets(config: &Config, running: Option<Running>) -> Result<ClusterSecr
     Ok(secrets)
 }
 
+/// Returns the interfaces with their sysctl settings, or `None` if they can't be listed.
 fn list_interfaces() -> Option<Vec<HostInterface>> {
-    let mut interfaces = host::list_interfaces();
-    interfaces.iter_mut().flatten().for_each(HostInterface::read_settings);
-    interfaces
+    let mut interfaces = host::list_interfaces()?;
+    for interface in &mut interfaces {
+        interface.read_settings();
+    }
+    Some(interfaces)
 }
 
 fn first_unprivileged_port() -> u16 {
-    host::read_number("sys/net/ipv4/ip_unprivileged_port_start").map_or(1024, |port| port as u16)
+    const KERNEL_DEFAULT: u16 = 1024;
+    host::read_number("sys/net/ipv4/ip_unprivileged_port_start")
+        .map_or(KERNEL_DEFAULT, |port| port as u16)
 }

@@ -6,17 +6,26 @@ use kube_vip_config::{Config, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROO
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::unistd::{Gid, Uid};
-use std::fs::{File, Metadata, Permissions};
+use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 
+const ROOT_UID: u32 = 0;
+
+// Bits of a file's mode.
+const GROUP_WRITE: u32 = 0o020;
+const OTHERS_WRITE: u32 = 0o002;
+/// Marks a directory that many users share, like /tmp.
+const STICKY: u32 = 0o1000;
+
 /// Why root doesn't use a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum UntrustedFile {
-    /// Another user could still create it.
+    /// The file doesn't exist, and another user could create it.
     #[error("{0} doesn't exist")]
     Missing(PathBuf),
+    /// Another user can change the file, or a part of its path.
     #[error(
         "other users can change {}, and so could run any program as root. To prevent that, run {}",
         quote_path(&.0.path),
@@ -25,41 +34,57 @@ pub enum UntrustedFile {
     Open(OpenPlace),
 }
 
-/// Call it before reading a configuration file that this process may act on.
+/// Checks that a configuration file is safe to act on. Call this before reading the file.
 ///
 /// # Errors
 /// kube-vip was started as root, and another user can change the file.
 pub fn check_file_owner(file: &Path) -> Result<(), UntrustedFile> {
-    match find_untrusted(file).filter(|_| super::StartPrivileges::get().can_change_user) {
-        None => Ok(()),
-        Some(place) if !place.path.exists() => Err(UntrustedFile::Missing(file.to_owned())),
-        Some(place) => Err(UntrustedFile::Open(place)),
+    let Some(place) = find_untrusted(file) else { return Ok(()) };
+    // A process that can't act as other users has no root privileges to protect.
+    if !super::StartPrivileges::get().can_change_user {
+        return Ok(());
+    }
+
+    if place.path.exists() {
+        Err(UntrustedFile::Open(place))
+    } else {
+        Err(UntrustedFile::Missing(file.to_owned()))
     }
 }
 
 /// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's permissions anyway.
 fn find_untrusted(path: &Path) -> Option<OpenPlace> {
-    let number = |name| std::env::var(name).ok()?.parse().ok();
-    let ids = number("SUDO_UID").zip(number("SUDO_GID"));
-    find_open_place(path, ids.map(|(uid, gid)| (Uid::from_raw(uid), Gid::from_raw(gid))))
+    find_open_place(path, find_sudo_user())
 }
 
-/// Returns why root can't run the daemon as `uid`.
+/// Returns the IDs of the user who has started this process with `sudo`.
+fn find_sudo_user() -> Option<(Uid, Gid)> {
+    let uid = std::env::var("SUDO_UID").ok()?.parse().ok()?;
+    let gid = std::env::var("SUDO_GID").ok()?.parse().ok()?;
+    Some((Uid::from_raw(uid), Gid::from_raw(gid)))
+}
+
+/// Returns why root can't let a daemon that runs as `uid` use the state directory.
 pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
     let state = config.state_dir.as_path();
-    let is_closed = |meta: Metadata| meta.uid() == 0 && meta.mode() & 0o002 == 0;
-    if !uid.is_root() && state.metadata().is_ok_and(is_closed) && has_other_use(state) {
+    if !uid.is_root() && is_reserved_for_root(state) && has_other_use(state) {
         return Some(format!(
             "{0} contains other files, so the daemon's user (uid {uid}) doesn't get it. Set stateDir to a directory of its own, e.g. {0}/kube-vip",
             state.display()
         ));
     }
+
     let checked = if is_default_directory(state) { Path::new(STATE_ROOT) } else { state };
-    let place = find_untrusted(checked).filter(|place| match place.writer {
+    let place = find_untrusted(checked)?;
+    let is_foreign = match place.writer {
         Writer::Owner(owner) => owner != uid,
         Writer::Group(_) => uid.is_root(),
         Writer::Anyone => false, // as in a Pod's emptyDir
-    })?;
+    };
+    if !is_foreign {
+        return None;
+    }
+
     Some(format!(
         "{} belongs to other users than the daemon's (uid {uid}). Set stateDir to another directory, or `user` to its owner",
         place.path.display()
@@ -70,14 +95,26 @@ pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
 ///
 /// Errors don't matter here: `check_machine` has reported them, and the node works without.
 pub fn make_directories(config: &Config, uid: Uid, gid: Gid) {
-    for directory in [config.state_dir.as_path()].into_iter().chain(config.control_socket.parent())
-    {
-        if capabilities::can_change_user() {
-            give_directory(directory, uid, gid);
-        } else {
-            let _ = std::fs::create_dir_all(directory);
-        }
+    make_directory(&config.state_dir, uid, gid);
+    if let Some(directory) = config.control_socket.parent() {
+        make_directory(directory, uid, gid);
     }
+}
+
+fn make_directory(directory: &Path, uid: Uid, gid: Gid) {
+    if !capabilities::can_change_user() {
+        let _ = std::fs::create_dir_all(directory);
+        return;
+    }
+
+    if let Err(error) = give_directory(directory, uid, gid) {
+        log::debug!("can't give {} to uid {uid}: {error}", directory.display());
+    }
+}
+
+/// Returns true if root owns the directory, and it isn't writable for everybody.
+fn is_reserved_for_root(directory: &Path) -> bool {
+    directory.metadata().is_ok_and(|meta| meta.uid() == ROOT_UID && meta.mode() & OTHERS_WRITE == 0)
 }
 
 fn is_default_directory(path: &Path) -> bool {
@@ -86,45 +123,65 @@ fn is_default_directory(path: &Path) -> bool {
 
 /// Returns true if this is a shared directory like /tmp, or contains more than a node's state.
 fn has_other_use(directory: &Path) -> bool {
-    let is_state = |file: PathBuf| {
-        let mut names = STATE_FILES.iter().chain(&[SECRET_MARKER, "lost+found"]);
-        names.any(|name| file.file_stem() == Some(name.as_ref()))
-    };
-    let is_shared = directory.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);
-    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    !is_default_directory(directory) && (is_shared || !entries.all(|entry| is_state(entry.path())))
+    if is_default_directory(directory) {
+        return false;
+    }
+    if directory.metadata().is_ok_and(|meta| meta.mode() & STICKY != 0) {
+        return true;
+    }
+
+    let Ok(entries) = std::fs::read_dir(directory) else { return false };
+    entries.flatten().any(|entry| !belongs_in_state_directory(&entry.path()))
 }
 
-/// Creates a directory for a user. An existing one changes its owner if it is one of kube-vip's own,
-/// or root's and has no other use. Does nothing if another user could replace it by a link.
-fn give_directory(directory: &Path, uid: Uid, gid: Gid) {
-    if directory.parent().is_none_or(|parent| find_untrusted(parent).is_some()) {
-        return;
+/// Compares the file's name without its extension.
+fn belongs_in_state_directory(file: &Path) -> bool {
+    let mut names = STATE_FILES.iter().chain(&[SECRET_MARKER, "lost+found"]);
+    names.any(|name| file.file_stem() == Some(name.as_ref()))
+}
+
+/// Creates a directory for a user. An existing one changes its owner if it is one of kube-vip's
+/// own, or root's and has no other use. Does nothing if another user could replace it by a link.
+fn give_directory(directory: &Path, uid: Uid, gid: Gid) -> io::Result<()> {
+    let Some(parent) = directory.parent() else { return Ok(()) };
+    if find_untrusted(parent).is_some() {
+        return Ok(());
     }
-    let give = || -> io::Result<()> {
-        std::fs::create_dir_all(directory)?;
-        let flags = libc::O_NOFOLLOW | libc::O_DIRECTORY;
-        let opened = File::options().read(true).custom_flags(flags).open(directory)?;
-        let meta = opened.metadata()?;
-        let is_foreign = meta.uid() != 0 && !is_default_directory(directory);
-        if meta.uid() == uid.as_raw() || is_foreign || has_other_use(directory) {
-            return Ok(());
-        }
-        // The old owner must not change anything from here on.
-        fchown(&opened, Some(0), None)?;
-        opened.set_permissions(Permissions::from_mode(meta.mode() & !0o022))?;
-        for entry in std::fs::read_dir(directory)?.flatten() {
-            let Ok(meta) = entry.metadata() else { continue };
-            let is_state = STATE_FILES.iter().any(|name| entry.file_name() == *name);
-            if meta.is_symlink() && meta.uid() != 0 {
-                std::fs::remove_file(entry.path())?; // the next daemon would write through it
-            } else if is_state && meta.is_file() && meta.nlink() == 1 {
-                lchown(entry.path(), Some(uid.as_raw()), Some(gid.as_raw()))?;
-            }
-        }
-        fchown(&opened, Some(uid.as_raw()), Some(gid.as_raw()))
-    };
-    if let Err(e) = give() {
-        log::debug!("can't give {} to uid {uid}: {e}", directory.display());
+
+    std::fs::create_dir_all(directory)?;
+    let flags = libc::O_NOFOLLOW | libc::O_DIRECTORY;
+    let opened = File::options().read(true).custom_flags(flags).open(directory)?;
+
+    let meta = opened.metadata()?;
+    let is_given_already = meta.uid() == uid.as_raw();
+    let is_foreign = meta.uid() != ROOT_UID && !is_default_directory(directory);
+    if is_given_already || is_foreign || has_other_use(directory) {
+        return Ok(());
     }
+
+    // The old owner must not change anything from here on.
+    fchown(&opened, Some(ROOT_UID), None)?;
+    opened.set_permissions(Permissions::from_mode(meta.mode() & !(GROUP_WRITE | OTHERS_WRITE)))?;
+
+    give_state_files(directory, uid, gid)?;
+    fchown(&opened, Some(uid.as_raw()), Some(gid.as_raw()))
+}
+
+/// Gives the state files in `directory` to a user, and removes symbolic links that aren't root's.
+fn give_state_files(directory: &Path, uid: Uid, gid: Gid) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)?.flatten() {
+        let Ok(meta) = entry.metadata() else { continue };
+        if meta.is_symlink() && meta.uid() != ROOT_UID {
+            std::fs::remove_file(entry.path())?; // the next daemon would write through the link
+            continue;
+        }
+
+        // With a second hard link, this could be any other file of the machine.
+        let is_plain_file = meta.is_file() && meta.nlink() == 1;
+        let is_state = STATE_FILES.iter().any(|name| entry.file_name() == *name);
+        if is_state && is_plain_file {
+            lchown(entry.path(), Some(uid.as_raw()), Some(gid.as_raw()))?;
+        }
+    }
+    Ok(())
 }

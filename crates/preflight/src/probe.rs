@@ -12,30 +12,36 @@ use std::time::Duration;
 
 /// Hosts answer within a few ms, or within this time if their Wi-Fi is in power-saving mode.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Interval between probes while an address is being watched.
+/// Interval between probes while a VIP is being watched.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns an error message if another host has the VIP, except for the cluster's own
 /// `members`. Blocks for up to `PROBE_TIMEOUT` for each address that it probes.
-pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -> Option<String> {
-    // If this process isn't allowed to probe, the address counts as free.
-    let mac = find_owner(interface, address)?;
+pub fn describe_conflict(interface: &str, vip: IpAddr, members: &[IpAddr]) -> Option<String> {
+    // If this process isn't allowed to probe, the VIP counts as free.
+    let mac = find_owner(interface, vip)?;
     let is_member = members.iter().any(|member| find_owner(interface, *member) == Some(mac));
-    (!is_member).then(|| {
-        format!(
-            "{address} is in use: the host with the MAC {} answers for it. Remove it from that host, or choose an unused address outside \
-             the router's DHCP range",
-            frames::format_mac(mac)
-        )
-    })
+    if is_member {
+        return None;
+    }
+
+    Some(format!(
+        "{vip} is in use: the host with the MAC {} answers for it. Remove it from that host, or choose an unused address outside \
+         the router's DHCP range",
+        frames::format_mac(mac)
+    ))
 }
 
-/// Returns true if any interface of this host has the VIP. Needs no privileges.
+/// Returns true if any interface of this host has the address. Needs no privileges.
+///
+/// # Errors
+/// The kernel's addresses can't be listed.
 pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
-    Ok(Route::open()?.addresses(address.is_ipv6())?.iter().any(|it| it.network.addr() == address))
+    let present = Route::open()?.addresses(address.is_ipv6())?;
+    Ok(present.iter().any(|entry| entry.network.addr() == address))
 }
 
-/// Returns the first other host that answers for a VIP within `PROBE_TIMEOUT`.
+/// Returns the first other host that answers for `address` within `PROBE_TIMEOUT`.
 fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
     let probe = OwnerProbe::open(interface, address).ok()?;
     probe.collect_answers(PROBE_TIMEOUT, 1).first().copied()
@@ -52,7 +58,7 @@ pub struct OwnerProbe {
 }
 
 impl OwnerProbe {
-    /// Needs `CAP_NET_RAW`.
+    /// Opens the sockets, and begins to listen for claims of `address`. Needs `CAP_NET_RAW`.
     ///
     /// # Errors
     /// An OS error, or `Unsupported` if the interface isn't Ethernet.
@@ -62,37 +68,55 @@ impl OwnerProbe {
         let own_mac = interface.mac.ok_or(io::ErrorKind::Unsupported)?;
         let probe_frame = frames::build_frame(FrameKind::Probe, own_mac, address)
             .ok_or(io::ErrorKind::Unsupported)?;
-        let (sender, listener) =
-            (FrameSender::open()?, FrameListener::open_for_claims(address.is_ipv6())?);
+
+        let sender = FrameSender::open()?;
+        let listener = FrameListener::open_for_claims(address.is_ipv6())?;
         listener.listen_for(&[address])?;
+
         let interface_index = interface.index;
         Ok(Self { sender, listener, interface_index, own_mac, address, probe_frame })
     }
 
-    /// Sends one probe. Returns the hosts that have claimed the address since the last call, and this
-    /// one if it has had the VIP all along. During a move, these may be the old and the new holder.
+    /// Sends one probe. Returns the hosts that have claimed the address since the last call, and
+    /// this one if it has had the VIP all along. During a move, these may be the old and the new
+    /// holder.
     pub fn find_owners(&self) -> Vec<MacAddress> {
-        let is_here = || is_address_present(self.address).unwrap_or(false);
-        let was_here = is_here();
+        let was_here = self.is_known_to_be_here();
         let mut owners = self.collect_answers(PROBE_INTERVAL, usize::MAX);
-        owners.extend((was_here && is_here()).then_some(self.own_mac));
+        if was_here && self.is_known_to_be_here() {
+            owners.push(self.own_mac);
+        }
         owners
+    }
+
+    fn is_known_to_be_here(&self) -> bool {
+        is_address_present(self.address).unwrap_or(false)
     }
 
     /// Sends one probe. Returns the MAC addresses of the hosts that answer, at most `max_hosts`.
     fn collect_answers(&self, timeout: Duration, max_hosts: usize) -> Vec<MacAddress> {
-        let (end, mut buffer, mut macs) = (now() + timeout, [0; 128], Vec::new());
+        let deadline = now() + timeout;
         // A frame that can't be sent is like one that gets lost.
         let _ = self.sender.send(self.interface_index, self.probe_frame.as_bytes());
-        while now() < end && macs.len() < max_hosts {
-            let Ok((length, index)) = self.listener.receive(&mut buffer) else {
+
+        let mut buffer = [0; 128];
+        let mut macs = Vec::new();
+        while now() < deadline && macs.len() < max_hosts {
+            let Ok((length, interface_index)) = self.listener.receive(&mut buffer) else {
+                // No frame has arrived yet.
                 sleep(Duration::from_millis(1));
                 continue;
             };
-            let frame = buffer.get(..length).filter(|_| index == self.interface_index);
-            let claim = frame.and_then(frames::parse_claim).filter(|(at, _)| *at == self.address);
-            let mac = claim.map(|(_, mac)| mac).filter(|mac| *mac != self.own_mac);
-            macs.extend(mac.filter(|mac| !macs.contains(mac)));
+            if interface_index != self.interface_index {
+                continue;
+            }
+
+            let Some((claimed, mac)) = buffer.get(..length).and_then(frames::parse_claim) else {
+                continue;
+            };
+            if claimed == self.address && mac != self.own_mac && !macs.contains(&mac) {
+                macs.push(mac);
+            }
         }
         macs
     }

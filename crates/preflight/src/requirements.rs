@@ -13,6 +13,34 @@ use std::net::IpAddr;
 /// Capabilities that `start` needs if it doesn't run as root.
 const REQUIRED_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "NET_RAW", "NET_BIND_SERVICE"];
 
+/// How to have root start kube-vip, while the daemon runs as another user.
+const START_AS_ROOT_HINT: &str = "with the systemd unit, write `user: kube-vip` at the top level of the file, and run `sudo kube-vip install`";
+
+struct NeededCapability {
+    /// Without `CAP_`.
+    name: &'static str,
+    /// Continues the sentence "It is needed".
+    purpose: String,
+}
+
+impl NeededCapability {
+    fn new(name: &'static str, purpose: &str) -> Self {
+        Self { name, purpose: purpose.to_owned() }
+    }
+
+    fn explain_missing(&self) -> String {
+        let Self { name, purpose } = self;
+        let mut names = REQUIRED_CAPABILITIES.to_vec();
+        if !names.contains(name) {
+            names.push(name);
+        }
+
+        let advice =
+            format!("Start kube-vip as root, or with the capabilities {}", names.join(", "));
+        format!("CAP_{name} is missing. It is needed {purpose}. {advice}")
+    }
+}
+
 /// Reports everything that prevents the configuration from working on this machine, and warnings.
 pub(super) fn check_requirements(
     resolved: &ResolvedConfig,
@@ -29,52 +57,66 @@ pub(super) fn check_requirements(
     lan::check_networks(resolved, facts.interfaces.as_deref().unwrap_or_default(), diagnostics);
 }
 
-/// Reports each address that this machine can't have, because its interface is missing or turned
+/// Reports each VIP that this machine can't have, because its interface is missing or turned
 /// off.
 ///
 /// This doesn't prevent a start: the node votes, and can have the VIP as soon as the interface
-/// works. But if a reload adds the address, it is more likely a mistake in the file.
+/// works. But if a reload adds the VIP, it is more likely a mistake in the file.
 fn check_interfaces(
     resolved: &ResolvedConfig,
     interfaces: Option<&[HostInterface]>,
     running: Option<&Config>,
     diagnostics: &mut Diagnostics,
 ) {
-    let Some(interfaces) = interfaces.filter(|_| resolved.config.can_hold()) else { return };
-    let vips = &resolved.config.vips;
-    let problems: BTreeSet<_> = vips
-        .iter()
-        .filter_map(|vip| {
-            let is_used = |old: &VipConfig| {
-                old.address == vip.address
-                    || !vip.interface.is_empty() && old.interface == vip.interface
-            };
-            let is_new = running.is_some_and(|running| !running.vips.iter().any(is_used));
-            let key = if vip.interface.is_empty() { "vip" } else { "interface" };
-            Some((key, find_interface_problem(vip, interfaces)?, is_new))
-        })
-        .collect();
+    let Some(interfaces) = interfaces else { return };
+    if !resolved.config.can_hold() {
+        return;
+    }
+
+    // Several VIPs on one interface may have the same problem.
+    let mut problems = BTreeSet::new();
+    for vip in &resolved.config.vips {
+        let Some(text) = find_interface_problem(vip, interfaces) else { continue };
+        let key = if vip.interface.is_empty() { "vip" } else { "interface" };
+        let is_new = running.is_some_and(|running| !uses_vip_or_interface(running, vip));
+        problems.insert((key, text, is_new));
+    }
+
     for (key, text, is_new) in problems {
-        match is_new {
-            true => diagnostics.add_problem(key, text),
-            false => diagnostics.add_warning(key, text),
+        if is_new {
+            diagnostics.add_problem(key, text);
+        } else {
+            diagnostics.add_warning(key, text);
         }
     }
 }
 
+/// Returns true if `config` has this VIP, or another one on its interface.
+fn uses_vip_or_interface(config: &Config, vip: &VipConfig) -> bool {
+    config.vips.iter().any(|other| {
+        let is_same_interface = !vip.interface.is_empty() && other.interface == vip.interface;
+        other.address == vip.address || is_same_interface
+    })
+}
+
+fn list_addresses(interfaces: &[HostInterface]) -> Vec<IpAddr> {
+    let networks = interfaces.iter().flat_map(|interface| &interface.networks);
+    networks.map(|network| network.addr()).collect()
+}
+
 fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Option<String> {
     let VipConfig { address, interface: name, .. } = vip;
-    match interfaces.iter().find(|i| i.name == *name) {
+    match interfaces.iter().find(|interface| interface.name == *name) {
         None if name.is_empty() => {
-            let own: Vec<IpAddr> =
-                interfaces.iter().flat_map(|i| &i.networks).map(|own| own.addr()).collect();
+            let own = list_addresses(interfaces);
             Some(format!(
                 "{address} is not in a network of this machine, whose addresses are {}. Choose an unused address of the same network, or set `interface`",
                 join_first(&own, ", ")
             ))
         }
         None => {
-            let existing: Vec<&String> = interfaces.iter().map(|i| &i.name).collect();
+            let existing: Vec<&String> =
+                interfaces.iter().map(|interface| &interface.name).collect();
             Some(format!(
                 "{name} doesn't exist on this machine. Choose one of {}",
                 join_first(&existing, ", ")
@@ -98,8 +140,8 @@ fn check_node_address(
     let Some(interfaces) = facts.interfaces.as_ref() else {
         return;
     };
-    let node_addresses: Vec<IpAddr> =
-        interfaces.iter().flat_map(|i| &i.networks).map(|network| network.addr()).collect();
+
+    let node_addresses = list_addresses(interfaces);
     let wanted = resolved.config.local.address.ip();
     if !node_addresses.contains(&wanted) && !wanted.is_loopback() {
         let addresses = join_first(&node_addresses, ", ");
@@ -110,58 +152,66 @@ fn check_node_address(
     }
 }
 
+/// Reports each privilege that the configuration needs, and that this process lacks.
 fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Diagnostics) {
     let Some(available) = facts.capabilities else { return };
-    let first_free_port = facts.first_unprivileged_port;
-    let node_port = config.has_cluster().then_some(config.local.address.port());
-    let page = config.status_page.map(|hint| hint.port());
-    let privileged_port = config
-        .balancers
-        .iter()
-        .map(|b| b.port)
-        .chain(node_port)
-        .chain(page)
-        .find(|port| *port < first_free_port);
-    let [admin, raw, bind] = REQUIRED_CAPABILITIES;
-    let mut required = Vec::new();
-    if config.can_hold() {
-        required.extend([
-            (admin, "to add and remove addresses".to_owned()),
-            (raw, "to announce addresses".to_owned()),
-        ]);
-    }
-    if facts.changes_user {
-        required.extend(
-            ["SETUID", "SETGID"].map(|c| (c, "to run the daemon as another `user`".to_owned())),
-        );
-    }
-    if config.can_hold() && !config.programs_with_user().is_empty() {
-        let hint = "with the systemd unit, write `user: kube-vip` at the top level of the file, and run `sudo kube-vip install`";
-        if !facts.is_root {
-            diagnostics.add_missing_privilege(format!(
-                "programs can only have a `user` if root starts kube-vip; {hint}"
-            ));
-        } else {
-            required.extend(
-                ["SETUID", "SETGID", "KILL"]
-                    .map(|c| (c, format!("to run programs as their own `user` ({hint})"))),
-            );
-        }
-    }
-    required.extend(
-        privileged_port
-            .map(|port| (bind, format!("to listen on port {port}, below {first_free_port}"))),
-    );
-    let has = |name| CapabilitySet::from_name(name).is_some_and(|it| available.contains(it));
-    for (name, reason) in required.into_iter().filter(|(name, _)| !has(name)) {
-        let mut names = REQUIRED_CAPABILITIES.to_vec();
-        names.extend((!names.contains(&name)).then_some(name));
-        let advice =
-            format!("Start kube-vip as root, or with the capabilities {}", names.join(", "));
+
+    if runs_programs_as_users(config) && !facts.is_root {
         diagnostics.add_missing_privilege(format!(
-            "CAP_{name} is missing. It is needed {reason}. {advice}"
+            "programs can only have a `user` if root starts kube-vip; {START_AS_ROOT_HINT}"
         ));
     }
+
+    for needed in list_needed_capabilities(config, facts) {
+        let is_available = CapabilitySet::from_name(needed.name)
+            .is_some_and(|capability| available.contains(capability));
+        if !is_available {
+            diagnostics.add_missing_privilege(needed.explain_missing());
+        }
+    }
+}
+
+fn runs_programs_as_users(config: &Config) -> bool {
+    config.can_hold() && !config.programs_with_user().is_empty()
+}
+
+fn list_needed_capabilities(config: &Config, facts: &MachineFacts) -> Vec<NeededCapability> {
+    let mut needed = Vec::new();
+    if config.can_hold() {
+        needed.push(NeededCapability::new("NET_ADMIN", "to add and remove addresses"));
+        needed.push(NeededCapability::new("NET_RAW", "to announce addresses"));
+    }
+
+    if facts.changes_user {
+        for name in ["SETUID", "SETGID"] {
+            needed.push(NeededCapability::new(name, "to run the daemon as another `user`"));
+        }
+    }
+
+    if runs_programs_as_users(config) && facts.is_root {
+        let purpose = format!("to run programs as their own `user` ({START_AS_ROOT_HINT})");
+        for name in ["SETUID", "SETGID", "KILL"] {
+            needed.push(NeededCapability::new(name, &purpose));
+        }
+    }
+
+    let limit = facts.first_unprivileged_port;
+    if let Some(port) = list_listening_ports(config).into_iter().find(|&port| port < limit) {
+        let purpose = format!("to listen on port {port}, below {limit}");
+        needed.push(NeededCapability::new("NET_BIND_SERVICE", &purpose));
+    }
+    needed
+}
+
+fn list_listening_ports(config: &Config) -> Vec<u16> {
+    let mut ports: Vec<u16> = config.balancers.iter().map(|balancer| balancer.port).collect();
+    if config.has_cluster() {
+        ports.push(config.local.address.port());
+    }
+    if let Some(page) = config.status_page {
+        ports.push(page.port());
+    }
+    ports
 }
 
 /// Warns if others could pretend to be one of the nodes.

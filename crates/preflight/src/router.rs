@@ -6,7 +6,7 @@ use kube_vip_keeper::frames::{self, MacAddress};
 use kube_vip_keeper::kernel::octets;
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_sys::clock::now;
-use kube_vip_sys::host;
+use kube_vip_sys::host::{self, HostInterface};
 use kube_vip_sys::netlink::{Message, Netlink, Protocol, Request, find, read_u32};
 use kube_vip_sys::packet::FrameSender;
 use socket2::SockRef;
@@ -15,14 +15,19 @@ use std::num::NonZeroU32;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// linux/neighbour.h: the size of struct ndmsg, and two attributes.
+/// linux/neighbour.h: the size of struct ndmsg, the place of its interface index, and two
+/// attributes.
 const NEIGHBOUR_HEADER_LEN: usize = 12;
+const NEIGHBOUR_INDEX_OFFSET: usize = 4;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 /// RFC 863
 const DISCARD_PORT: u16 = 9;
 /// How long a host may take to answer. The kernel asks twice in this time.
 const ANSWER_TIME: Duration = Duration::from_millis(1200);
+/// How often [`try_router`] writes and reads the entry, and its pause after each frame.
+const TRIAL_ROUNDS: usize = 3;
+const TRIAL_PAUSE: Duration = Duration::from_millis(100);
 
 /// MAC addresses that several routers share begin like this: VRRP and CARP (RFC 9568 §7.3), HSRP in
 /// versions 1 and 2 and for IPv6, and GLBP.
@@ -40,15 +45,21 @@ pub fn list_default_routers() -> Vec<(IpAddr, String)> {
     let mut found = Vec::new();
     for interface in host::list_interfaces().into_iter().flatten() {
         for is_ipv6 in [true, false] {
-            let find = || {
-                let own = interface.networks.iter().find(|it| it.addr().is_ipv6() == is_ipv6)?;
-                Route::open().ok()?.router(host::find_interface_index(&interface.name)?, own.addr())
-            };
-            found.extend(find().map(|router| (router, interface.name.clone())));
+            if let Some(router) = find_default_router(&interface, is_ipv6) {
+                found.push((router, interface.name.clone()));
+            }
         }
     }
+
     found.sort_by_key(|(router, _)| router.is_ipv4());
     found
+}
+
+fn find_default_router(interface: &HostInterface, is_ipv6: bool) -> Option<IpAddr> {
+    let own = interface.networks.iter().find(|network| network.addr().is_ipv6() == is_ipv6)?;
+    let mut route = Route::open().ok()?;
+    let index = host::find_interface_index(&interface.name)?;
+    route.router(index, own.addr())
 }
 
 /// Returns this machine's interface to a router, and that router's entry for `lock`. A link-local
@@ -58,54 +69,88 @@ pub fn list_default_routers() -> Vec<(IpAddr, String)> {
 /// Blocks for about a second, and needs no privileges.
 ///
 /// # Errors
-/// Why it can't vote.
+/// Why the router can't be the tiebreaker.
 pub fn locate_router(
     router: IpAddr,
     lock: IpAddr,
     usual_interface: &str,
 ) -> Result<(String, RouterEntry), RouterProblem> {
-    let network = |address| host::find_interface_for(address).map(|(name, _)| name);
-    let routes = list_default_routers().into_iter().filter(|(default, _)| *default == router);
-    let interface = match routes.min_by_key(|(_, interface)| interface != usual_interface) {
-        _ if !is_ipv6_link_local(router) && is_in_network(usual_interface, router) => {
-            usual_interface.to_owned()
-        }
-        Some((_, interface)) => interface,
-        None if is_ipv6_link_local(router) => usual_interface.to_owned(),
-        None => network(router).ok_or(RouterProblem::Silent(router))?,
-    };
-    let is_near = lock.is_ipv6() == router.is_ipv6() && is_in_network(&interface, lock);
-    if !is_near && !frames::is_link_local_lock(lock) {
+    let interface =
+        find_interface_to(router, usual_interface).ok_or(RouterProblem::Silent(router))?;
+
+    let is_same_family = lock.is_ipv6() == router.is_ipv6();
+    let is_lock_near = is_same_family && is_in_network(&interface, lock);
+    if !is_lock_near && !frames::is_link_local_lock(lock) {
         return Err(RouterProblem::LockElsewhere(lock, router));
     }
+
+    // The router must answer for its address, and nobody for that of the lock.
     let index = host::find_interface_index(&interface).ok_or(RouterProblem::Silent(router))?;
-    [router, lock].into_iter().for_each(|address| start_resolving(index, address));
+    start_resolving(index, router);
+    start_resolving(index, lock);
     sleep(ANSWER_TIME);
+
     let mac = find_neighbour(index, router).ok_or(RouterProblem::Silent(router))?;
-    if VIRTUAL_MACS.iter().any(|start| mac.starts_with(start)) {
+    if VIRTUAL_MACS.iter().any(|prefix| mac.starts_with(prefix)) {
         return Err(RouterProblem::Virtual(router));
-    } else if find_neighbour(index, lock).is_some() {
+    }
+    if find_neighbour(index, lock).is_some() {
         return Err(RouterProblem::LockInUse(lock));
     }
-    // Most hosts make their link-local address from their MAC address (RFC 4291, appendix A).
-    let [a, b, c, d, e, f] = mac;
-    let link_local = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into();
-    let router = if lock.is_ipv6() == router.is_ipv6() { router } else { link_local };
+
+    let router = if is_same_family { router } else { guess_link_local_address(mac) };
     Ok((interface, RouterEntry { lock, router, mac }))
+}
+
+/// Returns the name of an interface that leads to `router`, preferably `usual_interface`.
+fn find_interface_to(router: IpAddr, usual_interface: &str) -> Option<String> {
+    let with_default_route: Vec<String> = list_default_routers()
+        .into_iter()
+        .filter(|(default, _)| *default == router)
+        .map(|(_, interface)| interface)
+        .collect();
+
+    // Every interface is in the link-local network, so that network tells nothing.
+    let is_link_local = is_ipv6_link_local(router);
+    let is_in_usual_network = !is_link_local && is_in_network(usual_interface, router);
+    if is_in_usual_network || with_default_route.iter().any(|name| name == usual_interface) {
+        return Some(usual_interface.to_owned());
+    }
+
+    match with_default_route.into_iter().next() {
+        Some(interface) => Some(interface),
+        None if is_link_local => Some(usual_interface.to_owned()),
+        None => host::find_interface_for(router).map(|(name, _)| name),
+    }
+}
+
+/// Most hosts make their IPv6 link-local address from their MAC address (RFC 4291, appendix A).
+fn guess_link_local_address(mac: MacAddress) -> IpAddr {
+    const UNIVERSAL_LOCAL_BIT: u8 = 0x02;
+    let interface_id =
+        [mac[0] ^ UNIVERSAL_LOCAL_BIT, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]];
+
+    let mut address = [0; 16];
+    address[..2].copy_from_slice(&[0xfe, 0x80]);
+    address[8..].copy_from_slice(&interface_id);
+    IpAddr::from(address)
 }
 
 /// Writes and reads an entry a few times, and returns whether the router answers. Blocks. Returns
 /// `None` without CAP_NET_RAW.
 pub fn try_router(interface: &str, entry: RouterEntry) -> Option<bool> {
-    let link = Route::open().ok()?.links().ok()?.into_iter().find(|it| it.is_named(interface))?;
+    let links = Route::open().ok()?.links().ok()?;
+    let link = links.into_iter().find(|link| link.is_named(interface))?;
     let sender = FrameSender::open().ok()?;
     let listener = frames::listen_for_router(&entry).ok()?;
+
     let read = RouterFrame::Read(Echo::for_test(0, now()));
-    for frame in [RouterFrame::Write, read].repeat(3) {
+    for frame in [RouterFrame::Write, read].repeat(TRIAL_ROUNDS) {
         let frame = frames::build_for_router(frame, link.mac?, entry)?;
         sender.send(link.index, frame.as_bytes()).ok()?;
-        sleep(ANSWER_TIME / 12);
+        sleep(TRIAL_PAUSE);
     }
+
     Some(listener.receive(&mut [0; frames::MAX_FRAME_LEN]).is_ok())
 }
 
@@ -122,22 +167,25 @@ fn start_resolving(index: u32, address: IpAddr) {
     };
     let Ok(socket) = UdpSocket::bind(any) else { return };
 
-    // The route may prefer another interface in the same network. Before Linux 5.7, only root may choose.
+    // The route may prefer another interface in the same network. Before Linux 5.7, only root may
+    // choose.
     let _ = SockRef::from(&socket).bind_device_by_index_v4(NonZeroU32::new(index));
     let _ = socket.send_to(&[], target);
 }
 
+/// Returns the MAC address that the kernel knows for `address` on the interface with this index.
 fn find_neighbour(index: u32, address: IpAddr) -> Option<MacAddress> {
     let body = vec![0; NEIGHBOUR_HEADER_LEN];
     let request = Request { kind: libc::RTM_GETNEIGH, flags: libc::NLM_F_DUMP, body };
+    let mut netlink = Netlink::open(Protocol::NetlinkRoute, 0).ok()?;
+
     let mut found = None;
-    let mut read = |message: Message<'_>| {
-        let attribute = |kind| find(message.body.get(NEIGHBOUR_HEADER_LEN..)?, &[kind]);
-        if read_u32(message.body, 4) == Some(index) && attribute(NDA_DST) == Some(&octets(address))
-        {
-            found = attribute(NDA_LLADDR).and_then(|mac| mac.try_into().ok());
+    let result = netlink.ask(&[request], &mut |message: Message<'_>| {
+        let Some(attributes) = message.body.get(NEIGHBOUR_HEADER_LEN..) else { return };
+        let is_on_interface = read_u32(message.body, NEIGHBOUR_INDEX_OFFSET) == Some(index);
+        if is_on_interface && find(attributes, &[NDA_DST]) == Some(&octets(address)) {
+            found = find(attributes, &[NDA_LLADDR]).and_then(|mac| mac.try_into().ok());
         }
-    };
-    Netlink::open(Protocol::NetlinkRoute, 0).ok()?.ask(&[request], &mut read).ok()?;
-    found
+    });
+    if result.is_ok() { found } else { None }
 }

@@ -6,7 +6,8 @@ use kube_vip_config::{
 use kube_vip_sys::host;
 use std::path::Path;
 
-/// Returns what the surroundings of this process add to any file. It has no flags.
+/// Returns the overrides that come from the surroundings of this process, without command-line
+/// flags.
 pub fn environment() -> ConfigOverrides {
     ConfigOverrides {
         is_pod: host::is_pod(),
