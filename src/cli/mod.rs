@@ -55,7 +55,7 @@ Commands:
   drill      test the setup: move each VIP through all nodes and back
   cordon     move all VIPs away from a node, e.g. for maintenance
   uncordon   let that node have VIPs again
-  node       list the nodes; recover, drain or clean up this one
+  node       recover, drain or clean up this node
   sample     print a config, a secret, or a manifest for Kubernetes
   import     convert a configuration of keepalived, HAProxy or nginx
 
