@@ -251,7 +251,7 @@ impl World {
             }
             "cordon" => {
                 let force = self.faults.rng.chance(0.5);
-                self.cordon(node, true, force);
+                self.cordon(node, force);
             }
             CABLE_CUT => {
                 self.lose_links(node, ONE_CABLE_CUT, long);
@@ -452,11 +452,14 @@ impl World {
         });
     }
 
-    pub fn cordon(&self, node: usize, is_cordoned: bool, force: bool) {
+    pub fn cordon(&self, node: usize, force: bool) {
         let me = id(node);
-        self.command(node, async move |node| {
-            commands::cordon(&node, &me, is_cordoned, force).await
-        });
+        self.command(node, async move |node| commands::set_cordon(&node, &me, force).await);
+    }
+
+    pub fn uncordon(&self, node: usize) {
+        let me = id(node);
+        self.command(node, async move |node| commands::lift_cordon(&node, &me).await);
     }
 
     pub fn recover(&self, node: usize) {

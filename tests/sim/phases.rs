@@ -268,7 +268,7 @@ impl World {
         for node in 0..self.hosts.len() {
             let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
             if status.is_some_and(|status| status.cordoned) {
-                self.cordon(node, false, false);
+                self.uncordon(node);
             }
         }
     }
@@ -391,7 +391,7 @@ impl World {
             "cut off" => self.network_fault(NetworkFault::Alone { node }, Time::MAX),
             "both frozen" => self.stop(node, super::faults::Whom::Both, Time::MAX),
             "stopped" => self.terminate(node),
-            "cordoned" => self.cordon(node, true, false),
+            "cordoned" => self.cordon(node, false),
             _ => drop(self.off(node, Time::MAX)),
         }
     }

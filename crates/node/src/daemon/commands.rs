@@ -377,19 +377,6 @@ async fn explain_missing_bid(
     }
 }
 
-/// Calls [`set_cordon`] or [`lift_cordon`].
-///
-/// # Errors
-/// Those of the function that is called.
-pub async fn cordon(
-    node: &Rc<Node>,
-    id: &NodeId,
-    is_cordoned: bool,
-    force: bool,
-) -> Result<(), CommandError> {
-    if is_cordoned { set_cordon(node, id, force).await } else { lift_cordon(node, id).await }
-}
-
 /// Cordons the node `id`, and waits until it holds no VIP, unless no other node could take one of
 /// them. Callers need a timeout.
 ///
