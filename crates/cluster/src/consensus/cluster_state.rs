@@ -15,8 +15,9 @@ const MAX_CORDONED_NODES: usize = 32;
 /// The result of all log entries up to a certain one. It is the same on every member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
+    /// The nodes that `kube-vip cordon` keeps all VIPs away from.
     pub cordoned: BTreeSet<NodeId>,
-    /// The last handover of each address, or of the first one of each group.
+    /// The last handover of each VIP, or of the first one of each group.
     pub handovers: BTreeMap<IpAddr, Handover>,
     /// The nodes that serve a VIP together.
     pub spread: SpreadState,
@@ -25,10 +26,11 @@ pub struct ClusterState {
 /// A user wants a process to have a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
-    /// The index of its log entry.
+    /// The index of the handover in the Raft log.
     pub number: u64,
+    /// The process that should hold the VIP.
     pub to: RunId,
-    /// The node of that process.
+    /// The node that runs the process `to`.
     pub node: NodeId,
     /// The node on which the user has typed the command.
     pub ordered_by: NodeId,
@@ -56,11 +58,10 @@ impl ClusterState {
 
     pub(crate) fn apply_command(&mut self, id: &LogId, command: ClusterCommand) {
         match command {
-            ClusterCommand::Handover { address, to, node, ordered_by } => {
-                self.handovers.insert(address, Handover { number: id.index, to, node, ordered_by });
+            ClusterCommand::Handover { address: vip, to, node, ordered_by } => {
+                self.handovers.insert(vip, Handover { number: id.index, to, node, ordered_by });
                 if self.handovers.len() > MAX_HANDOVERS {
-                    let oldest = self.handovers.values().map(|handover| handover.number).min();
-                    self.handovers.retain(|_, handover| Some(handover.number) != oldest);
+                    self.forget_oldest_handover();
                 }
             }
             ClusterCommand::SetCordon { node, is_cordoned: true } => {
@@ -68,16 +69,24 @@ impl ClusterState {
                 self.cordoned.insert(node);
             }
             ClusterCommand::SetCordon { node, is_cordoned: false } => {
-                _ = self.cordoned.remove(&node)
+                self.cordoned.remove(&node);
             }
             ClusterCommand::ChangeSlots(changes) => {
-                changes.iter().for_each(|change| _ = self.spread.apply(change));
+                for change in &changes {
+                    self.spread.apply(change);
+                }
             }
+        }
+    }
+
+    fn forget_oldest_handover(&mut self) {
+        if let Some(oldest) = self.handovers.values().map(|handover| handover.number).min() {
+            self.handovers.retain(|_, handover| handover.number != oldest);
         }
     }
 }
 
-/// Converts openraft's id of a log entry to the one that the rest of the program uses.
+/// Converts openraft's id of a Raft log entry to the one that the rest of the program uses.
 pub(crate) fn entry_id(id: &LogId) -> EntryId {
     EntryId { term: id.leader_id.term, leader: id.leader_id.node_id.clone(), index: id.index }
 }

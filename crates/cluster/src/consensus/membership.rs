@@ -1,11 +1,12 @@
 //! Creates the list of members, and adapts it to the configuration.
 
-use super::membership_rules::{self, MembershipChange};
+use super::membership_rules::{self, MembershipChange, PAIR};
 use super::raft_supervisor::{Consensus, run_to_completion};
 use super::recovery::{RecoveryAction, find_log_to_copy};
 use super::store::Raft;
 use super::types::{
-    ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId, StoredMembership,
+    ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId,
+    StoredMembership, entry_index,
 };
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, now, sleep};
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// First interval between checks on a node without a log. It grows with each check.
+/// First interval between checks on a node without a Raft log. It grows with each check.
 const FIRST_MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest interval while the list has to change.
 const BUSY_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,13 +27,21 @@ const IDLE_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait until a quorum has confirmed a change.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What the leader needs to change the list of members.
+struct Leadership {
+    raft: Raft,
+    term: u64,
+    /// The newest list, committed or not.
+    list: StoredMembership,
+}
+
 /// What this node has observed as the leader.
 struct MembershipHistory {
     term: u64,
     list: StoredMembership,
     /// Since when the list has had the same quorums.
-    since: Instant,
-    /// When each node last answered. Before the first answer, this is the start of the term.
+    same_quorums_since: Instant,
+    /// When each node last answered.
     last_answers: BTreeMap<NodeId, Instant>,
     /// Since when each node has answered every time.
     answering_since: BTreeMap<NodeId, Instant>,
@@ -42,87 +51,163 @@ struct MembershipHistory {
 impl MembershipHistory {
     fn new(term: u64, list: StoredMembership) -> Self {
         let now = now();
-        let (last_answers, answering_since) = Default::default();
-        Self { term, list, since: now, last_answers, answering_since, term_start: now }
+        Self {
+            term,
+            list,
+            same_quorums_since: now,
+            last_answers: BTreeMap::new(),
+            answering_since: BTreeMap::new(),
+            term_start: now,
+        }
+    }
+
+    /// Starts the pause before the next change anew if `list` has changed, or no quorum has it yet.
+    fn record_list(
+        &mut self,
+        list: &StoredMembership,
+        is_committed: bool,
+        configured: &ConfiguredNodes,
+    ) {
+        // Among nodes that find each other, a new learner only delays its own vote.
+        let is_unchanged =
+            self.list == *list || (!configured.are_listed() && have_same_quorums(&self.list, list));
+        if !is_unchanged || !is_committed {
+            self.list = list.clone();
+            self.same_quorums_since = now();
+        }
     }
 
     fn record_answers(&mut self, answers: &BTreeMap<NodeId, MemberInfo>) {
         let now = now();
-        self.last_answers.extend(answers.keys().map(|id| (id.clone(), now)));
         self.answering_since.retain(|id, _| answers.contains_key(id));
         for id in answers.keys() {
+            self.last_answers.insert(id.clone(), now);
             self.answering_since.entry(id.clone()).or_insert(now);
         }
     }
 
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
-        let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
-        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
+        ids.iter().filter(|id| now() - self.last_answer(id) >= timeout).cloned().collect()
+    }
+
+    /// Returns when a node last answered, or the start of the term if it hasn't answered yet.
+    fn last_answer(&self, id: &NodeId) -> Instant {
+        self.last_answers.get(id).copied().unwrap_or(self.term_start)
+    }
+
+    /// Returns true if a node has answered every query for at least this `time`.
+    fn has_answered_for(&self, id: &NodeId, time: Duration) -> bool {
+        self.answering_since.get(id).is_some_and(|since| now() >= *since + time)
+    }
+
+    /// Returns how long to wait if it is too early for this change of `list`.
+    fn required_delay(
+        &self,
+        raft: &Raft,
+        list: &StoredMembership,
+        change: &MembershipChange,
+        configured: &ConfiguredNodes,
+        min_pause: Duration,
+    ) -> Option<Duration> {
+        let needs_pause = match change {
+            // docs/safety.md, "Nodes join and leave one at a time". After the pause, every holder
+            // that counted by the previous list has given up its VIP, or uses `list`.
+            MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_) => true,
+            // Nodes that find each other are only sure of each other's start while the first list
+            // is in use.
+            MembershipChange::AddLearners(_) => entry_index(list) == 0 && !configured.are_listed(),
+            MembershipChange::FinishChange(_) | MembershipChange::RemoveLearner(_) => false,
+        };
+        let pause_left = (self.same_quorums_since + min_pause).since(now());
+        if needs_pause && !pause_left.is_zero() {
+            return Some(pause_left.min(BUSY_MEMBERSHIP_INTERVAL));
+        }
+
+        let MembershipChange::AddVoter(id) = change else { return None };
+        if !is_learner_caught_up(raft, id, list) {
+            return Some(BUSY_MEMBERSHIP_INTERVAL);
+        }
+
+        // A node that has just started grants nothing yet, but the holders may need its grants as
+        // soon as it has a vote.
+        if !configured.are_listed() && !self.has_answered_for(id, min_pause) {
+            return Some(BUSY_MEMBERSHIP_INTERVAL);
+        }
+        None
     }
 }
 
 impl Consensus {
-    /// Runs until this node stops.
+    /// Creates the list of members and keeps it up to date, until this node stops.
     pub(crate) async fn maintain_membership(self: Rc<Self>) {
-        let (mut history, mut interval) = (None, FIRST_MEMBERSHIP_INTERVAL);
+        let mut history = None;
+        let mut backoff = FIRST_MEMBERSHIP_INTERVAL;
+
         while !self.is_stopping() {
             let pause = if self.client.store.is_empty() {
                 self.bootstrap_cluster().await;
-                interval = (interval * 5 / 4).min(BUSY_MEMBERSHIP_INTERVAL);
-                interval
+                backoff = (backoff + backoff / 4).min(BUSY_MEMBERSHIP_INTERVAL);
+                backoff
             } else if self.is_alone_among_listed_nodes() {
                 self.join_listed_nodes(&mut history).await
             } else {
                 self.apply_next_change(&mut history).await
             };
-            // a minimum pause, or this node and another one could wake each other with their
-            // queries all the time
-            sleep(FIRST_MEMBERSHIP_INTERVAL.min(pause)).await;
-            let woken = self.client.membership_wakeup.wait();
-            woken.or(async { sleep(pause.saturating_sub(FIRST_MEMBERSHIP_INTERVAL)).await }).await;
+            self.sleep_unless_woken(pause).await;
         }
     }
 
-    /// Asks all nodes for their state. Returns what those that answer report, including this one.
+    /// Sleeps for `pause`, or until something happens that may affect the list of members.
+    async fn sleep_unless_woken(&self, pause: Duration) {
+        // Without a minimum, two nodes could wake each other with their queries all the time.
+        let minimum = FIRST_MEMBERSHIP_INTERVAL.min(pause);
+        sleep(minimum).await;
+
+        let rest = async { sleep(pause - minimum).await };
+        self.client.membership_wakeup.wait().or(rest).await;
+    }
+
+    /// Asks all nodes for their state at once. Returns the answers, including this node's own.
     pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
-        let mut ids = self.configured_ids();
-        ids.extend(
-            self.client
-                .store
-                .newest_membership()
-                .iter()
-                .flat_map(|list| list.nodes().map(|(id, _)| id.clone())),
-        );
-        let query = |id: &NodeId| {
-            let (transport, request) = (&self.client.transport, ConsensusRequest::GetMemberInfo);
-            let response = transport.send_request(id, request, transport.request_timeout());
-            let id = id.clone();
-            runtime::spawn(async move { response.await.ok().map(|response| (id, response)) })
-        };
-        let queries: Vec<_> = ids.iter().filter(|id| **id != self.client.me).map(query).collect();
+        let mut others = self.configured_ids();
+        if let Some(list) = self.client.store.newest_membership() {
+            others.extend(list.nodes().map(|(id, ())| id.clone()));
+        }
+        others.remove(&self.client.me);
+
+        let transport = &self.client.transport;
+        let mut queries = Vec::new();
+        for id in others {
+            let timeout = transport.request_timeout();
+            let response = transport.send_request(&id, ConsensusRequest::GetMemberInfo, timeout);
+            queries.push((id, runtime::spawn(response)));
+        }
+
         let mut answers = BTreeMap::from([(self.client.me.clone(), self.member_info())]);
-        for answer in queries {
-            if let Ok(Some((id, ConsensusResponse::MemberInfo(info)))) = answer.await {
+        for (id, query) in queries {
+            if let Ok(Ok(ConsensusResponse::MemberInfo(info))) = query.await {
                 answers.insert(id, info);
             }
         }
+
         self.last_answered.replace(answers.keys().cloned().collect());
         answers
     }
 
-    /// Writes the first list of members if that is up to this node. The others get it from raft.
+    /// Writes the first list of members if that is up to this node. The others get it from Raft.
     async fn bootstrap_cluster(&self) {
         let configured = self.client.configured.borrow().clone();
         if !configured.bootstrap_nodes().contains(&self.client.me) || !self.client.has_current_log()
         {
             return;
         }
+
         let mut answers = self.query_members().await;
         if let Some((node, _)) = answers.iter().find(|(_, info)| info.last_entry.is_some()) {
             self.record_log_met(node);
         }
-        // This node may have met a log while it waited for the answers.
+        // This node may have met a Raft log while it waited for the answers.
         answers.insert(self.client.me.clone(), self.member_info());
 
         if membership_rules::is_bootstrap_node(&self.client.me, &configured, &answers)
@@ -139,25 +224,28 @@ impl Consensus {
     fn is_alone_among_listed_nodes(&self) -> bool {
         let configured = self.client.configured.borrow();
         let is_only_voter = self.client.store.members().voters().iter().eq([&self.client.me]);
-        is_only_voter && configured.voter_choice.is_none() && configured.ids.len() > 1
+        is_only_voter && configured.are_listed() && configured.ids.len() > 1
     }
 
     /// Adds the other nodes to this node's list, or copies their log. Returns when to check again.
     async fn join_listed_nodes(&self, history: &mut Option<MembershipHistory>) -> Duration {
-        if self.raft_status().leading_term() > 0 {
+        if self.is_leader() {
             return self.apply_next_change(history).await;
         }
 
         // The leader of another log may have deposed this node, and can't replace its entries.
-        self.gives_up_own_log(&self.query_members().await);
+        self.give_up_log_if_outranked(&self.query_members().await);
         BUSY_MEMBERSHIP_INTERVAL
     }
 
-    /// Discards this node's log if that of another node takes precedence. Returns true then.
-    fn gives_up_own_log(&self, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
+    /// Discards this node's Raft log if that of another node takes precedence. Returns true then.
+    ///
+    /// See docs/safety.md, "A node that once ran alone discards its Raft log".
+    fn give_up_log_if_outranked(&self, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
         if !self.is_alone_among_listed_nodes() {
             return false;
         }
+
         let has_recovered = self.client.store.saved().has_recovered;
         let Some(other) = find_log_to_copy(&self.client.me, has_recovered, answers) else {
             return false;
@@ -172,96 +260,88 @@ impl Consensus {
 
     /// Makes the next change to the list, if this node is the leader. Returns when to check again.
     async fn apply_next_change(&self, history: &mut Option<MembershipHistory>) -> Duration {
-        let leading_term = self.raft_status().leading_term();
-        let (Some(raft), Some(stored)) =
-            (self.raft().filter(|_| leading_term > 0), self.client.store.newest_membership())
-        else {
+        let Some(Leadership { raft, term, list }) = self.leadership() else {
             *history = None;
             return IDLE_MEMBERSHIP_INTERVAL;
         };
         let history = match history {
-            Some(history) if history.term == leading_term => history,
-            _ => history.insert(MembershipHistory::new(leading_term, stored.clone())),
+            Some(history) if history.term == term => history,
+            _ => history.insert(MembershipHistory::new(term, list.clone())),
         };
-        // The pause after a change begins when a quorum has it.
-        let is_committed = self.client.store.decisions().members.log_id() >= stored.log_id();
-        let (list, configured) = (stored.membership(), self.client.configured.borrow().clone());
-        // Nodes that find each other wait for a new voter in another way, below.
-        let is_same = history.list == stored
-            || configured.voter_choice.is_some() && have_same_quorums(&history.list, &stored);
-        if !is_same || !is_committed {
-            (history.list, history.since) = (stored.clone(), now());
-        }
+
+        let is_committed = self.client.store.decisions().members.log_id() >= list.log_id();
+        let configured = self.client.configured.borrow().clone();
+        history.record_list(&list, is_committed, &configured);
+
         let answers = self.query_members().await;
-        if self.gives_up_own_log(&answers) {
+        if self.give_up_log_if_outranked(&answers) {
             return BUSY_MEMBERSHIP_INTERVAL;
         }
+
+        // Only nodes that find each other replace a voter by themselves.
         let mut lost = BTreeSet::new();
-        if configured.voter_choice.is_some() {
+        if !configured.are_listed() {
             history.record_answers(&answers);
             lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
-            lost.extend(answers.iter().filter(|(_, it)| it.is_leaving).map(|(id, _)| id.clone()));
+            let leaving = answers.iter().filter(|(_, info)| info.is_leaving);
+            lost.extend(leaving.map(|(id, _)| id.clone()));
         }
-        let index = stored.log_id().as_ref().map_or(0, |id| id.index);
-        let Some(change) = membership_rules::next_change(
+
+        let change = membership_rules::next_change(
             &self.client.me,
-            index,
-            list,
+            entry_index(&list),
+            list.membership(),
             &configured,
             &answers,
             &lost,
-        ) else {
-            return if membership_rules::is_complete(list, &configured) {
-                IDLE_MEMBERSHIP_INTERVAL
-            } else {
-                BUSY_MEMBERSHIP_INTERVAL
-            };
+        );
+        let Some(change) = change else {
+            let is_complete = membership_rules::is_complete(list.membership(), &configured);
+            return if is_complete { IDLE_MEMBERSHIP_INTERVAL } else { BUSY_MEMBERSHIP_INTERVAL };
         };
-        // By then, every holder that counted its quorum according to the previous list has given
-        // up its address or uses this list. The first list stays for as long, because the nodes of a
-        // new cluster are only sure of each other's start while it is in use.
-        let min_pause = membership_rules::time_to_outlast_holds(&answers);
-        let pause = (history.since + min_pause).since(now());
 
-        match &change {
-            MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_)
-                if !pause.is_zero() =>
-            {
-                return pause.min(BUSY_MEMBERSHIP_INTERVAL);
-            }
-            MembershipChange::AddLearners(_)
-                if !pause.is_zero() && index == 0 && configured.voter_choice.is_some() =>
-            {
-                return pause.min(BUSY_MEMBERSHIP_INTERVAL);
-            }
-            MembershipChange::AddVoter(id) if !is_learner_caught_up(&raft, id, &stored) => {
-                return BUSY_MEMBERSHIP_INTERVAL;
-            }
-            // A node that has just started grants nothing yet, but the holders may need its grants as
-            // soon as it has a vote.
-            MembershipChange::AddVoter(id)
-                if configured.voter_choice.is_some()
-                    && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
-            {
-                return BUSY_MEMBERSHIP_INTERVAL;
-            }
-            _ => {}
+        let min_pause = membership_rules::time_to_outlast_holds(&answers);
+        if let Some(delay) = history.required_delay(&raft, &list, &change, &configured, min_pause) {
+            return delay;
         }
-        let description = change.to_string();
-        let keeps_learners = configured.voter_choice.is_some();
-        let written = write_change(raft, stored, change, keeps_learners);
-        match runtime::timeout(MEMBERSHIP_CHANGE_TIMEOUT, run_to_completion(written)).await {
-            Ok(Ok(Ok(_))) => {
-                info!("members: {description}");
-                return FIRST_MEMBERSHIP_INTERVAL;
-            }
-            Ok(Ok(Err(why))) => debug!("members: {description}: {why}"),
-            Ok(Err(_)) => {}
-            Err(_) => {
-                info!("members: waiting for a quorum to confirm that {description}")
-            }
+        attempt_change(raft, list, change, &configured).await
+    }
+
+    /// Returns `None` unless this node is the leader.
+    fn leadership(&self) -> Option<Leadership> {
+        let term = self.raft_status().leading_term();
+        if term == 0 {
+            return None;
         }
-        BUSY_MEMBERSHIP_INTERVAL
+        Some(Leadership { raft: self.raft()?, term, list: self.client.store.newest_membership()? })
+    }
+}
+
+/// Writes a change of `list`, and logs the outcome. Returns when to check the list again.
+async fn attempt_change(
+    raft: Raft,
+    list: StoredMembership,
+    change: MembershipChange,
+    configured: &ConfiguredNodes,
+) -> Duration {
+    let description = change.to_string();
+    let keeps_learners = !configured.are_listed();
+    let task = run_to_completion(write_change(raft, list, change, keeps_learners));
+
+    let Ok(outcome) = runtime::timeout(MEMBERSHIP_CHANGE_TIMEOUT, task).await else {
+        info!("members: waiting for a quorum to confirm that {description}");
+        return BUSY_MEMBERSHIP_INTERVAL;
+    };
+    match outcome {
+        Ok(Ok(())) => {
+            info!("members: {description}");
+            FIRST_MEMBERSHIP_INTERVAL
+        }
+        Ok(Err(why)) => {
+            debug!("members: {description}: {why}");
+            BUSY_MEMBERSHIP_INTERVAL
+        }
+        Err(_canceled) => BUSY_MEMBERSHIP_INTERVAL,
     }
 }
 
@@ -269,40 +349,39 @@ impl Consensus {
 fn have_same_quorums(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();
-    has_same_voters && new.voter_ids().count() != 2
+    has_same_voters && new.voter_ids().count() != PAIR
 }
 
-/// Returns true if this learner has received the log entry that added it.
+/// Returns true if this learner has received the Raft log entry that added it.
 fn is_learner_caught_up(raft: &Raft, id: &NodeId, list: &StoredMembership) -> bool {
-    let metrics = raft.metrics();
-    let matched = metrics
-        .borrow_watched()
-        .replication
-        .as_ref()
-        .and_then(|all| all.get(id).cloned().flatten());
-    matched.is_some_and(|matched| Some(&matched) >= list.log_id().as_ref())
+    let receiver = raft.metrics();
+    let metrics = receiver.borrow_watched();
+    let Some(progress) = &metrics.replication else { return false };
+    let Some(Some(last_received)) = progress.get(id) else { return false };
+    Some(last_received) >= list.log_id().as_ref()
 }
 
 /// Writes a change of the list `old`, and waits until it is committed.
 ///
-/// If a voter joins or leaves, a joint list comes first. Raft wouldn't need that, and openraft leaves it
-/// out. But a pair may only become a single node when both have stored that: see
-/// [`Members`](kube_vip_holds::Members).
+/// With `keeps_learners`, a node that loses its vote stays a member.
 async fn write_change(
     raft: Raft,
     old: StoredMembership,
     change: MembershipChange,
     keeps_learners: bool,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let old_voters: BTreeSet<NodeId> = old.voter_ids().collect();
+    let mut voters: BTreeSet<NodeId> = old.voter_ids().collect();
     let change = match change {
-        MembershipChange::AddVoter(id) | MembershipChange::RemoveVoter(id) => {
-            let voters = &old_voters ^ &[id].into();
-            let nodes: BTreeMap<_, _> = old.nodes().map(|(id, ())| (id.clone(), ())).collect();
-            let joint = Membership::new(vec![old_voters, voters.clone()], nodes)?;
-            let last_membership_log_id = old.log_id().clone();
-            let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
-            raft.append_membership(joint, EntryPayload::Blank, [is_unchanged]).await?;
+        MembershipChange::AddVoter(id) => {
+            debug_assert!(!voters.contains(&id), "only a learner gets a vote");
+            voters.insert(id);
+            write_joint_list(&raft, &old, &voters).await?;
+            ChangeMembers::ReplaceAllVoters(voters)
+        }
+        MembershipChange::RemoveVoter(id) => {
+            debug_assert!(voters.contains(&id), "only a voter loses a vote");
+            voters.remove(&id);
+            write_joint_list(&raft, &old, &voters).await?;
             ChangeMembers::ReplaceAllVoters(voters)
         }
         MembershipChange::FinishChange(voters) => ChangeMembers::ReplaceAllVoters(voters),
@@ -311,7 +390,26 @@ async fn write_change(
         }
         MembershipChange::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
     };
+
     raft.change_membership(change, keeps_learners).await?;
+    Ok(())
+}
+
+/// Writes a list that needs a quorum of both the voters of `old` and the `new_voters`.
+///
+/// Raft wouldn't need this step for a single voter, and openraft leaves it out. But a pair may only
+/// become a single node when both have stored the change: see [`Members`](kube_vip_holds::Members).
+async fn write_joint_list(
+    raft: &Raft,
+    old: &StoredMembership,
+    new_voters: &BTreeSet<NodeId>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let nodes: BTreeMap<_, _> = old.nodes().map(|(id, ())| (id.clone(), ())).collect();
+    let joint = Membership::new(vec![old.voter_ids().collect(), new_voters.clone()], nodes)?;
+
+    let is_unchanged =
+        Precondition::LastMembershipLogId { last_membership_log_id: old.log_id().clone() };
+    raft.append_membership(joint, EntryPayload::Blank, [is_unchanged]).await?;
     Ok(())
 }
 

@@ -2,46 +2,58 @@
 //! the configuration, one voter at a time. Pure.
 //!
 //! If the nodes are listed in the configuration, all of them vote. If they find each other, 1, 3 or
-//! 5 of them vote, and the others only have the log. Of two nodes both vote, and a Lease breaks ties.
+//! 5 of them vote, and the others only have the Raft log. Of two nodes both vote, and a Lease
+//! breaks ties.
 
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
-use kube_vip_holds::{MAX_LEASE, fingerprint};
-
+use kube_vip_holds::{MAX_LEASE, fingerprint, time_to_outlast};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Maximum number of voters that the leader chooses. Each one costs every node a heartbeat.
 const MAX_CHOSEN_VOTERS: usize = 5;
+/// The only even number of voters that the leader chooses, because a pair has a tiebreaker.
+pub(super) const PAIR: usize = 2;
 
 /// Returns true if `me` should write the first list of members now.
 ///
-/// That is the case if
-/// - a quorum of the bootstrap nodes answered (including `me`),
-/// - no node that answered has a log,
-/// - none of them has met a node with a log that may still exist,
-/// - all have the same bootstrap nodes in their configuration, and
-/// - `me` has the lowest id of them.
+/// `answers` has what each node that answers has just reported, including `me`.
 pub(crate) fn is_bootstrap_node(
     me: &NodeId,
     configured: &ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
 ) -> bool {
     let bootstrap_nodes = configured.bootstrap_nodes();
-    let own = answers.get(me).map(MemberInfo::accepted_voters);
     let mut answering = answers.iter().filter(|(id, _)| bootstrap_nodes.contains(*id));
-    let quorum = answering.clone().count() * 2 > bootstrap_nodes.len();
+    if !is_quorum(answering.clone().count(), bootstrap_nodes.len()) {
+        return false;
+    }
 
-    // Any silent node may have a copy of that log.
-    let have_all_answered = bootstrap_nodes.iter().all(|id| answers.contains_key(id));
-    let is_gone = |owner: &NodeId| have_all_answered && answers.contains_key(owner);
-    let may_log_exist =
-        answers.values().filter_map(|info| info.awaited_log.as_ref()).any(|owner| !is_gone(owner));
+    // docs/safety.md, "A node that has met a node with a Raft log never bootstraps".
+    let has_any_log = answers.values().any(|info| info.last_entry.is_some());
+    if has_any_log || may_met_log_exist(bootstrap_nodes, answers) {
+        return false;
+    }
 
-    quorum
-        && answers.values().all(|info| info.last_entry.is_none())
-        && !may_log_exist
-        && answering.clone().all(|(_, info)| Some(info.accepted_voters()) == own)
-        && answering.next().is_some_and(|(id, _)| id == me)
+    // The node with the lowest id writes the list, if all expect the same voters.
+    let Some((lowest_id, lowest)) = answering.next() else { return false };
+    lowest_id == me && answering.all(|(_, info)| info.accepted_voters() == lowest.accepted_voters())
+}
+
+/// Returns true if a node has met a Raft log earlier that a silent node may still have.
+fn may_met_log_exist(
+    bootstrap_nodes: &BTreeSet<NodeId>,
+    answers: &BTreeMap<NodeId, MemberInfo>,
+) -> bool {
+    // Besides the owner, any silent node may have a copy.
+    let is_any_silent = bootstrap_nodes.iter().any(|id| !answers.contains_key(id));
+    let mut owners = answers.values().filter_map(|info| info.awaited_log.as_ref());
+    owners.any(|owner| is_any_silent || !answers.contains_key(owner))
+}
+
+/// Returns true if `count` nodes are more than half of `total`.
+pub(super) fn is_quorum(count: usize, total: usize) -> bool {
+    count * 2 > total
 }
 
 /// A change to the list of members.
@@ -49,192 +61,247 @@ pub(crate) fn is_bootstrap_node(
 pub(crate) enum MembershipChange {
     /// Finishes a change that an earlier leader began.
     FinishChange(BTreeSet<NodeId>),
-    /// The nodes get the log, but no vote yet.
+    /// The nodes get the Raft log, but no vote yet.
     AddLearners(BTreeSet<NodeId>),
-    /// The node has the log and gets a vote.
+    /// The node has the Raft log and gets a vote.
     AddVoter(NodeId),
     RemoveVoter(NodeId),
     /// The node has no vote and is no longer configured.
     RemoveLearner(NodeId),
 }
 
-/// Returns the leader's next change, if one is needed. `answers`: what the nodes reported just now,
-/// including this one. `index`: that of the list's entry. `lost`: the nodes that have been silent for
-/// a long time.
-pub(crate) fn next_change<'a>(
+/// Returns the next change that the leader `me` should make to `list`, if one is needed.
+///
+/// - `list_index` is the position of `list` in the Raft log.
+/// - `answers` has what the nodes have just reported, including `me`.
+/// - `lost` are the nodes that have been silent for a long time, or are about to stop.
+pub(crate) fn next_change(
     me: &NodeId,
-    index: u64,
+    list_index: u64,
     list: &Membership,
-    configured: &'a ConfiguredNodes,
+    configured: &ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
     lost: &BTreeSet<NodeId>,
 ) -> Option<MembershipChange> {
-    let [voters] = list.get_joint_config().as_slice() else {
-        return list.get_joint_config().last().cloned().map(MembershipChange::FinishChange);
+    let voters = match list.get_joint_config().as_slice() {
+        [] => return None,
+        [voters] => voters,
+        // A list has the old and the new voters while a change is half done.
+        [.., new_voters] => return Some(MembershipChange::FinishChange(new_voters.clone())),
     };
     if !voters.contains(me) {
         return None;
     }
-    if !has_quorum_with(&configured.ids, voters, answers) {
-        // The file of a node that leaves still lists it.
+
+    if !is_configured_on_quorum(&configured.ids, voters, answers) {
+        // The leader's own file always lists the leader, so only the other files can remove it.
         let others = configured.ids.iter().filter(|id| *id != me).cloned().collect();
         let must_leave =
-            configured.voter_choice.is_none() && has_quorum_with(&others, voters, answers);
+            configured.are_listed() && is_configured_on_quorum(&others, voters, answers);
         return must_leave.then(|| MembershipChange::RemoveVoter(me.clone()));
     }
-    let change = match configured.voter_choice.as_ref() {
-        None => next_listed_voter(list, voters, &configured.ids, answers),
-        Some(choice) => {
-            // A third node takes the tiebreaker away, so it should get a vote soon.
-            let is_welcome = |id| voters.len() != 2 || answers.contains_key(id);
-            let is_new = |id: &&'a NodeId| list.get_node(id).is_none() && is_welcome(*id);
-            let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().collect();
-            let facts = VoterFacts { me, list, voters, ids: &configured.ids, answers, lost };
-            (!new.is_empty()).then_some(MembershipChange::AddLearners(new)).or_else(|| {
-                facts.next_chosen_voter(choice).filter(|_| choice.published_index == index)
-            })
-        }
+
+    let facts = VoterFacts { me, list, voters, configured: &configured.ids, answers, lost };
+    let change = match &configured.voter_choice {
+        None => facts.next_change_of_listed_nodes(),
+        Some(choice) => facts.next_change_of_found_nodes(choice, list_index),
     };
-    let learner_removal = || {
-        let is_surplus = |id: &NodeId| !configured.ids.contains(id);
-        list.non_write_voter_ids().find(is_surplus).map(MembershipChange::RemoveLearner)
-    };
-    change.or_else(learner_removal)
+    change.or_else(|| facts.surplus_learner().map(MembershipChange::RemoveLearner))
 }
 
 /// Returns true if the list is what the configuration asks for, as long as no node fails.
 pub(crate) fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
     let voters: BTreeSet<NodeId> = list.voter_ids().collect();
-    match configured.voter_choice.as_ref() {
-        None => voters == configured.ids,
-        Some(_) => {
-            list.nodes().map(|(id, ())| id).eq(&configured.ids)
-                && voters.len() == voter_count_for(configured.ids.len())
-        }
+    if configured.are_listed() {
+        return voters == configured.ids;
     }
+
+    let has_all_nodes = list.nodes().map(|(id, ())| id).eq(&configured.ids);
+    has_all_nodes && voters.len() == voter_count_for(configured.ids.len())
 }
 
-/// Returns the next change if all configured nodes vote.
-fn next_listed_voter(
-    list: &Membership,
-    voters: &BTreeSet<NodeId>,
-    configured: &BTreeSet<NodeId>,
-    answers: &BTreeMap<NodeId, MemberInfo>,
-) -> Option<MembershipChange> {
-    let missing = configured.difference(voters).find(|id| answers.contains_key(*id)).cloned();
-    let addition = missing.map(|id| {
-        if list.get_node(&id).is_some() {
-            MembershipChange::AddVoter(id)
-        } else {
-            MembershipChange::AddLearners([id].into())
-        }
-    });
-    // A member that lost its state accepts a leader only if the leader's voters are the nodes in
-    // its own configuration, or if it has no vote itself. So it loses its vote for a while.
-    let is_lost =
-        |id: &&NodeId| voters != configured && answers.get(*id).is_some_and(|info| !info.caught_up);
-    let surplus = voters.difference(configured).next().or_else(|| voters.iter().find(is_lost));
-    addition.or_else(|| surplus.cloned().map(MembershipChange::RemoveVoter))
-}
-
-/// What the leader knows when it chooses the voters.
+/// What the leader knows when it decides on the next change. See [`next_change`].
 struct VoterFacts<'a> {
     me: &'a NodeId,
     list: &'a Membership,
     voters: &'a BTreeSet<NodeId>,
-    /// All configured nodes.
-    ids: &'a BTreeSet<NodeId>,
+    configured: &'a BTreeSet<NodeId>,
     answers: &'a BTreeMap<NodeId, MemberInfo>,
     lost: &'a BTreeSet<NodeId>,
 }
 
-impl VoterFacts<'_> {
-    /// Returns the next change if only some of the nodes vote.
-    fn next_chosen_voter(&self, choice: &VoterChoice) -> Option<MembershipChange> {
-        let chosen = self.choose_voters(choice);
-        let is_silent = |id: &NodeId| !self.answers.contains_key(id);
-        let addition = chosen.difference(self.voters).next().cloned();
+/// Orders the candidates for a vote. The first field that differs decides, and `false` wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VoterRank<'a> {
+    is_lost: bool,
+    is_second_choice: bool,
+    /// Among equals, a vote stays where it is.
+    is_learner: bool,
+    is_silent: bool,
+    /// The leader keeps its vote if it can, which saves an election.
+    is_follower: bool,
+    id: &'a NodeId,
+}
 
-        // A voter that can't grant anything goes before its successor comes. Otherwise, a quorum
-        // would need the successor in between.
-        let is_useless = |id: &&NodeId| {
-            self.has_lost_state(id) || is_silent(id) && !chosen.is_empty() && !chosen.contains(*id)
-        };
-        if let Some(useless) = self.voters.iter().find(is_useless) {
-            return Some(MembershipChange::RemoveVoter(useless.clone()));
-        }
-        // All others wait until every voter is there, so that votes don't wander in a bad network.
-        if chosen.is_empty() || self.voters.iter().any(is_silent) {
+impl VoterFacts<'_> {
+    /// Returns the next change if all configured nodes should vote.
+    fn next_change_of_listed_nodes(&self) -> Option<MembershipChange> {
+        if self.voters == self.configured {
             return None;
         }
-        let removal = || self.voters.difference(&chosen).next().cloned();
-        addition
-            .map(MembershipChange::AddVoter)
-            .or_else(|| removal().map(MembershipChange::RemoveVoter))
+
+        let mut without_vote = self.configured.difference(self.voters);
+        if let Some(id) = without_vote.find(|id| !self.is_silent(id)) {
+            if self.is_member(id) {
+                return Some(MembershipChange::AddVoter(id.clone()));
+            }
+            return Some(MembershipChange::AddLearners([id.clone()].into()));
+        }
+
+        if let Some(surplus) = self.voters.difference(self.configured).next() {
+            return Some(MembershipChange::RemoveVoter(surplus.clone()));
+        }
+
+        // A voter that has lost its disk accepts no leader while the voters differ from the
+        // configured nodes. A learner does, so such a voter loses its vote for a while.
+        let without_log = self.voters.iter().find(|id| !self.is_silent(id) && !self.has_log(id))?;
+        Some(MembershipChange::RemoveVoter(without_log.clone()))
     }
 
-    /// Returns true if a voter has neither the log nor these voters in its configuration. It then
-    /// accepts no leader until it has lost its vote.
+    /// Returns the next change if the nodes find each other, and only some of them vote.
+    fn next_change_of_found_nodes(
+        &self,
+        choice: &VoterChoice,
+        list_index: u64,
+    ) -> Option<MembershipChange> {
+        let mut newcomers: BTreeSet<NodeId> =
+            self.configured.iter().filter(|id| !self.is_member(id)).cloned().collect();
+        if self.voters.len() == PAIR {
+            // A third member takes the tiebreaker away, so it must be able to vote soon.
+            newcomers.retain(|id| !self.is_silent(id));
+        }
+        if !newcomers.is_empty() {
+            return Some(MembershipChange::AddLearners(newcomers));
+        }
+
+        // The copy of the voters in Kubernetes must never be more than one change behind.
+        if choice.published_index != list_index {
+            return None;
+        }
+        self.next_step_towards(&self.choose_voters(choice))
+    }
+
+    /// Returns the change that brings the voters one step closer to the `chosen` ones.
+    fn next_step_towards(&self, chosen: &BTreeSet<NodeId>) -> Option<MembershipChange> {
+        // A voter that can't grant anything goes before its successor comes. Otherwise, a quorum
+        // would need the successor in between.
+        for voter in self.voters {
+            let is_replaced = !chosen.is_empty() && !chosen.contains(voter);
+            if self.has_lost_state(voter) || (is_replaced && self.is_silent(voter)) {
+                return Some(MembershipChange::RemoveVoter(voter.clone()));
+            }
+        }
+
+        // Other changes wait until every voter answers, so that votes don't wander in a bad network.
+        if chosen.is_empty() || self.voters.iter().any(|id| self.is_silent(id)) {
+            return None;
+        }
+
+        if let Some(successor) = chosen.difference(self.voters).next() {
+            return Some(MembershipChange::AddVoter(successor.clone()));
+        }
+        let surplus = self.voters.difference(chosen).next()?;
+        Some(MembershipChange::RemoveVoter(surplus.clone()))
+    }
+
+    /// Returns true if a voter lacks the Raft log, and expects other voters than the current ones.
+    /// It then accepts no leader until it has lost its vote.
     fn has_lost_state(&self, voter: &NodeId) -> bool {
-        let voters = || node_set_fingerprint(self.voters.iter().cloned());
-        let info = self.answers.get(voter);
-        info.is_some_and(|info| !info.caught_up && info.accepted_voters() != voters())
+        let Some(info) = self.answers.get(voter) else { return false };
+        !info.caught_up && info.accepted_voters() != node_set_fingerprint(self.voters.clone())
     }
 
-    /// Returns the nodes that should vote: an odd number of those that have a vote or could get one
-    /// now.
-    ///
-    /// Silence never reduces their number, only a smaller cluster does.
+    /// Returns the nodes that should vote, out of those that have a vote or could get one now.
     fn choose_voters(&self, choice: &VoterChoice) -> BTreeSet<NodeId> {
-        let is_learner = |id: &NodeId| self.list.get_node(id).is_some();
-        let has_log = |id: &NodeId| self.answers.get(id).is_some_and(|info| info.caught_up);
-        let is_candidate = |id: &&NodeId| {
-            self.voters.contains(*id)
-                || is_learner(id) && has_log(id) && !choice.absent.contains(*id)
-        };
-        let mut candidates: Vec<&NodeId> = self.ids.iter().filter(is_candidate).collect();
-        let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
-        let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
+        let mut candidates: Vec<&NodeId> = self
+            .configured
+            .iter()
+            .filter(|id| self.voters.contains(*id) || self.can_get_vote(id, choice))
+            .collect();
+        let count = self.wanted_voter_count(&candidates);
 
-        let count = match self.ids.len() {
-            2 => ready_count.max(1),
-            all => voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(all)),
-        };
-        candidates.sort_unstable_by_key(|id| {
-            (
-                self.lost.contains(*id),
-                !choice.preferred.contains(*id),
-                !self.voters.contains(*id),
-                !self.answers.contains_key(*id),
-                *id != self.me,
-                *id,
-            )
+        candidates.sort_unstable_by_key(|&id| VoterRank {
+            is_lost: self.lost.contains(id),
+            is_second_choice: !choice.preferred.contains(id),
+            is_learner: !self.voters.contains(id),
+            is_silent: self.is_silent(id),
+            is_follower: id != self.me,
+            id,
         });
         candidates.into_iter().take(count).cloned().collect()
     }
+
+    /// Returns how many of the `candidates` should vote.
+    fn wanted_voter_count(&self, candidates: &[&NodeId]) -> usize {
+        let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
+        if self.configured.len() == PAIR {
+            return ready_count.max(1);
+        }
+
+        // The number grows with the nodes that are ready. Silence never reduces it, only a smaller
+        // cluster does.
+        let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
+        let at_least = odd_voter_count(ready_count);
+        let at_most = odd_voter_count(self.configured.len());
+        voter_count.clamp(at_least, at_most)
+    }
+
+    /// Returns a learner that is no longer configured.
+    fn surplus_learner(&self) -> Option<NodeId> {
+        self.list.non_write_voter_ids().find(|id| !self.configured.contains(id))
+    }
+
+    fn can_get_vote(&self, id: &NodeId, choice: &VoterChoice) -> bool {
+        self.is_member(id) && self.has_log(id) && !choice.absent.contains(id)
+    }
+
+    fn is_member(&self, id: &NodeId) -> bool {
+        self.list.get_node(id).is_some()
+    }
+
+    fn is_silent(&self, id: &NodeId) -> bool {
+        !self.answers.contains_key(id)
+    }
+
+    fn has_log(&self, id: &NodeId) -> bool {
+        self.answers.get(id).is_some_and(|info| info.caught_up)
+    }
 }
 
-/// Returns how many of `count` nodes should vote.
-fn voter_count_for(count: usize) -> usize {
-    if count == 2 { count } else { odd_voter_count(count) }
+/// Returns how many nodes of a cluster of this size should vote.
+fn voter_count_for(node_count: usize) -> usize {
+    if node_count == PAIR { PAIR } else { odd_voter_count(node_count) }
 }
 
-/// The same without a tiebreaker. An even number tolerates no more failures than the odd one below it.
-fn odd_voter_count(count: usize) -> usize {
-    let count = count.min(MAX_CHOSEN_VOTERS);
-    count - usize::from(count > 0 && count.is_multiple_of(2))
+/// Returns how many nodes should vote if there is no tiebreaker. An even number of voters tolerates
+/// no more failures than the odd number below it.
+fn odd_voter_count(node_count: usize) -> usize {
+    let count = node_count.min(MAX_CHOSEN_VOTERS);
+    if count.is_multiple_of(2) { count.saturating_sub(1) } else { count }
 }
 
-/// Returns true if more than half of the voters have exactly these nodes in their configuration.
-fn has_quorum_with(
+/// Returns true if more than half of the `voters` have exactly these `nodes` in their configuration.
+fn is_configured_on_quorum(
     nodes: &BTreeSet<NodeId>,
     voters: &BTreeSet<NodeId>,
     answers: &BTreeMap<NodeId, MemberInfo>,
 ) -> bool {
     let fingerprint = node_set_fingerprint(nodes.clone());
-    let is_same =
-        |id: &&NodeId| answers.get(*id).is_some_and(|it| it.configured_fingerprint == fingerprint);
-    voters.iter().filter(is_same).count() * 2 > voters.len()
+    let agreeing = voters
+        .iter()
+        .filter_map(|id| answers.get(id))
+        .filter(|info| info.configured_fingerprint == fingerprint);
+    is_quorum(agreeing.count(), voters.len())
 }
 
 /// Returns the fingerprint of all voters, for a request to member `id`. Returns `None` if that
@@ -244,12 +311,14 @@ fn has_quorum_with(
 /// or candidate only if the voters are the nodes in its own configuration. A member without a vote
 /// may accept any.
 pub(crate) fn voters_fingerprint_for(list: &Membership, id: &NodeId) -> Option<u64> {
-    list.voter_ids().any(|voter| voter == *id).then(|| node_set_fingerprint(list.voter_ids()))
+    let is_voter = list.voter_ids().any(|voter| voter == *id);
+    is_voter.then(|| node_set_fingerprint(list.voter_ids()))
 }
 
 /// Returns a fingerprint that differs for different sets of nodes.
 pub(crate) fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
     let ids: BTreeSet<NodeId> = ids.into_iter().collect();
+    // A zero byte ends each name, so that "ab", "c" differs from "a", "bc".
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
 
@@ -259,7 +328,7 @@ pub(crate) fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64
 /// every quorum that answers includes one of them.
 pub(crate) fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
     let longest = answers.values().map(|info| info.longest_lease).max();
-    longest.unwrap_or(MAX_LEASE).min(MAX_LEASE) * 5 / 4
+    time_to_outlast(longest.unwrap_or(MAX_LEASE).min(MAX_LEASE))
 }
 
 #[cfg(test)]
@@ -408,7 +477,9 @@ mod tests {
             .filter(|id| !silent.contains(id.as_str()) && !lost.contains(id.as_str()))
             .map(|id| (id.clone(), answers(&[(id.as_str(), &all)])[id].clone()))
             .collect();
-        answers.values_mut().for_each(|info| info.bootstrap_nodes_fingerprint = Some(0));
+        for info in answers.values_mut() {
+            info.bootstrap_nodes_fingerprint = Some(0);
+        }
         let nodes: BTreeMap<NodeId, ()> = ids.iter().map(|id| (id.clone(), ())).collect();
         let mut steps = Vec::new();
         for _ in 0..20 {
@@ -487,7 +558,7 @@ mod tests {
 
     #[test]
     fn the_lowest_id_writes_the_first_list() {
-        /// Nodes that answer: id, whether the log is empty, fingerprint of the configuration.
+        /// Nodes that answer: id, whether the Raft log is empty, fingerprint of the configuration.
         type Said<'a> = &'a [(&'a str, bool, u64)];
 
         fn answers(all: Said) -> BTreeMap<NodeId, MemberInfo> {

@@ -1,8 +1,8 @@
-//! The log that all members share, kept by openraft.
+//! The Raft log that all members share, kept by openraft.
 //!
-//! It records what administrators have decided: the members, cordons and handovers.
-//! Only the list of members is needed to keep an address on one node, because holders
-//! count their quorum by it. No address waits for the log when it moves.
+//! It records what administrators have decided: the members, cordons and handovers. Only the list
+//! of members is needed to keep a VIP on one node, because holders count their quorum by it. No VIP
+//! waits for the Raft log when it moves.
 //!
 //! ```text
 //! commands, membership ─▶ openraft ◀─▶ raft_client ─▶ other members
@@ -12,7 +12,7 @@
 //! ```
 
 pub mod cluster_state; // the result of all log entries
-mod error; // why something about the log has failed
+mod error; // why something about the Raft log has failed
 mod membership; // creates and updates the list of members
 mod membership_rules; // decides how that list changes (pure)
 mod raft_client; // sends openraft's requests to the other members
@@ -46,19 +46,22 @@ use store::Removal;
 const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new leader is elected within this time, even if the first attempt fails.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// Pause between two attempts to write a command during an election.
+const COMMAND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Without a leader for longer than this, the members are stuck.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The usual [`ConsensusSettings::lost_voter_timeout`]. Large servers need several minutes to
 /// restart.
 pub const LOST_VOTER_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// What [`Consensus::start`] needs to know.
 #[derive(Clone, Debug)]
 pub struct ConsensusSettings {
     /// This node's id, one of `members`.
     pub me: NodeId,
     /// All nodes in the configuration, including this one.
     pub members: ConfiguredNodes,
-    /// Directory for the vote, the log and the snapshot.
+    /// Directory for the vote, the Raft log and the snapshot.
     pub state_dir: PathBuf,
     /// The longest lease that a session may have. The list of members changes more slowly than this.
     pub longest_lease: Duration,
@@ -91,15 +94,18 @@ pub trait ConsensusTransport {
     }
 }
 
-/// The state of raft on this node, for `status`.
+/// The state of Raft on this node, for `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// `leader`, `follower`, `candidate`, `learner` (without a vote) or `stopped`.
+    /// `Stopped` while openraft doesn't run, and `Joining` for a learner.
     pub role: RaftRole,
+    /// The current term, or the last saved one while openraft doesn't run.
     pub term: u64,
+    /// `None` while this node knows no leader.
     pub leader: Option<NodeId>,
-    /// True if the vote and the log can be written to the disk.
+    /// True if the vote and the Raft log can be written to the disk.
     pub is_disk_ok: bool,
+    /// True until this node has written or received its first entry.
     pub has_no_log: bool,
 }
 
@@ -111,33 +117,34 @@ impl RaftStatus {
 }
 
 impl Consensus {
-    /// Returns the newest list of members, committed or not. It is empty until this node has the log,
-    /// and after it was removed.
+    /// Returns the newest list of members, committed or not. It is empty until this node has the
+    /// Raft log, and after it was removed.
     pub fn members(&self) -> Members {
+        // docs/safety.md, "A node that is refused by a node with a newer list of members".
         if self.removed_by().is_some() {
             return Members::default();
         }
 
         let client = &self.client;
-        // The only bootstrap node keeps its addresses until it has continued its log.
+        // The only bootstrap node keeps its VIPs until it has continued its Raft log.
         let may_use = client.has_current_log() || client.bootstraps_alone();
         if may_use { client.store.members() } else { Members::default() }
     }
 
-    /// Records that a listed node has a log. If this node has none, it doesn't bootstrap while that
-    /// log may exist: its node may go on as a cluster, even while it is silent.
+    /// Records that a listed node has a Raft log. If this node has none, it doesn't bootstrap while
+    /// that log may exist: its node may go on as a cluster, even while it is silent.
     ///
     /// Nodes that find each other through Kubernetes have a rule of their own.
     pub fn record_log_met(&self, node: &NodeId) {
         let store = &self.client.store;
-        let are_nodes_listed = self.client.configured.borrow().voter_choice.is_none();
+        let are_nodes_listed = self.client.configured.borrow().are_listed();
         if are_nodes_listed && store.is_empty() && self.awaited_log().is_none() {
             info!("{node} has a Raft log: this node waits for a copy, and starts no new cluster");
             store.record_log_met(node.clone());
         }
     }
 
-    /// Returns the node whose log this one has met, until it has a log of its own.
+    /// Returns the node whose Raft log this one has met, until it has a log of its own.
     pub fn awaited_log(&self) -> Option<NodeId> {
         let saved = self.client.store.saved();
         if saved.log.is_empty() { saved.met_log_of.clone() } else { None }
@@ -166,7 +173,8 @@ impl Consensus {
         }
     }
 
-    /// Records that a node has accepted this one. That refutes what it has said about a namesake.
+    /// Records that `node` has accepted this node's connection. If it has said earlier that another
+    /// machine runs under this node's name, that no longer counts.
     pub fn record_acceptance(&self, node: &NodeId) {
         let refuted = Removal { told_by: node.clone(), evidence: RemovalEvidence::Namesake };
         let store = &self.client.store;
@@ -181,8 +189,10 @@ impl Consensus {
         saved.current_removal().map(|removal| removal.told_by.clone())
     }
 
-    /// Returns the bootstrap that the log belongs to. If the log has caught up, also the last committed
-    /// voters with the index of their entry: none while they change.
+    /// Returns the bootstrap that the Raft log belongs to, and the index and the voters of the last
+    /// committed list of members.
+    ///
+    /// The list is `None` until the Raft log has caught up. Its voters are empty during a change.
     pub fn log_summary(&self) -> (Option<u64>, Option<(u64, BTreeSet<NodeId>)>) {
         let store = &self.client.store;
         let list = store.decisions().members;
@@ -190,8 +200,9 @@ impl Consensus {
             [voters] => voters.clone(),
             _ => BTreeSet::new(),
         };
-        let index = list.log_id().as_ref().map_or(0, |id| id.index);
-        (store.saved().bootstrap, store.has_caught_up().then_some((index, voters)))
+
+        let committed = store.has_caught_up().then_some((types::entry_index(&list), voters));
+        (store.saved().bootstrap, committed)
     }
 
     /// Returns the result of all committed log entries, also of those that only other members could
@@ -207,32 +218,27 @@ impl Consensus {
         self.client.store.wait_for_change().await;
     }
 
-    /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
+    /// Returns true if this node has the Raft log and needs no vote. See [`VoterChoice`].
     pub fn is_permanent_learner(&self) -> bool {
-        self.client.configured.borrow().voter_choice.is_some()
+        !self.client.configured.borrow().are_listed()
             && self.members().others.contains(&self.client.me)
     }
 
-    /// Writes a command to the log and waits until a quorum has it. If another node is the
+    /// Writes a command to the Raft log and waits until a quorum has it. If another node is the
     /// leader, the command is sent there.
     ///
     /// # Errors
     /// There is no leader, or no quorum answered.
     pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
-        match self.raft_status().leader {
-            None => Err(WriteError::NoLeader),
-            Some(leader) if leader == self.client.me => self.write_as_leader(command).await,
-            Some(leader) => {
-                match self
-                    .client
-                    .transport
-                    .send_request(&leader, ConsensusRequest::Write(command), LOG_WRITE_TIMEOUT)
-                    .await?
-                {
-                    ConsensusResponse::Written(result) => result,
-                    _ => Err(WriteError::UnexpectedResponse(leader)),
-                }
-            }
+        let leader = self.raft_status().leader.ok_or(WriteError::NoLeader)?;
+        if leader == self.client.me {
+            return self.write_as_leader(command).await;
+        }
+
+        let request = ConsensusRequest::Write(command);
+        match self.client.transport.send_request(&leader, request, LOG_WRITE_TIMEOUT).await? {
+            ConsensusResponse::Written(result) => result,
+            _ => Err(WriteError::UnexpectedResponse(leader)),
         }
     }
 
@@ -240,12 +246,12 @@ impl Consensus {
     /// should be over. Only for commands that may be written twice.
     ///
     /// # Errors
-    /// The same.
+    /// The error of the last attempt.
     pub async fn write_with_retry(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         let deadline = now() + ELECTION_TIMEOUT;
         loop {
             match self.write_command(command.clone()).await {
-                Err(_) if now() < deadline => sleep(ELECTION_TIMEOUT / 40).await,
+                Err(_) if now() < deadline => sleep(COMMAND_RETRY_INTERVAL).await,
                 done => return done,
             }
         }
@@ -262,8 +268,8 @@ impl Consensus {
         self.client.membership_wakeup.notify();
     }
 
-    /// If the leader chooses the voters, it chooses others as soon as it has asked this node. Returns
-    /// how long that takes at most.
+    /// Announces that this node is about to stop, so that a leader that chooses the voters gives
+    /// its vote to another node. Returns how long that takes at most.
     pub fn give_up_vote(&self) -> Duration {
         self.is_leaving.set(true);
         self.client.membership_wakeup.notify();
@@ -281,7 +287,7 @@ impl Consensus {
         self.leaderless_time().min(now() - since) > STUCK_TIMEOUT
     }
 
-    /// Writes the vote and the log again, after somebody has deleted them.
+    /// Writes the vote and the Raft log again, after somebody has deleted them.
     ///
     /// # Errors
     /// The disk can't be written.

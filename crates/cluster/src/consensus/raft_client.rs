@@ -23,6 +23,7 @@ use std::time::Duration;
 
 /// Minimum duration of a failed request. openraft repeats some of them immediately.
 const RPC_FAILURE_DELAY: Duration = Duration::from_millis(20);
+
 /// What is needed to reach the other members.
 pub(crate) struct RaftClient {
     pub me: NodeId,
@@ -36,21 +37,20 @@ pub(crate) struct RaftClient {
 }
 
 impl RaftClient {
-    /// Returns false if the log belongs to another bootstrap than the configured one. It must not be
-    /// sent to other nodes then.
+    /// Returns false if the Raft log belongs to another bootstrap than the configured one. It must
+    /// not be sent to other nodes then.
     pub(crate) fn has_current_log(&self) -> bool {
-        self.configured.borrow().voter_choice.as_ref().is_none_or(|choice| {
-            choice.bootstrap.is_some() && choice.bootstrap == self.store.saved().bootstrap
-        })
+        let configured = self.configured.borrow();
+        // Only nodes that find each other number their bootstraps.
+        let Some(choice) = &configured.voter_choice else { return true };
+        choice.bootstrap.is_some() && choice.bootstrap == self.store.saved().bootstrap
     }
 
     /// Returns true if this node is the only voter of a new cluster.
     pub(crate) fn bootstraps_alone(&self) -> bool {
         self.configured.borrow().bootstrap_nodes().iter().eq([&self.me])
     }
-}
 
-impl RaftClient {
     /// Logs a refusal if it is new. Returns the text for the sender.
     pub(crate) fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
         if self.refusals.should_log(now(), (from.clone(), reason)) {
@@ -79,55 +79,51 @@ impl RaftNetworkFactory<TypeConfig> for RaftPeerFactory {
 }
 
 impl RaftPeer {
-    /// Sends a request. `parse_response` extracts and checks the matching kind of response.
-    async fn send_raft_request<T>(
+    /// Sends a request, and waits up to `limit` for a response of any kind.
+    async fn send(
         &self,
         request: RaftRequest,
         limit: Duration,
-        parse_response: impl FnOnce(ConsensusResponse) -> Result<T, Option<RaftRefusal>>,
-    ) -> Result<T, Unreachable> {
+    ) -> Result<ConsensusResponse, Unreachable> {
         if !self.client.has_current_log() {
-            sleep(RPC_FAILURE_DELAY).await;
-            return Err(Unreachable::from_string("the log is outdated"));
+            return Err(fail_after_delay("the log is outdated".to_string()).await);
         }
+
         let list = self.client.store.newest_membership();
         let voters = list.and_then(|list| voters_fingerprint_for(list.membership(), &self.target));
-        let result = self
-            .client
-            .transport
-            .send_request(&self.target, ConsensusRequest::Raft(voters, request), limit)
-            .await;
-        let why = match result.map(|response| (response.refusal_reason(), parse_response(response)))
-        {
-            Ok((_, Ok(answer))) => return Ok(answer),
-            Ok((_, Err(Some(reason)))) => self.client.log_refusal(&self.target, reason),
-            Ok((Some(why), _)) => why,
-            Ok((None, _)) => "the response does not match the request".to_string(),
-            Err(why) => why.to_string(),
-        };
-        sleep(RPC_FAILURE_DELAY).await;
-        Err(Unreachable::from_string(why))
+        let request = ConsensusRequest::Raft(voters, request);
+
+        let result = self.client.transport.send_request(&self.target, request, limit).await;
+        match result {
+            Ok(response) => Ok(response),
+            Err(error) => Err(fail_after_delay(error.to_string()).await),
+        }
     }
 
+    /// Logs why the member's response is invalid, and returns the error for openraft.
+    async fn reject(&self, reason: RaftRefusal) -> Unreachable {
+        fail_after_delay(self.client.log_refusal(&self.target, reason)).await
+    }
+
+    /// Sends a `request` for a vote or a pre-vote, in which this node proposes `sent_vote`.
     async fn request_vote(
         &self,
-        rpc: VoteRequest,
-        is_pre_vote: bool,
+        sent_vote: Vote,
+        request: RaftRequest,
         limit: Duration,
     ) -> Result<VoteResponse, RPCError> {
-        let sent = rpc.vote.clone();
-        let request = if is_pre_vote { RaftRequest::PreVote(rpc) } else { RaftRequest::Vote(rpc) };
-        let answer = |response| match response {
-            ConsensusResponse::Vote(mut answer) => {
-                validate::check_vote_response(&answer)?;
-                if answer.vote != sent {
-                    answer.vote = self.attribute_vote(answer.vote);
-                }
-                Ok(answer)
-            }
-            _ => Err(None),
+        let mut answer = match self.send(request, limit).await? {
+            ConsensusResponse::Vote(answer) => answer,
+            other => return Err(fail_after_delay(explain_unexpected(other)).await.into()),
         };
-        Ok(self.send_raft_request(request, limit, answer).await?)
+        if let Err(reason) = validate::check_vote_response(&answer) {
+            return Err(self.reject(reason).await.into());
+        }
+
+        if answer.vote != sent_vote {
+            answer.vote = self.attribute_vote(answer.vote);
+        }
+        Ok(answer)
     }
 
     /// If a response contains a vote for this node, puts the id of the member that responded in its
@@ -152,20 +148,20 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: AppendEntriesRequest,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError> {
-        let sent = rpc.clone();
-        let answer = |response| match response {
-            ConsensusResponse::Append(answer) => {
-                validate::check_append_response(&sent, &answer)?;
-                Ok(answer.map_err(|error| match error {
-                    AppendError::HigherVote(vote) => {
-                        AppendError::HigherVote(self.attribute_vote(vote)).into()
-                    }
-                    conflict => conflict.into(),
-                }))
-            }
-            _ => Err(None),
+        let answer = match self.send(RaftRequest::Append(rpc.clone()), option.hard_ttl()).await? {
+            ConsensusResponse::Append(answer) => answer,
+            other => return Err(fail_after_delay(explain_unexpected(other)).await.into()),
         };
-        Ok(self.send_raft_request(RaftRequest::Append(rpc), option.hard_ttl(), answer).await?)
+        if let Err(reason) = validate::check_append_response(&rpc, &answer) {
+            return Err(self.reject(reason).await.into());
+        }
+
+        Ok(answer.map_err(|error| match error {
+            AppendError::HigherVote(vote) => {
+                AppendError::HigherVote(self.attribute_vote(vote)).into()
+            }
+            conflict => conflict.into(),
+        }))
     }
 
     async fn vote(
@@ -173,7 +169,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RPCError> {
-        self.request_vote(rpc, false, option.hard_ttl()).await
+        self.request_vote(rpc.vote.clone(), RaftRequest::Vote(rpc), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -181,7 +177,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RPCError> {
-        self.request_vote(rpc, true, option.hard_ttl()).await
+        self.request_vote(rpc.vote.clone(), RaftRequest::PreVote(rpc), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -191,34 +187,35 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         _cancel: impl Future<Output = ReplicationClosed> + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError> {
-        let sent = vote.clone();
-        let answer = |response| match response {
-            ConsensusResponse::Snapshot(answer) => {
-                validate::check_vote(&answer.vote)?;
-                Ok(SnapshotResponse {
-                    vote: if answer.vote == sent { sent } else { self.attribute_vote(answer.vote) },
-                })
-            }
-            _ => Err(None),
+        let request = RaftRequest::Snapshot(vote.clone(), snapshot.meta, snapshot.snapshot);
+        let mut answer = match self.send(request, option.hard_ttl()).await? {
+            ConsensusResponse::Snapshot(answer) => answer,
+            other => return Err(fail_after_delay(explain_unexpected(other)).await.into()),
         };
-        Ok(self
-            .send_raft_request(
-                RaftRequest::Snapshot(vote, snapshot.meta, snapshot.snapshot),
-                option.hard_ttl(),
-                answer,
-            )
-            .await?)
+        if let Err(reason) = validate::check_vote(&answer.vote) {
+            return Err(self.reject(reason).await.into());
+        }
+
+        if answer.vote != vote {
+            answer.vote = self.attribute_vote(answer.vote);
+        }
+        Ok(answer)
     }
 }
 
-impl ConsensusResponse {
-    fn refusal_reason(&self) -> Option<String> {
-        match self {
-            ConsensusResponse::Refused(why) => Some(why.clone()),
-            ConsensusResponse::DifferentMembers => {
-                Some("it lost its state, and its configuration has other nodes than the current list of members".to_string())
-            }
-            _ => None,
+/// Returns the error of a failed request, but not at once: openraft would retry in a busy loop.
+async fn fail_after_delay(why: String) -> Unreachable {
+    sleep(RPC_FAILURE_DELAY).await;
+    Unreachable::from_string(why)
+}
+
+/// Describes a response that isn't of the kind that the request asked for.
+fn explain_unexpected(response: ConsensusResponse) -> String {
+    match response {
+        ConsensusResponse::Refused(why) => why,
+        ConsensusResponse::DifferentMembers => {
+            "it lost its state, and its configuration has other nodes than the current list of members".to_string()
         }
+        _ => "the response does not match the request".to_string(),
     }
 }

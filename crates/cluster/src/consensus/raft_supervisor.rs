@@ -1,14 +1,14 @@
-//! Runs openraft. Restarts it after disk errors, and if this node's log conflicts with the other
-//! members' logs.
+//! Runs openraft. Restarts it after disk errors, and if this node's Raft log conflicts with the
+//! other members' logs.
 
 use super::membership_rules::node_set_fingerprint;
 use super::raft_client::{RaftClient, RaftPeerFactory};
 use super::recovery::{RecoveryAction, quorums_overlap};
-use super::runtime::AsyncMutex;
+use super::runtime::{AsyncMutex, RaftInstant};
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
     AppendError, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId, MemberInfo, NodeId,
-    RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse, StoredMembership, Vote,
+    RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse, TypeConfig, Vote,
     VoteRequest,
 };
 use super::{
@@ -22,7 +22,8 @@ use kube_vip_sys::runtime::{self, Notify, now};
 use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config, SnapshotPolicy};
+use openraft::errors::RaftError;
+use openraft::{Config, ConfigError, SnapshotPolicy};
 use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -35,12 +36,34 @@ const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node that can't write to its disk asks the others what was decided.
 const BORROW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Pause before a command that raft didn't accept is tried again.
+/// Pause before a command that Raft didn't accept is tried again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A leader counts as lost if it was silent, or not confirmed by a quorum, for longer than this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node's part in the consensus, whether or not raft is running.
+/// Refused data of a member is logged again if the reason hasn't occurred for this long.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_LOGGED_REFUSALS: usize = 64;
+
+/// The part of openraft's metrics whose changes other tasks wait for.
+#[derive(PartialEq)]
+struct ElectionState {
+    role: ServerState,
+    term: u64,
+    leader: Option<NodeId>,
+}
+
+impl From<&RaftMetrics> for ElectionState {
+    fn from(metrics: &RaftMetrics) -> Self {
+        Self {
+            role: metrics.state,
+            term: metrics.current_term,
+            leader: metrics.current_leader.clone(),
+        }
+    }
+}
+
+/// This node's part in the consensus, whether or not Raft is running.
 pub struct Consensus {
     pub(super) client: Rc<RaftClient>,
     /// Notified when other nodes are configured.
@@ -54,7 +77,7 @@ pub struct Consensus {
     /// When this node last received something from a leader whose entries it has.
     last_followed: Cell<Instant>,
     raft: RefCell<Option<Raft>>,
-    /// The leader according to the other members, while raft doesn't run here.
+    /// The leader according to the other members, while Raft doesn't run here.
     reported_leader: RefCell<Option<NodeId>>,
     /// Serializes requests, because each is checked against the result of the one before.
     request_lock: AsyncMutex<()>,
@@ -63,10 +86,10 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Opens the state directory and starts raft on the current executor.
+    /// Opens the state directory and starts Raft on the current executor.
     ///
-    /// If there is a log already, this also succeeds if the disk can't be written. Until it can,
-    /// this node only reads what was agreed on.
+    /// If there is a Raft log already, this also succeeds if the disk can't be written. Until it
+    /// can, this node only reads what was agreed on.
     ///
     /// # Errors
     /// The directory can't be used.
@@ -80,7 +103,7 @@ impl Consensus {
             transport,
             store,
             configured: RefCell::new(settings.members),
-            refusals: LogOnce::new(Duration::from_secs(600), 64),
+            refusals: LogOnce::new(REFUSAL_LOG_INTERVAL, MAX_LOGGED_REFUSALS),
             membership_wakeup: Notify::default(),
         });
         let supervisor = Rc::new(Self {
@@ -97,7 +120,8 @@ impl Consensus {
             recovery: Cell::default(),
             stopping: Cell::new(false),
         });
-        // With an existing log, this node can work before raft runs. So `keep_running` starts raft
+
+        // With an existing log, this node can work before Raft runs. So `keep_running` starts Raft
         // later, and it may wait for the disk.
         if supervisor.client.store.is_empty() && supervisor.client.has_current_log() {
             supervisor.start_raft().await?;
@@ -107,21 +131,12 @@ impl Consensus {
         Ok(supervisor)
     }
 
-    /// Writes the state to the disk and starts raft with it.
+    /// Writes the state to the disk and starts Raft with it.
     async fn start_raft(&self) -> Result<(), StorageError> {
         let store = &self.client.store;
         store.save_all().await?;
-        let new_raft = || {
-            let config = raft_config(self.can_lead());
-            Raft::new(
-                self.client.me.clone(),
-                config,
-                RaftPeerFactory(self.client.clone()),
-                store.clone(),
-                store.clone(),
-            )
-        };
-        let raft = match new_raft().await {
+
+        let raft = match self.new_raft().await {
             Ok(raft) => raft,
             Err(error) => {
                 error!(
@@ -129,15 +144,24 @@ impl Consensus {
                 );
                 store.reset();
                 store.save_all().await?;
-                new_raft().await.map_err(|error| StorageError::Raft(error.to_string()))?
+                self.new_raft().await.map_err(|error| StorageError::Raft(error.to_string()))?
             }
         };
+
         self.raft.replace(Some(raft));
         store.notify_change();
         Ok(())
     }
 
-    /// Starts raft whenever it isn't running, until this node stops.
+    async fn new_raft(&self) -> Result<Raft, RaftError<TypeConfig, ConfigError>> {
+        let config = raft_config(self.can_lead());
+        let network = RaftPeerFactory(self.client.clone());
+        let log_store = self.client.store.clone();
+        let state_machine = self.client.store.clone();
+        Raft::new(self.client.me.clone(), config, network, log_store, state_machine).await
+    }
+
+    /// Starts Raft whenever it isn't running, until this node stops.
     async fn keep_running(self: Rc<Self>) {
         while !self.stopping.get() {
             let Some(raft) = self.raft.borrow().clone() else {
@@ -150,126 +174,158 @@ impl Consensus {
         }
     }
 
-    /// Returns false if there is no bootstrap to take part in, or the disk can't be written.
-    async fn enter_bootstrap(&self) -> bool {
-        let bootstrap =
-            self.client.configured.borrow().voter_choice.as_ref().and_then(|it| it.bootstrap);
+    /// Makes the Raft log part of the bootstrap that Kubernetes names, if it belongs to another one.
+    async fn enter_bootstrap(&self) {
+        let bootstrap = self
+            .client
+            .configured
+            .borrow()
+            .voter_choice
+            .as_ref()
+            .and_then(|choice| choice.bootstrap);
         if bootstrap.is_some() && !self.client.has_current_log() {
-            self.recovery.take();
+            self.recovery.set(None);
             self.client.store.enter_bootstrap(bootstrap, self.client.bootstraps_alone()).await;
         }
-        self.client.has_current_log()
     }
 
+    /// Tries once to start Raft. After a failure, returns when the next attempt is due.
     async fn start_raft_or_wait(&self) {
-        if !self.enter_bootstrap().await {
-            return self.reconfigured.wait().or(runtime::sleep(DISK_RETRY_INTERVAL)).await;
+        self.enter_bootstrap().await;
+        if !self.client.has_current_log() {
+            // There is no bootstrap to take part in, or the disk can't be written.
+            self.reconfigured.wait().or(runtime::sleep(DISK_RETRY_INTERVAL)).await;
+            return;
         }
-        let (store, voters) = (&self.client.store, self.voters_after_recovery());
-        let action = self.recovery.take();
-        // The log or the configuration may have changed since this was ordered.
-        match (&action, store.newest_membership()) {
-            (Some(RecoveryAction::StartLog), None) => {
-                store.create_log(&self.client.configured.borrow())
-            }
-            (Some(RecoveryAction::CopyFromOthers), _) => store.reset(),
-            (Some(RecoveryAction::ContinueLog), Some(list))
-                if quorums_overlap(list.membership(), &voters) =>
-            {
-                store.continue_log(&voters).await
-            }
-            (Some(RecoveryAction::GoOnWithout { voters, .. }), list) => {
-                if list.is_none() {
-                    store.create_log(&self.client.configured.borrow());
-                }
-                store.go_on_with(voters).await
-            }
-            _ => {}
+
+        let recovery = self.recovery.take();
+        if let Some(action) = &recovery {
+            self.apply_recovery(action).await;
         }
+
         let was_writable = self.client.store.is_writable();
-        match self.start_raft().await {
-            Ok(()) if was_writable => {}
-            Ok(()) => {
-                info!("the disk works again: this node takes part in the cluster's decisions again")
+        if let Err(why) = self.start_raft().await {
+            if was_writable {
+                warn!("{why}: this node takes no part in the cluster's decisions until this works");
             }
-            Err(why) => {
-                if was_writable {
-                    warn!(
-                        "{why}: this node takes no part in the cluster's decisions until this works"
-                    );
-                }
-                let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.borrow_decisions()).await;
-                return;
-            }
+            let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.poll_decisions()).await;
+            return;
         }
-        if action.is_some_and(|action| action != RecoveryAction::CopyFromOthers)
-            && let Some(raft) = self.raft()
-        {
-            // the others wait for this election. It only fails if raft has ended again
+        if !was_writable {
+            info!("the disk works again: this node takes part in the cluster's decisions again");
+        }
+
+        let should_lead = recovery.is_some_and(|action| action != RecoveryAction::CopyFromOthers);
+        if should_lead && let Some(raft) = self.raft() {
+            // The others wait for this election. The call only fails if Raft has ended again.
             let _ = raft.trigger().elect(true).await;
         }
     }
 
-    /// Learns from the voters what this node can't write to its own log.
-    async fn borrow_decisions(&self) {
-        let RaftClient { me, transport, store, .. } = &*self.client;
-        loop {
-            let mut leader = None;
-            for voter in store.members().voters().iter().filter(|voter| *voter != me) {
-                let request = ConsensusRequest::GetDecisions(store.decisions().last);
-                let response =
-                    transport.send_request(voter, request, transport.request_timeout()).await;
-                if let Ok(ConsensusResponse::Decisions(decisions, its_leader)) = response {
-                    decisions.into_iter().for_each(|decisions| store.borrow_decisions(decisions));
-                    leader = leader.or(its_leader);
+    /// Changes the Raft log while Raft is stopped.
+    ///
+    /// Checks the conditions of the `action` again, because the Raft log or the configuration may
+    /// have changed since it was ordered.
+    async fn apply_recovery(&self, action: &RecoveryAction) {
+        debug_assert!(self.raft.borrow().is_none(), "openraft would miss the change");
+        let store = &self.client.store;
+        let list = store.newest_membership();
+
+        match action {
+            RecoveryAction::StartLog => {
+                if list.is_none() {
+                    store.create_log(&self.client.configured.borrow());
                 }
             }
+            RecoveryAction::CopyFromOthers => store.reset(),
+            RecoveryAction::ContinueLog => {
+                let voters = self.voters_after_recovery();
+                if list.is_some_and(|list| quorums_overlap(list.membership(), &voters)) {
+                    store.continue_log(&voters).await;
+                }
+            }
+            RecoveryAction::GoOnWithout { voters, .. } => {
+                if list.is_none() {
+                    store.create_log(&self.client.configured.borrow());
+                }
+                store.go_on_with(voters).await;
+            }
+        }
+    }
+
+    /// Keeps learning from the voters what this node can't write to its own disk. Never returns.
+    async fn poll_decisions(&self) {
+        loop {
+            let leader = self.fetch_decisions().await;
             if leader.is_some() {
                 self.last_followed.set(now());
             }
-            if self.reported_leader.replace(leader.clone()) != leader {
-                store.notify_change();
+
+            let previous_leader = self.reported_leader.replace(leader.clone());
+            if previous_leader != leader {
+                self.client.store.notify_change();
             }
             runtime::sleep(BORROW_INTERVAL).await;
         }
     }
 
+    /// Asks each other voter for newer decisions. Returns the first leader that any of them names.
+    async fn fetch_decisions(&self) -> Option<NodeId> {
+        let RaftClient { me, transport, store, .. } = &*self.client;
+        let mut first_leader = None;
+
+        for voter in store.members().voters().iter().filter(|voter| *voter != me) {
+            let request = ConsensusRequest::GetDecisions(store.decisions().last);
+            let response =
+                transport.send_request(voter, request, transport.request_timeout()).await;
+            let Ok(ConsensusResponse::Decisions(newer, leader)) = response else { continue };
+
+            if let Some(decisions) = newer {
+                store.borrow_decisions(decisions);
+            }
+            first_leader = first_leader.or(leader);
+        }
+        first_leader
+    }
+
+    /// Reacts to openraft's changes until it ends. Shuts it down if its Raft log becomes outdated.
     async fn watch_raft(&self, raft: &Raft) {
         let mut metrics = raft.metrics();
-        let mut last_view = None;
+        let mut last_election = None;
+
         while self.client.has_current_log() {
-            let (view, has_all) = {
-                let m = metrics.borrow_watched();
-                if m.running_state.is_err() {
-                    return;
-                }
-                (Some((m.state, m.current_term, m.current_leader.clone())), has_all_committed(&m))
-            };
-            if has_all {
+            if metrics.borrow_watched().running_state.is_err() {
+                return;
+            }
+            let election = ElectionState::from(&*metrics.borrow_watched());
+
+            if has_all_committed(&metrics.borrow_watched()) {
                 self.client.store.mark_caught_up().await;
             }
-            // This call changes the metrics, so without the condition the loop would never rest.
+            // `elect` changes the metrics, so without the condition the loop would never rest.
             if raft.runtime_config().is_elect_enabled() != self.can_lead() {
                 raft.runtime_config().elect(self.can_lead());
             }
-            if last_view != view {
-                last_view = view;
+            if last_election.as_ref() != Some(&election) {
+                last_election = Some(election);
                 self.client.store.notify_change();
                 self.client.membership_wakeup.notify();
             }
-            let is_reconfigured = async {
+
+            let reconfigured = async {
                 self.reconfigured.wait().await;
                 Ok(())
             };
-            if metrics.changed().or(is_reconfigured).await.is_err() {
+            let has_ended = metrics.changed().or(reconfigured).await.is_err();
+            if has_ended {
                 return;
             }
         }
-        let raft = raft.clone();
-        let _ = run_to_completion(async move { raft.shutdown().await }).await;
+
+        shut_down(raft.clone()).await;
     }
 
-    /// Restarts raft after changing the log in this way.
+    /// Restarts Raft after changing the log in this way.
     pub(crate) fn restart(&self, action: RecoveryAction) {
         self.recovery.set(Some(action));
         if let Some(raft) = self.raft() {
@@ -277,13 +333,12 @@ impl Consensus {
         }
     }
 
-    /// Stops raft and waits until everything is on the disk.
+    /// Stops Raft and waits until everything is on the disk.
     pub async fn stop(&self) {
         self.stopping.set(true);
         self.client.membership_wakeup.notify();
         if let Some(raft) = self.raft() {
-            // an error means that it has ended already
-            let _ = run_to_completion(async move { raft.shutdown().await }).await;
+            shut_down(raft).await;
         }
         self.client.store.flush().await;
     }
@@ -292,32 +347,44 @@ impl Consensus {
         self.stopping.get()
     }
 
+    /// Returns openraft while it runs with a Raft log that may be used.
     pub(crate) fn raft(&self) -> Option<Raft> {
-        self.raft.borrow().clone().filter(|_| self.client.has_current_log())
+        let raft = self.raft.borrow().clone()?;
+        self.client.has_current_log().then_some(raft)
     }
 
     fn metrics(&self) -> Option<RaftMetrics> {
         self.raft().map(|raft| raft.metrics().borrow_watched().clone())
     }
 
+    /// Returns this node's role, term and leader, also while openraft doesn't run.
     pub fn raft_status(&self) -> RaftStatus {
-        let metrics = self.metrics().filter(|m| m.running_state.is_ok());
-        let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
+        let store = &self.client.store;
+        let election = match self.metrics() {
+            Some(metrics) if metrics.running_state.is_ok() => ElectionState::from(&metrics),
+            _ => ElectionState {
+                role: ServerState::Shutdown,
+                term: store.saved().term(),
+                leader: self.reported_leader.borrow().clone(),
+            },
+        };
+
         RaftStatus {
-            role: metrics.as_ref().map_or(RaftRole::Stopped, |m| to_role(m.state)),
-            term: metrics.as_ref().map_or(saved, |m| m.current_term),
-            leader: metrics
-                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
-            is_disk_ok: self.client.store.is_writable(),
-            has_no_log: self.client.store.is_empty(),
+            role: to_role(election.role),
+            term: election.term,
+            leader: election.leader,
+            is_disk_ok: store.is_writable(),
+            has_no_log: store.is_empty(),
         }
     }
 
     /// Returns what this node reports about itself to the others.
     pub(crate) fn member_info(&self) -> MemberInfo {
-        let (store, configured) = (&self.client.store, self.client.configured.borrow());
+        let store = &self.client.store;
+        let configured = self.client.configured.borrow();
         let bootstrap_nodes =
             configured.voter_choice.as_ref().map(|choice| choice.bootstrap_nodes.clone());
+
         MemberInfo {
             voters: store.members().voters(),
             is_leaving: self.is_leaving.get(),
@@ -335,13 +402,22 @@ impl Consensus {
     ///
     /// An elected leader that can't commit anything doesn't count.
     pub(crate) fn leaderless_time(&self) -> Duration {
-        let last_acked = |m: RaftMetrics| {
-            // The only voter gets no replies, so openraft doesn't update that time.
-            let is_alone = m.membership_config.voter_ids().count() == 1;
-            m.last_quorum_acked.map(|acked| if is_alone { now() } else { acked.into_inner().0 })
+        let last_followed = self.last_followed.get();
+        let last_with_leader = match self.last_led() {
+            Some(last_led) => last_led.max(last_followed),
+            None => last_followed,
         };
-        let acked = self.metrics().filter(has_all_committed).and_then(last_acked);
-        now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
+        now() - last_with_leader
+    }
+
+    /// Returns when a quorum last confirmed this node, if it is a leader that has committed an entry.
+    fn last_led(&self) -> Option<Instant> {
+        let metrics = self.metrics().filter(has_all_committed)?;
+        let RaftInstant(acknowledged_at) = metrics.last_quorum_acked?.into_inner();
+
+        // The only voter gets no replies, so openraft doesn't update the time.
+        let is_alone = metrics.membership_config.voter_ids().count() == 1;
+        Some(if is_alone { now() } else { acknowledged_at })
     }
 
     /// Returns true if this node follows a leader, or is one that a quorum follows.
@@ -365,32 +441,35 @@ impl Consensus {
     ///
     /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
     /// accepts the machine that this one replaces, and then two machines could vote in one name.
+    /// See docs/safety.md, "A new node takes no part while a running node refuses it".
     pub(crate) fn must_stay_out(&self) -> bool {
         !self.client.store.has_caught_up() && self.client.transport.may_be_refused()
     }
 
     /// Returns true if a candidate may lack an entry that this node had before it lost its state.
     ///
-    /// This node's own log can't tell, so those of the other voters take its place. It doesn't wait
-    /// for absent ones: they may be dead, and the addresses need this node's grants.
+    /// This node's own Raft log can't tell, so those of the other voters take its place. It doesn't
+    /// wait for absent ones: they may be dead, and the holders need this node's grants.
     async fn may_lack_lost_entry(&self, candidate: &VoteRequest) -> bool {
         if self.client.store.has_caught_up() {
             return false;
         }
+
         let answers = self.query_members().await;
         let configured = self.client.configured.borrow();
         let mut voters = configured.bootstrap_nodes().iter().filter_map(|id| answers.get(id));
         voters.any(|voter| voter.caught_up && voter.last_entry > candidate.last_log_id)
     }
 
-    /// Returns true if this node may stand for election. Like others, it may not if it lost its
-    /// state and its voters aren't the nodes in its configuration.
+    /// Returns true if this node may stand for election.
     fn can_lead(&self) -> bool {
-        let is_configured = |list: StoredMembership| {
-            node_set_fingerprint(list.voter_ids()) == self.member_info().accepted_voters()
-        };
-        self.client.store.has_caught_up()
-            || self.client.store.newest_membership().is_some_and(is_configured)
+        if self.client.store.has_caught_up() {
+            return true;
+        }
+
+        // The list may be outdated, so it only counts if the configuration names the same voters.
+        let Some(list) = self.client.store.newest_membership() else { return false };
+        node_set_fingerprint(list.voter_ids()) == self.member_info().accepted_voters()
     }
 
     /// Writes a command on the leader.
@@ -405,18 +484,24 @@ impl Consensus {
 
     /// Writes a command. Retries while this node is the leader, because a leader accepts nothing
     /// until a quorum has answered it, for example just after its election.
-    async fn try_write_command(&self, written: ClusterCommand) -> Result<EntryId, WriteError> {
+    async fn try_write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         loop {
             let raft = self.raft().ok_or(WriteError::NoDisk)?;
-            let written = written.clone();
-            match run_to_completion(async move { raft.client_write(written).await }).await {
-                Ok(Ok(answer)) => return Ok(super::cluster_state::entry_id(&answer.log_id)),
-                _ if self.raft_status().leading_term() > 0 => {
-                    runtime::sleep(WRITE_RETRY_INTERVAL).await
-                }
-                _ => return Err(WriteError::FormerLeader(self.client.me.clone())),
+            let command = command.clone();
+            let written = run_to_completion(async move { raft.client_write(command).await }).await;
+            if let Ok(Ok(response)) = written {
+                return Ok(super::cluster_state::entry_id(&response.log_id));
             }
+
+            if !self.is_leader() {
+                return Err(WriteError::FormerLeader(self.client.me.clone()));
+            }
+            runtime::sleep(WRITE_RETRY_INTERVAL).await;
         }
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.raft_status().leading_term() > 0
     }
 
     /// Answers a member's request. Refuses requests that would crash openraft.
@@ -425,37 +510,31 @@ impl Consensus {
         from: &NodeId,
         request: ConsensusRequest,
     ) -> ConsensusResponse {
+        if *from == self.client.me {
+            return ConsensusResponse::Refused(
+                "this request comes from the node itself".to_string(),
+            );
+        }
+        if !self.client.has_current_log() {
+            return ConsensusResponse::Refused("its log is outdated".to_string());
+        }
+        if self.must_stay_out() {
+            return ConsensusResponse::Refused(
+                "it waits until all running nodes list it".to_string(),
+            );
+        }
+
         match request {
-            _ if *from == self.client.me => {
-                ConsensusResponse::Refused("this request comes from the node itself".to_string())
-            }
-            _ if !self.client.has_current_log() => {
-                ConsensusResponse::Refused("its log is outdated".to_string())
-            }
-            _ if self.must_stay_out() => {
-                ConsensusResponse::Refused("it waits until all running nodes list it".to_string())
-            }
-            // A node that can't write what was agreed on doesn't count as available.
-            ConsensusRequest::GetMemberInfo if self.raft().is_none() => {
-                ConsensusResponse::Refused("it can't write to its disk".to_string())
-            }
-            ConsensusRequest::GetMemberInfo => {
-                // It may have just started and be the one that others wait for, or want to leave.
-                if !self.last_answered.borrow().contains(from)
-                    || self.raft_status().leading_term() > 0
-                {
-                    self.client.membership_wakeup.notify();
-                }
-                ConsensusResponse::MemberInfo(self.member_info())
-            }
-            ConsensusRequest::GetDecisions(known) => {
-                let newer = Some(self.client.store.decisions()).filter(|own| own.last > known);
-                ConsensusResponse::Decisions(newer, self.metrics().and_then(|m| m.current_leader))
+            ConsensusRequest::GetMemberInfo => self.answer_member_query(from),
+            ConsensusRequest::GetDecisions(last_known) => {
+                let decisions = self.client.store.decisions();
+                let is_newer = decisions.last > last_known;
+                let leader = self.metrics().and_then(|metrics| metrics.current_leader);
+                ConsensusResponse::Decisions(is_newer.then_some(decisions), leader)
             }
             ConsensusRequest::Write(command) => {
                 ConsensusResponse::Written(self.write_as_leader(command).await)
             }
-
             ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {
                 ConsensusResponse::DifferentMembers
             }
@@ -463,12 +542,28 @@ impl Consensus {
         }
     }
 
+    fn answer_member_query(&self, from: &NodeId) -> ConsensusResponse {
+        // A node that can't write what was agreed on doesn't count as available.
+        if self.raft().is_none() {
+            return ConsensusResponse::Refused("it can't write to its disk".to_string());
+        }
+
+        // The sender may have just started and be the node that others wait for, or want to leave.
+        let was_silent = !self.last_answered.borrow().contains(from);
+        if was_silent || self.is_leader() {
+            self.client.membership_wakeup.notify();
+        }
+        ConsensusResponse::MemberInfo(self.member_info())
+    }
+
+    /// Checks a request of another member's openraft, and lets this node's openraft answer it.
     async fn forward_to_raft(&self, from: &NodeId, request: RaftRequest) -> ConsensusResponse {
         if let RaftRequest::Vote(candidate) | RaftRequest::PreVote(candidate) = &request
             && self.may_lack_lost_entry(candidate).await
         {
             return ConsensusResponse::Refused("another voter has a newer log".to_string());
         }
+
         let _turn = self.request_lock.lock().await;
         let Some(raft) = self.raft() else {
             return ConsensusResponse::Refused("it can't write to its disk".to_string());
@@ -476,6 +571,7 @@ impl Consensus {
         if let Some(answer) = self.refuse_request(from, &request, &raft) {
             return answer;
         }
+
         let answer = match request {
             RaftRequest::Append(rpc) => {
                 let answer = raft.append_entries(rpc).await;
@@ -489,7 +585,8 @@ impl Consensus {
                 .map(ConsensusResponse::Snapshot)
                 .map_err(Into::into),
         };
-        // A leader's heartbeats succeed even if its entries are refused, so this isn't enough.
+
+        // A leader's heartbeats succeed even if its entries are refused, so success isn't enough.
         if matches!(answer, Ok(ConsensusResponse::Append(Ok(_))))
             && has_all_committed(&raft.metrics().borrow_watched())
         {
@@ -506,22 +603,31 @@ impl Consensus {
         raft: &Raft,
     ) -> Option<ConsensusResponse> {
         let saved = self.client.store.saved();
+        if let Some(response) = answer_outvoted(request, saved.vote.as_ref()) {
+            return Some(response);
+        }
+
         // openraft may know newer committed entries than the applied ones.
-        let committed =
-            saved.last_committed().max(raft.metrics().borrow_watched().local_committed.clone());
-        answer_outvoted(request, saved.vote.as_ref()).or_else(|| {
-            let reason =
-                validate::check_request(from, request, &saved, committed.as_ref()).err()?;
-            Some(ConsensusResponse::Refused(self.client.log_refusal(from, reason)))
-        })
+        let committed_in_raft = raft.metrics().borrow_watched().local_committed.clone();
+        let committed = saved.last_committed().max(committed_in_raft);
+        match validate::check_request(from, request, &saved, committed.as_ref()) {
+            Ok(()) => None,
+            Err(reason) => Some(ConsensusResponse::Refused(self.client.log_refusal(from, reason))),
+        }
     }
 }
 
 /// Returns true if this node has everything that was committed before the current leader.
 ///
 /// A leader first commits an entry of its own, which comes after all earlier ones.
-fn has_all_committed(m: &RaftMetrics) -> bool {
-    m.local_committed.as_ref().is_some_and(|id| id.leader_id == m.vote.leader_id)
+fn has_all_committed(metrics: &RaftMetrics) -> bool {
+    metrics.local_committed.as_ref().is_some_and(|id| id.leader_id == metrics.vote.leader_id)
+}
+
+/// Stops openraft, and waits until it has ended.
+async fn shut_down(raft: Raft) {
+    // An error means that openraft has ended already.
+    let _ = run_to_completion(async move { raft.shutdown().await }).await;
 }
 
 /// Runs a call to openraft to its end, even if the caller stops waiting.
@@ -559,9 +665,9 @@ fn to_role(state: ServerState) -> RaftRole {
     }
 }
 
-/// Returns openraft's settings.
+/// Returns openraft's settings. Its times are in ms.
 ///
-/// No outage waits for these times, because a lost holder is replaced without raft.
+/// No outage waits for these times, because a lost holder is replaced without Raft.
 fn raft_config(can_lead: bool) -> Arc<Config> {
     Arc::new(Config {
         cluster_name: "kube-vip".to_string(),
@@ -572,7 +678,7 @@ fn raft_config(can_lead: bool) -> Arc<Config> {
         enable_pre_vote: Some(true),
         // A restarted leader has to be elected like any other node.
         enable_leader_restore: Some(false),
-        // Allows a member that lost its state to receive the log again.
+        // Allows a member that lost its state to receive the Raft log again.
         allow_log_reversion: Some(true),
         quorum_loss_probe_interval: Some(6000),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(RETAINED_LOG_ENTRIES),

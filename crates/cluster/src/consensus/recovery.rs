@@ -1,7 +1,7 @@
 //! `kube-vip node recover`: lets the members agree again after disks were lost or restored from a
 //! backup, or after the list of members changed at a bad moment. It never runs on its own.
 //!
-//! Meanwhile each address stays on one node, because every member grants it to one node only,
+//! Meanwhile each VIP stays on one node, because every member grants it to one node only,
 //! whatever the lists of members are. But holders count their quorum according to the list of
 //! members. So a new list is only used if
 //! - it has a node in common with every quorum of the last list,
@@ -11,7 +11,7 @@
 //! Nodes without a quorum can't know any of that. They rely on the administrator's promise that the
 //! others are off.
 
-use super::membership_rules::time_to_outlast_holds;
+use super::membership_rules::{is_quorum, time_to_outlast_holds};
 use super::raft_supervisor::Consensus;
 use super::types::{MemberInfo, Membership, NodeId};
 use super::{LOG_WRITE_TIMEOUT, RecoveryError};
@@ -19,20 +19,45 @@ use kube_vip_common::text::join_all;
 use kube_vip_sys::runtime::{now, sleep};
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// What to do with this node's log before raft starts again.
+/// How often a recovery checks whether its list of members is in use.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What to do with this node's log before Raft starts again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
-    /// No node has a log: start one, with the members in this node's configuration.
+    /// No node has a Raft log: start one, with the members in this node's configuration.
     StartLog,
-    /// The others agree, but this node can't follow them: discard its log and copy theirs.
+    /// The others agree, but this node can't follow them: discard its Raft log and copy theirs.
     CopyFromOthers,
-    /// No node can become leader: continue this node's log so that it is newer than all others,
-    /// with the members in its configuration.
+    /// No node can become leader: continue this node's Raft log so that it is newer than all
+    /// others, with the members in its configuration.
     ContinueLog,
-    /// There is no quorum, and the nodes in `off` have no connection: the same, with these voters. The
-    /// others are added again when they answer, like any configured node.
-    GoOnWithout { off: BTreeSet<NodeId>, voters: BTreeSet<NodeId> },
+    /// There is no quorum: continue this node's Raft log with fewer voters. The other nodes are
+    /// added again when they answer, like any configured node.
+    GoOnWithout {
+        /// The nodes that don't answer. The administrator promises that they are off.
+        off: BTreeSet<NodeId>,
+        /// The voters from now on, including this node.
+        voters: BTreeSet<NodeId>,
+    },
+}
+
+impl RecoveryAction {
+    fn describe(&self) -> String {
+        match self {
+            Self::CopyFromOthers => {
+                "this node's log conflicts with the cluster's: discarding it and copying theirs".to_owned()
+            }
+            Self::StartLog => "no node has a Raft log: starting a new one".to_owned(),
+            Self::GoOnWithout { off, .. } => {
+                format!("going on without {}. Each gets its vote back when it returns", join_all(off))
+            }
+            Self::ContinueLog => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
+             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log".to_owned(),
+        }
+    }
 }
 
 /// Decides how to recover. `configured`: the nodes in this node's configuration. `answers`: what
@@ -50,48 +75,48 @@ fn find_recovery_action(
     if own.has_leader {
         return Err(RecoveryError::NotNeeded);
     }
-    let same_config: Vec<_> = answers
+
+    let agreeing: BTreeMap<_, _> = answers
         .iter()
         .filter(|(_, info)| info.configured_fingerprint == own.configured_fingerprint)
         .collect();
-    if same_config.iter().filter(|(_, info)| info.has_leader).count() * 2 > configured.len() {
+    let with_leader = agreeing.values().filter(|info| info.has_leader).count();
+    if is_quorum(with_leader, configured.len()) {
         return Ok(RecoveryAction::CopyFromOthers);
     }
+
     let Some(list) = list else {
-        return Err(
-            find_newer_log(me, answers).map_or(RecoveryError::NoLog, RecoveryError::NewerLog)
-        );
+        return match find_newer_log(me, answers) {
+            Some(newest) => Err(RecoveryError::NewerLog(newest)),
+            None => Err(RecoveryError::NoLog),
+        };
     };
-    if same_config.len() * 2 <= configured.len() {
-        let (answering, all) = (same_config.len(), configured.len());
-        return Err(RecoveryError::NoQuorum { answering, all });
+    if !is_quorum(agreeing.len(), configured.len()) {
+        return Err(RecoveryError::NoQuorum { answering: agreeing.len(), all: configured.len() });
     }
 
-    if let Some((id, newest)) = answers
-        .iter()
-        .filter(|(_, info)| info.last_entry > own.last_entry)
-        .max_by_key(|(_, info)| &info.last_entry)
-    {
-        // If that node has a leader, `recover` refuses to run there.
-        let is_followed = newest.has_leader && same_config.iter().any(|(other, _)| *other == id);
-        return match is_followed {
-            true => Ok(RecoveryAction::CopyFromOthers),
-            false => Err(RecoveryError::NewerLog(id.clone())),
-        };
+    if let Some(newest) = find_newer_log(me, answers) {
+        // `recover` refuses to run on a node that has a leader, so the user can't be sent there.
+        if agreeing.get(&newest).is_some_and(|info| info.has_leader) {
+            return Ok(RecoveryAction::CopyFromOthers);
+        }
+        return Err(RecoveryError::NewerLog(newest));
     }
+
     if !quorums_overlap(list, configured) {
         return Err(RecoveryError::OtherMembers(list.voter_ids().collect()));
     }
     Ok(RecoveryAction::ContinueLog)
 }
 
-/// Returns the node with the newest log, unless this node's is as new.
+/// Returns the node with the newest Raft log, unless this node's is as new.
 fn find_newer_log(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> Option<NodeId> {
+    // Among equal Raft logs, that of `me` wins.
     let (newest, _) = answers.iter().max_by_key(|(id, info)| (&info.last_entry, *id == me))?;
     (newest != me).then(|| newest.clone())
 }
 
-/// Decides how listed nodes go on if none of those that answer has a log.
+/// Decides how listed nodes go on if none of those that answer has a Raft log.
 fn plan_without_log(
     me: &NodeId,
     configured: &BTreeSet<NodeId>,
@@ -114,9 +139,13 @@ fn plan_without_quorum(
     if let Some(newest) = find_newer_log(me, answers) {
         return Err(RecoveryError::NewerLog(newest));
     }
-    // A node without the log would accept no leader with these voters. It gets its vote soon after.
-    let has_log = |id: &NodeId| answers.get(id).is_some_and(|info| info.caught_up);
-    let voters = list.voter_ids().filter(has_log).chain([me.clone()]).collect();
+
+    // A node without the Raft log would accept no leader with these voters. It gets its vote soon
+    // after.
+    let mut voters: BTreeSet<NodeId> =
+        list.voter_ids().filter(|id| answers.get(id).is_some_and(|info| info.caught_up)).collect();
+    voters.insert(me.clone());
+
     let off = list.nodes().map(|(id, ())| id.clone()).filter(|id| !answers.contains_key(id));
     Ok(RecoveryAction::GoOnWithout { off: off.collect(), voters })
 }
@@ -130,34 +159,43 @@ pub(crate) fn find_log_to_copy<'a>(
     has_recovered: bool,
     answers: &'a BTreeMap<NodeId, MemberInfo>,
 ) -> Option<&'a NodeId> {
-    let own = answers.get(me).filter(|own| own.voters.iter().eq([me]))?;
-    let writer = |info: &MemberInfo| info.last_entry.as_ref().map(|entry| entry.leader_id.clone());
+    let own = answers.get(me)?;
+    if !own.has_only_voter(me) {
+        return None;
+    }
 
-    let takes_precedence = |id: &NodeId, other: &MemberInfo| {
+    for (id, other) in answers {
         if other.voters.is_empty() || other.voters == own.voters {
-            return false;
+            continue;
         }
-        // Both are alone. The newer log stays.
-        if other.voters.iter().eq([id]) {
-            return writer(other) > writer(own);
+
+        let takes_precedence = if other.has_only_voter(id) {
+            // Both nodes are alone. The newer Raft log stays.
+            other.last_writer() > own.last_writer()
+        } else if other.voters.contains(me) {
+            // `me` has either left the other node behind on purpose, or has a state from before
+            // they were a cluster.
+            !has_recovered
+        } else {
+            // `me` once ran alone, and is being added to a cluster that works.
+            other.has_leader
+        };
+        if takes_precedence {
+            return Some(id);
         }
-        // Either `me` has left that node behind, or its state is from before they were a cluster.
-        if other.voters.contains(me) {
-            return !has_recovered;
-        }
-        // `me` once ran alone, and is being added to a cluster that works.
-        other.has_leader
-    };
-    answers.iter().find(|(id, other)| takes_precedence(id, other)).map(|(id, _)| id)
+    }
+    None
 }
 
 /// Returns true if every quorum of `configured` has a node in common with every quorum of the
 /// list.
 pub(crate) fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
-    let overlaps = |set: &BTreeSet<NodeId>| {
-        set.len() / 2 + configured.len() / 2 + 2 > set.union(configured).count()
-    };
-    list.get_joint_config().iter().all(overlaps)
+    list.get_joint_config().iter().all(|voters| {
+        let old_quorum = voters.len() / 2 + 1;
+        let new_quorum = configured.len() / 2 + 1;
+        // Two quorums share a node if there aren't enough nodes for both.
+        old_quorum + new_quorum > voters.union(configured).count()
+    })
 }
 
 impl Consensus {
@@ -166,7 +204,7 @@ impl Consensus {
     pub(crate) fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
         let configured = self.client.configured.borrow();
         match self.client.store.newest_membership() {
-            Some(list) if configured.voter_choice.is_some() => {
+            Some(list) if !configured.are_listed() => {
                 list.membership().get_joint_config().last().cloned().unwrap_or_default()
             }
             _ => configured.bootstrap_nodes().clone(),
@@ -183,75 +221,77 @@ impl Consensus {
         let list = self.client.store.newest_membership();
         let members = self.client.store.members();
         let voters = self.voters_after_recovery();
-        let is_listed = self.client.configured.borrow().voter_choice.is_none();
+        let is_listed = self.client.configured.borrow().are_listed();
 
         // A node that runs isn't off, whatever an administrator promises.
         let may_vote = if members.is_empty() { voters.clone() } else { members.voters() };
-        let is_unable =
-            |id: &NodeId| !answers.contains_key(id) && self.client.transport.is_running(id);
-        if let Some(id) = may_vote.into_iter().find(is_unable) {
-            return Err(RecoveryError::Unable(id));
+        for id in may_vote {
+            if !answers.contains_key(&id) && self.client.transport.is_running(&id) {
+                return Err(RecoveryError::Unable(id));
+            }
         }
 
+        let list = list.as_ref().map(|list| list.membership());
         if !is_listed {
+            // Nodes that find each other only recover with a quorum of their voters.
             answers.retain(|id, _| voters.contains(id) || id == me);
-        } else if answers.values().all(|info| info.last_entry.is_none()) {
+            return find_recovery_action(me, &voters, list, &answers);
+        }
+
+        if answers.values().all(|info| info.last_entry.is_none()) {
             return Ok(plan_without_log(me, &voters, &answers));
-        } else if let Some(list) = &list {
-            if self.removed_by().is_some() {
-                return plan_without_quorum(me, list.membership(), &answers);
-            }
+        }
+
+        if let Some(list) = list {
             // Another node may reach more voters, and follow a leader.
-            let is_any_led = answers.iter().any(|(id, info)| id != me && info.has_leader);
-            if !members.has_quorum(|id| answers.contains_key(id)) && !is_any_led {
-                return plan_without_quorum(me, list.membership(), &answers);
+            let has_other_a_leader = answers.iter().any(|(id, info)| id != me && info.has_leader);
+            let has_quorum =
+                members.has_quorum(|id| answers.contains_key(id)) || has_other_a_leader;
+            if self.removed_by().is_some() || !has_quorum {
+                return plan_without_quorum(me, list, &answers);
             }
         }
-        find_recovery_action(
-            &self.client.me,
-            &voters,
-            list.as_ref().map(|list| list.membership()),
-            &answers,
-        )
+        find_recovery_action(me, &voters, list, &answers)
     }
 
-    /// Carries out such a plan, and returns a description of it.
+    /// Carries out a plan of [`Self::plan_recovery`], and returns a description for the user.
     ///
     /// # Errors
     /// The plan is outdated, or the disk can't be written.
     pub async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
         let list = self.client.store.newest_membership();
         if action == RecoveryAction::ContinueLog {
-            // after this, no node holds a VIP according to an older list
+            // After this pause, no node holds a VIP according to an older list.
             sleep(time_to_outlast_holds(&self.query_members().await)).await;
         }
-        if self.plan_recovery().await? != action || self.client.store.newest_membership() != list {
+
+        let current_plan = self.plan_recovery().await?;
+        if current_plan != action || self.client.store.newest_membership() != list {
             return Err(RecoveryError::Overtaken);
         }
-        let description = match &action {
-            RecoveryAction::CopyFromOthers => {
-                "this node's log conflicts with the cluster's: discarding it and copying theirs".to_owned()
-            }
-            RecoveryAction::StartLog => "no node has a Raft log: starting a new one".to_owned(),
-            RecoveryAction::GoOnWithout { off, .. } => {
-                format!("going on without {}. Each gets its vote back when it returns", join_all(off))
-            }
-            RecoveryAction::ContinueLog => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
-             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log".to_owned(),
-        };
+
+        let description = action.describe();
         warn!("recover: {description}");
         self.restart(action.clone());
-        // The new list is only used once it is on the disk.
-        let end = now() + LOG_WRITE_TIMEOUT;
-        while let RecoveryAction::GoOnWithout { voters, .. } = &action
-            && !(self.client.store.members().voters() == *voters && self.has_leader())
-        {
-            if now() >= end {
-                return Err(RecoveryError::NotSaved);
-            }
-            sleep(LOG_WRITE_TIMEOUT / 100).await;
+
+        if let RecoveryAction::GoOnWithout { voters, .. } = &action {
+            self.wait_for_voters(voters).await?;
         }
         Ok(description)
+    }
+
+    /// Waits until a list with these `voters` is on the disk, and they have elected a leader.
+    async fn wait_for_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), RecoveryError> {
+        let deadline = now() + LOG_WRITE_TIMEOUT;
+        loop {
+            if self.client.store.members().voters() == *voters && self.has_leader() {
+                return Ok(());
+            }
+            if now() >= deadline {
+                return Err(RecoveryError::NotSaved);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }
 
@@ -260,7 +300,6 @@ impl Consensus {
 mod tests {
     use super::*;
     use crate::consensus::types::{LeaderId, LogId};
-    use std::time::Duration;
 
     fn set(ids: &str) -> BTreeSet<NodeId> {
         ids.chars().map(|id| NodeId::new(&id.to_string()).unwrap()).collect()

@@ -1,7 +1,7 @@
 //! Rejects data that openraft would accept without a check.
 //!
-//! openraft ends the process if its log is inconsistent, immediately or at every start. So damaged
-//! data, and the logs of another cluster or of an older disk, must not reach it. Pure.
+//! openraft ends the process if its Raft log is inconsistent, immediately or at every start. So
+//! damaged data, and the logs of another cluster or of an older disk, must not reach it. Pure.
 
 use super::cluster_state::ClusterState;
 use super::store::SavedRaftState;
@@ -27,57 +27,74 @@ const LOG_CONFLICT: RaftRefusal = "it contradicts committed entries in this node
 /// The request must not be passed on.
 pub(crate) fn check_request(
     from: &NodeId,
-    sent: &RaftRequest,
+    request: &RaftRequest,
     saved: &SavedRaftState,
     committed: Option<&LogId>,
 ) -> Result<(), RaftRefusal> {
-    let (vote, is_leader, last) = match sent {
-        RaftRequest::Append(rpc) => (
-            &rpc.vote,
-            true,
-            rpc.entries.last().map(|entry| &entry.log_id).or(rpc.prev_log_id.as_ref()),
-        ),
-        RaftRequest::Snapshot(vote, meta, _) => (vote, true, meta.last_log_id.as_ref()),
-        RaftRequest::Vote(rpc) | RaftRequest::PreVote(rpc) => {
-            (&rpc.vote, false, rpc.last_log_id.as_ref())
-        }
-    };
-    let is_its_own = vote.leader_id.node_id == *from
-        && vote.committed == is_leader
-        && vote.leader_id.term < MAX_TERM_OR_INDEX;
-    let is_complete = match sent {
-        RaftRequest::Append(rpc) => is_valid_append(rpc),
-        RaftRequest::Snapshot(_, meta, state) => is_valid_snapshot(meta, state),
-        RaftRequest::Vote(_) | RaftRequest::PreVote(_) => true,
-    };
-    if !is_its_own || !is_complete || !can_know_entry(last, vote) {
+    if !is_valid_request(from, request) {
         return Err(SELF_CONTRADICTION);
     }
-    // Both nodes have the same entries up to `committed`, and in the same order.
-    let conflicts = |id: &LogId| {
-        committed.is_some_and(|committed| {
-            !are_consistent(id, committed)
-                || id.index <= committed.index
-                    && saved.log.id_at(id.index).is_some_and(|own| own != id)
-        })
-    };
-    let conflict = match sent {
-        RaftRequest::Append(rpc) => entry_ids(rpc).chain(&rpc.leader_commit).any(conflicts),
+
+    let Some(committed) = committed else { return Ok(()) };
+    let has_conflict = match request {
+        RaftRequest::Append(rpc) => {
+            let mut ids = entry_ids(rpc).chain(&rpc.leader_commit);
+            ids.any(|id| contradicts_committed(id, saved, committed))
+        }
         RaftRequest::Snapshot(_, meta, _) => {
-            last.into_iter().chain(meta.last_membership.log_id()).any(conflicts)
+            let mut ids = meta.last_log_id.iter().chain(meta.last_membership.log_id());
+            ids.any(|id| contradicts_committed(id, saved, committed))
         }
         RaftRequest::Vote(_) | RaftRequest::PreVote(_) => false,
     };
-    if conflict { Err(LOG_CONFLICT) } else { Ok(()) }
+    if has_conflict { Err(LOG_CONFLICT) } else { Ok(()) }
 }
 
+/// Returns true if a correct node `from` can have sent this request, whatever its Raft log is.
+fn is_valid_request(from: &NodeId, request: &RaftRequest) -> bool {
+    // A leader's vote is `committed`, and a candidate's isn't.
+    match request {
+        RaftRequest::Append(rpc) => {
+            rpc.vote.committed
+                && is_vote_for(from, &rpc.vote)
+                && can_know_entry(entry_ids(rpc).last(), &rpc.vote)
+                && is_valid_append(rpc)
+        }
+        RaftRequest::Snapshot(vote, meta, state) => {
+            vote.committed
+                && is_vote_for(from, vote)
+                && can_know_entry(meta.last_log_id.as_ref(), vote)
+                && is_valid_snapshot(meta, state)
+        }
+        RaftRequest::Vote(rpc) | RaftRequest::PreVote(rpc) => {
+            !rpc.vote.committed
+                && is_vote_for(from, &rpc.vote)
+                && can_know_entry(rpc.last_log_id.as_ref(), &rpc.vote)
+        }
+    }
+}
+
+fn is_vote_for(node: &NodeId, vote: &Vote) -> bool {
+    vote.leader_id.node_id == *node && is_valid_term(vote.leader_id.term)
+}
+
+/// Returns true if a Raft log with the entry `id` can't have this node's entries up to `committed`.
+fn contradicts_committed(id: &LogId, saved: &SavedRaftState, committed: &LogId) -> bool {
+    if !are_consistent(id, committed) {
+        return true;
+    }
+    id.index <= committed.index && saved.log.id_at(id.index).is_some_and(|own| own != id)
+}
+
+/// Returns the id of the entry before the new ones, and then the ids of the new ones.
 fn entry_ids(rpc: &AppendEntriesRequest) -> impl Iterator<Item = &LogId> {
     rpc.prev_log_id.iter().chain(rpc.entries.iter().map(|entry| &entry.log_id))
 }
 
 /// Returns true if these can be two entries of one log.
-fn are_consistent(a: &LogId, b: &LogId) -> bool {
-    a.index.cmp(&b.index) == a.cmp(b)
+fn are_consistent(one: &LogId, other: &LogId) -> bool {
+    // Ids are ordered by their leader first, and a later leader only writes at later indexes.
+    one.index.cmp(&other.index) == one.cmp(other)
 }
 
 /// Returns true if a node with this vote can know that entry.
@@ -85,44 +102,59 @@ fn can_know_entry(id: Option<&LogId>, vote: &Vote) -> bool {
     id.is_none_or(|id| id.leader_id <= vote.leader_id && id.index < MAX_TERM_OR_INDEX)
 }
 
+/// Returns true if the entries and the leader's last committed entry can be part of one Raft log.
 fn is_valid_append(rpc: &AppendEntriesRequest) -> bool {
-    let commit = rpc.leader_commit.as_ref();
-    are_consecutive(rpc.prev_log_id.as_ref(), &rpc.entries)
-        && can_know_entry(commit, &rpc.vote)
-        && commit.is_none_or(|commit| entry_ids(rpc).all(|id| are_consistent(id, commit)))
-        && rpc.entries.iter().all(|entry| match &entry.payload {
-            EntryPayload::Membership(list) => is_valid_membership(list),
-            _ => true,
-        })
+    if !are_consecutive(rpc.prev_log_id.as_ref(), &rpc.entries) {
+        return false;
+    }
+
+    if let Some(commit) = &rpc.leader_commit {
+        let fits_entries = entry_ids(rpc).all(|id| are_consistent(id, commit));
+        if !fits_entries || !can_know_entry(Some(commit), &rpc.vote) {
+            return false;
+        }
+    }
+
+    rpc.entries.iter().all(|entry| match &entry.payload {
+        EntryPayload::Membership(list) => is_valid_membership(list),
+        _ => true,
+    })
 }
 
-/// Returns true if `entries` can follow `last` in a log.
+/// Returns true if `entries` can follow `last` in a Raft log.
 pub(crate) fn are_consecutive<'a>(mut last: Option<&'a LogId>, entries: &'a [LogEntry]) -> bool {
-    let follows = |last: Option<&LogId>, next: &LogId| match last {
-        None => next.index == 0,
-        Some(last) => {
-            last.index.checked_add(1) == Some(next.index) && last.leader_id <= next.leader_id
+    for LogEntry { log_id: next, .. } in entries {
+        let follows = match last {
+            None => next.index == 0,
+            Some(last) => {
+                last.index.checked_add(1) == Some(next.index) && last.leader_id <= next.leader_id
+            }
+        };
+        if !follows {
+            return false;
         }
-    };
-    entries.iter().all(|entry| follows(last.replace(&entry.log_id), &entry.log_id))
+        last = Some(next);
+    }
+    true
 }
 
 /// Returns true if a leader can be elected with this list of members.
 pub(crate) fn is_valid_membership(list: &Membership) -> bool {
-    let sets = list.get_joint_config();
-    let is_known = |id: &NodeId| list.get_node(id).is_some();
-    (1..=2).contains(&sets.len())
-        && sets.iter().all(|set| !set.is_empty() && set.iter().all(is_known))
+    // There are two sets while the voters change.
+    let voter_sets = list.get_joint_config();
+    matches!(voter_sets.len(), 1 | 2)
+        && voter_sets.iter().all(|voters| !voters.is_empty())
+        && voter_sets.iter().flatten().all(|voter| list.get_node(voter).is_some())
 }
 
 /// Returns true if the snapshot is consistent.
 pub(crate) fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
     let Some(last) = &meta.last_log_id else { return false };
     let members = &meta.last_membership;
-    let is_before = |id: &LogId| id.index <= last.index && id.leader_id <= last.leader_id;
-    members.log_id().as_ref().is_some_and(is_before)
-        && is_valid_membership(members.membership())
-        && state.is_within_limits()
+    let Some(list_id) = members.log_id() else { return false };
+
+    let includes_list = list_id.index <= last.index && list_id.leader_id <= last.leader_id;
+    includes_list && is_valid_membership(members.membership()) && state.is_within_limits()
 }
 
 /// Checks the response to a heartbeat or new entries.
@@ -138,7 +170,7 @@ pub(crate) fn check_append_response(
         Ok(last) => last.as_ref() == entry_ids(request).last(),
         Err(AppendError::Conflict(id)) => request.prev_log_id.as_ref() == Some(id),
         Err(AppendError::HigherVote(vote)) => {
-            *vote > request.vote && vote.leader_id.term < MAX_TERM_OR_INDEX
+            *vote > request.vote && is_valid_term(vote.leader_id.term)
         }
     };
     if is_valid { Ok(()) } else { Err(SELF_CONTRADICTION) }

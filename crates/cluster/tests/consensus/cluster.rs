@@ -19,7 +19,7 @@ impl World {
 
     /// Returns the node of the last handover that this member knows.
     pub fn handed_to(&self, name: &str) -> Option<String> {
-        self.agree(name).state().handovers.get(&ADDRESS).map(|it| it.node.to_string())
+        self.agree(name).state().handovers.get(&ADDRESS).map(|handover| handover.node.to_string())
     }
 
     pub fn until_handed_to(&mut self, names: &str, to: &str) {
@@ -150,7 +150,9 @@ fn the_list_of_members_follows_the_configuration_one_voter_at_a_time() {
     world.run(Duration::from_secs(5));
     assert_eq!(world.members("a"), "abc", "one file is not enough");
     let wanted = |world: &World, names: &str, members| {
-        ids(names).iter().for_each(|n| world.agree(n.as_str()).set_configured_members(ids(members)))
+        for id in ids(names) {
+            world.agree(id.as_str()).set_configured_members(ids(members));
+        }
     };
     wanted(&world, "ab", "abcd");
     let took = world.until_members("abcd", "abcd");
@@ -255,7 +257,9 @@ fn a_member_without_state_ignores_lists_that_differ_from_its_file() {
 fn one_of_two_may_lose_its_state_before_a_third_returns() {
     let mut world = three();
     let wanted = |world: &World, members: &str| {
-        ids("ab").iter().for_each(|n| world.agree(n.as_str()).set_configured_members(ids(members)))
+        for id in ids("ab") {
+            world.agree(id.as_str()).set_configured_members(ids(members));
+        }
     };
     world.kill("c");
     world.wipe("c");

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 /// Configures all running members for `members`.
 fn configure(world: &World, names: &str, members: &str) {
-    ids(names)
-        .iter()
-        .for_each(|name| world.agree(name.as_str()).set_configured_members(ids(members)));
+    for name in ids(names) {
+        world.agree(name.as_str()).set_configured_members(ids(members));
+    }
 }
 
 /// Writes a decision about the address that ends with this number.
@@ -53,7 +53,9 @@ fn is_stuck(world: &mut World, name: &str) -> bool {
 /// this node, as an administrator would.
 fn recover_from(world: &mut World, names: &str, name: &str) {
     world.run(Duration::from_secs(70));
-    ids(names).iter().for_each(|id| assert!(is_stuck(world, id.as_str()), "{id}"));
+    for id in ids(names) {
+        assert!(is_stuck(world, id.as_str()), "{id}");
+    }
     recover(world, name).unwrap();
 }
 

@@ -184,7 +184,7 @@ fn an_earlier_list_with_the_same_voters_is_not_current() {
 #[test]
 fn a_node_that_counts_as_gone_gets_no_vote() {
     let (mut world, absent) = (World::new(), ids("b").into_iter().collect());
-    world.start_with("ab", &with_choice(found("ab", "a", "ab"), |it| it.absent = absent));
+    world.start_with("ab", &with_choice(found("ab", "a", "ab"), |choice| choice.absent = absent));
     world.run(LONG_SILENCE);
     assert_eq!(world.members("b"), "a", "an absent node votes");
 }
@@ -211,9 +211,10 @@ fn the_founder_continues_its_log_and_the_others_discard_theirs() {
     world.write(&leader, hand_over(ADDRESS, "d")).unwrap();
     world.until_handed_to("abcd", "d");
     world.kill("bc");
-    let anew = |bootstrap| with_choice(found("ad", "a", "ad"), |it| it.bootstrap = bootstrap);
+    let anew =
+        |bootstrap| with_choice(found("ad", "a", "ad"), |choice| choice.bootstrap = bootstrap);
 
-    world.configure("d", &with_choice(found("d", "", ""), |it| it.bootstrap = None));
+    world.configure("d", &with_choice(found("d", "", ""), |choice| choice.bootstrap = None));
     assert_eq!(world.members("d"), "", "it takes no part");
     world.run(Duration::from_secs(10));
     world.configure("d", &found("abcd", "", "abc"));

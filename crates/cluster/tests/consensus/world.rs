@@ -392,7 +392,9 @@ impl World {
         }
         self.clock.now.set(next.max(self.clock.now.get()));
         let due = self.clock.timers.borrow_mut().pop_first();
-        due.into_iter().for_each(|(_, waker)| waker.wake());
+        if let Some((_, waker)) = due {
+            waker.wake();
+        }
         true
     }
 

@@ -26,7 +26,7 @@ use sync::{MpscChannel, OneshotChannel, WatchChannel};
 #[derive(Debug)]
 pub struct SmolRuntime;
 
-/// How much later than requested raft's timers may fire.
+/// How much later than requested Raft's timers may fire.
 ///
 /// Raft's elections take seconds, so its timers can wait until a heartbeat wakes the thread anyway.
 const RAFT_TIMER_SLACK: Duration = Duration::from_millis(400);
@@ -41,11 +41,15 @@ impl openraft::async_runtime::Instant for RaftInstant {
     }
 
     fn checked_add(&self, duration: Duration) -> Option<Self> {
-        Some(*self + duration).filter(|later| *later - *self == duration)
+        // The addition saturates, so an overflow shows as a shorter distance.
+        let later = *self + duration;
+        (later - *self == duration).then_some(later)
     }
 
     fn checked_sub(&self, duration: Duration) -> Option<Self> {
-        Some(*self - duration).filter(|earlier| *self - *earlier == duration)
+        // The subtraction saturates, so an overflow shows as a shorter distance.
+        let earlier = *self - duration;
+        (*self - earlier == duration).then_some(earlier)
     }
 }
 
@@ -111,7 +115,9 @@ impl AsyncRuntime for SmolRuntime {
     }
 
     fn sleep_until(RaftInstant(deadline): RaftInstant) -> LocalFuture<()> {
-        sleep_between(deadline, deadline + RAFT_TIMER_SLACK.min((deadline - now()) * 2))
+        // A short timer gets less slack, so that it stays short.
+        let slack = RAFT_TIMER_SLACK.min((deadline - now()) * 2);
+        sleep_between(deadline, deadline + slack)
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Timeout<F> {

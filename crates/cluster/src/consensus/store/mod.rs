@@ -1,9 +1,10 @@
-//! The state directory. One file contains the vote, the log and the result of the log's entries.
+//! The state directory. One file contains the vote, the Raft log and the result of the log's
+//! entries.
 //!
 //! Every change replaces the whole file, and nothing is acknowledged before it is on the disk.
 //!
 //! If the file is damaged, the node starts with an empty state, as with a new disk. If writing
-//! fails, raft stops. It is started again as soon as [`RaftStore::save_all`] succeeds.
+//! fails, Raft stops. It is started again as soon as [`RaftStore::save_all`] succeeds.
 
 mod raft_storage;
 mod saved_state;
@@ -43,68 +44,55 @@ impl RaftStore {
     /// The directory can't be used, is in use, or belongs to another node.
     pub fn open(path: &Path, node: &NodeId) -> Result<Self, StorageError> {
         let directory = StateDir::open(path)?;
-        let saved =
-            match directory.read_file(STATE_FILE_NAME)?.map(|file| SavedRaftState::decode(&file)) {
-                None => SavedRaftState::new(node.clone()),
-                Some(Ok(saved)) if saved.node != *node => {
-                    let (path, owner) = (directory.file_path(""), saved.node);
-                    return Err(StorageError::WrongOwner { path, owner, node: node.clone() });
-                }
-                Some(Ok(saved)) => saved,
-                Some(Err(problem)) => {
-                    let file = directory.file_path(STATE_FILE_NAME);
-                    error!(
-                        "can't use {}: {problem}. Discarding it and copying the other nodes' log",
-                        file.display()
-                    );
-                    SavedRaftState::new(node.clone())
-                }
-            };
+        let saved = read_state(&directory)?.unwrap_or_else(|| SavedRaftState::new(node.clone()));
+        if saved.node != *node {
+            return Err(StorageError::WrongOwner {
+                path: directory.file_path(""),
+                owner: saved.node,
+                node: node.clone(),
+            });
+        }
+
         Ok(Self(StoreInner::new(directory, saved)))
     }
 
-    /// Writes everything to the disk, also if the directory was deleted. Required before raft starts.
+    /// Writes everything to the disk, also if the directory was deleted. Required before Raft
+    /// starts.
     ///
     /// # Errors
     /// The disk can't be written.
     pub async fn save_all(&self) -> Result<(), StorageError> {
-        let explain =
-            |error| state_dir::explain("write to", &self.0.directory.file_path(""), error);
-        let written = async {
-            self.0.directory.restore()?;
-            self.0.change(|_| ()).await.map_err(explain)
-        };
-        let written = written.await;
+        let written = self.0.rewrite().await;
         self.0.is_writable.set(written.is_ok());
         written
     }
 
     /// Deletes everything, as if the disk were new.
     ///
-    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub fn reset(&self) {
         self.0.borrowed.take();
-        drop(self.0.change(SavedRaftState::forget));
+        self.0.change_in_background(SavedRaftState::forget);
     }
 
-    /// Starts a log with these members. The bootstrap nodes vote.
+    /// Starts a Raft log with these members. The bootstrap nodes vote.
     ///
-    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub(crate) fn create_log(&self, members: &ConfiguredNodes) {
         let unix_secs = clock::wall_time().as_secs();
-        drop(self.0.change(|saved| saved.create_log(members, unix_secs)));
+        self.0.change_in_background(|saved| saved.create_log(members, unix_secs));
     }
 
-    /// Replaces the log by its result, committed or not, with these members. It then counts as
+    /// Replaces the Raft log by its result, committed or not, with these members. It then counts as
     /// newer than the logs of all other nodes.
     ///
-    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub(crate) async fn continue_log(&self, members: &BTreeSet<NodeId>) {
         // `save_all` reports an error
         let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
     }
 
-    /// Does the same for `voters` that are no quorum.
+    /// Like [`Self::continue_log`], for `voters` that are no quorum.
     pub(crate) async fn go_on_with(&self, voters: &BTreeSet<NodeId>) {
         // `save_all` reports an error
         let _ = self.0.change_durably(|saved| saved.go_on_with(voters)).await;
@@ -112,23 +100,25 @@ impl RaftStore {
 
     /// Sets [`SavedRaftState::met_log_of`] at once, and starts writing it.
     pub(crate) fn record_log_met(&self, node: NodeId) {
-        drop(self.0.change(|saved| saved.met_log_of = Some(node)));
+        self.0.change_in_background(|saved| saved.met_log_of = Some(node));
     }
 
     /// Sets [`SavedRaftState::removal`] at once, and starts writing it.
     pub(crate) fn set_removal(&self, removal: Option<Removal>) {
-        drop(self.0.change(|saved| saved.removal = removal));
+        self.0.change_in_background(|saved| saved.removal = removal);
     }
 
-    /// Makes the log one of this bootstrap: by continuing it alone, or by deleting it.
+    /// Moves to another bootstrap, and deletes the Raft log. With `continues`, a complete Raft log
+    /// is kept instead, with this node as its only voter.
     ///
-    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub async fn enter_bootstrap(&self, bootstrap: Option<u64>, continues: bool) {
         self.0.borrowed.take();
         let enter = |saved: &mut SavedRaftState| {
-            match continues && saved.caught_up {
-                true => saved.continue_log(&[saved.node.clone()].into()),
-                false => saved.forget(),
+            if continues && saved.caught_up {
+                saved.continue_log(&[saved.node.clone()].into());
+            } else {
+                saved.forget();
             }
             saved.bootstrap = bootstrap;
         };
@@ -141,11 +131,12 @@ impl RaftStore {
         let _ = self.0.flush().await; // an error was logged when it happened
     }
 
+    /// Borrows the state in memory, which may be ahead of the disk. Don't hold it across an await.
     pub fn saved(&self) -> Ref<'_, SavedRaftState> {
         self.0.saved()
     }
 
-    /// Returns true if this node has no log.
+    /// Returns true if this node has no Raft log.
     pub fn is_empty(&self) -> bool {
         self.saved().log.is_empty()
     }
@@ -157,11 +148,12 @@ impl RaftStore {
 
     /// Returns the result of all log entries that are known to be committed.
     pub fn decisions(&self) -> AppliedState {
-        let (own, borrowed) = (&self.saved().applied, self.0.borrowed.borrow());
+        let own = &self.saved().applied;
+        let borrowed = self.0.borrowed.borrow();
         if borrowed.last > own.last { borrowed.clone() } else { own.clone() }
     }
 
-    /// Uses the result of another member's log, until this node's own has got as far.
+    /// Uses the result of another member's Raft log, until this node's own has got as far.
     pub(crate) fn borrow_decisions(&self, decisions: AppliedState) {
         if decisions.last > self.decisions().last && decisions.is_valid() {
             self.0.borrowed.replace(decisions);
@@ -169,7 +161,8 @@ impl RaftStore {
         }
     }
 
-    /// Waits until the log or the state has changed since the last call. Only one task may use it.
+    /// Waits until the Raft log or the state has changed since the last call. Only one task may use
+    /// it.
     pub async fn wait_for_change(&self) {
         self.0.changed.wait().await;
     }
@@ -184,12 +177,12 @@ impl RaftStore {
         self.saved().newest_membership()
     }
 
-    /// Returns true if the log has contained all committed entries at least once.
+    /// Returns true if the Raft log has contained all committed entries at least once.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.saved().caught_up
     }
 
-    /// Records permanently that the log has contained all committed entries.
+    /// Records permanently that the Raft log has contained all committed entries.
     pub(crate) async fn mark_caught_up(&self) {
         if !self.has_caught_up() {
             // after an error, the next heartbeat tries again
@@ -197,15 +190,22 @@ impl RaftStore {
         }
     }
 
-    /// Returns the newest list of members for holds. It is empty until the log has caught up,
+    /// Returns the newest list of members for holds. It is empty until the Raft log has caught up,
     /// because the lists in it are outdated before.
     pub fn members(&self) -> Members {
-        let AppliedState { members, .. } = self.decisions();
-        let lists = self.newest_membership().into_iter().chain([members]);
-        let newest = lists.max_by_key(|list| list.log_id().clone()).unwrap_or_default();
-        let Some(id) = newest.log_id().as_ref().filter(|_| self.has_caught_up()) else {
+        // docs/safety.md, "A node that has lost its disk grants nothing".
+        if !self.has_caught_up() {
             return Members::default();
+        }
+
+        // The committed list is the newer one if it was borrowed from another member.
+        let committed = self.decisions().members;
+        let newest = match self.newest_membership() {
+            Some(own) if own.log_id() > committed.log_id() => own,
+            _ => committed,
         };
+        let Some(id) = newest.log_id() else { return Members::default() };
+
         Members {
             // Each bootstrap node may have written the first list itself.
             version: (id.index > 0).then(|| entry_id(id)),
@@ -217,32 +217,56 @@ impl RaftStore {
     /// Checks if a command may be written.
     ///
     /// # Errors
-    /// Why not.
+    /// The command names a node that is no member, or would make the state too large.
     pub fn check_command(&self, command: &ClusterCommand) -> Result<(), WriteError> {
-        let list = self.newest_membership();
-        let is_member = |id: &NodeId| {
-            list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
+        let required_member = match command {
+            ClusterCommand::Handover { node, .. }
+            | ClusterCommand::SetCordon { node, is_cordoned: true } => Some(node),
+            _ => None,
         };
-        let mut state = self.saved().newest_state();
-        if let ClusterCommand::Handover { node: id, .. }
-        | ClusterCommand::SetCordon { node: id, is_cordoned: true } = command
-            && !is_member(id)
+        if let Some(node) = required_member
+            && !self.is_member(node)
         {
-            return Err(WriteError::NoMember(id.clone()));
+            return Err(WriteError::NoMember(node.clone()));
         }
+
+        // Try the command on a copy of the state.
         let saved = self.saved();
         let Some(last) = saved.log.last() else { return Ok(()) };
+        let mut state = saved.newest_state();
         state.apply_command(last, command.clone());
+        if state.is_within_limits() {
+            return Ok(());
+        }
+
         match command {
-            _ if state.is_within_limits() => Ok(()),
             ClusterCommand::SetCordon { .. } => Err(WriteError::TooManyCordons),
             _ => Err(WriteError::NoRoom),
         }
     }
+
+    fn is_member(&self, node: &NodeId) -> bool {
+        self.newest_membership().is_some_and(|list| list.membership().get_node(node).is_some())
+    }
 }
 
-/// The file in the state directory with the votes and the log.
+/// The file in the state directory with the votes and the Raft log.
 pub const STATE_FILE_NAME: &str = "agreed";
+
+/// Reads the state file. Returns `None` if it is missing or damaged.
+fn read_state(directory: &StateDir) -> Result<Option<SavedRaftState>, StorageError> {
+    let Some(file) = directory.read_file(STATE_FILE_NAME)? else { return Ok(None) };
+    match SavedRaftState::decode(&file) {
+        Ok(saved) => Ok(Some(saved)),
+        Err(problem) => {
+            error!(
+                "can't use {}: {problem}. Discarding it and copying the other nodes' log",
+                directory.file_path(STATE_FILE_NAME).display()
+            );
+            Ok(None)
+        }
+    }
+}
 
 /// The state that all clones of a [`RaftStore`] share.
 struct StoreInner {
@@ -256,7 +280,7 @@ struct StoreInner {
     changed: Notify,
     /// Number of changes so far.
     change_count: Cell<u64>,
-    /// How many of them are on the disk.
+    /// Number of changes that are on the disk. Locked while the file is written.
     written_count: AsyncMutex<u64>,
 }
 
@@ -292,19 +316,40 @@ impl StoreInner {
         self.flush()
     }
 
-    /// Writes all changes so far, in the same way.
+    /// Changes the state in memory immediately, and doesn't wait for the disk.
+    fn change_in_background(self: &Rc<Self>, change: impl FnOnce(&mut SavedRaftState)) {
+        drop(self.change(change));
+    }
+
+    /// Writes the file even if nothing has changed. Creates the directory if it was deleted.
+    async fn rewrite(self: &Rc<Self>) -> Result<(), StorageError> {
+        self.directory.restore()?;
+
+        // An empty change marks the file as outdated.
+        let written = self.change(|_| ()).await;
+        written
+            .map_err(|error| state_dir::explain("write to", &self.directory.file_path(""), error))
+    }
+
+    /// Starts writing all changes so far. They are written even if the returned future is dropped.
     fn flush(self: &Rc<Self>) -> LocalFuture<io::Result<()>> {
-        let (inner, wanted) = (self.clone(), self.change_count.get());
-        let written = runtime::spawn(async move {
-            let mut written = inner.written_count.lock().await;
-            if *written < wanted {
-                let (newest, file) = (inner.change_count.get(), inner.saved().encode());
-                inner.replace_file(file).await?;
-                *written = newest;
-            }
-            Ok(())
-        });
-        Box::pin(async move { written.await.map_err(io::Error::other)? })
+        let task = runtime::spawn(self.clone().write_changes(self.change_count.get()));
+        Box::pin(async move { task.await.map_err(io::Error::other)? })
+    }
+
+    /// Writes the file, unless an earlier write has included the first `wanted_count` changes.
+    async fn write_changes(self: Rc<Self>, wanted_count: u64) -> io::Result<()> {
+        let mut written_count = self.written_count.lock().await;
+        if *written_count >= wanted_count {
+            return Ok(());
+        }
+
+        let included_count = self.change_count.get();
+        debug_assert!(included_count >= wanted_count, "the number of changes only grows");
+        let file = self.saved().encode();
+        self.replace_file(file).await?;
+        *written_count = included_count;
+        Ok(())
     }
 
     async fn replace_file(&self, file: Vec<u8>) -> io::Result<()> {
@@ -320,9 +365,11 @@ impl StoreInner {
     /// failure.
     async fn change_durably(&self, change: impl Fn(&mut SavedRaftState)) -> io::Result<()> {
         let _guard = self.written_count.lock().await;
-        let mut saved = self.saved().clone();
-        change(&mut saved);
-        self.replace_file(saved.encode()).await?;
+        let mut copy = self.saved().clone();
+        change(&mut copy);
+        self.replace_file(copy.encode()).await?;
+
+        // The state may have changed during the write, so the copy can't replace it.
         change(&mut self.saved.borrow_mut());
 
         self.changed.notify();
@@ -332,8 +379,9 @@ impl StoreInner {
     /// Logs the first of several write errors. Raft stops after an error.
     fn log_write_error(&self, result: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &result
-            && self.is_writable.replace(false)
+            && self.is_writable.get()
         {
+            self.is_writable.set(false);
             let path = self.directory.file_path("");
             log::error!(
                 "can't write to {}: {error}. This node takes no part in the cluster's decisions until this works",

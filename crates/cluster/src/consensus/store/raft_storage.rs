@@ -16,12 +16,14 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 
+/// A handle to openraft, running on a [`RaftStore`].
 pub type Raft = openraft::Raft<TypeConfig, RaftStore>;
 
 impl RaftStore {
     /// Changes the state and waits until that is on the disk.
     async fn save_change(&self, change: impl FnOnce(&mut SavedRaftState)) -> io::Result<()> {
-        self.0.log_write_error(self.0.change(change).await)
+        let written = self.0.change(change).await;
+        self.0.log_write_error(written)
     }
 }
 
@@ -69,7 +71,10 @@ impl RaftLogStorage<TypeConfig> for RaftStore {
     {
         let written = self.0.change(|saved| saved.log.append(entries));
         let inner = self.0.clone();
-        runtime::spawn(async move { flushed.io_completed(inner.log_write_error(written.await)) });
+        runtime::spawn(async move {
+            let result = inner.log_write_error(written.await);
+            flushed.io_completed(result);
+        });
         Ok(())
     }
 
@@ -108,8 +113,8 @@ impl RaftStateMachine<TypeConfig> for RaftStore {
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            // No need to wait: until this is on the disk, the log there still has the entry.
-            drop(self.0.change(|saved| saved.applied.apply_entry(entry)));
+            // No need to wait: until this is on the disk, the Raft log there still has the entry.
+            self.0.change_in_background(|saved| saved.applied.apply_entry(entry));
             if let Some(responder) = responder {
                 responder.send(());
             }

@@ -14,16 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
 
-/// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
-/// many are there before the next ones are purged. Each change rewrites the whole file.
+/// Number of applied entries that stay in the Raft log, for members that lack only a few. Up to
+/// twice as many are there before the next ones are purged. Each change rewrites the whole file.
 pub(crate) const RETAINED_LOG_ENTRIES: u64 = 16;
-/// More entries than another node may have that nobody followed.
+/// A recovery skips this many indexes: more than any other node can have in uncommitted entries.
 const RECOVERY_INDEX_GAP: u64 = 1 << 16;
 /// Nodes that go on without a quorum skip this many terms. The others may return together and hold
 /// elections, but never get that far.
 const RECOVERY_TERM_GAP: u64 = 1_000_000;
+/// How many of the lowest bits of a new cluster's first term are random.
+const RANDOM_TERM_BITS: u32 = 16;
 
-/// The log entries that haven't been purged, in order.
+/// The Raft log entries that haven't been purged, in order.
 ///
 /// There are only a few, because openraft purges the entries that a snapshot contains.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,7 +35,7 @@ pub struct RaftLog {
 }
 
 impl RaftLog {
-    /// Creates a log in which everything up to this entry has been purged.
+    /// Creates a Raft log in which everything up to this entry has been purged.
     fn starting_after(purged: LogId) -> Self {
         Self { purged: Some(purged), entries: Vec::new() }
     }
@@ -65,13 +67,18 @@ impl RaftLog {
     /// Returns the id of the entry at this index, if it hasn't been purged or was the last purged
     /// one.
     pub(crate) fn id_at(&self, index: u64) -> Option<&LogId> {
-        let purged = self.purged.as_ref().filter(|purged| purged.index == index);
-        let first = self.entries.first().map_or(u64::MAX, |entry| entry.log_id.index);
-        let at = index.checked_sub(first).and_then(|at| usize::try_from(at).ok());
-        purged.or_else(|| at.and_then(|at| self.entries.get(at)).map(|entry| &entry.log_id))
+        if let Some(purged) = &self.purged
+            && purged.index == index
+        {
+            return Some(purged);
+        }
+
+        let first_index = self.entries.first()?.log_id.index;
+        let offset = usize::try_from(index.checked_sub(first_index)?).ok()?;
+        self.entries.get(offset).map(|entry| &entry.log_id)
     }
 
-    /// Returns the lists of members in the log, the newest first.
+    /// Returns the lists of members in the Raft log, the newest first.
     fn memberships(&self) -> impl Iterator<Item = StoredMembership> {
         self.entries.iter().rev().filter_map(|entry| match &entry.payload {
             EntryPayload::Membership(list) => {
@@ -87,7 +94,10 @@ impl RaftLog {
 
     /// Removes all entries after this index. `None`: removes all.
     pub(crate) fn truncate_after(&mut self, last: Option<u64>) {
-        self.entries.retain(|entry| last.is_some_and(|last| entry.log_id.index <= last));
+        match last {
+            Some(last) => self.entries.retain(|entry| entry.log_id.index <= last),
+            None => self.entries.clear(),
+        }
     }
 
     /// Removes the entries up to this one. Members that lack them get a snapshot.
@@ -100,17 +110,21 @@ impl RaftLog {
 /// Everything in the file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedRaftState {
+    /// The node that has written the file. No other one may use it.
     pub node: NodeId,
-    /// The bootstrap that the log belongs to, if the nodes find each other.
+    /// The bootstrap that the Raft log belongs to, if the nodes find each other.
     pub bootstrap: Option<u64>,
-    /// The log has contained all committed entries at least once. Before that, the lists of members
-    /// in it are outdated.
+    /// The Raft log has contained all committed entries at least once. Before that, the lists of
+    /// members in it are outdated.
     pub caught_up: bool,
+    /// The node's last vote in an election of the leader.
     pub vote: Option<Vote>,
+    /// The recent entries, committed or not.
     pub log: RaftLog,
+    /// The result of the committed entries.
     pub applied: AppliedState,
-    /// A listed node that had a log while this one had none. This node doesn't bootstrap while that
-    /// log may exist.
+    /// A listed node that had a Raft log while this one had none. This node doesn't bootstrap while
+    /// that log may exist.
     pub met_log_of: Option<NodeId>,
     /// `node recover` has made this node go on without other voters, now or earlier.
     pub has_recovered: bool,
@@ -121,26 +135,35 @@ pub struct SavedRaftState {
 /// Another node has refused this one, and has shown that the cluster goes on without it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Removal {
+    /// The node that has refused this one.
     pub told_by: NodeId,
+    /// Decides for how long the removal counts.
     pub evidence: RemovalEvidence,
 }
 
+/// How a node that refuses this one shows that the cluster has gone on.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RemovalEvidence {
-    /// That node has got its list of members in this term, after the end of this node's log. It counts
-    /// until the log has got as far, which only happens to a member.
-    NewerList { term: u64 },
-    /// That node is connected to another machine with this node's name. No log shows that, so it counts
-    /// until that node accepts this one again.
+    /// The refusing node's list of members was written after the end of this node's Raft log. This
+    /// counts until the Raft log has got as far, which only happens to a member.
+    NewerList {
+        /// The term in which the list was written.
+        term: u64,
+    },
+    /// The refusing node is connected to another machine with this node's name. No Raft log shows
+    /// that, so it counts until the refusing node accepts this one again.
     Namesake,
 }
 
 /// The result of all log entries up to a committed one. Members that lack many entries get this as
-/// raft's snapshot.
+/// Raft's snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct AppliedState {
+    /// The last applied entry.
     pub last: Option<LogId>,
+    /// The last applied list of members.
     pub members: StoredMembership,
+    /// The result of the applied commands.
     pub state: Rc<ClusterState>,
 }
 
@@ -158,6 +181,7 @@ impl AppliedState {
         *self == Self::default() || is_valid_snapshot(&meta, &snapshot)
     }
 
+    /// Returns a copy in openraft's format.
     pub fn snapshot(&self) -> RaftSnapshot {
         let meta =
             SnapshotMeta { last_log_id: self.last.clone(), last_membership: self.members.clone() };
@@ -192,7 +216,7 @@ impl SavedRaftState {
         *self = Self { bootstrap: self.bootstrap, ..Self::new(self.node.clone()) };
     }
 
-    /// Returns true unless this node's log has overtaken the evidence.
+    /// Returns true unless this node's Raft log has overtaken the evidence.
     pub(crate) fn is_convincing(&self, evidence: RemovalEvidence) -> bool {
         let Some(last) = self.log.last() else { return false };
         match evidence {
@@ -211,25 +235,29 @@ impl SavedRaftState {
         self.log.entries().iter().filter(|entry| Some(&entry.log_id) > self.applied.last.as_ref())
     }
 
-    /// Returns the result of the whole log, committed or not.
+    /// Returns the result of the whole Raft log, committed or not.
     pub(crate) fn newest_state(&self) -> ClusterState {
         let mut state = ClusterState::clone(&self.applied.state);
-        self.uncommitted_entries().for_each(|entry| state.apply_entry(entry));
+        for entry in self.uncommitted_entries() {
+            state.apply_entry(entry);
+        }
         state
     }
 
     /// Returns the newest list of members, committed or not.
     ///
-    /// It may come from a snapshot that is newer than the whole log, until openraft removes that
-    /// log.
+    /// It may come from a snapshot that is newer than the whole Raft log, until openraft removes
+    /// that log.
     pub(crate) fn newest_membership(&self) -> Option<StoredMembership> {
-        let applied = Some(&self.applied.members).filter(|list| list.log_id().is_some()).cloned();
-        self.log
-            .memberships()
-            .next()
-            .into_iter()
-            .chain(applied)
-            .max_by_key(|list| list.log_id().clone())
+        let applied = &self.applied.members;
+        if let Some(in_log) = self.log.memberships().next()
+            && in_log.log_id() > applied.log_id()
+        {
+            return Some(in_log);
+        }
+
+        // The applied list has no id until the first list is applied.
+        applied.log_id().is_some().then(|| applied.clone())
     }
 
     /// Returns the last entry that can't be replaced any more.
@@ -239,15 +267,17 @@ impl SavedRaftState {
         self.applied.last.clone().max(before_last)
     }
 
-    /// Starts a log with these members, of which the bootstrap nodes vote. A leader still has to commit it.
+    /// Starts a Raft log with these members, of which the bootstrap nodes vote. A leader still has
+    /// to commit it.
     ///
     /// The term of the first election comes from the clock, and its last digits are random. Raft
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
     /// may still have the log of an earlier cluster.
     pub(crate) fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
-        let next_term = self.term() + 1;
-        let from_clock = u64::from(unix_secs as u32) << 16 | runtime::random_u64() >> 48;
-        let term = next_term.max(from_clock);
+        let clock_part = u64::from(unix_secs as u32) << RANDOM_TERM_BITS;
+        let random_part = runtime::random_u64() >> (u64::BITS - RANDOM_TERM_BITS);
+        let term = (clock_part | random_part).max(self.term() + 1);
+
         let log_id =
             LogId { leader_id: LeaderId { term: 0, node_id: self.node.clone() }, index: 0 };
         let list = membership_of(members.bootstrap_nodes(), &members.ids);
@@ -255,13 +285,14 @@ impl SavedRaftState {
         self.vote = Some(Vote::new(term, self.node.clone()));
     }
 
-    /// Replaces the log by its result, committed or not, with these members. It then counts as
+    /// Replaces the Raft log by its result, committed or not, with these members. It then counts as
     /// newer than the logs of all other nodes.
     pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>) {
         self.continue_at(members, self.term() + 1, self.index_after_gap());
     }
 
-    /// Does the same for `voters` that are no quorum, whatever the absent nodes have agreed on.
+    /// Like [`Self::continue_log`], for `voters` that are no quorum. The term jumps so far that the
+    /// result overrides whatever the absent nodes have agreed on.
     pub(crate) fn go_on_with(&mut self, voters: &BTreeSet<NodeId>) {
         let removal_term = match self.removal.take().map(|removal| removal.evidence) {
             Some(RemovalEvidence::NewerList { term }) => term,
@@ -269,8 +300,8 @@ impl SavedRaftState {
         };
         let term = self.term().max(removal_term) + RECOVERY_TERM_GAP;
 
-        // A node that never had the whole log can't know its length. Terms come from the clock, and
-        // grow faster than any log.
+        // A node that never had the whole Raft log can't know its length. Terms come from the
+        // clock, and grow faster than any log.
         let least_index = if self.caught_up { 0 } else { term };
         self.continue_at(voters, term, self.index_after_gap().max(least_index));
         self.caught_up = true;
@@ -281,14 +312,17 @@ impl SavedRaftState {
         self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP)
     }
 
-    fn term(&self) -> u64 {
+    /// Returns the term of the last vote, or 0 before the first one.
+    pub(crate) fn term(&self) -> u64 {
         self.vote.as_ref().map_or(0, |vote| vote.leader_id.term)
     }
 
+    /// Replaces the Raft log by a snapshot at this term and index, in which all `members` vote.
     fn continue_at(&mut self, members: &BTreeSet<NodeId>, term: u64, index: u64) {
         let vote = Vote::new(term, self.node.clone());
         let last = LogId { leader_id: vote.leader_id.clone(), index };
         let members = StoredMembership::new(Some(last.clone()), membership_of(members, members));
+
         self.applied =
             AppliedState { last: Some(last.clone()), members, state: self.newest_state().into() };
         self.log = RaftLog::starting_after(last);
@@ -305,9 +339,11 @@ impl SavedRaftState {
     /// # Errors
     /// What is wrong with the file.
     pub fn decode(file: &[u8]) -> Result<Self, &'static str> {
-        let saved: Self = encoding::decode_file(file).ok_or("it is damaged")?;
-        let mut saved =
-            Some(saved).filter(Self::is_valid).ok_or("its contents are inconsistent")?;
+        let mut saved: Self = encoding::decode_file(file).ok_or("it is damaged")?;
+        if !saved.is_valid() {
+            return Err("its contents are inconsistent");
+        }
+
         saved.purge_old_entries();
         Ok(saved)
     }
@@ -324,12 +360,9 @@ impl SavedRaftState {
     /// openraft does so only after many new entries, and a node may restart each time before there
     /// are enough.
     fn purge_old_entries(&mut self) {
-        let oldest = self
-            .applied
-            .last
-            .as_ref()
-            .and_then(|last| last.index.checked_sub(RETAINED_LOG_ENTRIES));
-        if let Some(upto) = oldest.and_then(|index| self.log.id_at(index)).cloned() {
+        let Some(last_applied) = &self.applied.last else { return };
+        let Some(index) = last_applied.index.checked_sub(RETAINED_LOG_ENTRIES) else { return };
+        if let Some(upto) = self.log.id_at(index).cloned() {
             self.log.purge(upto);
         }
     }

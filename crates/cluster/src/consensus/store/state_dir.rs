@@ -1,6 +1,7 @@
 //! Creates, locks and reads the state directory. All of this may block.
 
 use crate::consensus::StorageError;
+use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -24,15 +25,14 @@ impl StateDir {
         if !path.is_dir() {
             create_directory(path)?;
         }
-        let file = File::open(path).map_err(|e| explain("open the state directory", path, e))?;
-        let lock =
-            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
-                |(_, error)| match error {
-                    nix::errno::Errno::EWOULDBLOCK => StorageError::InUse(path.to_owned()),
-                    error => explain("lock the state directory", path, error.into()),
-                },
-            )?;
-        Ok(Self { path: path.to_path_buf(), _lock: lock })
+
+        let file =
+            File::open(path).map_err(|error| explain("open the state directory", path, error))?;
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => Ok(Self { path: path.to_path_buf(), _lock: lock }),
+            Err((_, Errno::EWOULDBLOCK)) => Err(StorageError::InUse(path.to_owned())),
+            Err((_, errno)) => Err(explain("lock the state directory", path, errno.into())),
+        }
     }
 
     /// Creates the directory again if somebody has deleted it. The new one isn't locked.
@@ -49,21 +49,22 @@ impl StateDir {
         let path = self.file_path(name);
         match std::fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(explain("read", &path, e)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(explain("read", &path, error)),
         }
     }
 }
 
 fn create_directory(path: &Path) -> Result<(), StorageError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|e| explain("create the state directory", path, e))?;
-    // Otherwise a power failure could remove the new directory with the votes in it. The parent of
-    // a relative path with one part is "".
+    created.map_err(|error| explain("create the state directory", path, error))?;
+
+    // Until its parent is synced, a power failure could remove the directory with the votes in it.
+    // The parent of a relative path with one part is "".
     let parent =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let synced = File::open(parent).and_then(|parent| parent.sync_all());
-    synced.map_err(|e| explain("sync the directory", parent, e))
+    synced.map_err(|error| explain("sync the directory", parent, error))
 }
 
 #[cfg(test)]
