@@ -6,52 +6,63 @@ use kube_vip_status::NodeReport;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
+/// A question or an order that expects a [`PeerResponse`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
+    /// Concerns the Raft log.
     Consensus(Box<ConsensusRequest>),
     /// Asks for a [`NodeReport`].
     GetReport,
     /// Waits until the member's kernel has this version of the slots for `spread`.
     AwaitSlots(u64),
-    /// Tells the other node of a pair, and asks for the same.
+    /// Gives the other node of a pair the sender's report, and asks for that node's own.
     Pair(Box<PairReport>),
     /// Asks the other node of a pair to help with a test of their router.
     TestRouter(Box<TestStep>),
-    /// Asks the member to try the ports of a VIP, or this one, as a client would.
+    /// Asks the member to try a VIP as a client would: the given port, or else all of its ports.
     AskAsClient(IpAddr, Option<u16>),
 }
 
+/// Answers a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
+    /// Answers [`PeerRequest::Consensus`].
     Consensus(Box<ConsensusResponse>),
     /// The node can't or won't answer, for this reason.
     Refused(String),
     /// Answers `AwaitSlots`, and `AskAsClient` if all ports have answered.
     Done,
-    /// Answers `AskAsClient` with the first port that hasn't, and its error.
+    /// Answers `AskAsClient` with the first port that gave no answer, and its error.
     NoAnswerAt(String),
+    /// Answers [`PeerRequest::GetReport`].
     Report(Box<NodeReport>),
+    /// Answers [`PeerRequest::Pair`].
     Pair(Box<PairReport>),
     /// Answers [`TestStep::Locate`] with the member's interface to the router.
     RouterLocated(Result<(String, RouterEntry), RouterProblem>),
-    /// Answers the other steps.
+    /// Answers each [`TestStep`] except `Locate`.
     RouterCounts(RouterCounts),
 }
 
 /// What a node of a pair tells its partner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairReport {
+    /// The sender's side of the agreement on the tiebreaker.
     pub statement: Statement,
+    /// What the sender's file says about the router.
     pub settings: RouterSettings,
-    /// How its last test of the router has ended.
+    /// How the sender's last test of the router has ended.
     pub test: Option<Result<(), RouterProblem>>,
 }
 
 /// What a node's file says about the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouterSettings {
+    /// The router must not be the tiebreaker.
     pub is_off: bool,
+    /// The router's address, if the file names one.
     pub host: Option<IpAddr>,
+    /// The address whose entry in the router serves as the lock, if the file names one.
     pub lock_address: Option<IpAddr>,
 }
 
@@ -60,21 +71,28 @@ pub struct RouterSettings {
 pub enum TestStep {
     /// Finds the router, and probes the lock's address.
     Locate {
+        /// The router's address.
         host: IpAddr,
+        /// The address whose entry in the router serves as the lock.
         lock: IpAddr,
     },
+    /// Points the router's entry for the lock to the asked node.
     Write(Router),
-    /// Reads at the rate of a split, for some seconds.
+    /// Reads the lock for some seconds, as often as a node does that has lost its partner.
     Read(Router),
+    /// Reads the lock a single time.
     ReadOnce(Router),
+    /// Only asks for the [`RouterCounts`].
     Count,
 }
 
-/// Counted since the start of a process.
+/// A node's traffic with the router, since the start of its process.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct RouterCounts {
+    /// How often the node has written the lock.
     pub writes: u64,
-    /// Replies to its own reads in tests, and to those of its partner.
+    /// Replies that the node has received to its own reads in tests.
     pub own_replies: u32,
+    /// Replies that the node has received to its partner's reads in tests.
     pub other_replies: u32,
 }

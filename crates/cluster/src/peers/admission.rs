@@ -83,8 +83,9 @@ impl<T: PeerTransport> Admission<T> {
         }
 
         let most = counts.values().max();
-        let is_of_busiest = |handshake: &Handshake| counts.get(&handshake.caller) == most;
-        if let Some(oldest) = self.handshakes.iter().position(is_of_busiest) {
+        let oldest =
+            self.handshakes.iter().position(|handshake| counts.get(&handshake.caller) == most);
+        if let Some(oldest) = oldest {
             self.handshakes.remove(oldest);
         }
     }
@@ -101,7 +102,8 @@ impl<T: PeerTransport> Admission<T> {
         }
     }
 
-    /// Without this, strangers would fill the kernel's queue, which then drops the peers' attempts.
+    /// Admits only peers for [`FLOOD_TIME`]. Otherwise, strangers would fill the kernel's queue,
+    /// which then drops the peers' attempts.
     fn shut_out_strangers(&mut self, last: IpAddr) {
         if self.network.own_error_log.should_log(now(), "flood") {
             warn!(

@@ -30,11 +30,38 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// flooding this node.
 const MAX_REQUESTS_PER_PEER: usize = 16;
 
-/// Maximum number of messages that wait for the socket: a few for each of the most addresses.
+/// Maximum number of messages that wait for the socket: a few for each VIP of the largest
+/// cluster.
 const MAX_QUEUED_MESSAGES: usize = 100_000;
 
 /// Maximum number of messages that are written at once.
 const MAX_BATCH: usize = 64;
+
+/// Which of its two nodes has opened a connection. Both ends see the same value.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Opener {
+    LowerId,
+    #[default]
+    HigherId,
+}
+
+impl Opener {
+    pub(crate) fn of(caller: &NodeId, called: &NodeId) -> Self {
+        if caller < called { Self::LowerId } else { Self::HigherId }
+    }
+}
+
+/// A request of this node that the peer hasn't answered yet.
+struct PendingRequest {
+    number: u64,
+    caller: oneshot::Sender<PeerResponse>,
+}
+
+/// What to do, and when, if nothing arrives from the peer.
+enum SilenceTimer {
+    PingAt(Instant),
+    GiveUpAt(Instant),
+}
 
 /// The state of a connection, without its socket.
 #[derive(Default)]
@@ -42,24 +69,23 @@ pub(crate) struct PeerConnection {
     /// The peer's process.
     pub run: RunId,
     pub opened_at: Instant,
-    /// The node with the lower id has opened it.
-    pub is_from_lower: bool,
+    pub opener: Opener,
     cipher: Option<Rc<Cipher>>,
     send_queue: RefCell<VecDeque<FrameBody>>,
     queued: Notify,
     last_request_number: Cell<u64>,
-    pending_requests: RefCell<Vec<(u64, oneshot::Sender<PeerResponse>)>>,
+    pending_requests: RefCell<Vec<PendingRequest>>,
     /// When the first frame was sent that isn't an answer, if none has been received since.
     unanswered_since: Cell<Option<Instant>>,
     answer_wanted: Notify,
-    /// Why this node ends it.
+    /// Why this node ends the connection.
     shutdown_reason: Cell<Option<&'static str>>,
     shutdown_requested: Notify,
 }
 
 impl PeerConnection {
-    pub(crate) fn new(run: RunId, is_from_lower: bool, cipher: Option<Rc<Cipher>>) -> Self {
-        Self { run, opened_at: now(), is_from_lower, cipher, ..Self::default() }
+    pub(crate) fn new(run: RunId, opener: Opener, cipher: Option<Rc<Cipher>>) -> Self {
+        Self { run, opened_at: now(), opener, cipher, ..Self::default() }
     }
 
     /// Adds a message to the send queue. None is left out: if the queue is full, the connection ends.
@@ -72,6 +98,7 @@ impl PeerConnection {
             self.unanswered_since.set(Some(now()));
             self.answer_wanted.notify();
         }
+
         if self.send_queue.borrow().len() >= MAX_QUEUED_MESSAGES {
             self.shut_down("it doesn't read");
         }
@@ -83,12 +110,16 @@ impl PeerConnection {
 
     /// Sends a request. The receiver fails if the connection ends, but has no time limit.
     pub(crate) fn send_request(&self, request: PeerRequest) -> oneshot::Receiver<PeerResponse> {
-        self.last_request_number.update(|number| number + 1);
-        let (number, (sender, receiver)) = (self.last_request_number.get(), oneshot::channel());
+        let number = self.last_request_number.get() + 1;
+        self.last_request_number.set(number);
         self.queue(FrameBody::Request(number, request.into()));
+
+        // Forget the requests whose callers have stopped waiting.
         let mut pending = self.pending_requests.borrow_mut();
-        pending.retain(|(_, sender)| !sender.is_canceled()); // their callers stopped waiting
-        pending.push((number, sender));
+        pending.retain(|request| !request.caller.is_canceled());
+
+        let (caller, receiver) = oneshot::channel();
+        pending.push(PendingRequest { number, caller });
         receiver
     }
 
@@ -102,7 +133,8 @@ impl PeerConnection {
         Some([&me.fingerprint().to_be_bytes()[..], &payload].concat())
     }
 
-    /// Returns the message in the rest of such a datagram, if the peer has sent it.
+    /// Returns the message in a datagram, if the peer has sent it. `sealed` is what follows the
+    /// sender's fingerprint.
     pub(crate) fn open_datagram(&self, sealed: &[u8]) -> Option<PeerMessage> {
         let payload = match &self.cipher {
             Some(cipher) => &cipher.open_datagram(sealed)?,
@@ -113,12 +145,19 @@ impl PeerConnection {
 
     /// Returns true if this connection would be accepted with these secrets.
     pub(crate) fn is_valid_with(&self, secrets: &[ClusterSecret]) -> bool {
-        self.cipher.as_ref().map_or(secrets.is_empty(), |cipher| secrets.contains(&cipher.secret))
+        match &self.cipher {
+            Some(cipher) => secrets.contains(&cipher.secret),
+            None => secrets.is_empty(),
+        }
     }
 
     /// Ends the connection. Nothing more is delivered from it. The reason is for the log.
     pub(crate) fn shut_down(&self, reason: &'static str) {
-        self.shutdown_reason.update(|first| first.or(Some(reason)));
+        if self.shutdown_reason.get().is_none() {
+            self.shutdown_reason.set(Some(reason));
+        }
+
+        // Dropping a pending request wakes its caller with an error.
         self.pending_requests.take();
         self.shutdown_requested.notify();
     }
@@ -130,31 +169,60 @@ impl PeerConnection {
         peer: &Rc<RemotePeer>,
         channel: &Channel<impl PeerStream>,
     ) -> ConnectionError {
-        let shut_down = async {
-            self.shutdown_requested.wait().await;
-            Err(ConnectionError::Closed(self.shutdown_reason.get().unwrap_or_default().to_owned()))
-        };
-        let read = async {
-            loop {
-                self.handle_frame(network, peer, channel.receive(MAX_FRAME_BYTES).await?)?;
-            }
-        };
-        let write = async {
-            loop {
-                channel.send(&self.next_batch().await).await?;
-                yield_now().await;
-            }
-        };
-        let silent = self.wait_until_silent(network, peer);
-        let Err::<std::convert::Infallible, _>(why) = shut_down.or(read).or(write).or(silent).await;
-        why
+        self.wait_for_shutdown()
+            .or(self.read_frames(network, peer, channel))
+            .or(self.write_frames(channel))
+            .or(self.wait_until_silent(network, peer))
+            .await
     }
 
+    async fn wait_for_shutdown(&self) -> ConnectionError {
+        loop {
+            self.shutdown_requested.wait().await;
+            if let Some(reason) = self.shutdown_reason.get() {
+                return ConnectionError::Closed(reason.to_owned());
+            }
+        }
+    }
+
+    /// Handles the peer's frames until the first error.
+    async fn read_frames(
+        self: &Rc<Self>,
+        network: &PeerNetwork,
+        peer: &Rc<RemotePeer>,
+        channel: &Channel<impl PeerStream>,
+    ) -> ConnectionError {
+        loop {
+            let body = match channel.receive(MAX_FRAME_BYTES).await {
+                Ok(body) => body,
+                Err(error) => return error,
+            };
+            if let Err(error) = self.handle_frame(network, peer, body) {
+                return error.into();
+            }
+        }
+    }
+
+    /// Sends what is queued until the first error.
+    async fn write_frames(&self, channel: &Channel<impl PeerStream>) -> ConnectionError {
+        loop {
+            let batch = self.next_batch().await;
+            if let Err(error) = channel.send(&batch).await {
+                return error;
+            }
+            // A long queue must not delay heartbeats.
+            yield_now().await;
+        }
+    }
+
+    /// Waits for queued messages, and takes the oldest ones.
     async fn next_batch(&self) -> Vec<FrameBody> {
         while self.send_queue.borrow().is_empty() {
+            // Give back the memory of a burst.
             self.send_queue.borrow_mut().shrink_to(MAX_BATCH);
             self.queued.wait().await;
         }
+
         let mut queue = self.send_queue.borrow_mut();
         let count = queue.len().min(MAX_BATCH);
         queue.drain(..count).collect()
@@ -165,33 +233,52 @@ impl PeerConnection {
     /// TCP alone recovers too slowly: after an interruption of the network it waits about as long
     /// again as the interruption took. A new connection is faster. But while datagrams arrive, the
     /// network only loses some packets, and the session must not end with the connection.
-    async fn wait_until_silent<T>(
+    async fn wait_until_silent(&self, network: &PeerNetwork, peer: &RemotePeer) -> ConnectionError {
+        let mut pinged_for = None;
+        loop {
+            let now = now();
+            match self.silence_timer(network, peer, pinged_for) {
+                SilenceTimer::PingAt(due) | SilenceTimer::GiveUpAt(due) if now < due => {
+                    // The timer may be late, to coincide with another wake-up of this thread.
+                    let latest = due + (due - now) / 2;
+                    sleep_between(due, latest).or(self.answer_wanted.wait()).await;
+                }
+                SilenceTimer::PingAt(_) => {
+                    self.queue(FrameBody::Ping);
+                    pinged_for = self.unanswered_since.get();
+                    debug_assert!(pinged_for.is_some(), "a ping waits for an answer");
+                }
+                SilenceTimer::GiveUpAt(_) => {
+                    return ConnectionError::TimedOut(network.answer_timeout());
+                }
+            }
+        }
+    }
+
+    /// Returns the next step if the peer stays silent. `pinged_for` is the value that
+    /// `unanswered_since` had after the last ping.
+    fn silence_timer(
         &self,
         network: &PeerNetwork,
         peer: &RemotePeer,
-    ) -> Result<T, ConnectionError> {
-        let mut pinged_at = None;
-        loop {
-            let (now, timeout) = (now(), network.answer_timeout());
-            let last_contact = peer.last_contact().unwrap_or(self.opened_at);
-            let (due, is_ping) = match self.unanswered_since.get() {
-                Some(since) if pinged_at < Some(since) => (since + timeout / 2, true),
-                Some(since) => (
-                    (since.max(last_contact) + timeout).min(since + STALL_TIMEOUT.max(timeout)),
-                    false,
-                ),
-                None => (last_contact + network.ping_interval(), true),
-            };
-            if now < due {
-                // may be a little late, to coincide with another wake-up of this thread
-                sleep_between(due, due + (due - now) / 2).or(self.answer_wanted.wait()).await;
-            } else if is_ping {
-                self.queue(FrameBody::Ping);
-                pinged_at = self.unanswered_since.get();
-            } else {
-                return Err(ConnectionError::TimedOut(timeout));
-            }
+        pinged_for: Option<Instant>,
+    ) -> SilenceTimer {
+        let last_contact = peer.last_contact().unwrap_or(self.opened_at);
+        let Some(since) = self.unanswered_since.get() else {
+            return SilenceTimer::PingAt(last_contact + network.ping_interval());
+        };
+
+        // Not every frame gets an answer, so only an unanswered ping proves anything.
+        let timeout = network.answer_timeout();
+        let has_pinged = pinged_for >= Some(since);
+        if !has_pinged {
+            return SilenceTimer::PingAt(since + timeout / 2);
         }
+
+        // Datagrams count as contact and extend the wait, but not for ever.
+        let silent_at = since.max(last_contact) + timeout;
+        let stalled_at = since + STALL_TIMEOUT.max(timeout);
+        SilenceTimer::GiveUpAt(silent_at.min(stalled_at))
     }
 
     fn handle_frame(
@@ -203,30 +290,37 @@ impl PeerConnection {
         if self.shutdown_reason.get().is_some() {
             return Ok(());
         }
+
         self.unanswered_since.set(None);
         peer.record_contact();
+
         match body {
             FrameBody::Hello(_)
             | FrameBody::Welcome { .. }
             | FrameBody::Refused(_)
             | FrameBody::JoinRequest { .. }
             | FrameBody::ConfigFile(_) => return Err(ProtocolError::UnexpectedFrame),
-            FrameBody::Message(message) => network
-                .handler
-                .on_event(&peer.member.id, PeerEvent::Message(message, Route::Connection)),
+            FrameBody::Message(message) => {
+                let event = PeerEvent::Message(message, Route::Connection);
+                network.handler.on_event(&peer.member.id, event);
+            }
             FrameBody::Ping => self.queue(FrameBody::Pong),
             FrameBody::Pong => {}
             FrameBody::Request(number, request) => {
                 self.answer_request(network, peer, number, *request)
             }
-            FrameBody::Response(number, response) => {
-                let mut pending = self.pending_requests.borrow_mut();
-                if let Some(index) = pending.iter().position(|(id, _)| *id == number) {
-                    let _ = pending.swap_remove(index).1.send(*response); // nobody may wait for it
-                }
-            }
+            FrameBody::Response(number, response) => self.deliver_response(number, *response),
         }
         Ok(())
+    }
+
+    /// Passes a response on to the caller of its request, if that still waits.
+    fn deliver_response(&self, number: u64, response: PeerResponse) {
+        let mut pending = self.pending_requests.borrow_mut();
+        if let Some(index) = pending.iter().position(|request| request.number == number) {
+            let request = pending.swap_remove(index);
+            let _ = request.caller.send(response);
+        }
     }
 
     /// Answers a request in a task of its own, because the answer may wait for the disk.
@@ -240,11 +334,14 @@ impl PeerConnection {
         if peer.requests_in_progress.get() >= MAX_REQUESTS_PER_PEER {
             return;
         }
+
         peer.requests_in_progress.update(|count| count + 1);
         let response = network.handler.answer_request(&peer.member.id, request);
-        let (peer, connection) = (peer.clone(), self.clone());
+        let peer = peer.clone();
+        let connection = self.clone();
         spawn(async move {
-            connection.queue(FrameBody::Response(number, response.await.into()));
+            let response = response.await;
+            connection.queue(FrameBody::Response(number, response.into()));
             peer.requests_in_progress.update(|count| count - 1);
         });
     }

@@ -6,6 +6,7 @@ use kube_vip_status::NoConnectionKind;
 use std::io;
 use std::time::Duration;
 
+/// Why there is no connection to a node.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The first attempt hasn't ended yet.
@@ -17,6 +18,7 @@ pub enum ConnectionError {
     /// The other end broke the protocol or is not allowed to connect.
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
+    /// The other end was silent for this long.
     #[error("no answer within {} ms", .0.as_millis())]
     TimedOut(Duration),
     /// This node closed the connection, for this reason.
@@ -29,7 +31,7 @@ impl ConnectionError {
         match self {
             Self::Protocol(ProtocolError::DifferentSecret) => NoConnectionKind::OtherSecret,
             Self::Protocol(_) => NoConnectionKind::Refused,
-            Self::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => {
+            Self::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 NoConnectionKind::PortClosed
             }
             Self::NotTried | Self::Io(_) | Self::TimedOut(_) | Self::Closed(_) => {
@@ -38,10 +40,12 @@ impl ConnectionError {
         }
     }
 
+    /// Returns true if the other node has answered this node's `Hello` with a [`Refusal`].
     pub fn is_refusal(&self) -> bool {
         self.refusal().is_some()
     }
 
+    /// Returns the other node's answer, if it has refused this node's `Hello`.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Protocol(ProtocolError::Refused(refusal)) => Some(refusal),

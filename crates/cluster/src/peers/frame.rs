@@ -21,18 +21,20 @@ pub const PREAMBLE: [u8; 8] = *b"kubevip\x07";
 /// A random number for one connection. Zero if its sender has no secret.
 pub type Challenge = [u8; 32];
 
-/// Maximum length of a frame without its length field. The bids for 20,000 addresses fit.
+/// Maximum length of a frame without its length field. The bids for 20,000 VIPs fit.
 pub const MAX_FRAME_BYTES: usize = 16 << 20;
-/// The same until the other node is accepted.
+/// Maximum length of a frame until the other node is accepted.
 pub(crate) const MAX_HELLO_BYTES: usize = 4 << 10;
 const LENGTH_FIELD_BYTES: usize = 4;
 
+/// The content of a frame after the handshake.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FrameBody {
     /// First frame from the node that connects.
     Hello(PeerHello),
-    /// Accepts a `Hello`, and names the sender's process.
+    /// Accepts a `Hello`.
     Welcome {
+        /// The sender's process.
         run: RunId,
         /// The sender has a Raft log.
         has_log: bool,
@@ -41,59 +43,78 @@ pub enum FrameBody {
     Refused(Refusal),
     /// Asks for a `Pong`, to test the connection.
     Ping,
+    /// Answers a `Ping`.
     Pong,
+    /// Expects no response.
     Message(PeerMessage),
     /// A numbered request. The `Response` has the same number.
     Request(u64, Box<PeerRequest>),
+    /// Answers the `Request` with this number.
     Response(u64, Box<PeerResponse>),
-    /// Sent instead of `Hello` by a machine that wants to join the cluster. The answer is a
-    /// `ConfigFile`. A `witness` only votes.
+    /// Sent instead of `Hello` by a machine that wants to join the cluster.
     JoinRequest {
+        /// The name that the machine wants to have.
         id: NodeId,
+        /// The machine only wants to vote.
         witness: bool,
     },
+    /// Answers a `JoinRequest` with the text of the configuration.
     ConfigFile(String),
 }
 
 /// A node's answer to a `Hello` that it doesn't accept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
+    /// What is wrong and what to do, for people.
     pub why: String,
-    /// Its file doesn't list the caller, or not at its address.
+    /// The refusing node's file doesn't list the caller, or not at its address.
     pub is_excluded: bool,
-    /// It is connected to another machine that has the caller's name.
+    /// The refusing node is connected to another machine that has the caller's name.
     pub is_replaced: bool,
-    /// It has a Raft log.
+    /// The refusing node has a Raft log.
     pub has_log: bool,
-    /// The Raft term in which its list of members was written. `None` for the first list, and if it
-    /// isn't the node that the caller wants: it may then belong to another cluster.
+    /// The Raft term in which the refusing node's list of members was written. `None` for the first
+    /// list, and if the caller wants another node: it may then belong to another cluster.
     pub members_term: Option<u64>,
 }
 
 /// What a node sends without waiting for a response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
+    /// From a node that bids for VIPs to a voter.
     Candidate(CandidateMessage),
+    /// From a voter to a node that bids for VIPs.
     Voter(VoterMessage),
+    /// Asks a voter to extend the sender's grants by one lease.
     Heartbeat(Heartbeat),
+    /// A voter's answer to a heartbeat.
     Ack(Ack),
+    /// Moves and outages that the receiver may not know yet.
     History(Vec<Change>),
     /// Sent on each new connection, and after each change.
     Facts(Arc<NodeFacts>),
 }
 
 impl PeerMessage {
-    /// Returns true if it does no harm when it is lost, late or repeated.
+    /// Returns true if the message does no harm when it is lost, late or repeated.
     pub(super) fn may_be_datagram(&self) -> bool {
         matches!(self, Self::Heartbeat(_) | Self::Ack(_))
     }
 }
 
 impl FrameBody {
+    /// Returns the payload of a frame, before any encryption.
+    ///
+    /// # Errors
+    /// The encoding can't express a value.
     pub fn encode(&self) -> Result<Vec<u8>, ProtocolError> {
         encoding::encode(self).map_err(|_| ProtocolError::MalformedFrame)
     }
 
+    /// Parses the decrypted payload of a frame.
+    ///
+    /// # Errors
+    /// The payload is malformed, or has a variant that this version doesn't know.
     pub fn decode(payload: &[u8]) -> Result<Self, ProtocolError> {
         encoding::decode(payload).map_err(|_| ProtocolError::MalformedFrame)
     }
@@ -108,25 +129,33 @@ pub fn make_frame(payload: &[u8]) -> Vec<u8> {
 
 /// Removes the preamble and the challenge from the front of `bytes`. Returns `None` if they
 /// haven't arrived completely.
+///
+/// # Errors
+/// The other end isn't kube-vip.
 pub fn take_preamble(bytes: &mut Vec<u8>) -> Result<Option<Challenge>, ProtocolError> {
-    let Some(first) = bytes.first_chunk::<8>().copied() else { return Ok(None) };
-    if first != PREAMBLE {
-        return Err(ProtocolError::WrongPreamble(first));
+    let Some((&preamble, rest)) = bytes.split_first_chunk() else { return Ok(None) };
+    if preamble != PREAMBLE {
+        return Err(ProtocolError::WrongPreamble(preamble));
     }
-    let Some(challenge) = bytes[8..].first_chunk::<32>().copied() else { return Ok(None) };
-    bytes.drain(..40);
+
+    let Some(&challenge) = rest.first_chunk() else { return Ok(None) };
+    bytes.drain(..PREAMBLE.len() + size_of::<Challenge>());
     Ok(Some(challenge))
 }
 
 /// Removes the next frame from the front of `bytes`, without parsing it. Returns `None` if it
 /// hasn't arrived completely.
+///
+/// # Errors
+/// The length field exceeds `max_bytes`.
 pub fn take_frame(bytes: &mut Vec<u8>, max_bytes: usize) -> Result<Option<Vec<u8>>, ProtocolError> {
     let Some(length) = bytes.first_chunk::<LENGTH_FIELD_BYTES>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length);
-    let end = LENGTH_FIELD_BYTES
-        + Some(length as usize)
-            .filter(|length| *length <= max_bytes)
-            .ok_or(ProtocolError::FrameTooLong(length))?;
+    if length as usize > max_bytes {
+        return Err(ProtocolError::FrameTooLong(length));
+    }
+
+    let end = LENGTH_FIELD_BYTES + length as usize;
     let Some(frame) = bytes.get(LENGTH_FIELD_BYTES..end) else { return Ok(None) };
     let frame = frame.to_vec();
     bytes.drain(..end);

@@ -6,26 +6,31 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+/// A refusal names at most this many nodes of each list, so that it fits into its frame.
+const MAX_NAMED_NODES: usize = 9;
+
 /// How a node introduces itself when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
+    /// The caller.
     pub id: NodeId,
-    /// The node that it wants to reach.
+    /// The node that the caller wants to reach.
     pub called_id: NodeId,
-    /// All nodes in its configuration, including itself. Empty if they aren't listed there.
+    /// All nodes in the caller's file, including itself. Empty if the nodes find each other.
     pub members: BTreeSet<NodeId>,
-    /// Its process.
+    /// The caller's process.
     pub run: RunId,
+    /// The caller has no Raft log yet.
     pub has_no_log: bool,
 }
 
 impl PeerHello {
+    /// Returns this node's introduction to `called_id`.
     pub fn new(settings: &PeerNetworkSettings, called_id: &NodeId, has_no_log: bool) -> Self {
-        let listed = settings.members.iter().filter(|_| settings.are_members_listed);
         Self {
             id: settings.me.clone(),
             called_id: called_id.clone(),
-            members: listed.map(|member| member.id.clone()).collect(),
+            members: listed_members(settings),
             run: settings.run,
             has_no_log,
         }
@@ -47,17 +52,15 @@ enum Mismatch {
     SameId,
     NotFoundYet,
     NotListed,
-    /// With the configured one.
-    OtherAddress(IpAddr),
-    /// With the node that the caller wants.
-    OtherNode(NodeId),
-    /// The caller's list, and that of the called node.
-    OtherMembers(BTreeSet<NodeId>, BTreeSet<NodeId>),
+    OtherAddress { expected: IpAddr },
+    OtherNode { wanted: NodeId },
+    OtherMembers { theirs: BTreeSet<NodeId>, ours: BTreeSet<NodeId> },
 }
 
 impl HelloRefusal {
+    /// Returns true if the called node's file doesn't list the caller, or not at its address.
     pub(crate) fn is_exclusion(&self) -> bool {
-        matches!(self.mismatch, Mismatch::NotListed | Mismatch::OtherAddress(_))
+        matches!(self.mismatch, Mismatch::NotListed | Mismatch::OtherAddress { .. })
     }
 
     fn describe(&self) -> String {
@@ -71,16 +74,16 @@ impl HelloRefusal {
                 "is not in the configuration of \"{called}\". If it should be, add it to `nodes` \
                  there, and run `sudo kube-vip reload`"
             ),
-            Mismatch::OtherAddress(expected) => format!(
+            Mismatch::OtherAddress { expected } => format!(
                 "should have the address {expected}. If it has moved or is the new machine, correct \
                  `nodes` on \"{called}\", and run `sudo kube-vip reload` there. If it was replaced, \
                  switch it off"
             ),
-            Mismatch::OtherNode(wanted) => format!(
+            Mismatch::OtherNode { wanted } => format!(
                 "connected to \"{called}\" but expected \"{wanted}\". Correct the addresses in \
                  their configurations"
             ),
-            Mismatch::OtherMembers(theirs, ours) => {
+            Mismatch::OtherMembers { theirs, ours } => {
                 format!(
                     "has different nodes in its configuration: {}",
                     describe_difference(theirs, ours)
@@ -91,44 +94,67 @@ impl HelloRefusal {
 }
 
 /// Checks if a node may connect from address `from`.
-///
-/// If one of both nodes has no log yet, both must have the same nodes in their
-/// configuration, or two clusters could form. Later, the lists may differ while nodes are added or
-/// removed, because the list in the log counts.
+/// `has_no_log` is about this node.
 pub(crate) fn check_hello(
     hello: &PeerHello,
     from: IpAddr,
     settings: &PeerNetworkSettings,
     has_no_log: bool,
 ) -> Result<(), HelloRefusal> {
-    let own = PeerHello::new(settings, &settings.me, has_no_log);
-    let member = settings.members.iter().find(|member| member.id == hello.id);
-    let mismatch = match member {
-        _ if hello.id == own.id => Mismatch::SameId,
-        None if settings.are_members_listed => Mismatch::NotListed,
-        None => Mismatch::NotFoundYet,
-        Some(it) if !it.is_at(from) => Mismatch::OtherAddress(it.address.ip().to_canonical()),
-        _ if hello.called_id != own.id => Mismatch::OtherNode(hello.called_id.clone()),
-        _ if (has_no_log || hello.has_no_log) && hello.members != own.members => {
-            Mismatch::OtherMembers(hello.members.clone(), own.members)
-        }
-        _ => return Ok(()),
+    let Some(mismatch) = find_mismatch(hello, from, settings, has_no_log) else { return Ok(()) };
+    Err(HelloRefusal { caller: hello.id.clone(), from, called: settings.me.clone(), mismatch })
+}
+
+/// Returns the first reason to refuse a caller. `has_no_log` is about this node.
+fn find_mismatch(
+    hello: &PeerHello,
+    from: IpAddr,
+    settings: &PeerNetworkSettings,
+    has_no_log: bool,
+) -> Option<Mismatch> {
+    if hello.id == settings.me {
+        return Some(Mismatch::SameId);
+    }
+
+    let member = match settings.members.iter().find(|member| member.id == hello.id) {
+        Some(member) => member,
+        None if settings.are_members_listed => return Some(Mismatch::NotListed),
+        None => return Some(Mismatch::NotFoundYet),
     };
-    Err(HelloRefusal { caller: hello.id.clone(), from, called: own.id, mismatch })
+    if !member.is_at(from) {
+        return Some(Mismatch::OtherAddress { expected: member.address.ip().to_canonical() });
+    }
+    if hello.called_id != settings.me {
+        return Some(Mismatch::OtherNode { wanted: hello.called_id.clone() });
+    }
+
+    // Until both nodes have a Raft log, their files must list the same nodes, or two clusters could
+    // form. Later, the list in the Raft log counts, and the files may differ during a change.
+    let ours = listed_members(settings);
+    if (has_no_log || hello.has_no_log) && hello.members != ours {
+        return Some(Mismatch::OtherMembers { theirs: hello.members.clone(), ours });
+    }
+    None
+}
+
+/// Returns the nodes in this node's file: none if the nodes find each other.
+fn listed_members(settings: &PeerNetworkSettings) -> BTreeSet<NodeId> {
+    if !settings.are_members_listed {
+        return BTreeSet::new();
+    }
+    settings.members.iter().map(|member| member.id.clone()).collect()
 }
 
 /// Describes which nodes are in only one of the lists.
 fn describe_difference(theirs: &BTreeSet<NodeId>, ours: &BTreeSet<NodeId>) -> String {
-    let only = |these: &BTreeSet<NodeId>, others| {
-        let ids: Vec<String> =
-            these.difference(others).take(9).map(|id| format!("\"{id}\"")).collect();
-        if ids.is_empty() { "none".to_owned() } else { ids.join(", ") }
-    };
-    format!(
-        "in addition: {}, missing: {}. List the same nodes on every node",
-        only(theirs, ours),
-        only(ours, theirs)
-    )
+    let additional = quote_nodes(theirs.difference(ours));
+    let missing = quote_nodes(ours.difference(theirs));
+    format!("in addition: {additional}, missing: {missing}. List the same nodes on every node")
+}
+
+fn quote_nodes<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
+    let quoted: Vec<String> = ids.take(MAX_NAMED_NODES).map(|id| format!("\"{id}\"")).collect();
+    if quoted.is_empty() { "none".to_owned() } else { quoted.join(", ") }
 }
 
 #[cfg(test)]

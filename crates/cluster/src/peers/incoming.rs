@@ -4,11 +4,12 @@
 
 use super::admission::{Admission, Ticket};
 use super::channel::Channel;
-use super::connection::with_timeout;
+use super::connection::{Opener, with_timeout};
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{FrameBody, MAX_HELLO_BYTES, Refusal};
+use super::frame::{FrameBody, MAX_HELLO_BYTES, PeerMessage, Refusal};
 use super::hello::{PeerHello, check_hello};
-use super::network::{MemberAddress, PeerEvent, PeerNetwork, Route};
+use super::network::{PeerEvent, PeerNetwork, Route};
+use super::peer::RemotePeer;
 use super::transport::{PeerStream, PeerTransport};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::runtime::{now, sleep, spawn};
@@ -39,28 +40,39 @@ const MAX_DATAGRAM_BYTES: usize = 512;
 /// Accepts connections from other nodes forever.
 pub(crate) async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     let mut admission = Admission::new(network.clone(), transport.clone());
-    for count in (1..=MAX_ACCEPT_BURST).cycle() {
-        match transport.accept().await {
-            Ok((stream, from)) => {
-                let network = network.clone();
-                let from = from.to_canonical();
-                let ticket = admission.admit(from);
-                spawn(async move { run_incoming(&network, stream, from, ticket).await });
-                if count == MAX_ACCEPT_BURST {
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
-            Err(e) => {
-                debug!("can't accept a node's connection: {e}");
+    for burst_length in (1..=MAX_ACCEPT_BURST).cycle() {
+        let (stream, from) = match transport.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                debug!("can't accept a node's connection: {error}");
                 if network.own_error_log.should_log(now(), "accept") {
-                    warn!("can't accept connections from other nodes: {e} (trying again)");
+                    warn!("can't accept connections from other nodes: {error} (trying again)");
                 }
                 sleep(ACCEPT_ERROR_PAUSE).await;
+                continue;
             }
+        };
+
+        let from = from.to_canonical();
+        let ticket = admission.admit(from);
+        let network = network.clone();
+        spawn(async move { run_incoming(&network, stream, from, ticket).await });
+
+        if burst_length == MAX_ACCEPT_BURST {
+            sleep(ACCEPT_PAUSE).await;
         }
     }
 }
 
+/// How the greeting of a caller has ended, unless it has failed.
+enum Greeted<S> {
+    /// The caller is a peer, and was accepted.
+    Peer(Channel<S>, PeerHello),
+    /// The caller wants to join, and has got the configuration. Its connection is closed.
+    Joiner,
+}
+
+/// Greets a caller. If it is a peer, uses the connection until that ends.
 async fn run_incoming(
     network: &PeerNetwork,
     stream: impl PeerStream,
@@ -75,13 +87,19 @@ async fn run_incoming(
     let greeted = with_timeout(limit, greet_caller(network, stream, from).or(displaced)).await;
 
     match greeted {
-        Ok((channel, PeerHello { id, run, called_id, .. })) => {
-            if let Some(peer) = network.find_peer(&id) {
-                peer.use_channel(network, channel, (run, id < called_id)).await;
+        Ok(Greeted::Peer(channel, hello)) => {
+            if let Some(peer) = network.find_peer(&hello.id) {
+                let opener = Opener::of(&hello.id, &hello.called_id);
+                peer.use_channel(network, channel, hello.run, opener).await;
             }
         }
+        Ok(Greeted::Joiner) => {
+            debug!("{from} connected and disconnected again: {}", ErrorKind::UnexpectedEof)
+        }
         // A port scan, or `kube-vip check` on another node.
-        Err(ConnectionError::Io(e)) => debug!("{from} connected and disconnected again: {e}"),
+        Err(ConnectionError::Io(error)) => {
+            debug!("{from} connected and disconnected again: {error}")
+        }
         Err(why) => log_refusal(network, from, &why.to_string()),
     }
 }
@@ -91,16 +109,31 @@ async fn greet_caller<S: PeerStream>(
     network: &PeerNetwork,
     stream: S,
     from: IpAddr,
-) -> Result<(Channel<S>, PeerHello), ConnectionError> {
+) -> Result<Greeted<S>, ConnectionError> {
     let secrets = network.settings.borrow().secrets.clone();
     let channel = Channel::answer(stream, &secrets).await?;
-    let hello = match channel.receive(MAX_HELLO_BYTES).await? {
-        FrameBody::Hello(hello) => hello,
-        FrameBody::JoinRequest { .. } if channel.cipher.is_some() => {
-            return Err(send_config_file(network, &channel, from).await);
+
+    match channel.receive(MAX_HELLO_BYTES).await? {
+        FrameBody::Hello(hello) => {
+            answer_hello(network, &channel, &hello, from).await?;
+            Ok(Greeted::Peer(channel, hello))
         }
-        _ => return Err(ProtocolError::UnexpectedFrame.into()),
-    };
+        // Only a machine that knows the secret may read the configuration.
+        FrameBody::JoinRequest { .. } if channel.cipher.is_some() => {
+            send_config_file(network, &channel, from).await?;
+            Ok(Greeted::Joiner)
+        }
+        _ => Err(ProtocolError::UnexpectedFrame.into()),
+    }
+}
+
+/// Sends a `Welcome`, or else sends a refusal and fails.
+async fn answer_hello(
+    network: &PeerNetwork,
+    channel: &Channel<impl PeerStream>,
+    hello: &PeerHello,
+    from: IpAddr,
+) -> Result<(), ConnectionError> {
     let settings = network.settings.borrow().clone();
     let has_log = !network.handler.has_no_log();
     let is_listed = settings.members.iter().any(|node| node.id == hello.id && node.is_at(from));
@@ -108,21 +141,23 @@ async fn greet_caller<S: PeerStream>(
         network.handler.on_log_met(&hello.id);
     }
 
-    if let Err(why) = check_hello(&hello, from, &settings, !has_log) {
-        let is_meant = hello.called_id == settings.me;
+    if let Err(why) = check_hello(hello, from, &settings, !has_log) {
+        // A caller that wants another node may belong to another cluster, so it gets no evidence
+        // of a removal.
+        let wants_this_node = hello.called_id == settings.me;
         let has_namesake = network.is_in_contact_with(&hello.id);
         let refusal = FrameBody::Refused(Refusal {
-            is_replaced: is_meant && !is_listed && has_namesake,
+            is_replaced: wants_this_node && !is_listed && has_namesake,
             why: why.to_string(),
             is_excluded: why.is_exclusion(),
             has_log,
-            members_term: if is_meant { network.handler.members_term() } else { None },
+            members_term: if wants_this_node { network.handler.members_term() } else { None },
         });
-        let _ = channel.send(&[refusal]).await; // the log gets it anyway
+        let _ = channel.send(&[refusal]).await; // the reason is logged anyway
         return Err(ConnectionError::Closed(why.to_string()));
     }
-    channel.send(&[FrameBody::Welcome { run: settings.run, has_log }]).await?;
-    Ok((channel, hello))
+
+    channel.send(&[FrameBody::Welcome { run: settings.run, has_log }]).await
 }
 
 /// Sends the configuration to a machine that knows the secret and wants to join the cluster.
@@ -130,24 +165,27 @@ async fn send_config_file(
     network: &PeerNetwork,
     channel: &Channel<impl PeerStream>,
     from: IpAddr,
-) -> ConnectionError {
+) -> Result<(), ConnectionError> {
     let Some(text) = network.handler.config_text() else {
-        return ConnectionError::Closed("it wants to join, but this node is stopping".to_owned());
+        let why = "it wants to join, but this node is stopping";
+        return Err(ConnectionError::Closed(why.to_owned()));
     };
+
     info!("sending the configuration to {from}, which knows the secret and wants to join");
-    let sent = channel.send(&[FrameBody::ConfigFile(text)]).await;
-    sent.err().unwrap_or(ConnectionError::Io(ErrorKind::UnexpectedEof.into()))
+    channel.send(&[FrameBody::ConfigFile(text)]).await
 }
 
 fn log_refusal(network: &PeerNetwork, from: IpAddr, why: &str) {
     let peer = network.find_peer_by(|member| member.is_at(from));
-    let peer_id = peer
-        .as_ref()
-        .map_or_else(String::new, |peer| format!(" (the address of {})", peer.member.id));
-    let line = format!("refused a connection from {from}{peer_id}: {why}");
+    let owner = match &peer {
+        Some(peer) => format!(" (the address of {})", peer.member.id),
+        None => String::new(),
+    };
+    let line = format!("refused a connection from {from}{owner}: {why}");
+
     let log_once = peer.as_ref().map_or(&network.stranger_log, |peer| &peer.error_log);
     if log_once.should_log(now(), line.clone()) {
-        log::warn!("{line}");
+        warn!("{line}");
     }
 }
 
@@ -157,51 +195,63 @@ fn log_refusal(network: &PeerNetwork, from: IpAddr, why: &str) {
 /// sender address proves nothing.
 pub(crate) async fn receive_datagrams(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     let mut buffer = [0; MAX_DATAGRAM_BYTES];
-    let mut burst = 0;
     loop {
-        burst += 1;
-        match transport.receive_datagram(&mut buffer).await {
-            Ok((length, from)) => {
-                handle_datagram(&network, from, buffer.get(..length).unwrap_or_default());
-            }
-            Err(e) => {
-                // for example an ICMP error from a peer that isn't listening
-                if network.own_error_log.should_log(now(), "datagrams") {
-                    warn!("can't receive datagrams from other nodes: {e} (trying again)");
+        for _ in 0..MAX_DATAGRAM_BURST {
+            match transport.receive_datagram(&mut buffer).await {
+                Ok((length, from)) => {
+                    if let Some(datagram) = buffer.get(..length) {
+                        handle_datagram(&network, from, datagram);
+                    }
                 }
-                burst = MAX_DATAGRAM_BURST;
+                // For example an ICMP error from a peer that isn't listening.
+                Err(error) => {
+                    if network.own_error_log.should_log(now(), "datagrams") {
+                        warn!("can't receive datagrams from other nodes: {error} (trying again)");
+                    }
+                    break;
+                }
             }
         }
-        if burst >= MAX_DATAGRAM_BURST {
-            burst = 0;
-            sleep(DATAGRAM_PAUSE).await;
-        }
+        sleep(DATAGRAM_PAUSE).await;
     }
 }
 
-/// Returns `None` if the datagram is ignored.
-fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) -> Option<()> {
-    network.find_peer_by(|member| member.is_at(from))?;
+/// Passes a peer's datagram on to the handler. Ignores invalid ones without a trace.
+fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) {
+    if network.find_peer_by(|member| member.is_at(from)).is_none() {
+        return;
+    }
     if let Some(run) = ExitSecret::parse_notice(datagram) {
         network.handler.on_exit(run);
-        return Some(());
+        return;
     }
-    let (sender, sealed) = datagram.split_first_chunk()?;
-    let is_sender =
-        |it: &MemberAddress| it.is_at(from) && it.id.fingerprint().to_be_bytes() == *sender;
-    let peer = network.find_peer_by(is_sender)?;
-    let message = peer.connection()?.open_datagram(sealed)?;
+    let Some((peer, message)) = open_datagram(network, from, datagram) else { return };
 
-    // The sessions have expired. New ones need TCP, whose backoff would last as long again as the outage.
+    // After an outage, the peer's sessions have expired, and new ones need TCP. On the old
+    // connection, TCP's backoff would last as long again as the outage.
     let was_cut_off = peer.last_contact().is_some_and(|at| now() - at > network.outage_time());
     if was_cut_off {
         let reason = "it was silent for a lease";
-        log::info!("node {}: connecting again, because {reason}", peer.member.id);
+        info!("node {}: connecting again, because {reason}", peer.member.id);
         peer.disconnect(network, reason);
-        return None;
+        return;
     }
 
     peer.record_contact();
     network.handler.on_event(&peer.member.id, PeerEvent::Message(message, Route::Datagram));
-    Some(())
+}
+
+/// Returns the sender and the message of a datagram, if it is valid for the sender's connection.
+fn open_datagram(
+    network: &PeerNetwork,
+    from: IpAddr,
+    datagram: &[u8],
+) -> Option<(Rc<RemotePeer>, PeerMessage)> {
+    let (header, sealed) = datagram.split_first_chunk()?;
+    let sender = u64::from_be_bytes(*header);
+    let peer =
+        network.find_peer_by(|member| member.is_at(from) && member.id.fingerprint() == sender)?;
+
+    let message = peer.connection()?.open_datagram(sealed)?;
+    Some((peer, message))
 }

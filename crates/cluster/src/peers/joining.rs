@@ -4,7 +4,7 @@
 use super::channel::Channel;
 use super::error::{ConnectionError, ProtocolError};
 use super::frame::{FrameBody, MAX_FRAME_BYTES, MAX_HELLO_BYTES};
-use super::transport::PeerStream;
+use super::transport::{PeerStream, READ_CHUNK_BYTES};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::NodeId;
 use smol::future::block_on;
@@ -29,22 +29,36 @@ pub fn find_secret_mismatches(
     nodes: &[SocketAddr],
     secrets: &[ClusterSecret],
 ) -> Vec<(usize, ProtocolError)> {
-    let compare = |node| block_on(Channel::call(connect(node, SECRET_CHECK_TIMEOUT)?, secrets));
-    let check = |node| match compare(node) {
-        Err(ConnectionError::Protocol(error)) => Some(error),
-        _ => None,
-    };
     thread::scope(|scope| {
-        let checks: Vec<_> = nodes.iter().map(|node| scope.spawn(move || check(*node))).collect();
-        let answers = checks.into_iter().map(|answer| answer.join().ok().flatten()).enumerate();
-        answers.filter_map(|(index, error)| Some((index, error?))).collect()
+        // All nodes are asked at once, so that their timeouts don't add up.
+        let mut threads = Vec::new();
+        for &node in nodes {
+            threads.push(scope.spawn(move || try_handshake(node, secrets)));
+        }
+
+        let mut mismatches = Vec::new();
+        for (index, thread) in threads.into_iter().enumerate() {
+            if let Ok(Err(ConnectionError::Protocol(error))) = thread.join() {
+                mismatches.push((index, error));
+            }
+        }
+        mismatches
     })
+}
+
+fn try_handshake(node: SocketAddr, secrets: &[ClusterSecret]) -> Result<(), ConnectionError> {
+    let stream = connect(node, SECRET_CHECK_TIMEOUT)?;
+    block_on(Channel::call(stream, secrets))?;
+    Ok(())
 }
 
 /// Requests the configuration file from a running node, or from `kube-vip init`.
 ///
 /// `kube-vip init` answers only when all machines have connected. `on_waiting` is called if the
 /// answer takes that long.
+///
+/// # Errors
+/// The node can't be reached, has another secret, or closes the connection.
 pub fn request_config_file(
     node: SocketAddr,
     secret: ClusterSecret,
@@ -53,12 +67,16 @@ pub fn request_config_file(
     on_waiting: impl FnOnce(),
 ) -> Result<String, ConnectionError> {
     let request = FrameBody::JoinRequest { id: me, witness };
-    let channel = block_on(Channel::call(connect(node, JOIN_TIMEOUT)?, &[secret]))?;
+    let stream = connect(node, JOIN_TIMEOUT)?;
+    let channel = block_on(Channel::call(stream, &[secret]))?;
     block_on(channel.send(&[request]))?;
+
     channel.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
-    if channel.stream.peek(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock) {
+    let first_byte = channel.stream.peek(&mut [0]);
+    if first_byte.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
         on_waiting();
     }
+
     channel.stream.set_read_timeout(None)?;
     match block_on(channel.receive_answer(MAX_FRAME_BYTES))? {
         FrameBody::ConfigFile(text) => Ok(text),
@@ -68,20 +86,29 @@ pub fn request_config_file(
 
 /// Accepts connections from new machines in `kube-vip init`, before there are any nodes.
 pub struct JoinListener {
+    /// Listens on the port for other nodes.
     pub listener: TcpListener,
+    /// What a machine has to know to join.
     pub secret: ClusterSecret,
 }
 
 /// A machine that knows the secret and waits for the configuration.
 pub struct JoiningNode {
+    /// The name that the machine wants to have.
     pub id: NodeId,
+    /// Where the machine has connected from.
     pub address: IpAddr,
+    /// The machine only wants to vote.
     pub witness: bool,
     channel: Channel<TcpStream>,
 }
 
 impl JoinListener {
-    /// Waits for the next machine, and checks that it knows the secret.
+    /// Waits for the next machine, and checks that it knows the secret. Returns its address, and
+    /// the outcome of the check.
+    ///
+    /// # Errors
+    /// The listener itself has failed.
     pub fn accept_node(&self) -> io::Result<(IpAddr, Result<JoiningNode, ConnectionError>)> {
         let (stream, from) = self.listener.accept()?;
         Ok((from.ip(), self.greet_caller(stream, from.ip())))
@@ -94,6 +121,7 @@ impl JoinListener {
     ) -> Result<JoiningNode, ConnectionError> {
         stream.set_read_timeout(Some(JOIN_TIMEOUT))?;
         let channel = block_on(Channel::answer(stream, std::slice::from_ref(&self.secret)))?;
+
         match block_on(channel.receive(MAX_HELLO_BYTES))? {
             FrameBody::JoinRequest { id, witness } => {
                 Ok(JoiningNode { id, address, witness, channel })
@@ -112,6 +140,10 @@ impl AsFd for JoiningNode {
 }
 
 impl JoiningNode {
+    /// Sends the text of the configuration, and closes the connection.
+    ///
+    /// # Errors
+    /// The machine has left.
     pub fn send_config_file(self, configuration: &str) -> Result<(), ConnectionError> {
         block_on(self.channel.send(&[FrameBody::ConfigFile(configuration.to_owned())]))
     }
@@ -126,13 +158,15 @@ fn connect(node: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
 /// Blocks instead of waiting.
 impl PeerStream for TcpStream {
     async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let mut chunk = [0; 1024];
-        let length = Read::read(&mut &*self, &mut chunk)?;
+        let mut stream = self;
+        let mut chunk = [0; READ_CHUNK_BYTES];
+        let length = Read::read(&mut stream, &mut chunk)?;
         buffer.extend_from_slice(&chunk[..length]);
         if length == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 
     async fn write(&self, frames: &[u8]) -> io::Result<()> {
-        (&mut &*self).write_all(frames)
+        let mut stream = self;
+        stream.write_all(frames)
     }
 }

@@ -20,6 +20,11 @@ use std::time::Duration;
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many different problems are logged within [`PEER_LOG_INTERVAL`].
+const MAX_LOGGED_STRANGERS: usize = 64;
+const MAX_LOGGED_OWN_ERRORS: usize = 8;
+
+/// Who this node is, and which nodes it accepts.
 #[derive(Clone, Debug)]
 pub struct PeerNetworkSettings {
     /// This node, one of `members`.
@@ -28,8 +33,8 @@ pub struct PeerNetworkSettings {
     pub run: RunId,
     /// All configured nodes, this one included.
     pub members: Vec<MemberAddress>,
-    /// True if they are listed in the configuration. Then the nodes of a new cluster must have the
-    /// same list. False if they find each other, and may not have found all yet.
+    /// True if a file lists the `members`. Then the nodes of a new cluster must have the same list.
+    /// False if they find each other, and may not have found all yet.
     pub are_members_listed: bool,
     /// The configured lease. Timeouts and pauses follow from it.
     pub lease: Duration,
@@ -38,26 +43,32 @@ pub struct PeerNetworkSettings {
     pub secrets: Vec<ClusterSecret>,
 }
 
+/// A configured node, and where to reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
+    /// The name by which the node must introduce itself.
     pub id: NodeId,
-    /// Where it listens for other nodes, with TCP and UDP.
+    /// Where the node listens for other nodes, with TCP and UDP.
     pub address: SocketAddr,
 }
 
-/// The way of a message.
+/// How a message travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
+    /// Over TCP: in order, and without gaps while the connection lasts.
     Connection,
-    /// Only for heartbeats and their acknowledgements.
+    /// Over UDP. Only for heartbeats and their acknowledgements.
     Datagram,
 }
 
 /// Something about a peer. Its messages only come between `Connected` and `Disconnected`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerEvent {
+    /// A new connection is ready, whichever node has opened it.
     Connected,
+    /// The connection has ended. Messages that were under way may be lost.
     Disconnected,
+    /// A message has arrived by this route.
     Message(PeerMessage, Route),
 }
 
@@ -65,9 +76,11 @@ pub enum PeerEvent {
 ///
 /// All methods are called on the network's thread and must not block.
 pub trait PeerHandler {
+    /// Called for each message, and when a connection begins or ends.
     fn on_event(&self, peer: &NodeId, event: PeerEvent);
 
-    /// Called when a keeper has proved that this process has ended, and that its addresses are gone.
+    /// Called when a keeper has proved that the process `run` has ended, and that its VIPs are
+    /// gone.
     fn on_exit(&self, run: RunId);
 
     /// Called when a peer has refused this node.
@@ -84,7 +97,7 @@ pub trait PeerHandler {
     /// Answers a request. Several requests can be in progress at once, even from the same peer.
     fn answer_request(&self, from: &NodeId, request: PeerRequest) -> LocalFuture<PeerResponse>;
 
-    /// Returns true if this node is known to have no log yet.
+    /// Returns true if this node is known to have no Raft log yet.
     fn has_no_log(&self) -> bool;
 
     /// Returns the text of the configuration that this node runs with, for a machine that knows the
@@ -104,10 +117,10 @@ pub struct PeerNetwork {
     pub(super) peers: RefCell<Vec<Rc<RemotePeer>>>,
     /// The peers that this node connects to. `None`: all.
     wanted: RefCell<Option<BTreeSet<NodeId>>>,
-    /// Notified when there are new ones.
+    /// Notified when `peers` may have new entries.
     pub(super) peers_added: Notify,
-    /// Refused connections from addresses that belong to no peer. Each peer has a log of its own,
-    /// so that neither can fill up the other.
+    /// Limits the lines about refused connections from addresses that belong to no peer. Each peer
+    /// has a limit of its own, so that strangers can't use that up.
     pub(super) stranger_log: LogOnce<String>,
     pub(super) own_error_log: LogOnce<&'static str>,
 }
@@ -128,10 +141,11 @@ impl PeerNetwork {
             peers: RefCell::default(),
             wanted: RefCell::default(),
             peers_added: Notify::default(),
-            stranger_log: LogOnce::new(PEER_LOG_INTERVAL, 64),
-            own_error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
+            stranger_log: LogOnce::new(PEER_LOG_INTERVAL, MAX_LOGGED_STRANGERS),
+            own_error_log: LogOnce::new(PEER_LOG_INTERVAL, MAX_LOGGED_OWN_ERRORS),
         });
         network.configure(settings);
+
         runtime::spawn(incoming::accept_peers(network.clone(), transport.clone()));
         runtime::spawn(incoming::receive_datagrams(network.clone(), transport.clone()));
         runtime::spawn(outgoing::connect_to_peers(network.clone(), transport));
@@ -140,24 +154,32 @@ impl PeerNetwork {
 
     /// Replaces the settings after a reload. Connections stay if their node and their secret do.
     pub fn configure(&self, settings: PeerNetworkSettings) {
-        let mut peers = self.peers.take();
-        peers.retain(|peer| {
-            let stays = settings.members.contains(&peer.member);
-            if !stays {
+        let mut peers = Vec::new();
+        for peer in self.peers.take() {
+            if !settings.members.contains(&peer.member) {
                 peer.removed.notify();
                 peer.disconnect(self, "it was removed from the configuration");
-            } else if peer.connection().is_some_and(|it| !it.is_valid_with(&settings.secrets)) {
+                continue;
+            }
+
+            let has_old_secret = peer
+                .connection()
+                .is_some_and(|connection| !connection.is_valid_with(&settings.secrets));
+            if has_old_secret {
                 peer.disconnect(self, "its secret was replaced");
             }
-            stays
-        });
+            peers.push(peer);
+        }
+
         for member in settings.members.iter().filter(|member| member.id != settings.me) {
             if !peers.iter().any(|peer| peer.member == *member) {
                 peers.push(Rc::new(RemotePeer::new(member.clone())));
             }
         }
+
         self.peers.replace(peers);
         self.settings.replace(settings);
+        // The limit applies to the new peers, too.
         self.connect_only_to(self.wanted.take());
         self.peers_added.notify();
     }
@@ -166,11 +188,14 @@ impl PeerNetwork {
     pub fn connect_only_to(&self, wanted: Option<BTreeSet<NodeId>>) {
         for peer in &*self.peers.borrow() {
             let is_wanted = wanted.as_ref().is_none_or(|ids| ids.contains(&peer.member.id));
-            if peer.is_wanted.replace(is_wanted) != is_wanted {
-                peer.changed.notify();
-                if !is_wanted {
-                    peer.disconnect(self, "neither node has a vote");
-                }
+            if peer.is_wanted.get() == is_wanted {
+                continue;
+            }
+
+            peer.is_wanted.set(is_wanted);
+            peer.changed.notify();
+            if !is_wanted {
+                peer.disconnect(self, "neither node has a vote");
             }
         }
         self.wanted.replace(wanted);
@@ -180,40 +205,47 @@ impl PeerNetwork {
     pub fn send(&self, to: &NodeId, message: PeerMessage, route: Route) {
         let Some(peer) = self.find_peer(to) else { return };
         let Some(connection) = peer.connection() else { return };
+
         match route {
             Route::Connection => connection.queue(FrameBody::Message(message)),
             Route::Datagram => {
-                if let Some(datagram) =
-                    connection.seal_datagram(&self.settings.borrow().me, &message)
-                {
+                let me = &self.settings.borrow().me;
+                if let Some(datagram) = connection.seal_datagram(me, &message) {
                     (self.send_datagram)(peer.member.address, &datagram);
                 }
             }
         }
     }
 
-    /// Sends a request and waits for the response. Fails at once if the peer is not connected.
+    /// Sends a request at once. The returned future waits for the response.
+    ///
+    /// # Errors
+    /// The peer isn't connected, its connection ends, or it doesn't answer within `limit`.
     pub fn ask(
         &self,
         to: &NodeId,
         request: PeerRequest,
         limit: Duration,
     ) -> LocalFuture<Result<PeerResponse, RequestError>> {
-        let connection = self.find_peer(to).and_then(|peer| peer.connection());
-        let response = connection.map(|connection| connection.send_request(request));
+        let Some(connection) = self.find_peer(to).and_then(|peer| peer.connection()) else {
+            return Box::pin(async { Err(RequestError::NotConnected) });
+        };
+
+        let response = connection.send_request(request);
         Box::pin(async move {
-            let answer = runtime::timeout(limit, response.ok_or(RequestError::NotConnected)?).await;
-            answer
-                .map_err(|_| RequestError::TimedOut(limit))?
-                .map_err(|_| RequestError::ConnectionEnded)
+            match runtime::timeout(limit, response).await {
+                Ok(Ok(response)) => Ok(response),
+                Ok(Err(_canceled)) => Err(RequestError::ConnectionEnded),
+                Err(_timed_out) => Err(RequestError::TimedOut(limit)),
+            }
         })
     }
 
     /// Returns all members that this node should be connected to, or is.
     pub fn peers(&self) -> Vec<PeerView> {
-        let is_relevant =
-            |peer: &&Rc<RemotePeer>| peer.is_wanted.get() || peer.connection().is_some();
-        self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view(self)).collect()
+        let peers = self.peers.borrow();
+        let relevant = peers.iter().filter(|peer| peer.is_wanted.get() || peer.is_connected());
+        relevant.map(|peer| peer.view(self)).collect()
     }
 
     /// Returns true if the peer has a connection, and something has just arrived from it.
@@ -221,7 +253,7 @@ impl PeerNetwork {
         // A voter sends five heartbeats in the time of one request.
         let recently = runtime::now() - self.request_timeout() / 2;
         let Some(peer) = self.find_peer(id) else { return false };
-        peer.connection().is_some() && peer.last_contact() > Some(recently)
+        peer.is_connected() && peer.last_contact() > Some(recently)
     }
 
     pub(super) fn find_peer(&self, id: &NodeId) -> Option<Rc<RemotePeer>> {
@@ -230,9 +262,9 @@ impl PeerNetwork {
 
     pub(super) fn find_peer_by(
         &self,
-        is_it: impl Fn(&MemberAddress) -> bool,
+        predicate: impl Fn(&MemberAddress) -> bool,
     ) -> Option<Rc<RemotePeer>> {
-        self.peers.borrow().iter().find(|peer| is_it(&peer.member)).cloned()
+        self.peers.borrow().iter().find(|peer| predicate(&peer.member)).cloned()
     }
 
     /// How long to wait for an answer before reconnecting.
@@ -282,8 +314,13 @@ impl ConsensusTransport for PeerNetwork {
     }
 
     fn is_running(&self, id: &NodeId) -> bool {
-        let is_refusing = |peer: Rc<RemotePeer>| peer.view(self).refuses() && !peer.is_silent.get();
-        self.is_in_contact_with(id) || self.find_peer(id).is_some_and(is_refusing)
+        if self.is_in_contact_with(id) {
+            return true;
+        }
+
+        // A refusal is a sign of life, unless a later attempt got no answer.
+        let Some(peer) = self.find_peer(id) else { return false };
+        peer.view(self).refuses() && !peer.is_silent.get()
     }
 
     fn may_be_refused(&self) -> bool {

@@ -26,16 +26,21 @@ const MAX_MESSAGE_BYTES: usize = 65_535;
 const FIRST_DATAGRAM_NONCE: u64 = 1 << 63;
 
 /// The handshakes that a caller has begun: one for each of its secrets.
-pub struct Offers(Vec<(ClusterSecret, HandshakeState)>);
+pub struct Offers(Vec<Offer>);
+
+struct Offer {
+    secret: ClusterSecret,
+    state: HandshakeState,
+}
 
 /// The keys of one connection.
 pub struct Cipher {
+    /// The secret that both ends have proved to know.
     pub secret: ClusterSecret,
     transport: StatelessTransportState,
-    /// The next nonces.
-    sent_frames: Cell<u64>,
-    received_frames: Cell<u64>,
-    sent_datagrams: Cell<u64>,
+    next_send_nonce: Cell<u64>,
+    next_receive_nonce: Cell<u64>,
+    next_datagram_nonce: Cell<u64>,
 }
 
 impl From<snow::Error> for ProtocolError {
@@ -53,7 +58,8 @@ fn builder<'a>(
 
 fn write_handshake(state: &mut HandshakeState) -> Result<Vec<u8>, snow::Error> {
     let mut message = vec![0; HANDSHAKE_MESSAGE_BYTES];
-    state.write_message(&[], &mut message).map(|_| message)
+    state.write_message(&[], &mut message)?;
+    Ok(message)
 }
 
 impl Offers {
@@ -62,11 +68,12 @@ impl Offers {
         secrets: &[ClusterSecret],
         challenge: &Challenge,
     ) -> Result<(Self, Vec<u8>), ProtocolError> {
-        let (mut offers, mut frame) = (Vec::new(), Vec::new());
+        let mut offers = Vec::new();
+        let mut frame = Vec::new();
         for secret in secrets {
             let mut state = builder(secret, challenge)?.build_initiator()?;
             frame.extend(write_handshake(&mut state)?);
-            offers.push((secret.clone(), state));
+            offers.push(Offer { secret: secret.clone(), state });
         }
         Ok((Self(offers), frame))
     }
@@ -74,11 +81,13 @@ impl Offers {
     /// Finishes the handshake that the called node has answered.
     ///
     /// # Errors
-    /// It has none of the secrets.
+    /// The called node has none of the secrets.
     pub fn finish(self, answer: &[u8]) -> Result<Cipher, ProtocolError> {
+        // The first byte says which offer was accepted. An empty answer accepts none.
         let (&index, message) = answer.split_first().ok_or(ProtocolError::DifferentSecret)?;
         let offer = self.0.into_iter().nth(index.into());
-        let (secret, mut state) = offer.ok_or(ProtocolError::MalformedFrame)?;
+        let Offer { secret, mut state } = offer.ok_or(ProtocolError::MalformedFrame)?;
+
         state.read_message(message, &mut [])?;
         Cipher::new(secret, state)
     }
@@ -93,9 +102,11 @@ pub fn accept_offer(
     challenge: &Challenge,
     offers: &[u8],
 ) -> Result<(Cipher, Vec<u8>), ProtocolError> {
-    for (offer, index) in offers.chunks(HANDSHAKE_MESSAGE_BYTES).zip(0..MAX_SECRETS as u8) {
+    let offers = offers.chunks(HANDSHAKE_MESSAGE_BYTES).take(MAX_SECRETS);
+    for (index, offer) in (0u8..).zip(offers) {
         for secret in secrets {
             let mut state = builder(secret, challenge)?.build_responder()?;
+            // An offer can only be read with the secret that it was made with.
             if state.read_message(offer, &mut []).is_ok() {
                 let answer = [vec![index], write_handshake(&mut state)?].concat();
                 return Ok((Cipher::new(secret.clone(), state)?, answer));
@@ -110,56 +121,73 @@ impl Cipher {
         Ok(Self {
             secret,
             transport: handshake.into_stateless_transport_mode()?,
-            sent_frames: Cell::new(0),
-            received_frames: Cell::new(0),
-            sent_datagrams: Cell::new(FIRST_DATAGRAM_NONCE),
+            next_send_nonce: Cell::new(0),
+            next_receive_nonce: Cell::new(0),
+            next_datagram_nonce: Cell::new(FIRST_DATAGRAM_NONCE),
         })
     }
 
     /// Encrypts the payload of the next frame.
     pub(crate) fn seal_frame(&self, payload: &[u8]) -> Result<Vec<u8>, ProtocolError> {
-        let parts = payload.chunks(MAX_MESSAGE_BYTES - TAG_BYTES);
-        let sealed = parts.map(|part| self.seal(next_nonce(&self.sent_frames), part));
-        Ok(sealed.collect::<Result<Vec<_>, _>>()?.concat())
+        let mut parts = Vec::new();
+        for part in payload.chunks(MAX_MESSAGE_BYTES - TAG_BYTES) {
+            let nonce = take_nonce(&self.next_send_nonce);
+            debug_assert!(nonce < FIRST_DATAGRAM_NONCE, "frames and datagrams share no nonce");
+            parts.push(self.seal(nonce, part)?);
+        }
+        Ok(parts.concat())
     }
 
     /// Decrypts the next frame. Its length isn't authenticated, but a payload without some of its
     /// parts can't be decoded.
     ///
     /// # Errors
-    /// It is not what the other end has sent next.
+    /// The frame is not what the other end has sent next.
     pub fn open_frame(&self, frame: &[u8]) -> Result<Vec<u8>, ProtocolError> {
-        let parts = frame.chunks(MAX_MESSAGE_BYTES);
-        let opened = parts.map(|part| self.open(next_nonce(&self.received_frames), part));
-        Ok(opened.collect::<Result<Vec<_>, _>>()?.concat())
+        let mut parts = Vec::new();
+        for part in frame.chunks(MAX_MESSAGE_BYTES) {
+            let nonce = take_nonce(&self.next_receive_nonce);
+            parts.push(self.open(nonce, part)?);
+        }
+        Ok(parts.concat())
     }
 
     /// Returns the nonce (`u64`, big endian) and the encrypted payload.
     pub(crate) fn seal_datagram(&self, payload: &[u8]) -> Option<Vec<u8>> {
-        let nonce = next_nonce(&self.sent_datagrams);
-        Some([&nonce.to_be_bytes()[..], &self.seal(nonce, payload).ok()?].concat())
+        let nonce = take_nonce(&self.next_datagram_nonce);
+        let sealed = self.seal(nonce, payload).ok()?;
+        Some([&nonce.to_be_bytes()[..], &sealed].concat())
     }
 
     /// Returns the payload if the other end has sent it as a datagram. It may be a repetition.
     pub fn open_datagram(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (nonce, sealed) = datagram.split_first_chunk()?;
-        let nonce = Some(u64::from_be_bytes(*nonce)).filter(|it| *it >= FIRST_DATAGRAM_NONCE)?;
+        let nonce = u64::from_be_bytes(*nonce);
+
+        // A recorded frame must not pass as a datagram.
+        if nonce < FIRST_DATAGRAM_NONCE {
+            return None;
+        }
         self.open(nonce, sealed).ok()
     }
 
     fn seal(&self, nonce: u64, payload: &[u8]) -> Result<Vec<u8>, snow::Error> {
         let mut sealed = vec![0; payload.len() + TAG_BYTES];
-        self.transport.write_message(nonce, payload, &mut sealed).map(|_| sealed)
+        self.transport.write_message(nonce, payload, &mut sealed)?;
+        Ok(sealed)
     }
 
     fn open(&self, nonce: u64, sealed: &[u8]) -> Result<Vec<u8>, snow::Error> {
         let mut payload = vec![0; sealed.len().saturating_sub(TAG_BYTES)];
-        self.transport.read_message(nonce, sealed, &mut payload).map(|_| payload)
+        self.transport.read_message(nonce, sealed, &mut payload)?;
+        Ok(payload)
     }
 }
 
-fn next_nonce(counter: &Cell<u64>) -> u64 {
-    counter.replace(counter.get() + 1)
+fn take_nonce(counter: &Cell<u64>) -> u64 {
+    let nonce = counter.get();
+    counter.set(nonce + 1);
+    nonce
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Connects to each peer whenever there is no connection to it.
 
 use super::channel::Channel;
-use super::connection::with_timeout;
+use super::connection::{Opener, with_timeout};
 use super::error::{ConnectionError, ProtocolError};
 use super::frame::{FrameBody, MAX_HELLO_BYTES};
 use super::hello::PeerHello;
-use super::network::PeerNetwork;
+use super::network::{MemberAddress, PeerNetwork, PeerNetworkSettings};
 use super::peer::RemotePeer;
-use super::transport::PeerTransport;
+use super::transport::{PeerStream, PeerTransport};
 use kube_vip_holds::RunId;
 use kube_vip_sys::runtime::{now, random_jitter, sleep, spawn};
 use log::{Level, log};
@@ -15,83 +15,110 @@ use smol::future::FutureExt;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// First and longest pause between two attempts. The pause doubles each time, but is at most one
-/// lease. Up to half of it is random.
-const RECONNECT_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_millis(640));
-/// Shortest and longest time for an attempt, otherwise half a lease. A new attempt is faster than
-/// TCP, which repeats a lost SYN only after 1 s.
-const CONNECT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(60), Duration::from_secs(1));
+/// First pause between two attempts. The pause doubles each time, and up to half of it is random.
+const FIRST_BACKOFF: Duration = Duration::from_millis(20);
+/// The pause between two attempts grows to one lease, within these limits.
+const MIN_FINAL_BACKOFF: Duration = Duration::from_millis(80);
+const MAX_FINAL_BACKOFF: Duration = Duration::from_millis(640);
+
+/// An attempt may take half a lease, within these limits. A new attempt is faster than TCP, which
+/// repeats a lost SYN only after 1 s.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(60);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Connects to all peers, including those that are added later.
 pub(crate) async fn connect_to_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     let mut known_peers: Vec<Rc<RemotePeer>> = Vec::new();
     loop {
         let peers = network.peers.borrow().clone();
         for peer in &peers {
-            if !known_peers.iter().any(|known| Rc::ptr_eq(known, peer)) {
-                let (network, transport, peer) = (network.clone(), transport.clone(), peer.clone());
-                spawn(async move {
-                    keep_connected(&network, &*transport, &peer).or(peer.removed.wait()).await
-                });
+            if known_peers.iter().any(|known| Rc::ptr_eq(known, peer)) {
+                continue;
             }
+
+            let network = network.clone();
+            let transport = transport.clone();
+            let peer = peer.clone();
+            spawn(async move {
+                keep_connected(&network, &*transport, &peer).or(peer.removed.wait()).await
+            });
         }
+
         known_peers = peers;
         network.peers_added.wait().await;
     }
 }
 
+/// Connects to `peer` whenever a connection is wanted and there is none. Never returns.
 async fn keep_connected(
     network: &PeerNetwork,
     transport: &impl PeerTransport,
     peer: &Rc<RemotePeer>,
 ) {
-    let mut backoff = RECONNECT_BACKOFF.0;
+    let mut backoff = FIRST_BACKOFF;
     loop {
-        let had_connection = peer.connection().is_some();
-        while !peer.is_wanted.get() || peer.connection().is_some() {
+        let had_connection = peer.is_connected();
+        while !peer.is_wanted.get() || peer.is_connected() {
             peer.changed.wait().await;
         }
+
         let settings = network.settings.borrow().clone();
-        let max_backoff = settings.lease.clamp(RECONNECT_BACKOFF.0 * 4, RECONNECT_BACKOFF.1);
-        let (id, address) = (&peer.member.id, peer.member.address);
+        let final_backoff = settings.lease.clamp(MIN_FINAL_BACKOFF, MAX_FINAL_BACKOFF);
         match connect_and_greet(network, transport, peer).await {
             Ok((channel, run)) => {
-                peer.use_channel(network, channel, (run, settings.me < *id)).await;
+                let opener = Opener::of(&settings.me, &peer.member.id);
+                peer.use_channel(network, channel, run, opener).await;
                 if !peer.was_brief.get() {
-                    backoff = RECONNECT_BACKOFF.0;
+                    backoff = FIRST_BACKOFF;
                 }
             }
-            Err(_) if peer.connection().is_some() => {} // the peer was faster
+            Err(_) if peer.is_connected() => {} // the peer was faster
             Err(why) => {
                 if had_connection {
-                    backoff = RECONNECT_BACKOFF.0;
+                    backoff = FIRST_BACKOFF;
                 }
-                // Nodes that find each other don't learn everything at the same moment.
-                let is_new = backoff < max_backoff && !settings.are_members_listed;
-                if !is_new && peer.error_log.should_log(now(), why.to_string()) {
-                    // Nodes start one after another.
-                    let is_off = !why.is_refusal() && peer.last_contact().is_none();
-                    log!(
-                        if is_off { Level::Info } else { Level::Warn },
-                        "node {id}: can't connect to {address}: {why} (trying again)"
-                    );
+                // Nodes that find each other don't learn everything at the same moment, so their
+                // first failures are normal.
+                if settings.are_members_listed || backoff >= final_backoff {
+                    log_failed_attempt(peer, &why);
                 }
-                peer.is_silent.set(!matches!(why, ConnectionError::Protocol(_)));
-                if let Some(refusal) = why.refusal() {
-                    network.handler.on_refusal(id, refusal);
-                }
-                // A node that falls silent still has the file that doesn't list this one.
-                if !(peer.has_refused() && network.handler.has_no_log()) || why.is_refusal() {
-                    peer.problem.replace(why);
-                }
+                record_failed_attempt(network, peer, why);
             }
         }
+
         sleep(backoff / 2 + random_jitter(backoff / 2)).await;
-        backoff = (backoff * 2).min(max_backoff);
+        backoff = (backoff * 2).min(final_backoff);
     }
 }
 
-/// Connects, proves that this node knows the secret, and introduces it.
+fn log_failed_attempt(peer: &RemotePeer, why: &ConnectionError) {
+    if !peer.error_log.should_log(now(), why.to_string()) {
+        return;
+    }
+
+    // Nodes start one after another, so a peer that was never seen needs no warning.
+    let is_off = !why.is_refusal() && peer.last_contact().is_none();
+    let level = if is_off { Level::Info } else { Level::Warn };
+    let MemberAddress { id, address } = &peer.member;
+    log!(level, "node {id}: can't connect to {address}: {why} (trying again)");
+}
+
+fn record_failed_attempt(network: &PeerNetwork, peer: &RemotePeer, why: ConnectionError) {
+    let has_answered = matches!(why, ConnectionError::Protocol(_));
+    peer.is_silent.set(!has_answered);
+    if let Some(refusal) = why.refusal() {
+        network.handler.on_refusal(&peer.member.id, refusal);
+    }
+
+    // A peer that falls silent still has the file that doesn't list this node. See docs/safety.md,
+    // "A new node takes no part while a running node refuses it".
+    let must_stay_refused = peer.has_refused() && network.handler.has_no_log();
+    if why.is_refusal() || !must_stay_refused {
+        peer.problem.replace(why);
+    }
+}
+
+/// Makes one attempt to connect. Returns the channel, and the peer's process.
 async fn connect_and_greet<T: PeerTransport>(
     network: &PeerNetwork,
     transport: &T,
@@ -99,21 +126,29 @@ async fn connect_and_greet<T: PeerTransport>(
 ) -> Result<(Channel<T::Stream>, RunId), ConnectionError> {
     let settings = network.settings.borrow().clone();
     let connect = async { Ok(transport.connect(peer.member.address).await?) };
-    let connect_timeout = (settings.lease / 2).clamp(CONNECT_TIMEOUT.0, CONNECT_TIMEOUT.1);
+    let connect_timeout = (settings.lease / 2).clamp(MIN_CONNECT_TIMEOUT, MAX_CONNECT_TIMEOUT);
     let stream = with_timeout(connect_timeout, connect).await?;
-    let greet = async {
-        let hello = PeerHello::new(&settings, &peer.member.id, network.handler.has_no_log());
-        let channel = Channel::call(stream, &settings.secrets).await?;
-        channel.send(&[FrameBody::Hello(hello)]).await?;
-        match channel.receive_answer(MAX_HELLO_BYTES).await? {
-            FrameBody::Welcome { run, has_log } => {
-                if has_log {
-                    network.handler.on_log_met(&peer.member.id);
-                }
-                Ok((channel, run))
-            }
-            _ => Err(ProtocolError::UnexpectedFrame.into()),
-        }
+
+    with_timeout(network.answer_timeout(), greet(network, &settings, peer, stream)).await
+}
+
+/// Proves that this node knows the secret, and introduces it. Also returns the peer's process.
+async fn greet<S: PeerStream>(
+    network: &PeerNetwork,
+    settings: &PeerNetworkSettings,
+    peer: &RemotePeer,
+    stream: S,
+) -> Result<(Channel<S>, RunId), ConnectionError> {
+    let hello = PeerHello::new(settings, &peer.member.id, network.handler.has_no_log());
+    let channel = Channel::call(stream, &settings.secrets).await?;
+    channel.send(&[FrameBody::Hello(hello)]).await?;
+
+    let answer = channel.receive_answer(MAX_HELLO_BYTES).await?;
+    let FrameBody::Welcome { run, has_log } = answer else {
+        return Err(ProtocolError::UnexpectedFrame.into());
     };
-    with_timeout(network.answer_timeout(), greet).await
+    if has_log {
+        network.handler.on_log_met(&peer.member.id);
+    }
+    Ok((channel, run))
 }

@@ -1,7 +1,7 @@
 //! One of the other nodes, and the connection to it.
 
 use super::channel::Channel;
-use super::connection::PeerConnection;
+use super::connection::{Opener, PeerConnection};
 use super::error::ConnectionError;
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// A problem is logged again if it hasn't occurred for this long.
 pub(crate) const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// How many different errors of one peer are logged within [`PEER_LOG_INTERVAL`].
+const MAX_LOGGED_ERRORS: usize = 8;
 
 /// A peer is gone if nothing has arrived from it for so many ping intervals. Holds don't depend on it.
 const MAX_SILENT_INTERVALS: u32 = 3;
@@ -27,20 +29,22 @@ const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
 /// What this node knows about a peer.
 #[derive(Clone, Debug)]
 pub struct PeerView {
+    /// The peer's name in the configuration.
     pub id: NodeId,
+    /// Where the peer listens for other nodes.
     pub address: SocketAddr,
-    /// When something last arrived from it.
+    /// When something last arrived from the peer.
     pub last_contact: Option<Instant>,
-    /// Its last contact is recent.
+    /// Something has arrived from the peer within the last few ping intervals.
     pub is_present: bool,
-    /// Its file doesn't list this node, or not at this address.
+    /// The peer's file doesn't list this node, or not at this address.
     pub excludes_this_node: bool,
-    /// Why this node has no connection to it.
+    /// Why this node has no connection to the peer. `None` while it has one.
     pub problem: Option<NoConnection>,
 }
 
 impl PeerView {
-    /// Returns true if it can be reached, but one of the two nodes rejects the other.
+    /// Returns true if the peer can be reached, but one of the two nodes rejects the other.
     pub fn refuses(&self) -> bool {
         self.problem.as_ref().is_some_and(NoConnection::is_refusal)
     }
@@ -49,11 +53,11 @@ impl PeerView {
 pub(crate) struct RemotePeer {
     pub member: MemberAddress,
     connection: RefCell<Option<Rc<PeerConnection>>>,
-    /// This node connects to it. Otherwise, only the peer may connect.
+    /// This node connects to the peer. Otherwise, only the peer may connect.
     pub is_wanted: Cell<bool>,
-    /// Notified when that has changed, or when the connection has ended.
+    /// Notified when `is_wanted` has changed, or when the connection has ended.
     pub changed: Notify,
-    /// Notified when it is no longer a member.
+    /// Notified when the peer is no longer configured.
     pub removed: Notify,
     last_contact: Cell<Option<Instant>>,
     /// Why the last connection, or the last attempt, has ended.
@@ -63,7 +67,8 @@ pub(crate) struct RemotePeer {
     /// Nothing has answered the last attempt. [`Self::problem`] may still be an earlier refusal.
     pub is_silent: Cell<bool>,
     pub error_log: LogOnce<String>,
-    /// Number of its requests that are being answered, also from connections that have ended.
+    /// Number of the peer's requests that are being answered, also from connections that have
+    /// ended.
     pub requests_in_progress: Cell<usize>,
 }
 
@@ -79,7 +84,7 @@ impl RemotePeer {
             problem: RefCell::new(ConnectionError::NotTried),
             was_brief: Cell::new(false),
             is_silent: Cell::new(false),
-            error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
+            error_log: LogOnce::new(PEER_LOG_INTERVAL, MAX_LOGGED_ERRORS),
             requests_in_progress: Cell::new(0),
         }
     }
@@ -88,63 +93,90 @@ impl RemotePeer {
         self.connection.borrow().clone()
     }
 
+    pub(crate) fn is_connected(&self) -> bool {
+        self.connection.borrow().is_some()
+    }
+
     /// Makes a channel the connection to this peer, and uses it until it ends or is replaced.
-    ///
-    /// If both nodes connect at the same time, both keep the one that the lower id has opened.
+    /// `run` is the peer's process.
     pub(crate) async fn use_channel(
         self: &Rc<Self>,
         network: &PeerNetwork,
         channel: Channel<impl PeerStream>,
-        (run, is_from_lower): (RunId, bool),
+        run: RunId,
+        opener: Opener,
     ) {
-        let (id, address) = (&self.member.id, self.member.address);
-        let new = Rc::new(PeerConnection::new(run, is_from_lower, channel.cipher.clone()));
-        let is_better = |old: Rc<PeerConnection>| {
-            (old.run, old.is_from_lower, is_from_lower) == (run, true, false)
-                && new.opened_at < old.opened_at + NEW_CONNECTION_TIME
-        };
-        // A reload may have come between.
-        let is_valid = new.is_valid_with(&network.settings.borrow().secrets)
-            && network.find_peer(id).is_some_and(|peer| Rc::ptr_eq(&peer, self));
-        if !is_valid || self.connection().is_some_and(is_better) {
+        let MemberAddress { id, address } = &self.member;
+        let new = Rc::new(PeerConnection::new(run, opener, channel.cipher.clone()));
+        if !self.accepts(network, &new) {
             return;
         }
-        let is_news = !self.disconnect(network, "replaced by a newer connection");
-        let level = if self.was_brief.get() { Level::Debug } else { Level::Info };
-        log!(if is_news { level } else { Level::Debug }, "node {id}: connected to {address}");
+
+        // A peer whose connections keep breaking at once must not flood the journal.
+        let was_flapping = self.was_brief.get();
+        let level = if was_flapping || self.is_connected() { Level::Debug } else { Level::Info };
+        self.disconnect(network, "replaced by a newer connection");
+        log!(level, "node {id}: connected to {address}");
+
         self.connection.replace(Some(new.clone()));
         self.record_contact();
         network.handler.on_event(id, PeerEvent::Connected);
 
         let why = new.run(network, self, &channel).await;
-        if self.connection().is_some_and(|current| Rc::ptr_eq(&current, &new)) {
-            self.disconnect(network, "it has ended");
-            self.was_brief.set(now() < new.opened_at + NEW_CONNECTION_TIME);
-            let level = if self.was_brief.get() { level } else { Level::Info };
-            log!(level, "node {id}: connection to {address} lost: {why}");
-            self.problem.replace(why);
+        let is_current = self.connection().is_some_and(|current| Rc::ptr_eq(&current, &new));
+        if !is_current {
+            // Another task has called `disconnect` already.
+            return;
         }
+
+        self.disconnect(network, "it has ended");
+        let was_brief = now() < new.opened_at + NEW_CONNECTION_TIME;
+        self.was_brief.set(was_brief);
+
+        let level = if was_flapping && was_brief { Level::Debug } else { Level::Info };
+        log!(level, "node {id}: connection to {address} lost: {why}");
+        self.problem.replace(why);
     }
 
-    /// Ends the connection. Returns false if there is none.
-    pub(crate) fn disconnect(&self, network: &PeerNetwork, reason: &'static str) -> bool {
-        let Some(connection) = self.connection.take() else { return false };
+    /// Returns true if `new` should become the connection to this peer.
+    fn accepts(self: &Rc<Self>, network: &PeerNetwork, new: &PeerConnection) -> bool {
+        // A reload during the greeting may have removed the secret, or this peer.
+        let has_valid_secret = new.is_valid_with(&network.settings.borrow().secrets);
+        let is_member =
+            network.find_peer(&self.member.id).is_some_and(|peer| Rc::ptr_eq(&peer, self));
+        if !has_valid_secret || !is_member {
+            return false;
+        }
+
+        // If both nodes connect at the same time, both keep the connection that the lower id has
+        // opened. Otherwise, the newer connection wins.
+        let Some(old) = self.connection() else { return true };
+        let are_simultaneous =
+            old.run == new.run && new.opened_at < old.opened_at + NEW_CONNECTION_TIME;
+        let old_wins =
+            are_simultaneous && old.opener == Opener::LowerId && new.opener == Opener::HigherId;
+        !old_wins
+    }
+
+    /// Ends the connection, if there is one.
+    pub(crate) fn disconnect(&self, network: &PeerNetwork, reason: &'static str) {
+        let Some(connection) = self.connection.take() else { return };
+
         connection.shut_down(reason);
         self.problem.replace(ConnectionError::Closed(reason.to_owned()));
         network.handler.on_event(&self.member.id, PeerEvent::Disconnected);
         self.changed.notify();
-        true
     }
 
-    /// Returns true if it has refused this node's `Hello`, and accepted none since.
+    /// Returns true if the peer has refused this node's `Hello`, and accepted none since.
     pub(crate) fn has_refused(&self) -> bool {
-        self.connection().is_none() && self.problem.borrow().is_refusal()
+        !self.is_connected() && self.problem.borrow().is_refusal()
     }
 
-    /// Returns true if it has refused this node, or hasn't been asked yet.
+    /// Returns true if the peer has refused this node, or hasn't been asked yet.
     pub(crate) fn may_refuse(&self) -> bool {
         let is_untried = matches!(*self.problem.borrow(), ConnectionError::NotTried);
-        self.has_refused() || is_untried && self.connection().is_none()
+        self.has_refused() || (is_untried && !self.is_connected())
     }
 
     pub(crate) fn record_contact(&self) {
@@ -158,16 +190,20 @@ impl RemotePeer {
     pub(crate) fn view(&self, network: &PeerNetwork) -> PeerView {
         let max_silence = network.ping_interval() * MAX_SILENT_INTERVALS;
         let MemberAddress { id, address } = self.member.clone();
-        let (is_connected, problem) = (self.connection().is_some(), self.problem.borrow());
-        PeerView {
+        let mut view = PeerView {
             id,
             address,
             last_contact: self.last_contact(),
             is_present: self.last_contact().is_some_and(|at| now() < at + max_silence),
-            excludes_this_node: !is_connected
-                && problem.refusal().is_some_and(|refusal| refusal.is_excluded),
-            problem: (!is_connected)
-                .then(|| NoConnection { kind: problem.kind(), error: problem.to_string() }),
+            excludes_this_node: false,
+            problem: None,
+        };
+
+        if !self.is_connected() {
+            let problem = self.problem.borrow();
+            view.excludes_this_node = problem.refusal().is_some_and(|refusal| refusal.is_excluded);
+            view.problem = Some(NoConnection { kind: problem.kind(), error: problem.to_string() });
         }
+        view
     }
 }

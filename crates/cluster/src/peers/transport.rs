@@ -10,7 +10,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 /// Connects one node to the others.
 pub trait PeerTransport: 'static {
+    /// One end of a connection.
     type Stream: PeerStream;
+    /// Opens a connection from this node's address. The caller limits the time.
     fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>>;
     /// Waits for the next connection. Returns it with its sender's address.
     fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, IpAddr)>>;
@@ -37,7 +39,10 @@ pub trait PeerStream: 'static {
     fn write(&self, frames: &[u8]) -> impl Future<Output = io::Result<()>>;
 }
 
-const READ_CHUNK_BYTES: usize = 1024;
+/// How much a [`PeerStream`] reads at once.
+pub(super) const READ_CHUNK_BYTES: usize = 1024;
+/// Length of the kernel's queue of connections that haven't been accepted yet.
+const LISTEN_BACKLOG: i32 = 256;
 
 /// The sockets for other nodes, bound to this node's configured address.
 pub struct PeerSockets {
@@ -69,19 +74,20 @@ impl PeerSockets {
     }
 }
 
-// At boot, the kernel may still check whether another machine has this node's IPv6 address. With
-// `freebind`, the sockets can be opened before that ends.
+/// At boot, the kernel may still check whether another machine has this node's IPv6 address. With
+/// `IP_FREEBIND`, the sockets can be opened before that ends.
+const FREEBIND: bool = true;
 
 fn listen_tcp(address: SocketAddr) -> io::Result<AsyncFd<TcpListener>> {
-    let socket = tcp::bind_socket(Type::STREAM, address, true)?;
+    let socket = tcp::bind_socket(Type::STREAM, address, FREEBIND)?;
     socket.set_tcp_nodelay(true)?; // accepted connections inherit it
     tcp::limit_packet_size(&socket);
-    socket.listen(256)?;
+    socket.listen(LISTEN_BACKLOG)?;
     AsyncFd::new(TcpListener::from(socket))
 }
 
 fn listen_udp(address: SocketAddr) -> io::Result<AsyncFd<UdpSocket>> {
-    let socket = tcp::bind_socket(Type::DGRAM, address, true)?;
+    let socket = tcp::bind_socket(Type::DGRAM, address, FREEBIND)?;
     AsyncFd::for_reading(UdpSocket::from(socket))
 }
 
@@ -121,7 +127,8 @@ impl PeerTransport for PeerSockets {
 
 impl PeerStream for AsyncFd<TcpStream> {
     async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let (mut stream, mut chunk) = (self, [0; READ_CHUNK_BYTES]);
+        let mut stream = self;
+        let mut chunk = [0; READ_CHUNK_BYTES];
         let length = AsyncReadExt::read(&mut stream, &mut chunk).await?;
         buffer.extend_from_slice(&chunk[..length]);
         if length == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }

@@ -111,7 +111,8 @@ fn nodes_with_a_secret_send_nothing_readable() {
         let nodes = cluster(&world, secrets);
         let datagram = record_datagram(&world, &nodes, 1, "a");
         let writes = world.writes.take().into_iter().map(|(_, _, bytes, _)| bytes);
-        [writes.flatten().collect(), datagram].map(|it| it.windows(4).any(|text| text == b"\":{\""))
+        [writes.flatten().collect(), datagram]
+            .map(|bytes| bytes.windows(4).any(|text| text == b"\":{\""))
     };
     assert_eq!((is_readable(&[]), is_readable(&[ONE])), ([true; 2], [false; 2]));
 }

@@ -95,7 +95,8 @@ fn talk(one: (&'static str, &Node), other: (&'static str, &Node)) {
         let (end, wanted) = (std::time::Instant::now() + LONG, format!("{name} note {number}"));
         loop {
             from.send_note(to_name, number);
-            if std::iter::from_fn(|| to.heard.recv_timeout(LEASE / 100).ok()).any(|it| it == wanted)
+            if std::iter::from_fn(|| to.heard.recv_timeout(LEASE / 100).ok())
+                .any(|event| event == wanted)
             {
                 break;
             }

@@ -100,7 +100,9 @@ pub fn cluster(world: &Rc<World>, secrets: &[ClusterSecret]) -> [Node; 3] {
     let nodes = start(world, [secrets; 3]);
     world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(5));
     assert_eq!(nodes.each_ref().map(Node::problems), [0; 3]);
-    nodes.iter().for_each(|node| drop(node.heard.take()));
+    for node in nodes.iter() {
+        node.heard.take();
+    }
     nodes
 }
 
@@ -202,7 +204,9 @@ fn nodes_that_connect_at_once_keep_one_connection() {
             [0, 1].map(|me| Node::start_with(&world, me, 1, &[ClusterSecret::new([1; 32])]));
         world.run_for(&[&nodes[first].host], Duration::from_micros(micros));
         world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(3));
-        nodes.iter().for_each(|node| drop(node.heard.take()));
+        for node in nodes.iter() {
+            node.heard.take();
+        }
         world.writes.take();
         nodes[0].send_note("b", 1);
         nodes[1].send_note("a", 1);
@@ -227,7 +231,7 @@ fn nothing_is_delivered_from_a_replaced_connection() {
         world.run_for(&hosts([&a, &b, &again]), Duration::from_micros(50));
     }
     let heard = a.heard.take();
-    let replaced = heard.iter().position(|it| it == "b connected").expect("it is replaced");
+    let replaced = heard.iter().position(|event| event == "b connected").expect("it is replaced");
     let note = "b note 1".to_owned();
     assert!(heard[..replaced].contains(&note));
     assert!(!heard[replaced..].contains(&note), "the old connection still delivers");
