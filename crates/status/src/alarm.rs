@@ -4,13 +4,14 @@ use crate::explanation::{SETTLING_SECS, describe_no_holder, explain_exclusion, f
 use crate::redundancy::Redundancy;
 use crate::{NodeStatus, Problem, VipState, VipStatus};
 use kube_vip_common::text::to_printable;
+use kube_vip_holds::NodeId;
 use log::Level;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The log reports that the loss of a machine would be an outage after this many seconds. A restart
 /// of another node is shorter.
-const OUTLOOK_DELAY_SECS: u64 = 60;
+const REDUNDANCY_DELAY_SECS: u64 = 60;
 
 /// Maximum number of log lines at once. Thousands of VIPs can lose their holder together.
 const MAX_ALARM_LINES: usize = 20;
@@ -21,8 +22,10 @@ const MAX_ALARM_LINES: usize = 20;
 pub struct HolderAlarm {
     without_holder: BTreeMap<IpAddr, Vacancy>,
     stuck: bool,
-    /// What would happen if a machine failed, and since when that is so.
-    redundancy: Option<(Redundancy, u64)>,
+    /// What would happen if a machine failed.
+    redundancy: Option<Redundancy>,
+    /// When `redundancy` last changed, in seconds since 1970.
+    redundancy_since: u64,
     /// The last redundancy in the log. Initially, nothing is wrong.
     logged_redundancy: Option<Redundancy>,
 }
@@ -41,16 +44,24 @@ impl HolderAlarm {
     pub fn update(&mut self, status: &NodeStatus) -> Vec<(Level, String)> {
         let mut messages = Vec::new();
         if status.stuck && !self.stuck {
-            messages.push((
-                Level::Warn,
-                format!("{}: {}", status.id, Problem::NoLeader.describe(&status.id)),
-            ));
+            let problem = Problem::NoLeader.describe(&status.id);
+            messages.push((Level::Warn, format!("{}: {problem}", status.id)));
         }
         self.stuck = status.stuck;
-        messages.extend(self.update_redundancy(status));
-        for vip in &status.vips {
-            messages.extend(self.update_vip(status, vip));
+
+        if let Some(message) = self.update_redundancy(status) {
+            messages.push(message);
         }
+        for vip in &status.vips {
+            let message = match &vip.holder {
+                Some(holder) => self.end_vacancy(status, vip, holder),
+                None => self.update_vacancy(status, vip),
+            };
+            if let Some(message) = message {
+                messages.push(message);
+            }
+        }
+
         if messages.len() > MAX_ALARM_LINES {
             let more = messages.len() - MAX_ALARM_LINES;
             messages.truncate(MAX_ALARM_LINES);
@@ -60,23 +71,31 @@ impl HolderAlarm {
         messages
     }
 
-    /// Each state has to last by itself. A node that has just got its quorum back may not have heard of the
-    /// holder yet.
-    fn update_vip(&mut self, status: &NodeStatus, vip: &VipStatus) -> Option<(Level, String)> {
-        if let Some(holder) = &vip.holder {
-            let vacancy = self
-                .without_holder
-                .remove(&vip.address)
-                .filter(|vacancy| vacancy.logged_state.is_some())?;
-            let duration = format_elapsed(status.at.saturating_sub(vacancy.since) * 1000);
-            // Other nodes may have known the holder the whole time.
-            let text = format!(
-                "{} is on {holder}. For {duration}, this node didn't know who had it",
-                vip.address
-            );
-            return Some((Level::Info, text));
+    /// Records that a VIP has a holder. Returns a message if the lack of one was logged.
+    fn end_vacancy(
+        &mut self,
+        status: &NodeStatus,
+        vip: &VipStatus,
+        holder: &NodeId,
+    ) -> Option<(Level, String)> {
+        let vacancy = self.without_holder.remove(&vip.address)?;
+        let was_logged = vacancy.logged_state.is_some();
+        if !was_logged {
+            return None;
         }
-        // Each reason for that has its own line in the log.
+
+        let duration = format_elapsed(status.at.saturating_sub(vacancy.since) * 1000);
+        // Other nodes may have known the holder the whole time.
+        let text = format!(
+            "{} is on {holder}. For {duration}, this node didn't know who had it",
+            vip.address
+        );
+        Some((Level::Info, text))
+    }
+
+    /// Records that no holder of a VIP is known. Returns a message once that state has lasted.
+    fn update_vacancy(&mut self, status: &NodeStatus, vip: &VipStatus) -> Option<(Level, String)> {
+        // A node that can't take part has logged the reason already.
         if vip.lease.is_none() && explain_exclusion(status).is_some() {
             return None;
         }
@@ -92,9 +111,15 @@ impl HolderAlarm {
             vacancy.state = vip.state;
             vacancy.state_since = status.at;
         }
-        let since =
-            vip.nobody_since.map_or(vacancy.state_since, |since| since.max(vacancy.state_since));
-        if status.at < since + SETTLING_SECS || vacancy.logged_state == Some(vip.state) {
+
+        // Each state has to last by itself: a node that has just got its quorum back may not have
+        // heard of the holder yet.
+        let since = match vip.nobody_since {
+            Some(nobody_since) => nobody_since.max(vacancy.state_since),
+            None => vacancy.state_since,
+        };
+        let has_lasted = status.at >= since + SETTLING_SECS;
+        if !has_lasted || vacancy.logged_state == Some(vip.state) {
             return None;
         }
 
@@ -105,18 +130,21 @@ impl HolderAlarm {
     /// Returns the redundancy if it has changed for good. A node that restarts is no news.
     fn update_redundancy(&mut self, status: &NodeStatus) -> Option<(Level, String)> {
         let redundancy = status.redundancy.as_ref()?;
-        let since = match &self.redundancy {
-            Some((known, since)) if known == redundancy => *since,
-            _ => status.at,
+        if self.redundancy.as_ref() != Some(redundancy) {
+            self.redundancy = Some(redundancy.clone());
+            self.redundancy_since = status.at;
+        }
+
+        let has_lasted = status.at >= self.redundancy_since + REDUNDANCY_DELAY_SECS;
+        let is_news = match &self.logged_redundancy {
+            Some(logged) if !logged.is_safe => logged != redundancy,
+            // Good news is only logged after a warning.
+            _ => !redundancy.is_safe,
         };
-        self.redundancy = Some((redundancy.clone(), since));
-        let was_safe = self.logged_redundancy.as_ref().is_none_or(|logged| logged.is_safe);
-        if status.at < since + OUTLOOK_DELAY_SECS
-            || self.logged_redundancy.as_ref() == Some(redundancy)
-            || was_safe && redundancy.is_safe
-        {
+        if !has_lasted || !is_news {
             return None;
         }
+
         self.logged_redundancy = Some(redundancy.clone());
         let level = if redundancy.is_safe { Level::Info } else { Level::Warn };
         Some((level, to_printable(&redundancy.text)))

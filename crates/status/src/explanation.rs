@@ -1,7 +1,7 @@
 //! Describes in one sentence where a VIP is, or why nobody has it and what to do. `status`,
 //! the log and the service manager all show the same text.
 
-use crate::redundancy::{Redundancy, list_obstacles};
+use crate::redundancy::list_obstacles;
 use crate::{
     Health, LeaseStatus, MachineStatus, NoConnectionKind, NodeStatus, Problem, RaftRole,
     ReturnDelay, ServerStatus, Severity, VipState, VipStatus,
@@ -18,12 +18,13 @@ pub(crate) const SETTLING_SECS: u64 = 5;
 
 /// Returns the first three items, and how many more there are.
 pub(crate) fn join_few(items: &[impl Display]) -> String {
-    match items.split_at_checked(3) {
-        Some((first, others)) if others.len() > 1 => {
-            format!("{} and {} more", join_all(first), others.len())
-        }
-        _ => join_all(items),
+    const SHOWN: usize = 3;
+
+    // "and 1 more" would be no shorter than the item itself.
+    if items.len() <= SHOWN + 1 {
+        return join_all(items);
     }
+    format!("{} and {} more", join_all(&items[..SHOWN]), items.len() - SHOWN)
 }
 
 /// Returns the last line of `status`. It is a warning unless the exit code is 0.
@@ -40,11 +41,16 @@ pub(crate) fn conclude(status: &NodeStatus) -> String {
         );
     }
 
-    let redundancy = status.redundancy.as_ref();
-    if status.health == Health::Healthy || redundancy.is_some_and(|redundancy| !redundancy.is_safe)
+    let is_healthy = status.health == Health::Healthy;
+    if let Some(redundancy) = &status.redundancy
+        && (is_healthy || !redundancy.is_safe)
     {
-        return redundancy.map_or("Nothing needs attention".to_owned(), Redundancy::to_sentence);
+        return redundancy.to_sentence();
     }
+    if is_healthy {
+        return "Nothing needs attention".to_owned();
+    }
+
     match status.problems.iter().filter(|problem| problem.severity > Severity::Note).count() {
         1 => "WARNING: clients get answers, but 1 problem needs attention".to_owned(),
         count => format!("WARNING: clients get answers, but {count} problems need attention"),
@@ -66,12 +72,14 @@ pub fn summarize_vips(status: &NodeStatus) -> String {
             parts.push(format!("{vips}: {}", explain_no_holder(status, first)));
         }
     }
+
     for vip in status.vips.iter().take(MAX_NAMED) {
         if let Some(holder) = &vip.holder {
             let fails = if vip.state == VipState::Failing { ", but FAILS" } else { "" };
             parts.push(format!("{} is on {holder}{fails}", vip.address));
         }
     }
+
     if status.cordoned {
         parts.push(format!("{} is cordoned", status.id));
     }
@@ -121,17 +129,20 @@ pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<
     }
 
     // A quorum can only say that there is no holder if each of its nodes says so.
-    let is_heard = |id: &&NodeId| {
-        let has_facts = status
-            .find_machine(id)
-            .is_some_and(|machine| machine.is_running && machine.facts.is_some());
-        // A broken connection is noticed later than missing acknowledgements.
-        let acknowledges = status.machine.votes().is_none_or(|votes| votes.voters.contains(*id));
-        has_facts && acknowledges
-    };
-    let heard = status.voters.iter().filter(is_heard).count();
-    let lacks_answers = !status.voters.is_empty() && heard * 2 <= status.voters.len();
-    lacks_answers.then(|| format!("this node has too few answers from the others, {UNKNOWN}"))
+    let heard = status.voters.iter().filter(|voter| hears_voter(status, voter)).count();
+    if !status.voters.is_empty() && heard * 2 <= status.voters.len() {
+        return Some(format!("this node has too few answers from the others, {UNKNOWN}"));
+    }
+    None
+}
+
+/// Returns true if this node has current facts from a voter.
+fn hears_voter(status: &NodeStatus, voter: &NodeId) -> bool {
+    let Some(machine) = status.find_machine(voter) else { return false };
+
+    // A broken connection is noticed later than missing acknowledgements.
+    let acknowledges = status.machine.votes().is_none_or(|votes| votes.voters.contains(voter));
+    machine.is_running && machine.facts.is_some() && acknowledges
 }
 
 /// Returns why this node can't take part although the others may run, and what to do.
@@ -153,10 +164,11 @@ pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<String> {
         return Some(exclusion.describe(&status.id));
     }
 
-    (is_joining && status.peers.iter().any(|peer| peer.is_reachable)).then(|| {
-        "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
-            .to_owned()
-    })
+    if is_joining && status.peers.iter().any(|peer| peer.is_reachable) {
+        let text = "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`";
+        return Some(text.to_owned());
+    }
+    None
 }
 
 /// Returns why a peer refuses this node. It also names all others that give the same reason.
@@ -197,21 +209,27 @@ pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> String 
     )
 }
 
-/// Returns why another node shouldn't stop yet, as far as that depends on this one. `None`: it is ready.
+/// Returns why this node couldn't stand in yet if another one stopped. `None` if it is ready.
 pub fn explain_not_ready(status: &NodeStatus) -> Option<String> {
     if status.vips.iter().any(|vip| vip.lease == Some(LeaseStatus::NoApiServer)) {
         return Some("it can't read the Lease".to_owned());
     }
+    if matches!(status.raft_role, RaftRole::Quiet | RaftRole::Joining) {
+        return Some("it has just started".to_owned());
+    }
+    if status.quorum {
+        return None;
+    }
+    if !status.voters.is_empty() {
+        return Some(explain_no_quorum(status));
+    }
+
     match status.raft_role {
-        RaftRole::Quiet | RaftRole::Joining => Some("it has just started".to_owned()),
-        // Without that port, the role only says who has the Lease.
-        RaftRole::Single | RaftRole::Leader | RaftRole::Follower
-            if !status.quorum && status.voters.is_empty() =>
-        {
+        // A node without a peer port has no voters, and its role only says who has the Lease.
+        RaftRole::Single | RaftRole::Leader | RaftRole::Follower => {
             Some("it has no port for other nodes".to_owned())
         }
         // A cluster that replaces a Lease is only bootstrapped when the last old Pod has ended.
-        _ if !status.quorum && !status.voters.is_empty() => Some(explain_no_quorum(status)),
         _ => None,
     }
 }
@@ -251,18 +269,20 @@ fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> String {
 /// Through which nodes a drill moves a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillPlan {
+    /// The VIP.
     pub address: IpAddr,
+    /// The node that has the VIP before the drill.
     pub holder: NodeId,
-    /// The other nodes that could serve it.
+    /// The other nodes that could serve the VIP.
     pub others: Vec<NodeId>,
-    /// Why the remaining ones couldn't, although they should.
+    /// A sentence for each node that should be able to serve the VIP, but isn't.
     pub faults: Vec<String>,
 }
 
 /// Plans the drill of a VIP.
 ///
 /// # Errors
-/// Why it isn't a good time to move it.
+/// Why this isn't a good time to move the VIP.
 pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, String> {
     let address = vip.address;
     let Some(holder) = vip.holder.clone() else { return Err(describe_no_holder(status, vip)) };
@@ -274,14 +294,18 @@ pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, Str
     if let Some(lost) = status.peers.iter().find(|peer| !peer.is_running) {
         return Err(format!("{} doesn't answer. Wait until all nodes are connected", lost.id));
     }
-    let describe_fault = |machine: &MachineStatus| {
-        Some(format!("{} can't serve {address}: {}", machine.id, machine.fault(vip)?))
-    };
-    let faults: Vec<String> = status.machines().filter_map(describe_fault).collect();
-    let is_ready =
-        |machine: &&MachineStatus| machine.id != holder && machine.obstacle(address).is_none();
-    let others: Vec<NodeId> =
-        status.machines().filter(is_ready).map(|machine| machine.id.clone()).collect();
+
+    let mut others = Vec::new();
+    let mut faults = Vec::new();
+    for machine in status.machines() {
+        if let Some(fault) = machine.fault(vip) {
+            faults.push(format!("{} can't serve {address}: {fault}", machine.id));
+        }
+        if machine.id != holder && machine.obstacle(address).is_none() {
+            others.push(machine.id.clone());
+        }
+    }
+
     if others.is_empty() && faults.is_empty() {
         return Err(format!("no other node can have {address} at the moment"));
     }
@@ -294,60 +318,74 @@ pub fn explain_no_quorum(status: &NodeStatus) -> String {
     if let Some(reason) = explain_exclusion(status) {
         return reason;
     }
-    // Until the nodes have agreed on the members, the configured ones count.
-    let configured: Vec<&str> =
-        status.peers.iter().map(|peer| &peer.id[..]).chain([&status.id[..]]).collect();
-    let voters: Vec<&str> = status.voters.iter().map(NodeId::as_str).collect();
-    let members = if voters.is_empty() { &configured } else { &voters };
-    let is_available = |id: &str| {
-        status.id == id || status.peers.iter().any(|peer| peer.id == id && peer.is_reachable)
-    };
-    let silent: Vec<&str> = members.iter().copied().filter(|id| !is_available(id)).collect();
-    let (available, needed) = (members.len() - silent.len(), members.len() / 2 + 1);
-    let advice = match &silent[..] {
-        [] if status.peers.is_empty() => {
+
+    // Until the nodes have agreed on the voters, the configured nodes count.
+    let configured: Vec<&NodeId> =
+        status.peers.iter().map(|peer| &peer.id).chain([&status.id]).collect();
+    let voters =
+        if status.voters.is_empty() { configured.clone() } else { status.voters.iter().collect() };
+    let silent: Vec<&NodeId> =
+        voters.iter().copied().filter(|id| !is_available(status, id)).collect();
+    if silent.is_empty() {
+        if status.peers.is_empty() {
             return "This node hasn't found its cluster yet".to_owned();
         }
-        [] => return "The nodes have just connected to each other".to_owned(),
-        [id] => format!("{id} doesn't answer: start it"),
-        silent => {
-            let count = match needed.saturating_sub(available) {
-                0 | 1 => "one".to_owned(),
-                count => count.to_string(),
-            };
-            format!("{} don't answer: start {count} of them", join_with(silent, "and"))
-        }
-    };
-    let removed: Vec<&&str> = silent.iter().filter(|id| !configured.contains(id)).collect();
-    let removed = match removed.is_empty() {
-        true => String::new(),
-        false => format!(
+        return "The nodes have just connected to each other".to_owned();
+    }
+
+    let total = voters.len();
+    let available = total - silent.len();
+    let needed = total / 2 + 1;
+    let verb = if available == 1 { "is" } else { "are" };
+    let advice = advise_start(&silent, needed.saturating_sub(available));
+    let port = status.machine.address.port();
+    let mut text = format!(
+        "{available} of {total} nodes {verb} available, but {needed} are needed. {advice}, or check that no firewall blocks port {port}"
+    );
+
+    let removed: Vec<&NodeId> = silent.into_iter().filter(|id| !configured.contains(id)).collect();
+    if !removed.is_empty() {
+        text += &format!(
             ". {} left the configuration, but can only lose the vote when {needed} nodes run",
             join_with(removed, "and")
-        ),
-    };
-    let port = status.machine.address.port();
-    let recover = match status.are_nodes_listed {
-        true => {
-            ". Only if you are sure that the missing nodes are off, go on without them: run `sudo kube-vip node recover`"
-        }
-        false => "",
-    };
-    format!(
-        "{available} of {} nodes {} available, but {needed} are needed. {advice}, or check that no firewall blocks port {port}{removed}{recover}",
-        members.len(),
-        if available == 1 { "is" } else { "are" }
-    )
+        );
+    }
+    if status.are_nodes_listed {
+        text += ". Only if you are sure that the missing nodes are off, go on without them: run `sudo kube-vip node recover`";
+    }
+    text
+}
+
+/// Returns true for this node, and for the peers that it reaches.
+fn is_available(status: &NodeStatus, id: &NodeId) -> bool {
+    status.id == *id || status.peers.iter().any(|peer| peer.id == *id && peer.is_reachable)
+}
+
+/// Tells the user to start `count` of the `silent` nodes, but at least one.
+fn advise_start(silent: &[&NodeId], count: usize) -> String {
+    if let [only] = silent {
+        return format!("{only} doesn't answer: start it");
+    }
+
+    let count = if count <= 1 { "one".to_owned() } else { count.to_string() };
+    format!("{} don't answer: start {count} of them", join_with(silent, "and"))
 }
 
 /// Formats a duration, e.g. `3 d 4 h`.
 pub fn format_elapsed(ms: u64) -> String {
     let secs = ms / 1000;
-    match (secs / 86400, secs / 3600 % 24, secs / 60 % 60, secs % 60) {
-        (0, 0, 0, secs) => format!("{secs} s"),
-        (0, 0, m, secs) => format!("{m} min {secs} s"),
-        (0, h, m, _) => format!("{h} h {m} min"),
-        (d, h, _, _) => format!("{d} d {h} h"),
+    let minutes = secs / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+
+    if days > 0 {
+        format!("{days} d {} h", hours % 24)
+    } else if hours > 0 {
+        format!("{hours} h {} min", minutes % 60)
+    } else if minutes > 0 {
+        format!("{minutes} min {} s", secs % 60)
+    } else {
+        format!("{secs} s")
     }
 }
 
@@ -366,14 +404,19 @@ pub const UNREACHABLE_SERVER: &str = "it is down, or not in the same layer-2 net
 
 /// Returns each node's share of the clients, e.g. `a (50 %), b (50 %), c (0 %, draining)`.
 pub fn describe_servers(servers: &[ServerStatus]) -> String {
-    let describe = |server: &ServerStatus| {
-        let state = match (server.reachable, server.draining) {
-            (false, _) => ", unreachable",
-            (true, true) if server.percent > 0 => ", not ready", // and no other node is
-            (true, true) => ", draining",
-            (true, false) => "",
-        };
-        format!("{} ({} %{state})", server.node, server.percent)
+    join_all(servers.iter().map(describe_server))
+}
+
+fn describe_server(server: &ServerStatus) -> String {
+    let state = if !server.reachable {
+        ", unreachable"
+    } else if server.draining && server.percent > 0 {
+        // The node still gets clients, because no other node is ready either.
+        ", not ready"
+    } else if server.draining {
+        ", draining"
+    } else {
+        ""
     };
-    join_all(servers.iter().map(describe))
+    format!("{} ({} %{state})", server.node, server.percent)
 }

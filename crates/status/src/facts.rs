@@ -15,26 +15,30 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeFacts {
-    /// That of its binary, with the commit if that is known.
+    /// The version of the node's binary, with the commit if that is known.
     pub version: String,
-    /// The nodes from which it has heard recently.
+    /// The peers from which the node has heard recently.
     pub connected: BTreeSet<NodeId>,
-    /// It has just started, and doesn't vote until its earlier grants have expired.
+    /// The node has just started, and doesn't vote until its earlier grants have expired.
     pub quiet: bool,
+    /// False until the node has written or received its first entry.
     pub has_raft_log: bool,
-    /// The votes with which it could take a VIP now. `None` without a cluster.
+    /// The votes with which the node could take a VIP now. `None` without a cluster.
     pub votes: Option<UsableVotes>,
-    /// All its VIPs, each with the holder that it knows.
+    /// All VIPs of the node, each with the holder that it knows.
     pub holders: BTreeMap<IpAddr, Option<NodeId>>,
-    /// The VIPs that it couldn't serve now, or only as the last choice.
+    /// The VIPs that the node couldn't serve now, or only as the last choice.
     pub obstacles: BTreeMap<IpAddr, Cause>,
-    /// The names of its load balancers that have a backend which is up.
+    /// The names of the node's load balancers that have a backend which is up.
     pub working_balancers: BTreeSet<String>,
+    /// What is wrong with the node, apart from its `obstacles`.
     pub problems: Vec<Problem>,
+    /// Shows whether the node runs with other files than its peers.
     pub files: FileFacts,
 }
 
 impl NodeFacts {
+    /// Returns the node's worst obstacle for a VIP, also if it doesn't know the VIP.
     pub fn obstacle(&self, vip: IpAddr) -> Option<Obstacle> {
         if !self.holders.contains_key(&vip) {
             return Some(Obstacle::NotConfigured);
@@ -52,11 +56,11 @@ impl NodeFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UsableVotes {
-    /// The voters that acknowledge its heartbeats.
+    /// The voters that acknowledge the node's heartbeats.
     pub voters: BTreeSet<NodeId>,
-    /// In a pair, the router would vote for it.
+    /// In a pair, the router would vote for the node.
     pub has_router: bool,
-    /// It needs a quorum of each of these sets. There are two while the voters change.
+    /// The node needs a quorum of each of these sets. There are two while the voters change.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
 }
 
@@ -64,31 +68,37 @@ pub struct UsableVotes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FileFacts {
+    /// Tells in which keys the files of two nodes differ.
     pub settings: SettingsDigest,
     /// The file would fit other machines, because it has no `localPeer`.
     pub is_shared: bool,
     /// See [`kube_vip_common::secret::fingerprint`]. `None` if no administrator looks after the secrets.
     pub secrets_fingerprint: Option<u32>,
+    /// Tells which node has the newer file, if they differ.
     pub changed_at: ChangeTimes,
 }
 
 /// When the files that a node has read were last written, in seconds since 1970. `None` if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeTimes {
+    /// The last change of the configuration file.
     pub file: Option<u64>,
+    /// The last change of the secrets.
     pub secrets: Option<u64>,
 }
 
 /// A node's counters, with its facts of the same moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
+    /// The node's facts when it read the counters.
     pub facts: Arc<NodeFacts>,
+    /// The counters of each load balancer on the node.
     pub balancers: Vec<BalancerStatus>,
-    /// With `spread`: set while it takes no new clients, but still has some.
+    /// With `spread`: set while the node takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
-    /// For how long it has had each VIP that it holds.
+    /// For how long the node has had each VIP that it holds.
     pub held_secs: BTreeMap<IpAddr, u64>,
-    /// For each VIP that has failed during its last hold there: how long ago that began.
+    /// For each VIP that has failed during the node's last hold: how long ago the failure began.
     pub failing_ms: BTreeMap<IpAddr, u64>,
 }
 
@@ -96,8 +106,8 @@ pub struct NodeReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DrainStatus {
-    /// `None` until they are counted.
+    /// The number of connections. `None` until they are counted.
     pub open: Option<u32>,
-    /// For how many more seconds `cordon` or a stop waits for them.
+    /// For how many more seconds `cordon` or a stop waits for the connections.
     pub left_secs: u64,
 }

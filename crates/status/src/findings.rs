@@ -3,7 +3,7 @@
 use crate::explanation::{self, UNREACHABLE_SERVER, format_elapsed, join_few};
 use crate::{
     BackendState, Cause, FileFacts, MachineStatus, NoConnectionKind, NodeStatus, Obstacle,
-    VipState, redundancy,
+    VipState, VipStatus, redundancy,
 };
 use kube_vip_common::text::{join_all, join_with};
 use kube_vip_holds::NodeId;
@@ -20,22 +20,25 @@ const MAX_DETAILS: usize = 3;
 /// A paragraph in the list of problems. Only for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
+    /// Decides the label, and the place in the list.
     pub severity: Severity,
     /// The nodes that have the problem. Empty if it is the whole cluster's.
     pub nodes: Vec<NodeId>,
-    /// The VIPs that it concerns, if any.
+    /// The VIPs that the problem concerns, if any.
     pub vips: Vec<IpAddr>,
     /// What is wrong, and what to do.
     pub text: String,
 }
 
-/// From least bad to worst.
+/// How bad a problem is. Ordered from least bad to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Severity {
     /// Worth knowing, but the cluster is healthy.
     Note,
+    /// Needs an administrator, unless it passes by itself.
     Warning,
+    /// Something is broken.
     Error,
 }
 
@@ -80,8 +83,11 @@ impl List<'_> {
     fn add(&mut self, severity: Severity, node: Option<&NodeId>, text: String) {
         // The reason why no holder is known may end with the same words.
         if let Some(known) = self.findings.iter_mut().find(|known| known.text.ends_with(&text)) {
-            let new_node = node.filter(|node| !known.nodes.contains(node));
-            known.nodes.extend(new_node.cloned());
+            if let Some(node) = node
+                && !known.nodes.contains(node)
+            {
+                known.nodes.push(node.clone());
+            }
         } else if self.findings.len() < MAX_FINDINGS {
             self.findings.push(Finding {
                 severity,
@@ -132,7 +138,8 @@ impl List<'_> {
 
     fn add_missing_peer(&mut self, peer: &MachineStatus) {
         if let Some(text) = explanation::explain_refusal(self.status, peer) {
-            return self.add(Severity::Error, None, text);
+            self.add(Severity::Error, None, text);
+            return;
         }
         // Without a link, this node misses all peers, and that says nothing about them.
         if peer.is_running || self.status.vips.iter().any(|vip| self.status.lacks_link(vip)) {
@@ -165,6 +172,7 @@ impl List<'_> {
             self.add(problem.severity(), Some(&machine.id), problem.describe(&machine.id));
         }
 
+        // A cordon is only a problem while the machine could end an outage.
         let mut unserved = self
             .status
             .vips
@@ -190,7 +198,7 @@ impl List<'_> {
     }
 
     fn add_dead_backends(&mut self, machine: &MachineStatus) {
-        // Then its checks say nothing about the backends.
+        // Without a link, the machine's health checks say nothing about the backends.
         let lacks_link = self
             .status
             .vips
@@ -201,12 +209,13 @@ impl List<'_> {
         }
 
         for balancer in &machine.balancers {
+            // The finding about `NoBackend` covers a load balancer whose backends are all down.
             let has_backend = balancer.backends.iter().any(|backend| backend.takes_clients());
             let mut vips =
                 self.status.vips.iter().filter(|vip| vip.balancers.contains(&balancer.name));
-            let is_listed = !has_backend
+            let is_covered = !has_backend
                 && vips.any(|vip| machine.obstacle(vip.address) == Some(Obstacle::NoBackend));
-            if is_listed {
+            if is_covered {
                 continue;
             }
 
@@ -247,16 +256,7 @@ fn group_obstacles(status: &NodeStatus, machine: &MachineStatus) -> Vec<SharedOb
     for vip in &status.vips {
         let Some(Cause { obstacle, detail }) = machine.cause(vip.address) else { continue };
         let severity = if machine.fault(vip).is_some() { Severity::Error } else { Severity::Note };
-        let is_explained = match obstacle {
-            Obstacle::Group | Obstacle::DuplicateNode => true,
-            Obstacle::NoPod | Obstacle::EndingPod => severity == Severity::Note,
-            Obstacle::NoLink => {
-                machine.id == status.id && vip.state == VipState::Unknown && vip.lease.is_none()
-            }
-            Obstacle::AddressConflict => vip.holder.is_none() && vip.last_conflict.is_some(),
-            _ => obstacle.is_intended(),
-        };
-        if is_explained {
+        if !needs_finding(status, machine, vip, obstacle) {
             continue;
         }
 
@@ -271,6 +271,29 @@ fn group_obstacles(status: &NodeStatus, machine: &MachineStatus) -> Vec<SharedOb
         group.details.extend(detail);
     }
     groups.into_values().collect()
+}
+
+/// Returns false if a machine's obstacle is intended, or if another line of the status explains it.
+fn needs_finding(
+    status: &NodeStatus,
+    machine: &MachineStatus,
+    vip: &VipStatus,
+    obstacle: Obstacle,
+) -> bool {
+    match obstacle {
+        Obstacle::Group | Obstacle::DuplicateNode => false,
+        Obstacle::NoPod | Obstacle::EndingPod => machine.fault(vip).is_some(),
+        Obstacle::NoLink => {
+            let explains_unknown_holder =
+                machine.id == status.id && vip.state == VipState::Unknown && vip.lease.is_none();
+            !explains_unknown_holder
+        }
+        Obstacle::AddressConflict => {
+            let explains_vacancy = vip.holder.is_none() && vip.last_conflict.is_some();
+            !explains_vacancy
+        }
+        _ => !obstacle.is_intended(),
+    }
 }
 
 impl SharedObstacle {
@@ -294,43 +317,56 @@ impl SharedObstacle {
 /// The files of one node.
 #[derive(Clone, Copy)]
 pub struct NodeFiles<'a> {
+    /// The node that runs with the `files`.
     pub node: &'a NodeId,
+    /// What the node reports about its configuration and its secrets.
     pub files: &'a FileFacts,
 }
 
 /// Returns a paragraph if the nodes run with different files, and one if they have different secrets.
 /// `now` is in seconds since 1970.
 pub fn describe_differences(nodes: &[NodeFiles], now: u64) -> Vec<String> {
-    let mut texts = Vec::new();
+    let files = describe_different_files(nodes, now);
+    let secrets = describe_different_secrets(nodes, now);
+    files.into_iter().chain(secrets).collect()
+}
 
-    let camps = split_into_camps(nodes, |a, b| a.settings.differences(&b.settings).is_empty());
-    if let [first, others @ ..] = &camps[..]
-        && !others.is_empty()
-    {
-        let keys: BTreeSet<&str> = others
-            .iter()
-            .flat_map(|camp| first[0].files.settings.differences(&camp[0].files.settings))
-            .collect();
-        // A file with `localPeer` only fits its own machine.
-        let can_copy = nodes.iter().all(|node| node.files.is_shared);
-        texts.push(format!(
-            "the files differ in {}: {}.{} {} the others, and run `sudo kube-vip reload` there",
-            join_all(keys),
-            describe_camps(&camps),
-            describe_newest(nodes, |files| files.changed_at.file, now),
-            if can_copy { "Copy the right file to" } else { "Make the same change on" }
-        ));
+fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<String> {
+    let camps =
+        split_into_camps(nodes, |one, other| one.settings.differences(&other.settings).is_empty());
+    if camps.len() < 2 {
+        return None;
     }
 
-    let camps = split_into_camps(nodes, |a, b| a.secrets_fingerprint == b.secrets_fingerprint);
-    if camps.len() > 1 {
-        texts.push(format!(
-            "the lists of secrets differ: {}.{} Copy the right list to the others, and run `sudo kube-vip reload` there, before you remove a secret",
-            describe_camps(&camps),
-            describe_newest(nodes, |files| files.changed_at.secrets, now),
-        ));
+    // The nodes of a camp agree, so its first node speaks for all.
+    let mut settings = camps.iter().map(|camp| &camp[0].files.settings);
+    let first = settings.next()?;
+    let keys: BTreeSet<&str> = settings.flat_map(|other| first.differences(other)).collect();
+
+    // A file with `localPeer` only fits its own machine.
+    let can_copy = nodes.iter().all(|node| node.files.is_shared);
+    let advice = if can_copy { "Copy the right file to" } else { "Make the same change on" };
+
+    let keys = join_all(keys);
+    let camps = describe_camps(&camps);
+    let newest = describe_newest(nodes, |files| files.changed_at.file, now);
+    Some(format!(
+        "the files differ in {keys}: {camps}.{newest} {advice} the others, and run `sudo kube-vip reload` there"
+    ))
+}
+
+fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<String> {
+    let camps =
+        split_into_camps(nodes, |one, other| one.secrets_fingerprint == other.secrets_fingerprint);
+    if camps.len() < 2 {
+        return None;
     }
-    texts
+
+    let camps = describe_camps(&camps);
+    let newest = describe_newest(nodes, |files| files.changed_at.secrets, now);
+    Some(format!(
+        "the lists of secrets differ: {camps}.{newest} Copy the right list to the others, and run `sudo kube-vip reload` there, before you remove a secret"
+    ))
 }
 
 /// Puts nodes that `agree` into the same camp.
@@ -359,14 +395,16 @@ fn describe_camps(camps: &[Vec<NodeFiles>]) -> String {
     join_with(parts, "and")
 }
 
-/// Returns a sentence with a space before it, or nothing if the times don't tell.
+/// Says which nodes have the newest file, with a space before the sentence. Returns an empty text
+/// if a time is unknown, or if all are equal.
 fn describe_newest(
     nodes: &[NodeFiles],
     changed_at: fn(&FileFacts) -> Option<u64>,
     now: u64,
 ) -> String {
     let times: Option<Vec<u64>> = nodes.iter().map(|node| changed_at(node.files)).collect();
-    let Some(last) = times.into_iter().flatten().max() else { return String::new() };
+    let Some(all_times) = times else { return String::new() };
+    let Some(last) = all_times.into_iter().max() else { return String::new() };
 
     let newest: Vec<&NodeId> = nodes
         .iter()

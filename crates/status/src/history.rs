@@ -11,14 +11,14 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Maximum number of changes.
+/// Maximum number of changes in the history.
 const MAX_CHANGES: usize = 200;
-/// Maximum number of VIPs in all of them together.
+/// Maximum number of VIPs in all changes together.
 const MAX_VIPS: usize = 8192;
 /// A node that has had a VIP for this long works again: its earlier failures no longer count.
 const STEADY_HOLD_SECS: u64 = 3600;
 
-/// No clock is that wrong. A peer that sends such an order must not use up the numbers.
+/// No clock gives a [`Change::order`] this high. A peer that sends one must not use up the numbers.
 const ABSURD_ORDER: u64 = u64::MAX / 2;
 /// A planned move that leaves clients without an answer for longer has failed.
 const MAX_HANDOVER_MS: u32 = 5000;
@@ -27,14 +27,16 @@ const MAX_HANDOVER_MS: u32 = 5000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History(Vec<Change>);
 
+/// An entry of the [`History`]. `order` and `node` identify it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// Sorts the changes: ms since 1970, but later than all that its node knew. Clocks can be wrong.
     pub order: u64,
-    /// The node that has recorded it.
+    /// The node that has recorded the change.
     pub node: NodeId,
-    /// Seconds since 1970, on that node's clock.
+    /// Seconds since 1970, on the clock of `node`.
     pub at: u64,
+    /// What has happened on `node`.
     pub event: Event,
 }
 
@@ -42,12 +44,29 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Event {
-    /// The node has got these VIPs.
-    Moved { vips: Vec<IpAddr>, arrival: Arrival },
-    /// Their clients have got no answer until now, although no other node has had them.
-    Outage { vips: Vec<IpAddr>, cause: OutageCause, outage_ms: u32 },
+    /// The node has got VIPs.
+    Moved {
+        /// All VIPs that have arrived together, for the same reason.
+        vips: Vec<IpAddr>,
+        /// From where and why the VIPs have come.
+        arrival: Arrival,
+    },
+    /// Clients have got no answer until now, although no other node has had their VIPs.
+    Outage {
+        /// The VIPs that answer again.
+        vips: Vec<IpAddr>,
+        /// Why clients got no answer.
+        cause: OutageCause,
+        /// The longest outage of any of the `vips`.
+        outage_ms: u32,
+    },
     /// A command has cordoned or uncordoned `node`.
-    CordonSet { node: NodeId, is_cordoned: bool },
+    CordonSet {
+        /// The target of the command, not the node on which it was typed.
+        node: NodeId,
+        /// False for `uncordon`.
+        is_cordoned: bool,
+    },
 }
 
 /// How a VIP has come to a node.
@@ -56,7 +75,7 @@ pub enum Event {
 pub struct Arrival {
     /// The last holder. `None` if there was none.
     pub from: Option<NodeId>,
-    /// Why its hold has ended. `None` if no running node has seen that.
+    /// Why the last hold has ended. `None` if no running node has seen that.
     pub reason: Option<Reason>,
     /// The node on which a user has ordered the move.
     pub ordered_by: Option<NodeId>,
@@ -74,7 +93,7 @@ pub struct Arrival {
 pub enum OutageCause {
     /// The VIP itself didn't answer.
     Silence(Silence),
-    /// What runs behind it has failed, and no other node was better.
+    /// What runs behind the VIP has failed, and no other node was better.
     Failure(Cause),
 }
 
@@ -84,16 +103,18 @@ pub enum OutageCause {
 pub enum Silence {
     /// The daemon or the keeper didn't run in time.
     Stall,
+    /// No quorum acknowledged the holder's heartbeats in time.
     NoQuorum,
+    /// The VIP's interface had no link.
     NoLink,
-    /// Another program removed it.
+    /// Another program removed the VIP.
     Removed,
-    /// Its node released it for another reason.
+    /// The holder released the VIP for another reason.
     Released,
 }
 
 impl Silence {
-    /// Returns its label in the metrics.
+    /// Returns the value of the label `cause` in the metrics.
     pub fn label(self) -> &'static str {
         match self {
             Self::Stall => "stall",
@@ -119,6 +140,7 @@ impl fmt::Display for OutageCause {
 }
 
 impl History {
+    /// Returns all changes, the newest one at the end.
     pub fn changes(&self) -> &[Change] {
         &self.0
     }
@@ -126,61 +148,78 @@ impl History {
     /// Adds what has just happened on `node`, and returns it for the other nodes.
     pub fn record(&mut self, node: NodeId, event: Event, wall_time: Duration) -> Vec<Change> {
         self.0.retain(|change| change.order < ABSURD_ORDER);
+
+        // The change comes after all known ones, even if this clock is behind.
         let next = self.0.last().map_or(0, |last| last.order.saturating_add(1));
         let order = next.max(wall_time.as_millis() as u64);
         self.merge(vec![Change { order, node, at: wall_time.as_secs(), event }])
     }
 
     /// Adds the changes of another node, and returns those that were new.
-    pub fn merge(&mut self, mut changes: Vec<Change>) -> Vec<Change> {
-        changes.truncate(MAX_CHANGES);
-        changes.retain(|change| {
-            let place = self.find(change).err().filter(|_| change.event.vips().len() <= MAX_VIPS);
-            place.map(|place| self.0.insert(place, change.clone())).is_some()
-        });
-        while self.0.len() > MAX_CHANGES
-            || self.0.iter().map(|change| change.event.vips().len()).sum::<usize>() > MAX_VIPS
-        {
+    pub fn merge(&mut self, changes: Vec<Change>) -> Vec<Change> {
+        let mut added = Vec::new();
+        for change in changes.into_iter().take(MAX_CHANGES) {
+            let fits = change.event.vips().len() <= MAX_VIPS;
+            if fits && let Err(place) = self.binary_search(&change) {
+                self.0.insert(place, change.clone());
+                added.push(change);
+            }
+        }
+
+        while self.is_too_large() {
             self.0.remove(0);
         }
-        changes.retain(|change| self.find(change).is_ok());
-        changes
+
+        // A change that is too old to be kept would be new each time, and be passed on for ever.
+        added.retain(|change| self.binary_search(change).is_ok());
+        added
     }
 
-    fn find(&self, change: &Change) -> Result<usize, usize> {
-        self.0.binary_search_by_key(&(change.order, &change.node), |it| (it.order, &it.node))
+    fn is_too_large(&self) -> bool {
+        let vip_count: usize = self.0.iter().map(|change| change.event.vips().len()).sum();
+        self.0.len() > MAX_CHANGES || vip_count > MAX_VIPS
+    }
+
+    /// Returns where a change is, or else where it belongs, like [`slice::binary_search`].
+    fn binary_search(&self, change: &Change) -> Result<usize, usize> {
+        let key = (change.order, &change.node);
+        self.0.binary_search_by_key(&key, |known| (known.order, &known.node))
     }
 
     /// Returns the moves of a VIP, the newest one at the end.
-    pub fn moves(&self, address: IpAddr) -> impl DoubleEndedIterator<Item = (&Change, &Arrival)> {
+    pub fn moves(&self, vip: IpAddr) -> impl DoubleEndedIterator<Item = (&Change, &Arrival)> {
         self.0.iter().filter_map(move |change| match &change.event {
-            Event::Moved { vips, arrival } if vips.binary_search(&address).is_ok() => {
+            Event::Moved { vips, arrival } if vips.binary_search(&vip).is_ok() => {
                 Some((change, arrival))
             }
             _ => None,
         })
     }
 
-    pub fn last_holder(&self, address: IpAddr) -> Option<&NodeId> {
-        self.moves(address).next_back().map(|(change, _)| &change.node)
+    /// Returns the node that a VIP has last moved to. That node may have lost it since.
+    pub fn last_holder(&self, vip: IpAddr) -> Option<&NodeId> {
+        self.moves(vip).next_back().map(|(change, _)| &change.node)
     }
 
     /// Returns how often in a row the node has failed soon after it got the VIP, and when it
     /// last failed, in seconds since 1970.
-    pub fn failures(&self, address: IpAddr, node: &NodeId) -> (u32, u64) {
-        let (mut count, mut last_failed, mut got_at) = (0, 0, 0);
-        for (change, arrival) in self.moves(address) {
-            match &arrival.from {
-                _ if change.node == *node => got_at = change.at,
-                Some(from) if from == node => {
-                    if change.at.saturating_sub(got_at) >= STEADY_HOLD_SECS {
-                        count = 0;
-                    }
-                    if arrival.reason.is_some_and(Reason::is_failure) {
-                        (count, last_failed) = (count + 1, change.at);
-                    }
+    pub fn failures(&self, vip: IpAddr, node: &NodeId) -> (u32, u64) {
+        let mut count = 0;
+        let mut last_failed = 0;
+        let mut acquired_at = 0;
+
+        for (change, arrival) in self.moves(vip) {
+            if change.node == *node {
+                acquired_at = change.at;
+            } else if arrival.from.as_ref() == Some(node) {
+                let held_secs = change.at.saturating_sub(acquired_at);
+                if held_secs >= STEADY_HOLD_SECS {
+                    count = 0;
                 }
-                _ => {}
+                if arrival.reason.is_some_and(Reason::is_failure) {
+                    count += 1;
+                    last_failed = change.at;
+                }
             }
         }
         (count, last_failed)
@@ -197,12 +236,13 @@ pub fn collect(events: &mut Vec<Event>, new: Event) {
     events.push(new);
 }
 
-/// Converts the length of an outage. One of more than 49 days counts as that.
+/// Converts the length of an outage. Saturates at 49 days.
 pub fn to_outage_ms(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
 impl Event {
+    /// Returns the VIPs that the event concerns, sorted. A cordon has none.
     pub fn vips(&self) -> &[IpAddr] {
         match self {
             Self::Moved { vips, .. } | Self::Outage { vips, .. } => vips,
@@ -223,17 +263,17 @@ impl Event {
     /// false otherwise.
     fn absorb(&mut self, other: &Self) -> bool {
         let vips = match (self, other) {
-            (Self::Moved { vips, arrival }, Self::Moved { arrival: new, .. })
-                if arrival.is_like(new) =>
+            (Self::Moved { vips, arrival }, Self::Moved { arrival: other_arrival, .. })
+                if arrival.is_like(other_arrival) =>
             {
-                arrival.outage_ms = arrival.outage_ms.max(new.outage_ms);
+                arrival.outage_ms = arrival.outage_ms.max(other_arrival.outage_ms);
                 vips
             }
             (
                 Self::Outage { vips, cause, outage_ms },
-                Self::Outage { cause: new, outage_ms: new_ms, .. },
-            ) if cause == new => {
-                *outage_ms = (*outage_ms).max(*new_ms);
+                Self::Outage { cause: other_cause, outage_ms: other_ms, .. },
+            ) if cause == other_cause => {
+                *outage_ms = (*outage_ms).max(*other_ms);
                 vips
             }
             _ => return false,
@@ -271,7 +311,7 @@ impl Event {
 }
 
 impl Change {
-    /// Returns false if it was planned.
+    /// Returns false if the change was planned.
     pub fn is_failure(&self) -> bool {
         match &self.event {
             Event::Moved { arrival, .. } => arrival.is_failure(),
@@ -288,7 +328,7 @@ impl fmt::Display for Change {
 }
 
 impl Arrival {
-    /// Returns the fixed name of its reason.
+    /// Returns the fixed name of the move's reason, for scripts.
     pub fn code(&self) -> &'static str {
         match (&self.from, self.reason) {
             (None, _) => "first-holder",
@@ -298,9 +338,13 @@ impl Arrival {
     }
 
     fn is_failure(&self) -> bool {
-        let was_slow = self.outage_ms > Some(MAX_HANDOVER_MS);
-        self.from.is_some()
-            && (self.reason.is_none_or(Reason::is_failure) || self.lacked_quorum || was_slow)
+        if self.from.is_none() {
+            return false;
+        }
+
+        let was_unplanned = self.reason.is_none_or(Reason::is_failure);
+        let was_slow = self.outage_ms.is_some_and(|ms| ms > MAX_HANDOVER_MS);
+        was_unplanned || was_slow || self.lacked_quorum
     }
 
     /// Returns true if the outage counts from the last message of a lost holder. That node may have served
@@ -309,6 +353,7 @@ impl Arrival {
         self.reason == Some(Reason::Lost) && self.outage_ms.is_some()
     }
 
+    /// Returns true if both arrivals differ at most in the length of the outage.
     fn is_like(&self, other: &Self) -> bool {
         *self == Self { outage_ms: self.outage_ms, ..other.clone() }
     }
@@ -371,14 +416,14 @@ impl Arrival {
 mod tests {
     use super::*;
 
-    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
     fn moved(history: &mut History, secs: u64, from: u64, reason: Reason, to: u64) -> Vec<Change> {
         let arrival =
             Arrival { from: Some(from.into()), reason: Some(reason), ..Arrival::default() };
         history.record(
             to.into(),
-            Event::Moved { vips: vec![ADDRESS], arrival },
+            Event::Moved { vips: vec![VIP], arrival },
             Duration::from_secs(secs),
         )
     }
@@ -388,7 +433,7 @@ mod tests {
         let (mut first, mut second) = (History::default(), History::default());
         second.merge(moved(&mut first, 1_800_000_000, 2, Reason::Lost, 1));
         first.merge(moved(&mut second, 5, 1, Reason::Lost, 2));
-        assert_eq!((first.last_holder(ADDRESS), &first), (Some(&2.into()), &second));
+        assert_eq!((first.last_holder(VIP), &first), (Some(&2.into()), &second));
     }
 
     #[test]
@@ -416,9 +461,9 @@ mod tests {
             moved(&mut history, secs - 50, 2, Reason::Preferred, 1);
             moved(&mut history, secs, 1, reason, 2);
         }
-        assert_eq!(history.failures(ADDRESS, &1.into()), (2, 300));
+        assert_eq!(history.failures(VIP, &1.into()), (2, 300));
         moved(&mut history, 400, 2, Reason::Preferred, 1);
         moved(&mut history, 4000, 1, Reason::Lost, 2);
-        assert_eq!(history.failures(ADDRESS, &1.into()), (1, 4000));
+        assert_eq!(history.failures(VIP, &1.into()), (1, 4000));
     }
 }

@@ -30,25 +30,27 @@ pub fn judge(status: &mut NodeStatus, bids: Bids) {
     status.verdict = explanation::conclude(status);
 }
 
-/// Others only vouch for a peer that this node has no contact with. If it has just fallen silent,
-/// they may not have noticed that yet.
+/// Returns true if this node hears the peer, or if another node vouches for it.
 fn is_running(status: &NodeStatus, peer: &MachineStatus) -> bool {
     if peer.facts.is_some() && peer.is_reachable {
         return true;
     }
 
+    // If the peer has only just fallen silent, the other nodes may not have noticed that yet.
     let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > LONG_SILENCE_MS);
-    let mut witnesses = status.peers.iter().filter(|other| other.is_reachable);
-    has_no_contact && witnesses.any(|other| other.hears(&peer.id) == Some(true))
+    let mut reachable = status.peers.iter().filter(|other| other.is_reachable);
+    has_no_contact && reachable.any(|other| other.hears(&peer.id) == Some(true))
 }
 
 /// Returns a holder that runs, but only reaches other nodes.
 fn find_holder_out_of_reach(status: &NodeStatus, vip: &VipStatus) -> Option<NodeId> {
-    let is_out_of_reach = |peer: &MachineStatus| peer.is_running && !peer.is_reachable;
-    status
-        .reported_holders(vip.address)
-        .find(|id| status.find_machine(id).is_some_and(is_out_of_reach))
-        .cloned()
+    for holder in status.reported_holders(vip.address) {
+        let Some(machine) = status.find_machine(holder) else { continue };
+        if machine.is_running && !machine.is_reachable {
+            return Some(holder.clone());
+        }
+    }
+    None
 }
 
 fn find_state(status: &NodeStatus, vip: &VipStatus) -> VipState {

@@ -39,10 +39,13 @@ use std::net::{IpAddr, SocketAddr};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
+    /// The version of this node's binary.
     pub version: String,
+    /// The node that has made this status.
     pub id: NodeId,
     /// Time of this snapshot, in seconds since 1970.
     pub at: u64,
+    /// This node's part in the cluster's decisions.
     pub raft_role: RaftRole,
     /// Current raft term; 0 on a single node.
     pub term: u64,
@@ -63,13 +66,15 @@ pub struct NodeStatus {
     pub lease_votes: bool,
     /// The only node of the Kubernetes control plane. Without it, nobody gets a Lease.
     pub only_api_server: Option<NodeId>,
+    /// The whole cluster in one word. Set by [`judge()`].
     pub health: Health,
-    /// The same in a sentence.
+    /// The cluster's `health` in a sentence.
     pub verdict: String,
     /// Each problem once, the worst first.
     pub problems: Vec<Finding>,
     /// What happens to the VIPs if a machine fails now. `None` if this node can't know that.
     pub redundancy: Option<Redundancy>,
+    /// All VIPs that this node knows, whoever holds them.
     pub vips: Vec<VipStatus>,
     /// The last moves and outages, the newest at the end.
     pub history: Vec<ChangeStatus>,
@@ -92,11 +97,12 @@ pub struct NodeStatus {
 impl NodeStatus {
     /// Returns all machines, sorted by name.
     pub fn machines(&self) -> impl Iterator<Item = &MachineStatus> + Clone {
-        let (before, after) =
-            self.peers.split_at(self.peers.partition_point(|peer| peer.id < self.id));
+        let own_place = self.peers.partition_point(|peer| peer.id < self.id);
+        let (before, after) = self.peers.split_at(own_place);
         before.iter().chain([&self.machine]).chain(after)
     }
 
+    /// Returns the machine with this name: this node's own, or a peer.
     pub fn find_machine(&self, id: &str) -> Option<&MachineStatus> {
         self.machines().find(|machine| machine.id == id)
     }
@@ -143,15 +149,19 @@ impl Health {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RaftRole {
+    /// The node writes the Raft log.
     Leader,
+    /// The node receives the Raft log from a leader.
     Follower,
+    /// The node asks the others to elect it.
     Candidate,
-    /// It has just started, and doesn't vote until its earlier grants have expired.
+    /// The node has just started, and doesn't vote until its earlier grants have expired.
     Quiet,
-    /// It has no vote yet.
+    /// The node has no vote yet.
     Joining,
     /// There are no other nodes.
     Single,
+    /// Raft doesn't run, for example because the disk can't be written.
     #[default]
     Stopped,
 }
@@ -160,48 +170,50 @@ pub enum RaftRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VipStatus {
+    /// The VIP itself.
     #[serde(rename = "vip")]
     pub address: IpAddr,
-    /// Set by [`judge()`].
+    /// What the VIP's clients get. Set by [`judge()`].
     pub state: VipState,
+    /// The name of the VIP's interface on this node.
     pub interface: String,
-    /// The node that has it. `None`: nobody, as far as this node knows.
+    /// The node that has the VIP. `None`: nobody, as far as this node knows.
     pub holder: Option<NodeId>,
-    /// Since when the holder has it, in seconds since 1970.
+    /// Since when the holder has the VIP, in seconds since 1970.
     pub held_since: Option<u64>,
     /// Since when this node has known of no holder, but not before it last regained its quorum.
     pub nobody_since: Option<u64>,
-    /// The names of the load balancers that serve its clients.
+    /// The names of the load balancers that serve the VIP's clients.
     pub balancers: Vec<String>,
-    /// Its last moves, the newest at the end.
+    /// The VIP's last moves, the newest at the end.
     pub moves: Vec<MoveStatus>,
     /// Only set if a node that `prefer` names has failed repeatedly.
     pub return_delay: Option<ReturnDelay>,
     /// The first VIP of its group, if that is another one. Both are always on the same node.
     pub moves_with: Option<IpAddr>,
-    /// The node that should have it, according to the members.
+    /// The node that should have the VIP, according to the members.
     pub wanted_on: Option<NodeId>,
-    /// True if this node has it, according to the keeper.
+    /// True if this node has the VIP, according to the keeper.
     pub held: bool,
-    /// How long this node may keep it without another acknowledged heartbeat, in ms.
+    /// How long this node may keep the VIP without another acknowledged heartbeat.
     pub hold_left_ms: Option<u64>,
-    /// How often this node has got it since the start.
+    /// How often this node has got the VIP since the start.
     pub gains: u64,
-    /// For how many ms it was silent on this node without a move, by cause.
+    /// For how long the VIP was silent on this node without a move, by cause.
     pub silent_ms: BTreeMap<Silence, u64>,
-    /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
+    /// True if the kernel disables the VIP at the deadline (nf_tables), even if no process runs any
     /// more.
     pub fence_armed: bool,
-    /// How often another machine has claimed it.
+    /// How often another machine has claimed the VIP.
     pub conflicts: u64,
-    /// MAC address of that machine. Set if this node has the VIP, or if no node takes it
-    /// because of that machine.
+    /// MAC address of the last machine that has claimed the VIP. Set if this node has the VIP, or
+    /// if no node takes it because of that machine.
     pub last_conflict: Option<String>,
-    /// How often one of its `hooks` failed on this node, or took too long.
+    /// How often one of the VIP's `hooks` failed on this node, or took too long.
     pub hook_failures: u64,
-    /// With `spread`: the nodes that serve its clients, or want to. Sorted by name.
+    /// With `spread`: the nodes that serve the VIP's clients, or want to. Sorted by name.
     pub servers: Vec<ServerStatus>,
-    /// `None` unless a Lease in Kubernetes chooses its holder.
+    /// `None` unless a Lease in Kubernetes chooses the VIP's holder.
     pub lease: Option<LeaseStatus>,
 }
 
@@ -233,12 +245,13 @@ impl VipStatus {
         }
     }
 
-    /// Returns true if new clients arrive at this node.
+    /// Returns true if new clients of the VIP arrive at `node`.
     pub(crate) fn has_clients_on(&self, node: &NodeId) -> bool {
-        let mut servers = self.servers.iter().filter(|server| server.percent > 0).peekable();
-        match servers.peek() {
-            Some(_) => servers.any(|server| server.node == *node),
-            None => self.holder.as_ref() == Some(node),
+        let is_spread = self.servers.iter().any(|server| server.percent > 0);
+        if is_spread {
+            self.servers.iter().any(|server| server.node == *node && server.percent > 0)
+        } else {
+            self.holder.as_ref() == Some(node)
         }
     }
 }
@@ -249,10 +262,11 @@ impl VipStatus {
 pub enum VipState {
     /// This node would know of a holder, and there is none.
     NoHolder,
-    /// It has a holder, but at least some clients get no answer.
+    /// The VIP has a holder, but at least some clients get no answer.
     Failing,
     /// This node doesn't know the holder. There may well be one.
     Unknown,
+    /// The VIP has a holder, and no node that gets its clients has a fault.
     Served,
 }
 
@@ -260,12 +274,13 @@ pub enum VipState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReturnDelay {
+    /// The preferred node.
     pub node: NodeId,
-    /// How often in a row that node has failed.
+    /// How often in a row the preferred node has failed.
     pub failures: u32,
-    /// For how long it has to work.
+    /// For how long the preferred node has to work before the VIP returns.
     pub probation_secs: u64,
-    /// The least time that is left of that.
+    /// The least time that is left of `probation_secs`.
     pub left_secs: u64,
 }
 
@@ -273,8 +288,9 @@ pub struct ReturnDelay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LeaseStatus {
-    /// It sees each change.
+    /// The node sees each change of the Lease.
     Watched,
+    /// The node can't read the Lease.
     NoApiServer,
 }
 
@@ -294,17 +310,18 @@ pub struct TiebreakerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
+    /// The serving node, which may be the holder.
     pub node: NodeId,
-    /// Its share of the new clients, rounded.
+    /// The node's share of the new clients, rounded.
     pub percent: u32,
-    /// It wants no new clients, but may still have connections.
+    /// The node wants no new clients, but may still have connections.
     pub draining: bool,
-    /// The holder can pass packets on to it.
+    /// The holder can pass packets on to the node.
     pub reachable: bool,
 }
 
 impl ServerStatus {
-    /// Returns true if it wants clients, but can't get any.
+    /// Returns true if the node wants clients, but can't get any.
     pub fn is_cut_off(&self) -> bool {
         !self.reachable && !self.draining
     }
@@ -316,11 +333,13 @@ impl ServerStatus {
 pub struct MoveStatus {
     /// Seconds since 1970, on the clock of the node that recorded it.
     pub at: u64,
+    /// The previous holder. `None` if there was none.
     pub from: Option<NodeId>,
+    /// The new holder.
     pub to: NodeId,
     /// A fixed code, such as `lease-expired`.
     pub reason: String,
-    /// The same for people.
+    /// The `reason` in words for people.
     pub why: String,
     /// How long nobody had the VIP, in ms. `None` if the new holder didn't know.
     pub outage_ms: Option<u32>,
@@ -330,10 +349,12 @@ pub struct MoveStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ChangeStatus {
+    /// In JSON, the fields of the change appear beside `text`.
     #[serde(flatten)]
     pub change: Change,
+    /// The sentence about the change.
     pub text: String,
-    /// False if it was planned.
+    /// False if the change was planned.
     pub is_failure: bool,
 }
 
@@ -347,9 +368,13 @@ impl From<&Change> for ChangeStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BalancerStatus {
+    /// Identifies the load balancer across all nodes.
     pub name: String,
+    /// Where the load balancer listens, for people.
     pub listen: String,
+    /// False while the load balancer waits for its VIP.
     pub serving: bool,
+    /// Connections that are open now.
     pub open: u64,
     /// Connections accepted since the start.
     pub accepted: u64,
@@ -368,18 +393,21 @@ pub struct BalancerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackendStatus {
-    /// `None` if its host name has no address.
+    /// `None` if the backend's host name has no address.
     pub address: Option<SocketAddr>,
-    /// It runs on the same machine as the load balancer.
+    /// The backend runs on the same machine as the load balancer.
     pub is_local: bool,
     /// The host name in the configuration, if it isn't an IP address.
     pub host: Option<String>,
+    /// What the reporting node has found. Each node checks a backend by itself.
     pub state: BackendState,
+    /// Why the backend is down, if that is known.
     pub why: Option<String>,
-    /// Its share of the connections, relative to the other backends.
+    /// The backend's share of the connections, relative to the other backends.
     pub weight: u16,
-    /// True if it only gets connections while no other backend can take any.
+    /// True if the backend only gets connections while no other one can take any.
     pub backup: bool,
+    /// Connections that are open now.
     pub open: u64,
     /// Successful connections since the start.
     pub connected: u64,
@@ -391,17 +419,19 @@ pub struct BackendStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BackendState {
+    /// The backend answers health checks or clients.
     Up,
     /// Health checks fail, or the last connect failed.
     Down,
     /// Removed from the configuration. Open connections continue.
     Draining,
-    /// Neither a check nor a client has tried it.
+    /// Neither a health check nor a client has tried the backend.
     #[default]
     Unknown,
 }
 
 impl BackendState {
+    /// Returns the word for this state in the table of `kube-vip status`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -413,7 +443,7 @@ impl BackendState {
 }
 
 impl BackendStatus {
-    /// Returns true if it may get new connections.
+    /// Returns true if the backend may get new connections.
     pub fn takes_clients(&self) -> bool {
         self.weight > 0 && matches!(self.state, BackendState::Up | BackendState::Unknown)
     }

@@ -13,27 +13,31 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MachineStatus {
+    /// The name of the machine's node.
     pub id: NodeId,
-    /// Its node address, with the port for other nodes. The IP address is unspecified if it needs none.
+    /// The node address, with the port for other nodes. The IP address is unspecified if the node
+    /// needs none.
     pub address: SocketAddr,
-    /// Time since its last message, in ms. `None` if there was none.
+    /// Time since the machine's last message. `None` if there was none.
     pub last_contact_ms: Option<u64>,
-    /// True if that message is recent.
+    /// True if the machine's last message is recent.
     pub is_reachable: bool,
-    /// Why it isn't connected.
+    /// Why the machine isn't connected.
     pub problem: Option<NoConnection>,
-    /// True if it runs, as far as any node knows. Set by [`judge`](crate::judge()).
+    /// True if the machine runs, as far as any node knows. Set by [`judge`](crate::judge()).
     pub is_running: bool,
-    /// `None` without a connection, and if it hasn't answered the request for a report.
+    /// `None` without a connection, and if the machine hasn't answered the request for a report.
     pub facts: Option<Arc<NodeFacts>>,
-    /// This and `drain` come from its report.
+    /// The load balancers in the machine's report.
     pub balancers: Vec<BalancerStatus>,
+    /// With `spread`: set while the machine takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
 }
 
 /// Why this node has no connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoConnection {
+    /// How far the last attempt has come.
     pub kind: NoConnectionKind,
     /// The error of the last attempt.
     pub error: String,
@@ -43,6 +47,7 @@ pub struct NoConnection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum NoConnectionKind {
+    /// Nothing has answered, or the connection has ended.
     NoAnswer,
     /// The machine answers, but nothing listens on the port.
     PortClosed,
@@ -76,21 +81,22 @@ impl Default for MachineStatus {
 }
 
 impl MachineStatus {
-    /// Returns why it refuses this node, or is refused by it.
+    /// Returns why the machine refuses this node, or is refused by it.
     pub fn refusal(&self) -> Option<&NoConnection> {
         self.problem.as_ref().filter(|problem| problem.is_refusal())
     }
 
-    /// Returns true if it has just started, and doesn't vote until its earlier grants have expired.
+    /// Returns true if the machine has just started, and doesn't vote until its earlier grants have expired.
     pub fn is_quiet(&self) -> bool {
         self.facts.as_ref().is_some_and(|facts| facts.quiet)
     }
 
+    /// Returns the problems that the machine reports: none if its facts are unknown.
     pub fn problems(&self) -> &[Problem] {
         self.facts.as_ref().map_or(&[], |facts| &facts.problems)
     }
 
-    /// Returns why it takes no VIP, whichever nodes it reaches.
+    /// Returns why the machine takes no VIP, whichever nodes it reaches.
     pub fn exclusion(&self) -> Option<&Problem> {
         self.problems().iter().find(|problem| problem.is_exclusion())
     }
@@ -99,22 +105,23 @@ impl MachineStatus {
         self.facts.as_ref()?.votes.as_ref()
     }
 
-    /// Returns whether it has heard from `other` recently. `None` if that isn't known.
+    /// Returns whether the machine has heard from `other` recently. `None` if that isn't known.
     pub(crate) fn hears(&self, other: &NodeId) -> Option<bool> {
         Some(self.facts.as_ref()?.connected.contains(other))
     }
 
+    /// Returns the machine's worst obstacle for a VIP. Also `None` if its facts are unknown.
     pub fn obstacle(&self, vip: IpAddr) -> Option<Obstacle> {
         self.facts.as_ref()?.obstacle(vip)
     }
 
-    /// Returns its obstacle for the VIP, with the details.
+    /// Returns the machine's obstacle for the VIP, with the details.
     pub fn cause(&self, vip: IpAddr) -> Option<Cause> {
         let reported = self.facts.as_ref()?.obstacles.get(&vip).cloned();
         reported.or_else(|| self.obstacle(vip).map(Cause::from))
     }
 
-    /// Returns true if it runs, and would take the VIP.
+    /// Returns true if the machine runs, and would take the VIP.
     pub fn can_hold(&self, vip: IpAddr) -> bool {
         self.is_running && !self.obstacle(vip).is_some_and(Obstacle::keeps_away)
     }
@@ -123,14 +130,14 @@ impl MachineStatus {
         vip.holder.as_ref() == Some(&self.id)
     }
 
-    /// Returns true if it takes the VIP when its `strict` check passes, like the replica of a database.
+    /// Returns true if the machine takes the VIP when its `strict` check passes, like the replica of a database.
     pub(crate) fn awaits_check(&self, vip: &VipStatus) -> bool {
         self.obstacle(vip.address) == Some(Obstacle::StrictCheck)
             && !self.holds(vip)
             && vip.lease.is_none()
     }
 
-    /// Returns its obstacle for the VIP, if that means that something is broken.
+    /// Returns the machine's obstacle for the VIP, if that means that something is broken.
     pub fn fault(&self, vip: &VipStatus) -> Option<Cause> {
         let obstacle = self.obstacle(vip.address)?;
         // A standby may get a Pod when the holder's is gone. That is up to Kubernetes.
@@ -149,16 +156,22 @@ impl MachineStatus {
         lost: &Self,
         vip: &VipStatus,
     ) -> Option<&BalancerStatus> {
-        // Each machine has its own 127.0.0.1.
-        let stays = |backend: &BackendStatus| {
-            backend.takes_clients() && (backend.is_local || !lost.runs(backend))
-        };
+        for balancer in &self.balancers {
+            if !vip.balancers.contains(&balancer.name) {
+                continue;
+            }
 
-        let mut balancers =
-            self.balancers.iter().filter(|balancer| vip.balancers.contains(&balancer.name));
-        balancers.find(|balancer| !balancer.backends.iter().any(stays))
+            // A local backend stays even if `lost` has the same address: each has its own 127.0.0.1.
+            let mut remaining =
+                balancer.backends.iter().filter(|backend| backend.is_local || !lost.runs(backend));
+            if !remaining.any(BackendStatus::takes_clients) {
+                return Some(balancer);
+            }
+        }
+        None
     }
 
+    /// Returns true if one of the machine's load balancers knows the backend as a local one.
     fn runs(&self, backend: &BackendStatus) -> bool {
         let mut known = self.balancers.iter().flat_map(|balancer| &balancer.backends);
         known.any(|own| own.is_local && own.address == backend.address)

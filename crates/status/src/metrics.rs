@@ -1,122 +1,217 @@
 //! Renders the status as metrics for Prometheus: in its text format, with names that follow the
 //! conventions of OpenMetrics.
 
-use crate::{
-    BackendState, BalancerStatus, Health, MachineStatus, NodeStatus, Obstacle, VipState, VipStatus,
-};
+use crate::{BackendState, BalancerStatus, Health, NodeStatus, Obstacle, VipState, VipStatus};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// The help text of each metric, and its values by their labels.
+/// All metrics, by their names without the prefix `kube_vip_`.
 #[derive(Default)]
-struct Metrics(BTreeMap<&'static str, (&'static str, BTreeMap<String, u64>)>);
+struct Metrics {
+    by_name: BTreeMap<&'static str, Metric>,
+}
+
+struct Metric {
+    help: &'static str,
+    /// The value of each series, by its rendered labels.
+    values: BTreeMap<String, u64>,
+}
+
+/// Adds values that have the same labels.
+struct Labeled<'a> {
+    metrics: &'a mut Metrics,
+    labels: String,
+}
+
+impl Labeled<'_> {
+    /// Adds a value, unless its series has one already. Durations are in ms.
+    fn add(&mut self, name: &'static str, value: impl Into<u64>, help: &'static str) {
+        let metric =
+            self.metrics.by_name.entry(name).or_insert(Metric { help, values: BTreeMap::new() });
+        metric.values.entry(self.labels.clone()).or_insert(value.into());
+    }
+}
 
 impl Metrics {
-    /// Returns a function that adds a value with these labels. Durations are in ms.
-    fn of<'a>(
-        &'a mut self,
-        labels: &[(&str, &str)],
-    ) -> impl FnMut(&'static str, u64, &'static str) + use<'a> {
-        let labels =
-            Vec::from_iter(labels.iter().map(|(name, value)| format_label(name, value))).join(",");
-        move |name, value, help| {
-            self.0
-                .entry(name)
-                .or_insert((help, BTreeMap::new()))
-                .1
-                .entry(labels.clone())
-                .or_insert(value);
-        }
+    /// Selects the series with these names and values of labels.
+    fn labeled(&mut self, labels: &[(&str, &str)]) -> Labeled<'_> {
+        let labels: Vec<String> =
+            labels.iter().map(|(name, value)| format_label(name, value)).collect();
+        Labeled { metrics: self, labels: labels.join(",") }
     }
 
-    #[rustfmt::skip]
     fn add_node(&mut self, status: &NodeStatus) {
-        self.of(&[("node", &status.id), ("version", &status.version)])("info", 1, "Id and version of this node");
+        let mut series = self.labeled(&[("node", &status.id), ("version", &status.version)]);
+        series.add("info", 1_u64, "Id and version of this node");
+
         for peer in &status.peers {
-            self.of(&[("peer", &peer.id)])("peer_up", peer.is_reachable.into(), "The other node is connected");
+            let mut series = self.labeled(&[("peer", &peer.id)]);
+            series.add("peer_up", peer.is_reachable, "The other node is connected");
         }
-        let mut add = self.of(&[]);
-        add("healthy", (status.health == Health::Healthy).into(), "Clients get answers, and nothing needs an administrator");
-        add("quorum", status.quorum.into(), "More than half of the nodes are connected");
-        add("cordoned", status.cordoned.into(), "This node gets no VIP until kube-vip uncordon");
-        add("disk_writable", status.disk_ok.into(), "The state directory can be written");
-        add("delay_seconds", status.loop_delay_ms, "The longest delay of a timer in the last minute");
-        add("start_time_seconds", (status.at * 1000).saturating_sub(status.uptime_ms), "Start of this node, since 1970");
+
+        let start_ms = (status.at * 1000).saturating_sub(status.uptime_ms);
+        let mut series = self.labeled(&[]);
+        series.add(
+            "healthy",
+            status.health == Health::Healthy,
+            "Clients get answers, and nothing needs an administrator",
+        );
+        series.add("quorum", status.quorum, "More than half of the nodes are connected");
+        series.add("cordoned", status.cordoned, "This node gets no VIP until kube-vip uncordon");
+        series.add("disk_writable", status.disk_ok, "The state directory can be written");
+        series.add(
+            "delay_seconds",
+            status.loop_delay_ms,
+            "The longest delay of a timer in the last minute",
+        );
+        series.add("start_time_seconds", start_ms, "Start of this node, since 1970");
         if let Some(redundancy) = &status.redundancy {
-            add("survives_failure", redundancy.is_safe.into(), "Clients get an answer at each VIP, whichever node fails");
+            series.add(
+                "survives_failure",
+                redundancy.is_safe,
+                "Clients get an answer at each VIP, whichever node fails",
+            );
         }
     }
 
-    #[rustfmt::skip]
     fn add_vip(&mut self, status: &NodeStatus, vip: &VipStatus) {
         let address = vip.address.to_string();
         let label = ("vip", address.as_str());
+
         for (cause, ms) in &vip.silent_ms {
-            self.of(&[label, ("cause", cause.label())])("vip_silent_seconds_total", *ms, "How long the VIP was silent without a move");
+            let mut series = self.labeled(&[label, ("cause", cause.label())]);
+            series.add(
+                "vip_silent_seconds_total",
+                *ms,
+                "How long the VIP was silent without a move",
+            );
         }
+
         for server in &vip.servers {
-            let mut add = self.of(&[label, ("server", &server.node)]);
-            add("server_share_percent", server.percent.into(), "With spread, this node's share of the new clients");
-            add("server_reachable", server.reachable.into(), "The holder can pass clients on to it");
-            add("server_draining", server.draining.into(), "It wants no new clients, but may still have connections");
+            let mut series = self.labeled(&[label, ("server", &server.node)]);
+            series.add(
+                "server_share_percent",
+                server.percent,
+                "With spread, this node's share of the new clients",
+            );
+            series.add(
+                "server_reachable",
+                server.reachable,
+                "The holder can pass clients on to it",
+            );
+            series.add(
+                "server_draining",
+                server.draining,
+                "It wants no new clients, but may still have connections",
+            );
         }
-        let is_ready = |machine: &&MachineStatus| machine.can_hold(vip.address) && machine.fault(vip).is_none();
-        let mut add = self.of(&[label]);
-        add("vip_held", vip.held.into(), "This node holds the VIP");
-        add("vip_served", (vip.state == VipState::Served).into(), "Its clients get an answer, from whichever node");
-        add("vip_ready_nodes", status.machines().filter(is_ready).count() as u64, "How many nodes could serve it now");
-        add("vip_checks_pass", (!status.machine.obstacle(vip.address).is_some_and(Obstacle::is_service)).into(), "Its health checks pass on this node");
-        add("vip_fence_armed", vip.fence_armed.into(), "The kernel silences the VIP if kube-vip crashes");
-        add("vip_gains_total", vip.gains, "How often this node got it");
-        add("vip_conflicts_total", vip.conflicts, "Address conflicts with machines outside the cluster");
-        add("vip_hook_failures_total", vip.hook_failures, "How often one of its hooks failed or took too long");
+
+        let ready_nodes = status
+            .machines()
+            .filter(|machine| machine.can_hold(vip.address) && machine.fault(vip).is_none());
+        let fails_check = status.machine.obstacle(vip.address).is_some_and(Obstacle::is_service);
+
+        let mut series = self.labeled(&[label]);
+        series.add("vip_held", vip.held, "This node holds the VIP");
+        series.add(
+            "vip_served",
+            vip.state == VipState::Served,
+            "Its clients get an answer, from whichever node",
+        );
+        series.add(
+            "vip_ready_nodes",
+            ready_nodes.count() as u64,
+            "How many nodes could serve it now",
+        );
+        series.add("vip_checks_pass", !fails_check, "Its health checks pass on this node");
+        series.add(
+            "vip_fence_armed",
+            vip.fence_armed,
+            "The kernel silences the VIP if kube-vip crashes",
+        );
+        series.add("vip_gains_total", vip.gains, "How often this node got it");
+        series.add(
+            "vip_conflicts_total",
+            vip.conflicts,
+            "Address conflicts with machines outside the cluster",
+        );
+        series.add(
+            "vip_hook_failures_total",
+            vip.hook_failures,
+            "How often one of its hooks failed or took too long",
+        );
         if let Some(ms) = find_last_outage(status, vip) {
-            add("vip_outage_seconds", ms.into(), "How long clients got no answer in its last move or outage");
+            series.add(
+                "vip_outage_seconds",
+                ms,
+                "How long clients got no answer in its last move or outage",
+            );
         }
     }
 
-    #[rustfmt::skip]
-    fn add_balancer(&mut self, b: &BalancerStatus) {
-        let balancer = ("balancer", b.name.as_str());
-        for backend in &b.backends {
-            let name = backend.address.map_or_else(|| backend.to_string(), |address| address.to_string());
-            let mut add = self.of(&[balancer, ("backend", &name)]);
-            add("backend_up", (backend.state == BackendState::Up).into(), "The backend may get connections");
-            add("backend_connections", backend.open, "Open connections");
-            add("backend_connected_total", backend.connected, "Successful connections");
-            add("backend_failed_total", backend.failed, "Failed connections");
+    fn add_balancer(&mut self, balancer: &BalancerStatus) {
+        let label = ("balancer", balancer.name.as_str());
+        for backend in &balancer.backends {
+            let name = match backend.address {
+                Some(address) => address.to_string(),
+                None => backend.to_string(),
+            };
+            let mut series = self.labeled(&[label, ("backend", &name)]);
+            series.add(
+                "backend_up",
+                backend.state == BackendState::Up,
+                "The backend may get connections",
+            );
+            series.add("backend_connections", backend.open, "Open connections");
+            series.add("backend_connected_total", backend.connected, "Successful connections");
+            series.add("backend_failed_total", backend.failed, "Failed connections");
         }
-        let mut add = self.of(&[balancer]);
-        add("balancer_connections", b.open, "Open connections");
-        add("balancer_accepted_total", b.accepted, "Accepted connections");
-        add("balancer_received_bytes_total", b.bytes_in, "From clients to backends");
-        add("balancer_sent_bytes_total", b.bytes_out, "From backends to clients");
-        add("balancer_reset_total", b.no_backend, "Connections that were reset because no backend was available");
+
+        let mut series = self.labeled(&[label]);
+        series.add("balancer_connections", balancer.open, "Open connections");
+        series.add("balancer_accepted_total", balancer.accepted, "Accepted connections");
+        series.add("balancer_received_bytes_total", balancer.bytes_in, "From clients to backends");
+        series.add("balancer_sent_bytes_total", balancer.bytes_out, "From backends to clients");
+        series.add(
+            "balancer_reset_total",
+            balancer.no_backend,
+            "Connections that were reset because no backend was available",
+        );
     }
 }
 
 /// Renders all metrics. The number of series depends on the number of nodes, VIPs and backends, and
 /// doesn't grow over time.
 pub fn render_metrics(status: &NodeStatus) -> String {
-    let (mut metrics, mut out) = (Metrics::default(), String::new());
+    let mut metrics = Metrics::default();
     metrics.add_node(status);
-    status.vips.iter().for_each(|vip| metrics.add_vip(status, vip));
-    status.machine.balancers.iter().for_each(|balancer| metrics.add_balancer(balancer));
-    for (name, (help, values)) in metrics.0 {
+    for vip in &status.vips {
+        metrics.add_vip(status, vip);
+    }
+    for balancer in &status.machine.balancers {
+        metrics.add_balancer(balancer);
+    }
+
+    let mut out = String::new();
+    for (name, Metric { help, values }) in metrics.by_name {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         // Writing to a String can't fail.
         let _ = writeln!(out, "# HELP kube_vip_{name} {help}.\n# TYPE kube_vip_{name} {kind}");
-        let unit = if name.contains("_seconds") { "e-3" } else { "" };
+
+        // Durations are kept in ms. The exponent turns them into seconds.
+        let exponent = if name.contains("_seconds") { "e-3" } else { "" };
         for (labels, value) in values {
-            let _ = writeln!(out, "kube_vip_{name}{{{labels}}} {value}{unit}");
+            let _ = writeln!(out, "kube_vip_{name}{{{labels}}} {value}{exponent}");
         }
     }
     out
 }
 
+/// Returns for how many ms clients got no answer in the VIP's last event, if that is known.
 fn find_last_outage(status: &NodeStatus, vip: &VipStatus) -> Option<u32> {
     let mut events = status.history.iter().map(|entry| &entry.change.event);
-    events.rfind(|event| event.vips().binary_search(&vip.address).is_ok())?.outage_ms()
+    let last = events.rfind(|event| event.vips().binary_search(&vip.address).is_ok())?;
+    last.outage_ms()
 }
 
 fn format_label(name: &str, value: &str) -> String {
@@ -126,10 +221,10 @@ fn format_label(name: &str, value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::BackendStatus;
     use crate::history::{OutageCause, Silence};
     use crate::redundancy::Redundancy;
     use crate::tests::{id, outage};
+    use crate::{BackendStatus, MachineStatus};
     use std::collections::BTreeSet;
 
     fn all() -> String {
@@ -145,7 +240,7 @@ mod tests {
             backends: backends.clone(),
             ..Default::default()
         };
-        let address = |address: &str| VipStatus {
+        let vip = |address: &str| VipStatus {
             held: true,
             gains: 2,
             ..VipStatus::new(address.parse().expect("an address"))
@@ -159,7 +254,7 @@ mod tests {
             loop_delay_ms: 7,
             redundancy: Some(Redundancy { is_safe: true, text: String::new() }),
             peers: vec![MachineStatus { id: id("pi2"), ..Default::default() }],
-            vips: vec![address("10.0.0.100"), address("fd00::100")],
+            vips: vec![vip("10.0.0.100"), vip("fd00::100")],
             machine: MachineStatus {
                 balancers: vec![balancer("web"), balancer("an \"API\"\\")],
                 ..Default::default()

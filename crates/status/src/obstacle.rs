@@ -5,38 +5,43 @@ use kube_vip_holds::Fitness;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// From worst to least bad.
+/// Why a node can't serve a VIP, or not well. Ordered from worst to least bad.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Obstacle {
+    /// The node is shutting down.
     Stopping,
+    /// The node runs without a keeper: as a witness, or with `--disable-vip`.
     NoKeeper,
     /// The node doesn't know the VIP. Only other nodes can see that.
     NotConfigured,
-    /// Its interface is missing.
+    /// The VIP's interface is missing.
     NoInterface,
-    /// Its interface is turned off, or has no carrier.
+    /// The VIP's interface is turned off, or has no carrier.
     NoLink,
+    /// The keeper doesn't respond.
     FrozenKeeper,
     /// Another program added the VIP to this machine.
     Foreign,
     /// The keeper refused to add the VIP a moment ago.
     Refused,
-    /// The Go program kube-vip may hold it.
+    /// The Go program kube-vip may hold the VIP.
     GoProgram,
-    /// A service fails without which no node may have the VIP (`strict`).
+    /// A health check fails without which no node may have the VIP (`strict`).
     StrictCheck,
     /// This machine belongs to the control plane, and its API server refuses connections.
     NoApiServer,
-    /// A machine outside the cluster answered for it a moment ago.
+    /// A machine outside the cluster answered for the VIP a moment ago.
     AddressConflict,
-    /// It belongs to a Kubernetes Service, and this node has too many VIPs.
+    /// The VIP belongs to a Kubernetes Service, and this node has too many VIPs.
     Full,
+    /// The node only votes.
     Witness,
     /// The VIP is the control plane's, and this machine has never had an API server.
     Worker,
+    /// `kube-vip cordon` keeps all VIPs away from the node.
     Cordoned,
-    /// Its interface has lost its own address, for example because its DHCP lease has ended.
+    /// The VIP's interface has lost its own address, for example because its DHCP lease has ended.
     NoAddress,
     /// This node has no quorum, and its node address or its route to the other nodes is gone.
     NoRoute,
@@ -48,11 +53,11 @@ pub enum Obstacle {
     NoBackend,
     /// The Kubernetes Service only uses Pods on the holder, and this node has none.
     NoPod,
-    /// Those on this node terminate. They still serve the clients that they have.
+    /// The Service's Pods on this node terminate. They still serve the clients that they have.
     EndingPod,
     /// This node's Node in Kubernetes isn't ready, or has no network.
     NodeNotReady,
-    /// It is cordoned, or has the label `exclude-from-external-load-balancers`.
+    /// This node's Node is cordoned, or has the label `exclude-from-external-load-balancers`.
     NodeExcluded,
     /// Another machine claims this node's address, so it needs more grants than others.
     DuplicateNode,
@@ -61,7 +66,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Returns its fixed name in `KUBE_VIP_REASON`.
+    /// Returns the obstacle's fixed name in `KUBE_VIP_REASON`.
     pub fn code(self) -> &'static str {
         match self {
             Self::Stopping => "stopped",
@@ -138,7 +143,7 @@ impl Obstacle {
         )
     }
 
-    /// Returns what an administrator should do on that node. `None` if nothing is broken.
+    /// Returns what an administrator should do about the obstacle. `None` if nothing is broken.
     pub fn advice(self) -> Option<&'static str> {
         Some(match self {
             Self::NotConfigured => "Give all nodes the same `vip`",
@@ -175,7 +180,7 @@ impl Obstacle {
         })
     }
 
-    /// Returns true if it concerns what runs behind the VIP, and not the VIP itself.
+    /// Returns true if the obstacle concerns what runs behind the VIP, and not the VIP itself.
     pub fn is_service(self) -> bool {
         matches!(
             self,
@@ -232,7 +237,9 @@ impl fmt::Display for Obstacle {
 /// An obstacle with the words of its source: the error of a check, or the name of an interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
+    /// The part that the program decides by.
     pub obstacle: Obstacle,
+    /// Only for people.
     pub detail: Option<String>,
 }
 

@@ -1,43 +1,66 @@
 //! Describes the tiebreaker of a pair, and which failures the pair would survive. Pure.
 
-use crate::{MachineStatus, NodeStatus, TiebreakerStatus, VipStatus};
+use crate::{MachineStatus, NodeStatus, TiebreakerStatus};
+use kube_vip_holds::NodeId;
 
-/// Part of the redundancy of a new pair, until the result is known.
+/// Why a new pair doesn't survive a failure yet.
 const TESTING: &str = "the nodes are testing whether their router can be the tiebreaker";
 
-/// Returns the other node of a pair.
+/// A single failure that a pair wouldn't survive.
+struct Weakness {
+    /// What would have to fail, for example "pi1 or the router".
+    failing: String,
+    reason: String,
+}
+
+/// Returns the other node of a pair. `None` unless two nodes are listed.
 pub fn partner(status: &NodeStatus) -> Option<&MachineStatus> {
-    status.peers.iter().find(|peer| status.tiebreaker.is_some() && status.voters.contains(&peer.id))
+    match status.tiebreaker {
+        Some(_) => status.peers.iter().find(|peer| status.voters.contains(&peer.id)),
+        None => None,
+    }
 }
 
 /// Returns why the machine that is left after a failure couldn't go on alone.
 pub(crate) fn explain_missing_vote(status: &NodeStatus) -> Option<String> {
-    let (peer, TiebreakerStatus { is_agreed, router, problem }) =
-        (partner(status)?, status.tiebreaker.as_ref()?);
-    let missing = format!("{} is already missing", peer.id);
-    let explain = |vip: &VipStatus| {
-        let holder = vip.holder.as_ref()?.to_string();
-        let (failing, reason) = match (router, problem) {
-            (Some(_), _) if !peer.is_running => (holder + " or the router", missing.clone()),
-            _ if !peer.is_running => (holder, missing.clone()),
-            (None, Some(why)) if *is_agreed => {
-                (holder, format!("{why}. Without a router, add a third node, such as a witness"))
-            }
-            (None, _) => (holder, TESTING.to_owned()),
-            (Some(_), Some(why)) => ("either machine".to_owned(), why.clone()),
-            (Some(router), None) => {
-                let lacks_router = |machine: &&MachineStatus| {
-                    machine.votes().is_some_and(|votes| !votes.has_router)
-                };
-                let machine = status.machines().find(lacks_router)?;
-                let other = if machine.id == status.id { &peer.id } else { &status.id };
-                (
-                    other.to_string(),
-                    format!("{} can't use the vote of the router {router} now", machine.id),
-                )
-            }
+    // All VIPs depend on the same votes, so one serves as the example.
+    let vip = status.vips.iter().find(|vip| vip.holder.is_some())?;
+    let Weakness { failing, reason } = find_weakness(status, vip.holder.as_ref()?)?;
+    Some(format!("if {failing} fails, nobody has {}: {reason}", vip.address))
+}
+
+/// Returns `None` if the nodes are no pair, or if each of them could go on with the router's vote.
+fn find_weakness(status: &NodeStatus, holder: &NodeId) -> Option<Weakness> {
+    let partner = partner(status)?;
+    let TiebreakerStatus { is_agreed, router, problem } = status.tiebreaker.as_ref()?;
+
+    if !partner.is_running {
+        let failing = match router {
+            Some(_) => format!("{holder} or the router"),
+            None => holder.to_string(),
         };
-        Some(format!("if {failing} fails, nobody has {}: {reason}", vip.address))
+        return Some(Weakness { failing, reason: format!("{} is already missing", partner.id) });
+    }
+
+    let Some(router) = router else {
+        let reason = match problem {
+            Some(why) if *is_agreed => {
+                format!("{why}. Without a router, add a third node, such as a witness")
+            }
+            _ => TESTING.to_owned(),
+        };
+        return Some(Weakness { failing: holder.to_string(), reason });
     };
-    status.vips.iter().find_map(explain)
+    if let Some(why) = problem {
+        return Some(Weakness { failing: "either machine".to_owned(), reason: why.clone() });
+    }
+
+    // A machine without the router's vote depends on the other machine.
+    let dependent =
+        status.machines().find(|machine| machine.votes().is_some_and(|votes| !votes.has_router))?;
+    let other = if dependent.id == status.id { &partner.id } else { &status.id };
+    Some(Weakness {
+        failing: other.to_string(),
+        reason: format!("{} can't use the vote of the router {router} now", dependent.id),
+    })
 }

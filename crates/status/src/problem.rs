@@ -11,86 +11,117 @@ use std::{fmt, io};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Problem {
-    /// It has no Raft log, and has met this other node with one.
+    /// The node has no Raft log, and has met the named node with one.
     AwaitsLogOf(NodeId),
-    /// This other node has a newer list of members, and a file without it.
+    /// The named node has a newer list of members, and a file without the reporting node.
     RemovedBy(NodeId),
-    /// This other node has a list of members whose quorums needn't overlap with its own.
+    /// The named node has a list of members whose quorums needn't overlap with the reporting
+    /// node's.
     LeftBehindBy(NodeId),
+    /// The machine no longer has the address at which its peers expect it.
     LostNodeAddress {
+        /// The node address.
         address: IpAddr,
         /// False if the nodes find each other through Kubernetes.
         is_listed: bool,
     },
-    /// Its file lists this node, which is no voter.
+    /// The file lists the named node, which is no voter.
     HasNoVote(NodeId),
-    /// Its file lacks this voter.
+    /// The file lacks the named voter.
     StillVotes(NodeId),
-    /// Its file lacks these voters, which are half of all or more.
+    /// The file lacks the named voters, which are half of all or more.
     TooFewVotersStay(Vec<NodeId>),
+    /// The state directory can't be written.
     UnwritableDisk,
-    /// It has had a quorum for a minute, but no Raft leader.
+    /// The node has had a quorum for a minute, but no Raft leader.
     NoLeader,
     /// The file at this path has changes that the node doesn't run with.
     UnappliedFile(String),
+    /// A part has failed, and the node goes on without it.
     PartIsOff {
+        /// What doesn't run.
         part: Part,
+        /// Why the part doesn't run.
         error: String,
     },
     /// The holder of a Lease lacks these VIPs, so nobody has them.
     SharedLease {
+        /// The name of the Lease.
         lease: String,
+        /// The node that has the Lease.
         holder: NodeId,
+        /// The VIPs that the holder's configuration lacks.
         vips: Vec<IpAddr>,
     },
     /// The holder of a Lease has another `loadBalancerClass`.
     SharedServicesLease {
+        /// The name of the Lease.
         lease: String,
+        /// The node that has the Lease.
         holder: NodeId,
     },
     /// Other nodes have closed the Lease of Services, to vote on these themselves.
     ClosedLease {
+        /// The namespace of the Lease.
         namespace: String,
+        /// The name of the Lease.
         name: String,
     },
-    /// Another machine claims its node address.
+    /// Another machine claims the node address.
     NodeAddressClaimed {
+        /// The other machine's MAC address.
         mac: String,
     },
-    /// Another machine claims a VIP that it holds.
+    /// Another machine claims a VIP that the node holds.
     VipClaimed {
+        /// The claimed VIP.
         vip: IpAddr,
+        /// The other machine's MAC address.
         mac: String,
     },
-    /// Its timers were this late in the last minute.
+    /// The daemon's timers were late in the last minute.
     Late {
+        /// The longest delay.
         ms: u64,
     },
+    /// The node's memory isn't locked, so a slow disk can stall it.
     MemoryUnlocked,
+    /// nf_tables doesn't work, so the node has no fence.
     NoFence {
+        /// The kernel's error number.
         errno: i32,
     },
-    /// The newest hook of a VIP hasn't succeeded. `state` continues a sentence about it.
+    /// The newest hook of a VIP hasn't succeeded.
     Hook {
+        /// The VIP for which the hook ran.
         vip: IpAddr,
+        /// The hook's key in the configuration.
         hook: String,
+        /// Continues a sentence that begins with the hook.
         state: String,
     },
-    /// It isn't among the nodes that serve a VIP with `spread`.
+    /// The node isn't among those that serve a VIP with `spread`.
     NoShare {
+        /// The VIP, which the node only serves as its holder.
         vip: IpAddr,
+        /// Why the node has no share, for people.
         reason: String,
     },
 }
 
-/// A part of a node that the others don't need.
+/// A part of a node that its other parts can work without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Part {
+    /// The socket for commands such as `kube-vip status`.
     ControlSocket,
+    /// The HTTP server with the status and the metrics.
     StatusPage,
+    /// The port for other nodes, `clusterPort`.
     PeerPort,
+    /// Finding the other nodes through Kubernetes.
     NodeSearch,
+    /// The VIPs of Kubernetes Services.
     Services,
 }
 
@@ -112,6 +143,7 @@ impl Problem {
         matches!(self, Self::AwaitsLogOf(_) | Self::RemovedBy(_) | Self::LeftBehindBy(_))
     }
 
+    /// Returns how bad the problem is. Anything above a note makes the cluster degraded.
     pub fn severity(&self) -> Severity {
         match self {
             Self::Late { .. } | Self::MemoryUnlocked | Self::NoFence { .. } => Severity::Note,

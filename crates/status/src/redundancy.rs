@@ -1,5 +1,5 @@
 //! Predicts what happens to the VIPs if one machine fails now. Finds weaknesses that nobody
-//! notices while all machines run: a firewall between two of them, or a dead service on a standby.
+//! notices while all machines run: a firewall between two of them, or a failing health check on a standby.
 //! Pure.
 //!
 //! For each machine, it asks [`Bidder::choose`] who gets a VIP without it, and then the status
@@ -10,6 +10,7 @@ use crate::{MachineStatus, NodeStatus, VipState, VipStatus, pair};
 use kube_vip_common::text::join_with;
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 const NO_API_SERVER: &str = "it has the only API server. Without that, Services need three nodes";
@@ -23,7 +24,7 @@ pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
 pub struct Redundancy {
     /// True if clients get an answer at each VIP, now and whichever machine fails.
     pub is_safe: bool,
-    /// The same in one sentence, with the reason and what to do.
+    /// The prediction in one sentence, with the reason and what to do.
     pub text: String,
 }
 
@@ -45,108 +46,124 @@ enum Loss {
     NoAnswer(String),
 }
 
-/// A machine that is left, and a voter whose vote it lacks if it finds no quorum because of that.
-type Survivor<'a> = (&'a MachineStatus, Option<&'a MachineStatus>);
+/// A machine that is left after another one has failed.
+struct Survivor<'a> {
+    machine: &'a MachineStatus,
+    /// Set if the machine would find no quorum: the first voter whose vote it lacks.
+    missing_voter: Option<&'a MachineStatus>,
+}
 
-/// Returns the redundancy. `None` for the only node, for one that is cut off from it, and
+/// Returns the redundancy. `None` for the only node, for one that is cut off from its cluster, and
 /// while no VIP has a holder.
 pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
-    let has_cluster = pair::partner(status).is_some() || !status.voters.is_empty() && status.quorum;
+    let has_cluster =
+        pair::partner(status).is_some() || (!status.voters.is_empty() && status.quorum);
     let is_only_node =
         status.are_nodes_listed && status.peers.is_empty() && status.voters.len() == 1;
     if !has_cluster || is_only_node || status.vips.iter().all(|vip| vip.holder.is_none()) {
         return None;
     }
-    let weakness = match &list_vips(status, &[VipState::NoHolder, VipState::Failing])[..] {
-        [] if status.vips.iter().any(|vip| vip.state == VipState::Unknown) => return None,
-        [] => pair::explain_missing_vote(status)
-            .or_else(|| describe_first_loss(status, bids))
-            .or_else(|| explain_changing_voters(status)),
-        failing => Some(format!("clients of {} get no answer", join_few(failing))),
-    };
-    let is_safe = weakness.is_none();
+
+    let unserved = list_vips(status, &[VipState::NoHolder, VipState::Failing]);
+    if !unserved.is_empty() {
+        let text = format!("clients of {} get no answer", join_few(&unserved));
+        return Some(Redundancy { is_safe: false, text });
+    }
+    if status.vips.iter().any(|vip| vip.state == VipState::Unknown) {
+        return None;
+    }
+
+    let weakness = pair::explain_missing_vote(status)
+        .or_else(|| describe_first_loss(status, bids))
+        .or_else(|| explain_changing_voters(status));
+    if let Some(text) = weakness {
+        return Some(Redundancy { is_safe: false, text });
+    }
+
     // An etcd of two members doesn't survive the loss of one, but the database may be elsewhere.
     let condition = if status.lease_votes { ", if an API server still answers then" } else { "" };
-    let text =
-        weakness.unwrap_or_else(|| format!("survives the loss of any one machine{condition}"));
-    Some(Redundancy { is_safe, text })
+    let text = format!("survives the loss of any one machine{condition}");
+    Some(Redundancy { is_safe: true, text })
 }
 
-/// The prediction counts by one set of voters. While that changes, a quorum of the old set is needed too.
+/// Returns a warning if a voter counts by another set of voters than this node.
+///
+/// The prediction counts by one set. During a change, a quorum of the old set is needed too.
 fn explain_changing_voters(status: &NodeStatus) -> Option<String> {
-    let counts_otherwise = |machine: &&MachineStatus| {
-        let mut sets = machine.votes().into_iter().flat_map(|votes| &votes.voter_sets);
-        machine.is_running
-            && has_vote(status, machine)
-            && sets.any(|set| set.iter().ne(&status.voters))
-    };
-
-    let machine = status.machines().find(counts_otherwise)?;
-    Some(format!(
-        "a failover is uncertain until {} has completed the change of the voters",
-        machine.id
-    ))
+    for machine in running_machines(status).filter(|machine| has_vote(status, machine)) {
+        let Some(votes) = machine.votes() else { continue };
+        if votes.voter_sets.iter().any(|voters| voters.iter().ne(&status.voters)) {
+            return Some(format!(
+                "a failover is uncertain until {} has completed the change of the voters",
+                machine.id
+            ));
+        }
+    }
+    None
 }
 
-/// Describes the first loss that it finds, with all machines and VIPs that have the same reason.
+/// Tries the failure of each machine. Describes the first loss that results, with all machines and
+/// VIPs that have the same reason.
 fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<String> {
     // The loss of a holder is the most interesting one.
-    let is_holder = |machine: &&MachineStatus| {
-        status.vips.iter().any(|vip| vip.holder.as_ref() == Some(&machine.id))
-    };
-    let (holders, others): (Vec<_>, Vec<_>) =
-        status.machines().filter(|machine| machine.is_running).partition(is_holder);
-    let (mut first, mut machines, mut is_affected) =
-        (None, Vec::new(), vec![false; status.vips.len()]);
-    for failing in holders.into_iter().chain(others) {
-        let survivors = find_survivors(status, failing);
-        for (vip, is_affected) in status.vips.iter().zip(&mut is_affected) {
-            let loss = match &survivors {
-                _ if vip.lease.is_some() && has_only_api_server(status, failing) => {
-                    Some(Loss::NoHolder(NO_API_SERVER.to_owned()))
-                }
-                _ if vip.lease.is_some() => {
-                    let left = status
-                        .machines()
-                        .filter(|machine| machine.is_running && machine.id != failing.id);
-                    find_loss(
-                        vip,
-                        failing,
-                        &left.map(|machine| (machine, None)).collect::<Vec<_>>(),
-                        bids,
-                    )
-                }
-                Ok(survivors) => find_loss(vip, failing, survivors, bids),
-                Err(loss) => Some(loss.clone()),
-            };
-            if loss.is_some_and(|loss| *first.get_or_insert_with(|| loss.clone()) == loss) {
-                machines.push(&failing.id);
-                *is_affected = true;
+    let (holders, standbys): (Vec<_>, Vec<_>) = running_machines(status)
+        .partition(|machine| status.vips.iter().any(|vip| machine.holds(vip)));
+
+    let mut first_loss = None;
+    let mut critical_machines = BTreeSet::new();
+    let mut lost_vips = BTreeSet::new();
+    for failing in holders.into_iter().chain(standbys) {
+        for (vip, loss) in find_losses(status, failing, bids) {
+            let first = first_loss.get_or_insert_with(|| loss.clone());
+            if loss == *first {
+                critical_machines.insert(&failing.id);
+                lost_vips.insert(vip);
             }
         }
     }
-    let machines = status.machines().map(|machine| &machine.id).filter(|id| machines.contains(id));
-    let addresses = status.vips.iter().zip(is_affected).filter(|(_, is_affected)| *is_affected);
-    let addresses: Vec<&IpAddr> = addresses.map(|(vip, _)| &vip.address).collect();
-    let (machines, addresses) = (join_with(machines, "or"), join_few(&addresses));
-    Some(match first? {
-        Loss::NoHolder(reason) => format!("if {machines} fails, nobody has {addresses}: {reason}"),
+    let loss = first_loss?;
+
+    // Name machines and VIPs in the order of the status.
+    let machines = status.machines().map(|machine| &machine.id);
+    let machines = join_with(machines.filter(|id| critical_machines.contains(id)), "or");
+    let vips = status.vips.iter().map(|vip| vip.address).filter(|vip| lost_vips.contains(vip));
+    let vips = join_few(&vips.collect::<Vec<_>>());
+
+    Some(match loss {
+        Loss::NoHolder(reason) => format!("if {machines} fails, nobody has {vips}: {reason}"),
         Loss::NoAnswer(reason) => {
-            format!("if {machines} fails, clients of {addresses} get no answer: {reason}")
+            format!("if {machines} fails, clients of {vips} get no answer: {reason}")
         }
     })
 }
 
+/// Returns each VIP whose clients would get no answer without the machine `failing`, and why.
+fn find_losses(status: &NodeStatus, failing: &MachineStatus, bids: Bids) -> Vec<(IpAddr, Loss)> {
+    let with_grants = find_survivors(status, failing);
+    let with_lease = find_lease_survivors(status, failing);
+
+    let mut losses = Vec::new();
+    for vip in &status.vips {
+        let survivors = if vip.lease.is_some() { &with_lease } else { &with_grants };
+        let loss = match survivors {
+            Ok(survivors) => find_loss(vip, failing, survivors, bids),
+            Err(loss) => Some(loss.clone()),
+        };
+        if let Some(loss) = loss {
+            losses.push((vip.address, loss));
+        }
+    }
+    losses
+}
+
+/// Returns why the `survivors` wouldn't serve a VIP, or `None` if they would.
 fn find_loss(
     vip: &VipStatus,
     failing: &MachineStatus,
     survivors: &[Survivor],
     bids: Bids,
 ) -> Option<Loss> {
-    let able = || survivors.iter().filter(|(_, cut)| cut.is_none()).map(|(machine, _)| *machine);
-    let holder = able().find(|machine| vip.holder.as_ref() == Some(&machine.id));
-    let next = holder.or_else(|| choose_successor(vip, able(), bids));
-    let Some(next) = next.or_else(|| able().find(|machine| machine.awaits_check(vip))) else {
+    let Some(next) = find_next_holder(vip, survivors, bids) else {
         return Some(Loss::NoHolder(explain_no_successor(vip, survivors)));
     };
     if let Some(cause) = next.fault(vip) {
@@ -159,43 +176,72 @@ fn find_loss(
     )))
 }
 
-/// Returns the machine that the voters would choose. If its bid isn't known here, a plain one stands
-/// in for it.
+/// Returns which of the `survivors` would keep or get a VIP.
+fn find_next_holder<'a>(
+    vip: &VipStatus,
+    survivors: &[Survivor<'a>],
+    bids: Bids,
+) -> Option<&'a MachineStatus> {
+    let mut with_quorum = survivors
+        .iter()
+        .filter(|survivor| survivor.missing_voter.is_none())
+        .map(|survivor| survivor.machine);
+
+    if let Some(holder) = with_quorum.clone().find(|machine| machine.holds(vip)) {
+        return Some(holder);
+    }
+    if let Some(successor) = choose_successor(vip, with_quorum.clone(), bids) {
+        return Some(successor);
+    }
+
+    // The `strict` health check of a replica may only pass once the holder is gone.
+    with_quorum.find(|machine| machine.awaits_check(vip))
+}
+
+/// Returns the machine that the voters would choose.
 fn choose_successor<'a>(
     vip: &VipStatus,
     machines: impl Iterator<Item = &'a MachineStatus>,
     bids: Bids,
 ) -> Option<&'a MachineStatus> {
-    let anchor = vip.address;
-    let known = bids(anchor);
+    let known_bidders = bids(vip.address);
     let able: Vec<&MachineStatus> =
         machines.filter(|machine| machine.can_hold(vip.address)).collect();
 
     let mut bidders = Vec::new();
     for machine in &able {
-        let node = &machine.id;
-        let is_fit = machine.obstacle(vip.address).is_none();
-        let plain = Bid {
-            fitness: if is_fit { Fitness::Fit } else { Fitness::Poor },
-            anchor,
-            has_anchor: false,
-            handover: 0,
-            preference: 0,
-            stance: Stance::Standby,
+        let bid = match known_bidders.iter().find(|bidder| *bidder.node == machine.id) {
+            Some(bidder) => bidder.bid,
+            None => plain_bid(vip, machine),
         };
-        let bid =
-            known.iter().find(|bidder| bidder.node == node).map_or(plain, |bidder| bidder.bid);
-        bidders.push(Bidder { node, run: RunId([0; 2]), bid });
+        // `run` only decides between two processes of one node, so any value will do.
+        bidders.push(Bidder { node: &machine.id, run: RunId([0; 2]), bid });
     }
+
     let best = Bidder::choose(&bidders)?;
     able.into_iter().find(|machine| machine.id == *best.node)
 }
 
-fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> String {
-    match survivors.iter().find(|(machine, _)| machine.can_hold(vip.address)) {
-        Some((machine, Some(voter))) => describe_missing_vote(machine, voter),
-        _ => list_obstacles(vip, survivors.iter().map(|(machine, _)| *machine)),
+/// Returns the bid of an ordinary standby, for a machine whose real bid this node doesn't know.
+fn plain_bid(vip: &VipStatus, machine: &MachineStatus) -> Bid {
+    let is_fit = machine.obstacle(vip.address).is_none();
+    Bid {
+        fitness: if is_fit { Fitness::Fit } else { Fitness::Poor },
+        anchor: vip.address,
+        has_anchor: false,
+        handover: 0,
+        preference: 0,
+        stance: Stance::Standby,
     }
+}
+
+/// Returns why none of the `survivors` would get a VIP: it lacks votes, or it has an obstacle.
+fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> String {
+    let able = survivors.iter().find(|survivor| survivor.machine.can_hold(vip.address));
+    if let Some(Survivor { machine, missing_voter: Some(voter) }) = able {
+        return describe_missing_vote(machine, voter);
+    }
+    list_obstacles(vip, survivors.iter().map(|survivor| survivor.machine))
 }
 
 /// Returns e.g. `pi2 can't have it (it is cordoned), nas can't have it (it only votes)`.
@@ -203,16 +249,30 @@ pub(crate) fn list_obstacles<'a>(
     vip: &VipStatus,
     machines: impl Iterator<Item = &'a MachineStatus>,
 ) -> String {
-    let explain = |machine: &MachineStatus| {
-        Some(format!("{} can't have it ({})", machine.id, machine.obstacle(vip.address)?))
-    };
-    match &machines.filter_map(explain).collect::<Vec<_>>()[..] {
-        [] => "no other node can have it".to_owned(),
-        reasons => join_few(reasons),
+    let mut reasons = Vec::new();
+    for machine in machines {
+        if let Some(obstacle) = machine.obstacle(vip.address) {
+            reasons.push(format!("{} can't have it ({obstacle})", machine.id));
+        }
     }
+
+    if reasons.is_empty() { "no other node can have it".to_owned() } else { join_few(&reasons) }
 }
 
-/// Returns the machines that are left after the loss of this one, or why their votes are too few.
+/// Returns the machines that could get a Lease without the machine `failing`, or why none could.
+fn find_lease_survivors<'a>(
+    status: &'a NodeStatus,
+    failing: &MachineStatus,
+) -> Result<Vec<Survivor<'a>>, Loss> {
+    if has_only_api_server(status, failing) {
+        return Err(Loss::NoHolder(NO_API_SERVER.to_owned()));
+    }
+
+    let left = running_machines(status).filter(|machine| machine.id != failing.id);
+    Ok(left.map(|machine| Survivor { machine, missing_voter: None }).collect())
+}
+
+/// Returns the machines that are left after the loss of `failing`, or why their votes are too few.
 fn find_survivors<'a>(
     status: &'a NodeStatus,
     failing: &MachineStatus,
@@ -222,11 +282,14 @@ fn find_survivors<'a>(
     }
 
     let has_tiebreaker = status.lease_votes || pair::partner(status).is_some();
-    let needed = status.voters.len() / 2 + usize::from(!has_tiebreaker);
-    let left =
-        || status.machines().filter(|machine| machine.is_running && machine.id != failing.id);
-    let (quiet, voters): (Vec<_>, Vec<_>) =
-        left().filter(|machine| has_vote(status, machine)).partition(|machine| machine.is_quiet());
+    let half = status.voters.len() / 2;
+    let needed = if has_tiebreaker { half } else { half + 1 };
+
+    let left = running_machines(status).filter(|machine| machine.id != failing.id);
+    let (quiet, voters): (Vec<_>, Vec<_>) = left
+        .clone()
+        .filter(|machine| has_vote(status, machine))
+        .partition(|machine| machine.is_quiet());
     if voters.len() + quiet.len() < needed {
         return Err(Loss::NoHolder(explain_too_few(status)));
     }
@@ -234,69 +297,91 @@ fn find_survivors<'a>(
         let quiet = join_with(quiet.iter().map(|machine| &machine.id), "and");
         return Err(Loss::NoHolder(format!("{quiet} has just started. Wait a few seconds")));
     }
-    let survivor = |machine| {
-        let cut = || voters.iter().copied().filter(|voter| !gets_vote(machine, voter));
-        (machine, cut().next().filter(|_| voters.len() - cut().count() < needed))
-    };
-    Ok(left().map(survivor).collect())
+
+    let mut survivors = Vec::new();
+    for machine in left {
+        let vote_count = voters.iter().filter(|voter| gets_vote(machine, voter)).count();
+        let missing_voter = if vote_count < needed {
+            voters.iter().copied().find(|voter| !gets_vote(machine, voter))
+        } else {
+            None
+        };
+        survivors.push(Survivor { machine, missing_voter });
+    }
+    Ok(survivors)
 }
 
+/// Returns why the cluster has no vote to spare, and what to do.
 fn explain_too_few(status: &NodeStatus) -> String {
-    let is_missing =
-        |id: &&NodeId| !status.find_machine(id).is_some_and(|machine| machine.is_running);
-    let missing: Vec<&NodeId> = status.voters.iter().filter(is_missing).collect();
-    let waiting: Vec<&MachineStatus> =
+    let missing: Vec<&NodeId> = status
+        .voters
+        .iter()
+        .filter(|id| !status.find_machine(id).is_some_and(|machine| machine.is_running))
+        .collect();
+    let without_vote: Vec<&MachineStatus> =
         status.peers.iter().filter(|machine| !has_vote(status, machine)).collect();
-    match (&missing[..], &waiting[..]) {
-        ([], [other]) if status.voters.len() == 1 && !other.is_running => {
-            format!("{} is already missing", other.id)
+
+    let has_three_nodes = status.voters.len() == 3 && without_vote.is_empty();
+    if let [missing] = missing[..]
+        && has_three_nodes
+        && could_be_a_pair(status)
+    {
+        return format!(
+            "{missing} is already missing. If it stays away, remove it from `nodes` and reload: the other two are then a pair, which survives another loss if its router votes"
+        );
+    }
+    if !missing.is_empty() {
+        return format!("{} is already missing", join_with(missing, "and"));
+    }
+
+    // All voters run, but there are too few of them.
+    if let [other] = without_vote[..]
+        && status.voters.len() == 1
+    {
+        if !other.is_running {
+            return format!("{} is already missing", other.id);
         }
-        ([], [other]) if status.voters.len() == 1 => format!(
+        return format!(
             "{} has no vote. A node in `nodes` gets one within seconds; otherwise, add a third node",
             other.id
-        ),
-        ([], waiting) if status.voters.len() + waiting.len() < 3 => {
-            "only a cluster of three or more nodes survives that. Add another one".to_owned()
-        }
-        ([], waiting) => {
-            format!(
-                "{} has no vote yet",
-                join_with(waiting.iter().map(|machine| &machine.id), "and")
-            )
-        }
-        ([missing], []) if status.voters.len() == 3 && could_be_a_pair(status) => format!(
-            "{missing} is already missing. If it stays away, remove it from `nodes` and reload: the other two are then a pair, which survives another loss if its router votes"
-        ),
-        (missing, _) => format!("{} is already missing", join_with(missing, "and")),
+        );
     }
+    if status.voters.len() + without_vote.len() < 3 {
+        return "only a cluster of three or more nodes survives that. Add another one".to_owned();
+    }
+
+    let names = join_with(without_vote.iter().map(|machine| &machine.id), "and");
+    format!("{names} has no vote yet")
 }
 
-/// Only listed nodes use their router, and a witness can't.
+/// Returns true if the running machines could use their router as a tiebreaker. Only listed nodes
+/// do that, and a witness can't.
 fn could_be_a_pair(status: &NodeStatus) -> bool {
-    let can_hold_any =
-        |machine: &MachineStatus| status.vips.iter().any(|vip| machine.can_hold(vip.address));
-    status.are_nodes_listed
-        && status.peers.iter().all(|peer| peer.refusal().is_none())
-        && status.machines().filter(|machine| machine.is_running).all(can_hold_any)
+    let has_refusal = status.peers.iter().any(|peer| peer.refusal().is_some());
+    if !status.are_nodes_listed || has_refusal {
+        return false;
+    }
+    running_machines(status)
+        .all(|machine| status.vips.iter().any(|vip| machine.can_hold(vip.address)))
 }
 
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a
 /// vote need no connection between them.
 pub(crate) fn broken_links(status: &NodeStatus) -> Vec<String> {
-    let running: Vec<&MachineStatus> = status
-        .machines()
-        .filter(|machine| machine.is_running && machine.refusal().is_none())
-        .collect();
-    let pairs = running
-        .iter()
-        .enumerate()
-        .flat_map(|(n, other)| running[..n].iter().map(move |one| (*one, *other)));
-    let needs_link =
-        |one, other| status.voters.is_empty() || has_vote(status, one) || has_vote(status, other);
-    pairs
-        .filter(|(one, other)| needs_link(one, other) && !is_linked(one, other))
-        .map(|(one, other)| describe_broken_link(one, other))
-        .collect()
+    let running: Vec<&MachineStatus> =
+        running_machines(status).filter(|machine| machine.refusal().is_none()).collect();
+
+    let mut sentences = Vec::new();
+    for (index, other) in running.iter().enumerate() {
+        for one in &running[..index] {
+            let needs_link =
+                status.voters.is_empty() || has_vote(status, one) || has_vote(status, other);
+            if needs_link && !is_linked(one, other) {
+                sentences.push(describe_broken_link(one, other));
+            }
+        }
+    }
+    sentences
 }
 
 fn describe_broken_link(one: &MachineStatus, other: &MachineStatus) -> String {
@@ -328,8 +413,20 @@ fn gets_vote(machine: &MachineStatus, voter: &MachineStatus) -> bool {
 
 /// Returns true if the nodes can exchange messages. One connection is enough for both directions.
 fn is_linked(one: &MachineStatus, other: &MachineStatus) -> bool {
-    let known = [(one, other), (other, one)].map(|(from, to)| from.hears(&to.id));
-    one.id == other.id || known.contains(&Some(true)) || known == [None, None]
+    if one.id == other.id {
+        return true;
+    }
+
+    match (one.hears(&other.id), other.hears(&one.id)) {
+        (Some(true), _) | (_, Some(true)) => true,
+        // Without facts from either machine, nothing speaks against a link.
+        (None, None) => true,
+        _ => false,
+    }
+}
+
+fn running_machines(status: &NodeStatus) -> impl Iterator<Item = &MachineStatus> + Clone {
+    status.machines().filter(|machine| machine.is_running)
 }
 
 fn has_vote(status: &NodeStatus, machine: &MachineStatus) -> bool {

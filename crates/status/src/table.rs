@@ -9,7 +9,7 @@ use crate::{
 };
 use kube_vip_common::text::{to_printable, wrap_line};
 use kube_vip_holds::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Width of the smallest common terminal.
 const WIDTH: usize = 80;
@@ -18,11 +18,14 @@ const INDENT: usize = 10;
 /// Beyond this number, VIPs, backends and problems are only counted. The JSON has all.
 const MAX_ROWS: usize = 12;
 const MAX_EVENTS: usize = 5;
+const COLUMN_GAP: &str = "  ";
 
 /// Whether the text has escape sequences for a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
+    /// For pipes and files.
     Plain,
+    /// For a terminal.
     Colored,
 }
 
@@ -70,7 +73,7 @@ struct Page {
 }
 
 impl Page {
-    /// All text passes here. Parts of it come from other machines.
+    /// Wraps and colors a line. Makes it printable first, because parts come from other machines.
     fn add_line(&mut self, tone: Tone, text: &str) {
         for line in wrap_line(&to_printable(text.trim_end()), WIDTH, INDENT).lines() {
             if self.style == Style::Colored && tone != Tone::Plain {
@@ -98,7 +101,8 @@ impl Page {
                 *width = cell.chars().count().max(*width);
             }
         }
-        if widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > WIDTH {
+        let gaps = COLUMN_GAP.len() * (widths.len() - 1);
+        if widths.iter().sum::<usize>() + gaps > WIDTH {
             widths.fill(0);
         }
 
@@ -109,10 +113,11 @@ impl Page {
                 .zip(&widths)
                 .map(|(cell, &width)| format!("{cell:width$}"))
                 .collect();
-            self.add_line(row.tone, &cells.join("  "));
+            self.add_line(row.tone, &cells.join(COLUMN_GAP));
         }
     }
 
+    /// Says how many of `total` rows were left out, if any.
     fn add_rest(&mut self, total: usize) {
         if total > MAX_ROWS {
             self.add_line(
@@ -128,6 +133,7 @@ impl Page {
         let (shown, others) = vips.split_at(vips.len().min(MAX_ROWS));
         let mut rows: Vec<Row> = shown.iter().map(|vip| vip_row(status, vip)).collect();
 
+        // The remaining VIPs share one row for each state and holder.
         let mut counts = BTreeMap::new();
         for vip in others {
             *counts.entry((vip.state, vip.holder.as_ref())).or_insert(0) += 1;
@@ -187,6 +193,7 @@ impl Page {
 
     fn add_balancer(&mut self, instances: &[Instance]) {
         let all = instances.iter().map(|instance| instance.balancer);
+        // Show the view of a node that serves, if there is one.
         let Some(shown) = all.clone().max_by_key(|balancer| balancer.serving) else { return };
 
         let open = add_up(all.clone().map(|balancer| balancer.open));
@@ -207,6 +214,7 @@ impl Page {
         let mut rows: Vec<Row> =
             shown.backends.iter().map(|backend| backend_row(instances, backend)).collect();
         if rows.len() > MAX_ROWS {
+            // Keep the backends that are down.
             rows.sort_by_key(|row| row.tone == Tone::Plain);
             rows.truncate(MAX_ROWS);
         }
@@ -306,35 +314,41 @@ fn describe_absence(machine: &MachineStatus) -> Option<String> {
     if machine.is_running && machine.facts.is_some() {
         return None;
     }
+    if machine.refusal().is_some() {
+        return Some("refused".to_owned());
+    }
+    if machine.is_running {
+        return Some("only seen by others".to_owned());
+    }
+
     Some(match machine.last_contact_ms {
-        _ if machine.refusal().is_some() => "refused".to_owned(),
-        _ if machine.is_running => "only seen by others".to_owned(),
         Some(ms) => format!("not seen for {}", format_age(ms / 1000)),
         None => "not seen yet".to_owned(),
     })
 }
 
 fn describe_role(status: &NodeStatus, machine: &MachineStatus) -> &'static str {
-    let has =
-        |obstacle| status.vips.iter().any(|vip| machine.obstacle(vip.address) == Some(obstacle));
-    if has(Obstacle::Stopping) {
+    let obstacles: BTreeSet<Obstacle> =
+        status.vips.iter().filter_map(|vip| machine.obstacle(vip.address)).collect();
+
+    if obstacles.contains(&Obstacle::Stopping) {
         "stopping"
-    } else if has(Obstacle::Cordoned) {
+    } else if obstacles.contains(&Obstacle::Cordoned) {
         "cordoned"
-    } else if has(Obstacle::Witness) || has(Obstacle::NoKeeper) {
+    } else if obstacles.contains(&Obstacle::Witness) || obstacles.contains(&Obstacle::NoKeeper) {
         "witness"
     } else if status.vips.iter().any(|vip| machine.holds(vip)) {
         "holder"
     } else if machine.is_quiet() {
         "starting"
-    } else if has(Obstacle::Worker) {
+    } else if obstacles.contains(&Obstacle::Worker) {
         "worker"
     } else {
         "standby"
     }
 }
 
-/// Each node checks a backend by itself, and has its own connections to it.
+/// Sums up what all nodes know about a backend. Each checks it, and has its own connections to it.
 fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
     let mut views = Vec::new();
     let mut down_on = Vec::new();
@@ -373,7 +387,7 @@ fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
     Row { tone: if down_on.is_empty() { Tone::Plain } else { Tone::Bad }, cells }
 }
 
-/// Peers send these numbers, so they may be any.
+/// Sums counters without an overflow, because peers may send any number.
 fn add_up(counters: impl Iterator<Item = u64>) -> u64 {
     counters.fold(0, u64::saturating_add)
 }
