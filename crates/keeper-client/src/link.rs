@@ -25,8 +25,9 @@ use std::task::{Context, Poll};
 
 /// The keeper as the daemon sees it: a process behind a socket, or a model of one in a simulator.
 ///
-/// Every ordered hold ends with exactly one [`kube_vip_keeper::KeeperReport::Removed`], for it or a newer one. If the keeper is frozen or
-/// dead, the client creates that report itself once the kernel has blocked the address
+/// Every ordered hold ends with exactly one [`kube_vip_keeper::KeeperReport::Removed`], for it or a
+/// newer one. If the keeper is frozen or dead, the client creates that report itself once the kernel
+/// has blocked the VIP
 /// ([`kube_vip_keeper::RemovalReason::KeeperUnresponsive`]). So the daemon needs no timeouts of its own.
 pub trait KeeperClient {
     /// Sends an order. Never waits.
@@ -35,7 +36,7 @@ pub trait KeeperClient {
     /// If the keeper has ended. [`KeeperClient::receive`] then reports the end of each hold.
     fn send(&self, message: ToKeeper) -> io::Result<()>;
 
-    /// Sets the time until which all addresses of a source may stay.
+    /// Sets the time until which all VIPs of a source may stay.
     ///
     /// Call it before the first [`KeeperOrder::Hold`], and whenever the deadline changes. It may be
     /// earlier than the last one if such an order follows.
@@ -49,7 +50,7 @@ pub trait KeeperClient {
 }
 
 /// Probes and orders to close connections are dropped while this many messages are unsent. Each
-/// address has at most one hold and one release among them.
+/// VIP has at most one hold and one release among them.
 const MAX_UNSENT_MESSAGES: usize = 4 * MAX_KEEPER_VIPS;
 
 /// The daemon's end of the connection.
@@ -69,7 +70,7 @@ pub struct KeeperLink {
 }
 
 impl KeeperLink {
-    /// Uses the daemon's end of [`kube_vip_keeper::create_link`]. Call it in the daemon's process, after the fork.
+    /// Uses the daemon's end of [`kube_vip_keeper::create_link`]. Call it after the fork.
     pub fn new(end: KeeperLinkEnd) -> io::Result<Self> {
         let KeeperLinkEnd { fd, deadlines, new_deadline, spread_socket } = end;
         Ok(Self {
@@ -83,16 +84,16 @@ impl KeeperLink {
         })
     }
 
-    /// Returns true if the keeper needs the order.
-    fn record_order(&self, address: IpAddr, order: KeeperOrder) -> bool {
+    /// Tells the view about an order. Returns true if the order has to be sent.
+    fn record_order(&self, vip: IpAddr, order: KeeperOrder) -> bool {
         let mut view = self.view.borrow_mut();
         match order {
             KeeperOrder::Hold { hold, source } => {
-                view.order_hold(address, hold, source, clock::now());
+                view.order_hold(vip, hold, source, clock::now());
                 true
             }
             KeeperOrder::Release { .. } | KeeperOrder::Expire { .. } => {
-                view.order_release(address, clock::now())
+                view.order_release(vip, clock::now())
             }
             KeeperOrder::Probe | KeeperOrder::CloseConnections => {
                 self.unsent.borrow().len() < MAX_UNSENT_MESSAGES
@@ -106,27 +107,35 @@ impl KeeperLink {
         if self.view.borrow().has_keeper_ended() {
             pending::<()>().await;
         }
-        let message = poll_fn(|cx| self.poll_report(cx)).await.ok().flatten();
-        let mut view = self.view.borrow_mut();
-        match message {
-            Some(FromKeeper::Vip(address, report)) => {
-                return message.filter(|_| view.handle_report(address, report, clock::now()));
+
+        let Ok(Some(message)) = poll_fn(|cx| self.poll_report(cx)).await else {
+            self.view.borrow_mut().on_keeper_ended();
+            return None;
+        };
+
+        if let FromKeeper::Vip(vip, report) = message {
+            let is_news = self.view.borrow_mut().handle_report(vip, report, clock::now());
+            if !is_news {
+                return None;
             }
-            Some(_) => {}
-            None => view.on_keeper_ended(),
         }
-        message
+        Some(message)
     }
 
     /// Waits until the kernel may have ended holds without the keeper, and queues the reports.
     async fn watch_holds(&self) {
         let Some(due) = self.view.borrow().next_check() else { return pending().await };
         reactor::sleep_until(due).await;
-        let present = LazyCell::new(list_host_addresses);
-        // If the addresses can't be read, each counts as present.
-        let is_present = |address| present.as_ref().map_or(true, |all| all.contains(&address));
-        let removals = self.view.borrow_mut().take_kernel_removals(clock::now(), is_present);
-        let reports = removals.into_iter().map(|(at, report)| FromKeeper::Vip(at, report));
+
+        // Only holds without a fence need the host's addresses.
+        let addresses = LazyCell::new(list_host_addresses);
+        let removals =
+            self.view.borrow_mut().take_kernel_removals(clock::now(), |vip| match &*addresses {
+                Ok(addresses) => addresses.contains(&vip),
+                Err(_) => true, // the VIP may still be present
+            });
+
+        let reports = removals.into_iter().map(|(vip, report)| FromKeeper::Vip(vip, report));
         self.kernel_removals.borrow_mut().extend(reports);
     }
 
@@ -153,14 +162,17 @@ impl KeeperClient for KeeperLink {
     /// If the socket is full because the keeper doesn't read, the order is sent by the next call of
     /// `send` or [`KeeperClient::receive`].
     fn send(&self, message: ToKeeper) -> io::Result<()> {
-        if let ToKeeper::Vip(address, order) = message {
-            if !self.record_order(address, order) {
+        if let ToKeeper::Vip(vip, order) = message {
+            let must_send = self.record_order(vip, order);
+            if !must_send {
                 return Ok(());
             }
             self.receiver_news.notify();
         } else {
+            // Of the other messages, only the newest of each kind waits for the socket.
             self.unsent.borrow_mut().retain(|older| discriminant(older) != discriminant(&message));
         }
+
         self.unsent.borrow_mut().push_back(message);
         match self.flush_unsent(self.fd.get_ref()) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -172,7 +184,8 @@ impl KeeperClient for KeeperLink {
     }
 
     fn set_deadline(&self, source: HoldSource, deadline: Deadline) {
-        if self.view.borrow_mut().set_deadline(source, deadline, clock::now()) {
+        let may_check_earlier = self.view.borrow_mut().set_deadline(source, deadline, clock::now());
+        if may_check_earlier {
             self.receiver_news.notify();
         }
         let _ = self.new_deadline.write(1); // it only fails if the counter is full
@@ -184,12 +197,15 @@ impl KeeperClient for KeeperLink {
                 if let Some(report) = self.kernel_removals.borrow_mut().pop_front() {
                     return Ok(report);
                 }
+
+                // After the keeper's end, the remaining holds are reported before the error.
                 if self.view.borrow().has_keeper_ended()
                     && self.view.borrow().next_check().is_none()
                 {
                     let text = "the keeper process has ended";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
                 }
+
                 let wake_up = async {
                     or(self.watch_holds(), self.receiver_news.wait()).await;
                     None

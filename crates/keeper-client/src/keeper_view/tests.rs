@@ -64,7 +64,9 @@ fn held(is_fenced: bool) -> KeeperView {
 #[test]
 fn a_keeper_that_misses_its_deadline_is_given_up() {
     let mut view = held(true);
-    [50, 100, 150, 200].into_iter().for_each(|ms| view.renew(ms, true));
+    for ms in [50, 100, 150, 200] {
+        view.renew(ms, true);
+    }
     assert_eq!(view.next_check(), Some(at(210)));
     let why = "the kernel may have processed the fence 8 ms late, and ended it 5 ms late";
     assert!(view.declared(190 + 8 + 5, true).is_empty(), "declared too early: {why}");
