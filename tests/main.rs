@@ -32,7 +32,7 @@ const LONGEST: [&str; 16] = [
     "half_closed",
     "health_checks",
     "members",
-    "keeper::address",
+    "keeper::vip",
     "keeper::fence",
     "net::",
 ];

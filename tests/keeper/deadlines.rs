@@ -1,9 +1,9 @@
 //! One deadline for all addresses of a source: it may become earlier, it never revives an address,
 //! and it is kept while thousands of addresses change.
 
-use crate::keeper::address::{effort, id};
 use crate::keeper::fence::{SLACK, outlives_a_hold, sleep_until, start_keeper_with};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, interface_address, ms};
+use crate::keeper::vip::{effort, id};
 use kube_vip_keeper::{
     FromKeeper, HoldSource, KeeperConfig, KeeperOrder, KeeperReport, RemovalReason,
 };
@@ -128,7 +128,9 @@ fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses(
     let services: Vec<IpAddr> = (2..MANY_ADDRESSES).map(service).collect();
     let all = [VIP, OTHER].into_iter().chain(services.iter().copied());
     let mut places: Vec<_> = all.map(|address| interface_address("eth0", address)).collect();
-    places[2..].iter_mut().for_each(|place| place.spread.is_service = true);
+    for place in &mut places[2..] {
+        place.spread.is_service = true;
+    }
     let config = KeeperConfig { max_hold: patient(ms(190)), ..keeper_process::config_for(places) };
     let mut k = start_keeper_with(&host, &config, || {});
     while k.report(ms(300)).is_some() {}

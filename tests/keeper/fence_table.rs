@@ -1,8 +1,8 @@
 //! One kernel fence for several addresses: each falls silent at the deadline of its source, and not earlier.
 
-use crate::keeper::address::id;
 use crate::keeper::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms};
+use crate::keeper::vip::id;
 use kube_vip_keeper::{HoldSource, InterfaceVip, KeeperConfig, KeeperReport, RemovalReason};
 use kube_vip_sys::clock;
 use lab::net::{VIP4, VIP6};

@@ -1,9 +1,10 @@
 //! What the keeper needs from the configuration, and the process that reads it.
 //!
 //! The keeper takes no configuration from the daemon, which talks to the network. For a reload it
-//! reads the file in a process of its own, so that a slow disk delays no address.
+//! reads the file in a process of its own, so that a slow disk delays no VIP.
 
 use crate::decisions::PerSource;
+use crate::messages::HoldSource;
 use kube_vip_common::encoding;
 use kube_vip_spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::{capabilities, process};
@@ -16,14 +17,15 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Enough for the most addresses that a keeper can have.
+/// Enough for the most VIPs that a keeper can have.
 const MAX_RESULT_BYTES: u64 = 4 << 20;
 
+/// The part of the configuration that limits what the daemon can order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct KeeperConfig {
     /// The text of the file that all this comes from. The keeper only passes it to [`ReadConfig`].
     pub text: String,
-    /// At most [`super::MAX_KEEPER_VIPS`].
+    /// The VIPs: at most [`super::MAX_KEEPER_VIPS`].
     pub addresses: Vec<InterfaceVip>,
     /// Maximum duration of a hold.
     pub max_hold: Duration,
@@ -31,19 +33,21 @@ pub struct KeeperConfig {
     pub state_file: PathBuf,
     /// `None` on a single node.
     pub peers: Option<Peers>,
-    /// The first reload will add the addresses of Kubernetes Services.
+    /// The first reload will add the VIPs of Kubernetes Services.
     pub has_services: bool,
-    /// Those of the last run. Until then, their copies on other interfaces must stay silent.
+    /// The VIPs that Services had in the last run. Until the first reload, their copies on other
+    /// interfaces must stay silent.
     pub old_services: Vec<InterfaceVip>,
 }
 
 /// A VIP and its interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceVip {
+    /// The VIP.
     pub address: IpAddr,
     /// The prefix length of its network, in case the interface has no other address there.
     pub prefix_len: Option<u8>,
-    /// Name of the interface, e.g. `eth0`. If it is empty, the keeper chooses one in the address's
+    /// Name of the interface, e.g. `eth0`. If it is empty, the keeper chooses one in the VIP's
     /// network, and chooses again when interfaces or their addresses change.
     pub interface: String,
     /// The ports that all nodes serve, whichever has the VIP.
@@ -52,15 +56,16 @@ pub struct InterfaceVip {
     pub redirect: Vec<SpreadPort>,
 }
 
-/// The other nodes. They get a notice over UDP when the daemon has ended and its addresses are gone.
+/// The other nodes. They get a notice over UDP when the daemon has ended and its VIPs are gone.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Peers {
-    /// The address at which they reach this node.
+    /// The address at which the peers reach this node.
     pub node_address: IpAddr,
+    /// Where the exit notice is sent.
     pub addresses: Vec<SocketAddr>,
     /// Maximum duration of a hold by their votes. One by a Kubernetes Lease can be much longer.
     pub max_hold: Duration,
-    /// `lockAddress`
+    /// `lockAddress`: the only lock of a pair that the keeper writes, apart from link-local ones.
     pub lock_address: Option<IpAddr>,
 }
 
@@ -71,7 +76,10 @@ impl KeeperConfig {
     }
 
     pub(crate) fn max_holds(&self) -> PerSource<Duration> {
-        [self.shortest_hold(), self.max_hold, self.max_hold]
+        HoldSource::ALL.map(|source| match source {
+            HoldSource::Sessions => self.shortest_hold(),
+            HoldSource::Lease | HoldSource::ServicesLease => self.max_hold,
+        })
     }
 }
 
@@ -92,9 +100,12 @@ impl Reader {
     pub fn start<T: Serialize>(read: impl FnOnce() -> T) -> io::Result<Self> {
         let (socket, sender) = UnixStream::pair()?;
         process::fork_task(&sender, || {
-            if capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty()).is_ok() {
-                // The receiver notices if this fails.
-                let _ = (&sender).write_all(&encoding::encode(&read()).unwrap_or_default());
+            // After any failure, the receiver notices that the result is missing.
+            if capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty()).is_err() {
+                return;
+            }
+            if let Ok(result) = encoding::encode(&read()) {
+                let _ = (&sender).write_all(&result);
             }
         })?;
         Ok(Self { socket, received: Vec::new() })
@@ -102,9 +113,12 @@ impl Reader {
 
     /// Makes [`Self::result`] fail with `WouldBlock` instead of waiting.
     pub(crate) fn without_waiting(self) -> io::Result<Self> {
-        self.socket.set_nonblocking(true).map(|()| self)
+        self.socket.set_nonblocking(true)?;
+        Ok(self)
     }
 
+    /// Reads the result of the process.
+    ///
     /// # Errors
     /// `InvalidData` if the process has ended without a result.
     pub fn result<T: DeserializeOwned>(&mut self) -> io::Result<T> {

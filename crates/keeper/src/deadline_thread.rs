@@ -1,8 +1,8 @@
 //! Reads the daemon's deadlines and renews the kernel fence, in a thread that does nothing else.
 //!
-//! The keeper's loop can be busy for a long time: with thousands of addresses, or because another
+//! The keeper's loop can be busy for a long time: with thousands of VIPs, or because another
 //! program holds the kernel's lock for them. That must not end the holds. The thread also is all
-//! that wakes up regularly, and it only wakes the loop if the addresses have something to do.
+//! that wakes up regularly, and it only wakes the loop if the VIPs have something to do.
 
 use crate::decisions::{Deadlines, PerSource, SourceLimits};
 use crate::messages::HoldSource;
@@ -25,6 +25,7 @@ struct Shared {
     state: Mutex<State>,
     /// The descriptor of [`State::timer`].
     timer: OwnedFd,
+    /// Wakes the keeper's loop.
     news: EventFd,
 }
 
@@ -32,7 +33,7 @@ struct Shared {
 struct State {
     deadlines: Deadlines,
     /// `None` until there is a daemon.
-    words: Option<Arc<SharedDeadlines>>,
+    shared: Option<Arc<SharedDeadlines>>,
     /// `None` without a fence.
     renewer: Option<FenceRenewer>,
     timer: Timer,
@@ -48,7 +49,7 @@ impl DeadlineKeeper {
             news: EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?,
             state: Mutex::new(State {
                 deadlines: Deadlines::new(max_holds),
-                words: None,
+                shared: None,
                 renewer: None,
                 timer,
                 known_limits: Default::default(),
@@ -60,7 +61,7 @@ impl DeadlineKeeper {
         self.lock().renewer = renewer;
     }
 
-    /// Must be called when this is readable.
+    /// Resets the descriptor that wakes the loop. Call it when the descriptor is readable.
     pub(crate) fn on_woken(&self) {
         let _ = self.0.news.read();
     }
@@ -73,7 +74,7 @@ impl DeadlineKeeper {
         result
     }
 
-    /// Does what is due. Returns the terms, and the time until which no further hold expires.
+    /// Does what is due. Returns the limits, and the time until which no further hold expires.
     pub(crate) fn limits(&self) -> (PerSource<SourceLimits>, Instant) {
         let mut state = self.lock();
         state.keep_deadlines();
@@ -82,8 +83,8 @@ impl DeadlineKeeper {
     }
 
     /// Sets the daemon's deadlines.
-    pub(crate) fn follow(&self, words: Arc<SharedDeadlines>) {
-        self.lock().words = Some(words);
+    pub(crate) fn follow(&self, shared: Arc<SharedDeadlines>) {
+        self.lock().shared = Some(shared);
     }
 
     /// Keeps the deadlines for ever. For the thread.
@@ -99,11 +100,12 @@ impl DeadlineKeeper {
                 let _ = self.0.news.write(1);
             }
             drop(state);
-            // After an error, it only looks earlier than necessary.
-            let _ = epoll::wait_ready(
-                [self.0.timer.as_fd(), new_deadline.as_fd()]
-                    .map(|fd| Some((fd, PollInterest::Read))),
-            );
+
+            // After an error, the thread only looks earlier than necessary.
+            let _ = epoll::wait_ready([
+                Some((self.0.timer.as_fd(), PollInterest::Read)),
+                Some((new_deadline.as_fd(), PollInterest::Read)),
+            ]);
         }
     }
 
@@ -120,18 +122,22 @@ impl AsFd for DeadlineKeeper {
 }
 
 impl State {
+    /// Reads each deadline that is due, renews its fence, and sets the timer for the next look.
     fn keep_deadlines(&mut self) {
-        let Self { deadlines, words: Some(words), renewer, timer, .. } = self else { return };
+        let Self { deadlines, shared: Some(shared), renewer, timer, .. } = self else { return };
+
         for source in HoldSource::ALL {
             if deadlines.is_due(source, clock::now()) {
-                words.read(source, |deadline, withdrawn| {
+                shared.read(source, |deadline, withdrawn| {
                     deadlines.follow(source, deadline, withdrawn, clock::now())
                 });
                 deadlines.renew(source, clock::now(), |renewal| renewer.as_mut()?.renew(renewal));
             }
         }
+
         // Without a timer, the fence closes and the daemon gives the keeper up.
-        let _ = timer.arm(deadlines.next_look().or(Some(Instant::NEVER)));
+        let next_look = deadlines.next_look().unwrap_or(Instant::NEVER);
+        let _ = timer.arm(Some(next_look));
     }
 
     fn has_news(&self) -> bool {

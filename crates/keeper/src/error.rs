@@ -2,6 +2,7 @@
 
 use std::io;
 
+/// Why the keeper can't start, with a text for the administrator.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct KeeperOpenError {
@@ -10,13 +11,16 @@ pub struct KeeperOpenError {
     text: String,
 }
 
+/// The cause of a [`KeeperOpenError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperOpenErrorKind {
+    /// The process lacks a capability.
     Privileges,
     /// The interface doesn't exist or can't have the VIP.
     Interface,
     /// Another keeper on this host has the VIP.
     OtherKeeper,
+    /// Any other error of the operating system.
     Other,
 }
 
@@ -29,11 +33,14 @@ impl KeeperOpenError {
     /// what the task needs, if it needs any.
     pub(super) fn from_io_error(task: &str, capability: Option<&str>, e: &io::Error) -> Self {
         let is_denied = matches!(e.raw_os_error(), Some(libc::EPERM | libc::EACCES));
-        let kind =
-            if is_denied { KeeperOpenErrorKind::Privileges } else { KeeperOpenErrorKind::Other };
-        match capability.filter(|_| is_denied) {
-            Some(capability) => Self::new(kind, format!("can't {task}: {e} (needs {capability})")),
-            None => Self::new(kind, format!("can't {task}: {e}")),
+        if !is_denied {
+            return Self::new(KeeperOpenErrorKind::Other, format!("can't {task}: {e}"));
         }
+
+        let text = match capability {
+            Some(capability) => format!("can't {task}: {e} (needs {capability})"),
+            None => format!("can't {task}: {e}"),
+        };
+        Self::new(KeeperOpenErrorKind::Privileges, text)
     }
 }

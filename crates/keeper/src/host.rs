@@ -1,5 +1,6 @@
 //! What this host has, and what that means for a VIP. Pure.
 
+use crate::family::PerFamily;
 use crate::frames::MacAddress;
 use crate::kernel::route::{HostAddress, Link};
 use crate::ownership::OwnershipRule;
@@ -13,19 +14,25 @@ use std::net::IpAddr;
 #[derive(Debug, Default)]
 pub(crate) struct Host {
     pub links: BTreeMap<u32, Link>,
-    /// For IPv4 and IPv6.
-    addresses: [Addresses; 2],
+    addresses: PerFamily<Addresses>,
 }
 
-/// The addresses of one family, each with its position in the kernel's list.
+/// An address with its position in the kernel's list.
+#[derive(Clone, Copy, Debug)]
+struct Listed {
+    position: usize,
+    address: HostAddress,
+}
+
+/// The addresses of one family.
 #[derive(Debug, Default)]
 struct Addresses {
     is_read: bool,
     /// Sorted by address.
-    all: Vec<(usize, HostAddress)>,
-    /// Those that programs use as their source, by interface.
-    sources: BTreeMap<u32, Vec<(usize, HostAddress)>>,
-    /// Those of them that are in a network.
+    all: Vec<Listed>,
+    /// The addresses that programs use as their source, by interface.
+    sources: BTreeMap<u32, Vec<Listed>>,
+    /// The `sources` that are in a network.
     networks: Vec<HostAddress>,
 }
 
@@ -34,14 +41,14 @@ struct Addresses {
 pub(crate) struct Situation {
     /// What this program has added, even if its interface was renamed or isn't the configured one.
     pub ours: Option<HostAddress>,
-    /// It comes before all other IPv4 addresses of its interface, so the kernel would use it as the
-    /// source of multicast.
+    /// The VIP comes before all other IPv4 addresses of its interface, so the kernel would use it as
+    /// the source of multicast.
     pub is_first: bool,
-    /// Addresses of the host in the same network come after it, and may depend on it.
+    /// Addresses of the host in the same network come after the VIP, and may depend on it.
     pub has_secondaries: bool,
-    /// Another program has added it to an interface in its network.
+    /// Another program has added the VIP to an interface in its network.
     pub foreign: bool,
-    /// Another interface has it too: `lo` for direct routing, or `kube-ipvs0`.
+    /// Another interface has the VIP too: `lo` for direct routing, or `kube-ipvs0`.
     pub has_copy: bool,
     /// This node's address on the interface: if possible in the same network, and permanent.
     pub own: Option<IpNet>,
@@ -49,15 +56,37 @@ pub(crate) struct Situation {
 
 impl Host {
     /// Replaces the addresses of a family.
-    pub(crate) fn set_addresses(&mut self, is_ipv6: bool, listed: Vec<HostAddress>) {
-        let all = listed.into_iter().enumerate().collect();
-        let mut addresses = Addresses { is_read: true, all, ..Addresses::default() };
-        for &(position, it) in addresses.all.iter().filter(|(_, it)| it.is_usable_source()) {
-            addresses.sources.entry(it.interface_index).or_default().push((position, it));
-            addresses.networks.extend(Some(it).filter(|it| !is_single_address(it.network)));
+    pub(crate) fn set_addresses(&mut self, is_ipv6: bool, dump: Vec<HostAddress>) {
+        let all = Vec::with_capacity(dump.len());
+        let mut family = Addresses { is_read: true, all, ..Addresses::default() };
+
+        for (position, address) in dump.into_iter().enumerate() {
+            let listed = Listed { position, address };
+            family.all.push(listed);
+            if address.is_usable_source() {
+                family.sources.entry(address.interface_index).or_default().push(listed);
+                if !is_single_address(address.network) {
+                    family.networks.push(address);
+                }
+            }
         }
-        addresses.all.sort_unstable_by_key(|(position, it)| (it.network.addr(), *position));
-        self.addresses[usize::from(is_ipv6)] = addresses;
+        family.all.sort_unstable_by_key(|listed| (listed.address.network.addr(), listed.position));
+
+        if is_ipv6 {
+            self.addresses.ipv6 = family;
+        } else {
+            self.addresses.ipv4 = family;
+        }
+    }
+
+    /// Replaces all interfaces.
+    pub(crate) fn set_links(&mut self, links: Vec<Link>) {
+        self.links = links.into_iter().map(|link| (link.index, link)).collect();
+    }
+
+    /// Returns the MAC address of the interface with this index.
+    pub(crate) fn mac_of(&self, index: u32) -> Option<MacAddress> {
+        self.links.get(&index)?.mac
     }
 
     /// Finds an interface by its name or an alternative one.
@@ -65,9 +94,10 @@ impl Host {
         self.links.values().find(|link| link.is_named(name))
     }
 
-    /// Returns the first interface that has a VIP.
+    /// Returns the first interface that has this address.
     pub(crate) fn link_with(&self, address: IpAddr) -> Option<&Link> {
-        self.links.get(&self.family(address).find(address).first()?.1.interface_index)
+        let first = self.family(address).find(address).first()?;
+        self.links.get(&first.address.interface_index)
     }
 
     /// Returns the best interface whose network contains a VIP. `node_link` has the node address.
@@ -87,8 +117,8 @@ impl Host {
     /// Returns the name of an interface, and of all others in the network of its `own` address.
     pub(crate) fn names_in_network(&self, index: u32, own: IpNet) -> Vec<String> {
         let networks = self.family(own.addr()).networks.iter();
-        let same = networks.filter(|it| it.network.trunc() == own.trunc());
-        let indexes = [index].into_iter().chain(same.map(|it| it.interface_index));
+        let same = networks.filter(|other| other.network.trunc() == own.trunc());
+        let indexes = [index].into_iter().chain(same.map(|other| other.interface_index));
         indexes.filter_map(|index| Some(self.links.get(&index)?.name.clone())).collect()
     }
 
@@ -106,49 +136,87 @@ impl Host {
         self.links.values().any(|link| link.mac == Some(mac))
     }
 
+    /// Returns what the last dump shows about the VIP of this `rule`.
     pub(crate) fn situation(&self, rule: OwnershipRule) -> Situation {
-        let (vip, addresses) = (rule.vip, self.family(rule.vip));
-        let sources = addresses.sources.get(&rule.interface_index).into_iter().flatten();
-        let sources = sources.filter(|(_, it)| it.network.addr() != vip);
-        let suitability = |it: &HostAddress| (it.network.contains(&vip), it.is_permanent());
-        let best = sources.clone().rev().max_by_key(|(_, it)| suitability(it));
-        let mut found = Situation { own: best.map(|(_, it)| it.network), ..Situation::default() };
-        for &(position, it) in addresses.find(vip) {
-            if rule.is_ours(&it) {
-                let depends_on_ours =
-                    |other: &HostAddress| other.network.trunc() == it.network.trunc();
-                let mut later = sources.clone().filter(|(other, _)| *other > position);
-                // No address can get behind the secondary ones of another network.
-                let can_pass = |first: &HostAddress| !first.is_secondary || depends_on_ours(first);
-                let first = sources.clone().next();
-                found.ours = Some(it);
-                found.is_first = vip.is_ipv4()
-                    && it.interface_index == rule.interface_index
-                    && first.is_some_and(|(at, first)| position < *at && can_pass(first));
-                found.has_secondaries = later.any(|(_, other)| depends_on_ours(other));
-            } else if it.interface_index == rule.interface_index {
+        let family = self.family(rule.vip);
+        let mut found = Situation { own: family.own_address(rule), ..Situation::default() };
+
+        for listed in family.find(rule.vip) {
+            let address = listed.address;
+            if rule.is_ours(&address) {
+                found.ours = Some(address);
+                found.is_first = family.is_first(listed, rule);
+                found.has_secondaries =
+                    family.other_sources(rule).any(|other| other.may_depend_on(listed));
+            } else if address.interface_index == rule.interface_index {
                 found.foreign = true;
-            } else if !is_ipv6_link_local(it.network.addr()) {
-                let is_near = |other: &HostAddress| {
-                    other.interface_index == it.interface_index && other.network.contains(&vip)
-                };
+            } else if !is_ipv6_link_local(rule.vip) {
+                // A link-local address on another link would have nothing to do with the VIP.
                 found.has_copy = true;
-                found.foreign |=
-                    !is_single_address(it.network) || addresses.networks.iter().any(is_near);
+                found.foreign |= family.is_in_its_network(&address);
             }
         }
         found
     }
 
     fn family(&self, like: IpAddr) -> &Addresses {
-        &self.addresses[usize::from(like.is_ipv6())]
+        self.addresses.of(like)
+    }
+}
+
+impl Listed {
+    /// Returns true if this address comes after `earlier`, and is in the same network.
+    fn may_depend_on(&self, earlier: &Self) -> bool {
+        self.position > earlier.position
+            && self.address.network.trunc() == earlier.address.network.trunc()
     }
 }
 
 impl Addresses {
-    fn find(&self, address: IpAddr) -> &[(usize, HostAddress)] {
-        let start = self.all.partition_point(|(_, it)| it.network.addr() < address);
-        let end = self.all.partition_point(|(_, it)| it.network.addr() <= address);
+    /// Returns the source addresses of a VIP's interface, without the VIP, in the kernel's order.
+    fn other_sources(&self, rule: OwnershipRule) -> impl DoubleEndedIterator<Item = &Listed> {
+        let sources = self.sources.get(&rule.interface_index).into_iter().flatten();
+        sources.filter(move |listed| listed.address.network.addr() != rule.vip)
+    }
+
+    /// Returns this node's address on a VIP's interface. It prefers one in the VIP's network, then a
+    /// permanent one, then the first.
+    fn own_address(&self, rule: OwnershipRule) -> Option<IpNet> {
+        // Reversed, because `max_by_key` returns the last among equals.
+        let candidates = self.other_sources(rule).rev().map(|listed| &listed.address);
+        let best = candidates
+            .max_by_key(|address| (address.network.contains(&rule.vip), address.is_permanent()))?;
+        Some(best.network)
+    }
+
+    /// Returns true if our IPv4 VIP is ahead of its interface's other addresses, and could get behind.
+    fn is_first(&self, ours: &Listed, rule: OwnershipRule) -> bool {
+        if !rule.vip.is_ipv4() || ours.address.interface_index != rule.interface_index {
+            return false;
+        }
+        let Some(first_other) = self.other_sources(rule).next() else { return false };
+
+        // No address can get behind the secondary ones of another network.
+        let can_get_behind = !first_other.address.is_secondary || first_other.may_depend_on(ours);
+        ours.position < first_other.position && can_get_behind
+    }
+
+    /// Returns true if the interface that has a `copy` of a VIP is in a network with that VIP.
+    fn is_in_its_network(&self, copy: &HostAddress) -> bool {
+        if !is_single_address(copy.network) {
+            return true;
+        }
+
+        let vip = copy.network.addr();
+        self.networks.iter().any(|other| {
+            other.interface_index == copy.interface_index && other.network.contains(&vip)
+        })
+    }
+
+    /// Returns all entries for an address. Several interfaces may have it.
+    fn find(&self, address: IpAddr) -> &[Listed] {
+        let start = self.all.partition_point(|listed| listed.address.network.addr() < address);
+        let end = self.all.partition_point(|listed| listed.address.network.addr() <= address);
         &self.all[start..end]
     }
 }

@@ -1,9 +1,9 @@
 //! The keeper: the only part that needs privileges for the network. It adds, renews, announces and
-//! removes addresses, each only until the deadline of its [source](HoldSource).
+//! removes VIPs, each only until the deadline of its [source](HoldSource).
 //!
 //! ```text
 //!         ┌─ orders, reports ──▶ process ◀─▶ decisions (pure)
-//!         │                      │  │  └───▶ addresses and frames
+//!         │                      │  │  └───▶ VIPs and frames
 //! daemon ─┤                      │  └─ jobs ─▶ worker ─▶ rules (pure) ─▶ tables; connections
 //!         └─ deadlines ──▶ deadline_thread ─▶ the fence's timers
 //! ```
@@ -13,17 +13,18 @@
 //!    In the second case, the peers are notified.
 //! 2. The [kernel fence](rules::fence) blocks it even if all processes are dead or frozen. It is exact
 //!    to one tick of the kernel.
-//! 3. The lifetime of the address itself ends ([`MAX_VIP_LIFETIME`]).
+//! 3. The lifetime of the VIP itself ends ([`MAX_VIP_LIFETIME`]).
 //!
 //! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins again. Both
 //! processes use CLOCK_BOOTTIME.
 #![warn(missing_docs, unreachable_pub)]
 
 mod cleanup; // removes what earlier runs left
-mod config; // what it needs from the configuration
+mod config; // what the keeper needs from the configuration
 mod deadline_thread; // follows the deadlines
-pub mod decisions; // what to do about deadlines and addresses (pure)
+pub mod decisions; // what to do about deadlines and VIPs (pure)
 mod error;
+mod family; // one value for IPv4 and one for IPv6
 pub mod frames; // ARP, neighbour discovery and other packets (pure)
 mod host; // this host's interfaces and addresses (pure)
 pub mod kernel; // requests over netlink
@@ -34,7 +35,7 @@ mod ownership; // which addresses are ours
 mod process; // the loop
 mod renewer; // renews the fence's timers
 pub mod rules; // the tables that the kernel should have (pure)
-mod sandbox; // the system calls that it may use
+mod sandbox; // the system calls that the keeper may use
 pub mod shared_deadlines; // the deadlines in shared memory
 pub mod worker; // the thread for what can take long
 
@@ -42,6 +43,7 @@ pub use cleanup::{CleanupReport, remove_all_leftovers, remove_leftovers};
 pub use config::{InterfaceVip, KeeperConfig, Peers, ReadConfig, Reader};
 pub use decisions::{MAX_UNFENCED_VIP_LIFETIME, MAX_VIP_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
+pub use family::PerFamily;
 pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
 pub use messages::{
@@ -51,8 +53,8 @@ pub use messages::{
 pub use process::{DaemonProcess, Keeper, KeeperExit};
 pub use sandbox::enter_sandbox;
 
-/// Maximum number of addresses that one node bids for.
+/// Maximum number of VIPs that one node bids for.
 pub const MAX_VIPS_PER_NODE: usize = 4096;
-/// Maximum number of addresses that one keeper has: those of the configuration, and those of
+/// Maximum number of VIPs that one keeper has: those of the configuration, and those of
 /// Kubernetes Services.
 pub const MAX_KEEPER_VIPS: usize = 256 + MAX_VIPS_PER_NODE;

@@ -12,8 +12,9 @@ use std::sync::Arc;
 pub struct KeeperLinkEnd {
     /// For [`ToKeeper`](crate::ToKeeper) and [`FromKeeper`](crate::FromKeeper).
     pub fd: OwnedFd,
+    /// The daemon writes the deadlines here, and the keeper reads them.
     pub deadlines: Arc<SharedDeadlines>,
-    /// The daemon writes to it after each new deadline.
+    /// Wakes the keeper after each new deadline.
     pub new_deadline: Arc<EventFd>,
     /// For [`SpreadOrders`](crate::SpreadOrders) and [`SpreadReport`](crate::SpreadReport).
     pub spread_socket: OwnedFd,
@@ -27,9 +28,14 @@ pub fn create_link() -> io::Result<(KeeperLinkEnd, KeeperLinkEnd)> {
     let deadlines = Arc::new(SharedDeadlines::new()?);
     let new_deadline =
         Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
-    let end = |fd, spread_socket| {
-        let (deadlines, new_deadline) = (deadlines.clone(), new_deadline.clone());
-        KeeperLinkEnd { fd, deadlines, new_deadline, spread_socket }
+
+    let keeper_end = KeeperLinkEnd {
+        fd: keeper,
+        deadlines: deadlines.clone(),
+        new_deadline: new_deadline.clone(),
+        spread_socket: worker,
     };
-    Ok((end(keeper, worker), end(daemon, to_worker)))
+    let daemon_end =
+        KeeperLinkEnd { fd: daemon, deadlines, new_deadline, spread_socket: to_worker };
+    Ok((keeper_end, daemon_end))
 }

@@ -1,8 +1,8 @@
 //! Locks that allow only one keeper for a VIP on this host.
 //!
-//! A lock is a TCP socket that is bound to the address, on a port that only privileged programs can
+//! A lock is a TCP socket that is bound to the VIP, on a port that only privileged programs can
 //! use. So no other user can block it, and the kernel releases it when the process ends. It is
-//! valid in the whole network namespace, like the address itself, even if the keepers run in
+//! valid in the whole network namespace, like the VIP itself, even if the keepers run in
 //! different containers. The socket doesn't listen: for clients the port is closed.
 
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
@@ -21,95 +21,96 @@ const LOCK_PORT: u16 = 4;
 const MAX_LOCK_ATTEMPTS: u32 = 10;
 pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(30);
 
-/// The addresses that this process has locked. The socket is missing if the process isn't allowed
+/// The VIPs that this process has locked. The socket is missing if the process isn't allowed
 /// to bind the port (CAP_NET_BIND_SERVICE).
 #[derive(Debug, Default)]
-pub(super) struct AddressLocks {
+pub(super) struct VipLocks {
     sockets: BTreeMap<IpAddr, Option<OwnedFd>>,
-    /// The address that was locked first.
+    /// The VIP that was locked first.
     first: Option<IpAddr>,
 }
 
-/// For the loop and the worker.
+/// The locks, for both the loop and the worker.
 #[derive(Clone, Debug)]
-pub(super) struct SharedLocks(Arc<Mutex<AddressLocks>>);
+pub(super) struct SharedLocks(Arc<Mutex<VipLocks>>);
 
 impl SharedLocks {
-    pub(super) fn new(locks: AddressLocks) -> Self {
+    pub(super) fn new(locks: VipLocks) -> Self {
         Self(Arc::new(Mutex::new(locks)))
     }
 
-    pub(super) fn get(&self) -> MutexGuard<'_, AddressLocks> {
+    pub(super) fn get(&self) -> MutexGuard<'_, VipLocks> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl AddressLocks {
-    pub(super) fn has(&self, address: IpAddr) -> bool {
-        self.sockets.contains_key(&address)
+impl VipLocks {
+    pub(super) fn has(&self, vip: IpAddr) -> bool {
+        self.sockets.contains_key(&vip)
     }
 
-    /// Locks another address. If another keeper has it, waits for a moment: the kernel may still be
+    /// Locks another VIP. If another keeper has it, waits for a moment: the kernel may still be
     /// cleaning up one that was just killed.
-    pub(super) fn wait_for_lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
+    pub(super) fn wait_for_lock(&mut self, vip: IpAddr) -> Result<(), KeeperOpenError> {
         for _ in 0..MAX_LOCK_ATTEMPTS {
-            if self.lock(address).is_ok() {
+            if self.lock(vip).is_ok() {
                 break;
             }
             std::thread::sleep(LOCK_RETRY_INTERVAL);
         }
-        self.lock(address)
+        self.lock(vip)
     }
 
-    /// Locks another address. Doesn't wait.
-    pub(super) fn lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
-        if self.has(address) {
+    /// Locks another VIP. Doesn't wait.
+    pub(super) fn lock(&mut self, vip: IpAddr) -> Result<(), KeeperOpenError> {
+        if self.has(vip) {
             return Ok(());
         }
-        match lock_address(address) {
+        match lock_address(vip) {
             Err(e) if e.kind() == ErrorKind::AddrInUse => {
                 let text = format!(
-                    "another kube-vip process on this host has {address}; stop it first (`pgrep -a kube-vip` shows it)"
+                    "another kube-vip process on this host has {vip}; stop it first (`pgrep -a kube-vip` shows it)"
                 );
                 Err(KeeperOpenError::new(KeeperOpenErrorKind::OtherKeeper, text))
             }
+            // After any other error the VIP is used without a lock: see `can_detect_others`.
             lock => {
-                self.sockets.insert(address, lock.ok());
-                self.first.get_or_insert(address);
+                self.sockets.insert(vip, lock.ok());
+                self.first.get_or_insert(vip);
                 Ok(())
             }
         }
     }
 
-    /// Returns the address that was locked first, which the kernel's tables are named after.
+    /// Returns the VIP that was locked first, which the kernel's tables are named after.
     pub(super) fn first(&self) -> Option<IpAddr> {
         self.first
     }
 
     /// Returns true if no other keeper has the VIP.
-    pub(super) fn is_ours_or_free(&self, address: IpAddr) -> bool {
-        self.has(address) || lock_address(address).is_ok()
+    pub(super) fn is_ours_or_free(&self, vip: IpAddr) -> bool {
+        self.has(vip) || lock_address(vip).is_ok()
     }
 
-    /// Returns true if a second keeper for one of the addresses would be detected.
+    /// Returns true if a second keeper for one of the VIPs would be detected.
     pub(super) fn can_detect_others(&self) -> bool {
         self.sockets.values().all(Option::is_some)
     }
 
-    /// Unlocks an address, except the first one.
-    pub(super) fn unlock(&mut self, address: IpAddr) {
-        if self.first != Some(address) {
-            self.sockets.remove(&address);
+    /// Unlocks a VIP, except the first one, which the kernel's tables are named after.
+    pub(super) fn unlock(&mut self, vip: IpAddr) {
+        if self.first != Some(vip) {
+            self.sockets.remove(&vip);
         }
     }
 }
 
-/// Locks an address of this host.
+/// Locks a VIP of this host.
 ///
 /// # Errors
 /// `AddrInUse` if another keeper has it, `PermissionDenied` if this process isn't allowed to try.
-pub fn lock_address(address: IpAddr) -> io::Result<OwnedFd> {
-    let mut port = SocketAddr::new(address, LOCK_PORT);
+pub fn lock_address(vip: IpAddr) -> io::Result<OwnedFd> {
+    let mut port = SocketAddr::new(vip, LOCK_PORT);
     if let SocketAddr::V6(port) = &mut port {
         port.set_scope_id(LO); // a link-local address needs some interface
     }

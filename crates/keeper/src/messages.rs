@@ -16,19 +16,19 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-/// Identifies one hold of one address. It grows with each hold of the daemon's process, across
-/// addresses. The default is older than every hold.
+/// Identifies one hold of one VIP. It grows with each hold of the daemon's process, across
+/// VIPs. The default is older than every hold.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct HoldId(pub u64);
 
-/// What allows this node to hold a VIP. All addresses of one source have the same deadline.
+/// What allows this node to hold a VIP. All VIPs of one source have the same deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum HoldSource {
     /// The sessions with the voters. A single node uses this one too.
     Sessions,
-    /// The Kubernetes Lease for the configured addresses.
+    /// The Kubernetes Lease for the configured VIPs.
     Lease,
     /// The Kubernetes Lease for the VIPs of Services.
     ServicesLease,
@@ -39,17 +39,18 @@ impl HoldSource {
     pub const ALL: [Self; 3] = [Self::Sessions, Self::Lease, Self::ServicesLease];
 }
 
-/// A message from the daemon. For each address, the keeper follows only the newest order.
+/// A message from the daemon. For each VIP, the keeper follows only the newest order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToKeeper {
+    /// An order for this VIP.
     Vip(IpAddr, KeeperOrder),
     /// Read the configuration file again. The reply is [`FromKeeper::Reloaded`].
     ///
-    /// Addresses that are no longer in the file are removed. The daemon may order new ones after
+    /// VIPs that are no longer in the file are removed. The daemon may order new ones after
     /// the reply.
     Reload,
-    /// The same, but read only the lists of Services and nodes that come from Kubernetes. The
-    /// configuration file may have changes that nobody has asked to apply.
+    /// Like [`Self::Reload`], but read only the lists of Services and nodes that come from Kubernetes.
+    /// The configuration file may have changes that nobody has asked to apply.
     ReloadLists,
     /// The daemon needs this much longer to stop, because it waits for clients, hooks or peers.
     DelayStop(Duration),
@@ -59,13 +60,18 @@ pub enum ToKeeper {
     Ping,
 }
 
-/// An order for one address.
+/// An order for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeeperOrder {
-    /// Have the address until the [deadline](crate::shared_deadlines) of the source. Sent
+    /// Have the VIP until the [deadline](crate::shared_deadlines) of the source. Sent
     /// once for each hold, which always ends with a [`KeeperReport::Removed`].
-    Hold { hold: HoldId, source: HoldSource },
-    /// Remove the address now. The reply is [`KeeperReport::Removed`], unless that has been sent.
+    Hold {
+        /// Must be newer than all earlier holds of the VIP.
+        hold: HoldId,
+        /// Whose deadline ends the hold.
+        source: HoldSource,
+    },
+    /// Remove the VIP now. The reply is [`KeeperReport::Removed`], unless that has been sent.
     Release {
         /// This hold and all earlier ones can't begin again. The reply contains this id, or that of
         /// a newer hold that has ended.
@@ -73,7 +79,10 @@ pub enum KeeperOrder {
     },
     /// Like `Release`, but as if the deadline had passed: the connections stay open, because this
     /// node may get the VIP back.
-    Expire { hold: HoldId },
+    Expire {
+        /// This hold and all earlier ones can't begin again.
+        hold: HoldId,
+    },
     /// Ask the network several times whether another host has the VIP.
     ///
     /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Conflict`].
@@ -87,6 +96,7 @@ pub enum KeeperOrder {
 /// Another machine on which this program holds the same VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rival {
+    /// The MAC address in the rival's frame.
     pub mac: [u8; 6],
     /// If both release the VIP, the rival tries first to take it again. Both agree on that.
     pub goes_first: bool,
@@ -95,11 +105,13 @@ pub struct Rival {
 /// A message from the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
+    /// A report about this VIP.
     Vip(IpAddr, KeeperReport),
-    /// The keeper has to stop. The daemon must hand over its addresses and exit.
+    /// The keeper has to stop. The daemon must hand over its VIPs and exit.
     Stopping,
     /// Another machine claims this node's address. Sent at most every 10 s for each machine.
     NodeAddressConflict {
+        /// The other machine's MAC address.
         mac: [u8; 6],
     },
     /// Reply to [`ToKeeper::Reload`]. After an error, the keeper continues with the VIPs it
@@ -108,49 +120,58 @@ pub enum FromKeeper {
     /// State of the kernel fence, which works for all VIPs or for none. Sent at the start and
     /// after each change.
     ///
-    /// Without the fence, an address that no process removes stays until its lifetime ends.
+    /// Without the fence, a VIP that no process removes stays until its lifetime ends.
     Fence {
         /// 0 if the fence is in place, otherwise an OS error number. EOPNOTSUPP and some others
         /// mean that this kernel has no nf_tables.
         errno: i32,
     },
-    /// The fence was renewed too late. Until now, it has blocked the addresses of a source for this time.
+    /// The fence was renewed too late. Until now, it has blocked the VIPs of a source for this time.
     FenceWasClosed {
+        /// Whose timer had ended.
         source: HoldSource,
+        /// For how long the VIPs didn't answer.
         time: Duration,
     },
-    /// It was sent to the MAC address of the interface on which it has arrived.
+    /// A reply of a pair's router, sent to the MAC address of the interface on which it has arrived.
     Router(RouterReply),
     /// Reply to [`ToKeeper::Ping`].
     Pong,
 }
 
-/// A change of one address.
+/// A change of one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeeperReport {
-    /// The kernel has added the address to its interface.
+    /// The kernel has added the VIP to its interface.
     Held {
+        /// The hold that has begun.
         hold: HoldId,
         /// Time since the order.
         took: Duration,
     },
-    /// The address is gone: the kernel no longer lists it, or lists only another program's.
+    /// The VIP is gone: the kernel no longer lists it, or lists only another program's.
     Removed {
         /// The last hold that was ordered.
         hold: HoldId,
+        /// What has ended the hold.
         why: RemovalReason,
         /// Time since the hold ended.
         took: Duration,
     },
     /// The hold did not begin. `Removed` follows.
-    Refused { hold: HoldId, why: RefusalReason },
-    /// Another program removed the address during a hold. The keeper has added and announced it
+    Refused {
+        /// The hold that was ordered.
+        hold: HoldId,
+        /// What prevents the hold.
+        why: RefusalReason,
+    },
+    /// Another program removed the VIP during a hold. The keeper has added and announced it
     /// again.
     Restored {
         /// Time since the kernel reported the removal.
         took: Duration,
     },
-    /// State of the address's interface. Sent at the start and after each change.
+    /// State of the VIP's interface. Sent at the start and after each change.
     Link {
         /// True if the interface is up and has a carrier.
         up: bool,
@@ -160,21 +181,35 @@ pub enum KeeperReport {
     /// Another host answers for the VIP or announces it, while this node holds it or probes for
     /// it. Sent at most every 10 s for each host, and for at most four hosts in that time,
     /// unless there is a new order to probe.
-    Conflict { mac: [u8; 6] },
+    Conflict {
+        /// The other host's MAC address.
+        mac: [u8; 6],
+    },
     /// Another machine with this program defends the VIP while this node holds it: split brain. Sent
     /// at most once a second.
     Rival(Rival),
-    /// Another program on this host has added the address, or another keeper has locked it. Or that
+    /// Another program on this host has added the VIP, or another keeper has locked it. Or that
     /// has ended.
-    Foreign { present: bool },
+    Foreign {
+        /// False if the other program or keeper no longer has the VIP.
+        present: bool,
+    },
     /// The kernel refused a request, which the keeper will repeat. Sent at most once a second for
-    /// each address.
-    KernelError { task: KernelTask, errno: i32 },
+    /// each VIP.
+    KernelError {
+        /// The request that was refused.
+        task: KernelTask,
+        /// The OS error number.
+        errno: i32,
+    },
     /// The configuration names no interface, and the keeper uses this one from now on.
     InterfaceChosen(InterfaceName),
     /// The interface has lost its own address, so there is no route back to the clients. Or that has
     /// ended.
-    OwnAddress { missing: bool },
+    OwnAddress {
+        /// False if the interface has an address again.
+        missing: bool,
+    },
 }
 
 /// The kernel's name of an interface, filled up with zeros.
@@ -182,6 +217,7 @@ pub enum KeeperReport {
 pub struct InterfaceName([u8; libc::IFNAMSIZ]);
 
 impl InterfaceName {
+    /// Cuts `name` off after `IFNAMSIZ` bytes.
     pub fn new(name: &str) -> Self {
         Self(std::array::from_fn(|index| name.as_bytes().get(index).copied().unwrap_or(0)))
     }
@@ -193,27 +229,29 @@ impl std::fmt::Display for InterfaceName {
     }
 }
 
-/// Why an address was removed.
+/// Why a VIP was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemovalReason {
     /// The daemon ordered the release, or ordered another hold.
     Released,
     /// The hold expired.
     Deadline,
+    /// The VIP's interface no longer exists.
     InterfaceRemoved,
-    /// Another program took the address over with `ip addr replace`. The keeper leaves it alone.
+    /// Another program took the VIP over with `ip addr replace`. The keeper leaves it alone.
     Foreign,
+    /// [`KeeperReport::Refused`] has given the reason.
     Refused,
-    /// The address was removed from the configuration file.
+    /// The VIP was removed from the configuration file.
     NotConfigured,
-    /// The keeper is frozen or was killed, and the kernel has blocked the address.
+    /// The keeper is frozen or was killed, and the kernel has blocked the VIP.
     ///
     /// This node can't hold the VIP until the keeper sends a report about it.
     KeeperUnresponsive,
 }
 
 impl RemovalReason {
-    /// Returns true if this node has given the address up, so the connections to it are over.
+    /// Returns true if this node has given the VIP up, so the connections to it are over.
     /// Otherwise they continue if it gets the VIP back.
     pub fn ends_connections(self) -> bool {
         matches!(self, Self::Released | Self::NotConfigured)
@@ -223,22 +261,24 @@ impl RemovalReason {
 /// Why a hold did not begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefusalReason {
-    /// Another program has added the address to this host.
+    /// Another program has added the VIP to this host.
     #[error("another program has added it to this host; remove it first (`ip address del`)")]
     Foreign,
     /// This hold has ended. Only a newer one may begin.
     #[error("this permission has already ended")]
     AlreadyEnded,
+    /// The keeper has been told to stop.
     #[error("kube-vip is stopping")]
     Stopping,
+    /// The VIP's interface doesn't exist.
     #[error("the interface does not exist")]
     NoInterface,
-    /// The address isn't in the configuration file that the keeper read last.
+    /// The VIP isn't in the configuration file that the keeper read last.
     #[error(
         "it isn't in the configuration that the keeper process has read; reload or restart kube-vip"
     )]
     NotConfigured,
-    /// The hold had begun, but the address disappeared and could not be put back for the length of a
+    /// The hold had begun, but the VIP disappeared and could not be put back for the length of a
     /// hold.
     #[error(
         "another program on this host keeps removing it, or the kernel refuses to add it again"
@@ -255,6 +295,7 @@ pub enum KeeperReloadError {
     /// The file can't be read or is invalid. The keeper has logged the details.
     #[error("the keeper process can't use the file (see the log for details)")]
     InvalidFile,
+    /// Another keeper has locked this new VIP.
     #[error("another kube-vip process on this host has {0}")]
     OtherKeeper(IpAddr),
 }
@@ -262,9 +303,13 @@ pub enum KeeperReloadError {
 /// A request to the kernel, for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KernelTask {
+    /// Add the VIP to its interface.
     Add,
+    /// Reset the VIP's lifetime.
     Renew,
+    /// Remove the VIP from its interface.
     Remove,
+    /// List the addresses of this host.
     Dump,
     /// Check that the table of the kernel fence exists.
     Fence,
@@ -301,45 +346,52 @@ impl fmt::Display for KernelTask {
     }
 }
 
-/// What the daemon says about the addresses that all nodes serve. It has a socket of its own.
+/// What the daemon says about the VIPs that all nodes serve. It has a socket of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadOrders {
+    /// This node.
     pub me: NodeId,
+    /// Which node serves which clients.
     pub state: SpreadState,
-    /// Those of its addresses that this node has.
+    /// The VIPs in `state` that this node holds.
     pub held: Vec<IpAddr>,
-    /// Those whose service works on this node.
+    /// The VIPs whose ports this node can serve itself.
     pub with_service: Vec<IpAddr>,
 }
 
-/// What the keeper says about them.
+/// What the keeper says about the VIPs that all nodes serve.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadReport {
     /// The [`SpreadState::version`] of the kernel's rules.
     pub version: u64,
+    /// One result for each VIP with `spread`.
     pub addresses: Vec<SpreadResult>,
-    /// By the servers' node addresses.
+    /// How well this node reaches the servers, by their node addresses.
     pub contacts: Vec<(IpAddr, Contact)>,
 }
 
+/// The state of one VIP with `spread` on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadResult {
+    /// The VIP.
     pub address: IpAddr,
-    /// This node's address in that network, if the rules work.
+    /// This node's address in the VIP's network, if the rules work.
     pub node_address: Option<IpAddr>,
-    /// The OS error number if the kernel has refused them, otherwise 0.
+    /// The OS error number if the kernel has refused the rules, otherwise 0.
     pub errno: u32,
+    /// This node's former slots that still have connections. `None` before the first search.
     pub busy: Option<BusySlots>,
 }
 
 /// Maximum length of a [`ToKeeper`] or [`FromKeeper`]. A test verifies it.
 const MAX_KEEPER_MESSAGE_BYTES: usize = 512;
-/// Enough for the slots of all addresses.
+/// Enough for the slots of all VIPs.
 const MAX_SPREAD_MESSAGE_BYTES: usize = 192 * 1024;
 
 /// Sends a message without waiting.
 pub fn send_message(fd: impl AsFd, message: &impl Serialize) -> io::Result<()> {
-    ipc::send(fd, &encoding::encode(message).map_err(|_| io::ErrorKind::InvalidData)?, None)
+    let bytes = encoding::encode(message).map_err(|_| io::ErrorKind::InvalidData)?;
+    ipc::send(fd, &bytes, None)
 }
 
 /// Receives [`SpreadOrders`] or a [`SpreadReport`] without waiting.
@@ -354,12 +406,12 @@ pub fn receive_spread_message<T: DeserializeOwned>(fd: impl AsFd) -> io::Result<
 pub fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result<Option<T>> {
     let mut buffer = [0; MAX_KEEPER_MESSAGE_BYTES];
     loop {
-        return match recv(fd.as_fd().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
-            Ok(0) | Err(Errno::ECONNRESET) => Ok(None),
-            Ok(n) => Ok(encoding::decode(&buffer[..n]).ok()),
-            Err(Errno::EINTR) => continue,
-            Err(e) => Err(e.into()),
-        };
+        match recv(fd.as_fd().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+            Ok(0) | Err(Errno::ECONNRESET) => return Ok(None),
+            Ok(len) => return Ok(encoding::decode(&buffer[..len]).ok()),
+            Err(Errno::EINTR) => {} // try again
+            Err(e) => return Err(e.into()),
+        }
     }
 }
 

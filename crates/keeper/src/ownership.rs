@@ -14,12 +14,14 @@ use std::path::Path;
 
 /// The first version of Linux that stores who has added an address (IFA_PROTO).
 pub(crate) const KERNEL_WITH_OWNERS: (u32, u32) = (5, 18);
+/// The kernel gives this index to no interface.
+pub(crate) const NO_INTERFACE: u32 = 0;
 
 /// What identifies the addresses that this program has added for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OwnershipRule {
     pub vip: IpAddr,
-    /// The VIP's interface, or 0 if it doesn't exist.
+    /// The VIP's interface, or [`NO_INTERFACE`] if it doesn't exist.
     pub interface_index: u32,
     /// The kernel stores no owners, but the [`OwnershipRecord`] has the VIP and its interface.
     pub has_record: bool,
@@ -28,24 +30,28 @@ pub(crate) struct OwnershipRule {
 impl OwnershipRule {
     /// Returns true if this run or an earlier one has added the address, possibly to another
     /// interface. Only valid for a process that has the VIP's lock.
-    pub(crate) fn is_ours(&self, a: &HostAddress) -> bool {
-        let is_marked = match a.proto {
-            Some(OUR_ADDRESS_PROTO) => is_single_address(a.network) || looks_like_ours(a),
+    pub(crate) fn is_ours(&self, address: &HostAddress) -> bool {
+        let is_marked = match address.proto {
+            Some(OUR_ADDRESS_PROTO) => {
+                is_single_address(address.network) || looks_like_ours(address)
+            }
             Some(_) => false,
             None => {
-                self.has_record && a.interface_index == self.interface_index && looks_like_ours(a)
+                self.has_record
+                    && address.interface_index == self.interface_index
+                    && looks_like_ours(address)
             }
         };
-        a.network.addr() == self.vip && is_marked
+        address.network.addr() == self.vip && is_marked
     }
 }
 
 /// Returns true if the address has the properties that we give to addresses. No other program uses
 /// a lifetime of at most a minute, without a preferred one.
-pub(crate) fn looks_like_ours(a: &HostAddress) -> bool {
-    a.preferred_seconds == 0
-        && u64::from(a.valid_seconds) <= LONGEST_ADDRESS_LIFETIME.as_secs()
-        && a.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
+pub(crate) fn looks_like_ours(address: &HostAddress) -> bool {
+    address.preferred_seconds == 0
+        && u64::from(address.valid_seconds) <= LONGEST_ADDRESS_LIFETIME.as_secs()
+        && address.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
 }
 
 /// A file with the VIPs that are ours, for kernels that don't store owners. It is only valid
@@ -57,20 +63,22 @@ impl OwnershipRecord {
     /// Creates the file. The directory may belong to the unprivileged daemon, which could put a
     /// symbolic link there. Therefore the file is always a new one.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        match std::fs::remove_file(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => OpenOptions::new().write(true).create_new(true).open(path).map(Self),
+        if let Some(directory) = path.parent() {
+            std::fs::create_dir_all(directory)?;
         }
+
+        if let Err(e) = std::fs::remove_file(path)
+            && e.kind() != io::ErrorKind::NotFound
+        {
+            return Err(e);
+        }
+        OpenOptions::new().write(true).create_new(true).open(path).map(Self)
     }
 
     /// Replaces the content of the file.
-    pub(crate) fn write<'a>(
-        &self,
-        places: impl Iterator<Item = &'a InterfaceVip>,
-    ) -> io::Result<()> {
+    pub(crate) fn write<'a>(&self, vips: impl Iterator<Item = &'a InterfaceVip>) -> io::Result<()> {
         let boot_id = host::boot_id().unwrap_or_default();
-        let text: String = places.map(|place| Self::line(place, &boot_id)).collect();
+        let text: String = vips.map(|vip| Self::line(vip, &boot_id)).collect();
         self.0.set_len(0)?;
         self.0.write_all_at(text.as_bytes(), 0)
     }
@@ -82,7 +90,7 @@ impl OwnershipRecord {
         text.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end))
     }
 
-    /// Returns the line of the file for one address.
+    /// Returns the line of the file for one VIP.
     pub(crate) fn line(
         InterfaceVip { address, interface, .. }: &InterfaceVip,
         boot: &str,
@@ -98,7 +106,8 @@ pub(crate) fn is_kernel_at_least(version: (u32, u32)) -> bool {
 
 /// Returns the first two numbers of `uname -r`, or zeros.
 fn parse_release(release: &str) -> (u32, u32) {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
+    let mut numbers =
+        release.split(|c: char| !c.is_ascii_digit()).map(|digits| digits.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
@@ -158,9 +167,8 @@ mod tests {
     #[test]
     fn the_record_is_compatible() {
         let any = compatibility::variants::<InterfaceVip>().remove(0);
-        let place =
-            &InterfaceVip { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
-        let line = OwnershipRecord::line(place, "boot");
+        let vip = &InterfaceVip { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
+        let line = OwnershipRecord::line(vip, "boot");
         compatibility::check_constant("ownership", line.as_bytes());
 
         assert_eq!(OwnershipRecord::find_interface(&line, VIP, "boot"), Some("eth0"));

@@ -31,23 +31,28 @@ impl FenceRenewer {
 
     /// Sends the frames, and returns when the timer ends according to the kernel. `None` if it
     /// doesn't run.
-    pub(crate) fn renew(
-        &mut self,
-        Renewal { source, timeout, families }: Renewal,
-    ) -> Option<TimerEnd> {
-        let [ipv4, ipv6] = families;
-        let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
-        let used = || (0..is_used.len()).filter(|n| is_used[*n]);
+    pub(crate) fn renew(&mut self, renewal: Renewal) -> Option<TimerEnd> {
+        let Renewal { source, timeout, families } = renewal;
+        // These three arrays are for ARP, IPv4 and IPv6.
+        let are_used = [families.ipv4, families.ipv4, families.ipv6];
         let frames = build_renewals(self.rules.renewal_token(source, timeout));
-        for n in used() {
-            let _ = self.sender.send(LO, frames[n].as_bytes()); // `lo` may be down
+        let questions = &self.questions[source as usize];
+
+        for (frame, is_used) in frames.iter().zip(are_used) {
+            if is_used {
+                let _ = self.sender.send(LO, frame.as_bytes()); // `lo` may be down
+            }
         }
+
         let mut end = TimerEnd { earliest: Instant::NEVER, latest: Instant::default() };
-        for n in used() {
-            let asked_at = clock::now();
-            let left = self.nft.time_left(&self.questions[source as usize][n])?;
-            end.earliest = end.earliest.min(asked_at + left);
-            end.latest = end.latest.max(clock::now() + left);
+        for (question, is_used) in questions.iter().zip(are_used) {
+            if is_used {
+                // The kernel reads its timer at some moment between the question and the answer.
+                let asked_at = clock::now();
+                let left = self.nft.time_left(question)?;
+                end.earliest = end.earliest.min(asked_at + left);
+                end.latest = end.latest.max(clock::now() + left);
+            }
         }
         Some(end)
     }

@@ -62,34 +62,71 @@ const ALL_BITS: c_int = -1;
 /// The bits of a socket's type, without its flags.
 const SOCK_TYPE_MASK: c_int = 0xf;
 
-/// Requires that these bits of an argument have this value: its position, the bits, and the value.
-type Condition = (u8, c_int, c_int);
+/// Requires that some bits of a system call's argument have a value.
+struct Condition {
+    /// The position of the argument, from 0.
+    argument: u8,
+    bits: c_int,
+    value: c_int,
+}
+
+impl Condition {
+    const fn equals(argument: u8, value: c_int) -> Self {
+        Self { argument, bits: ALL_BITS, value }
+    }
+
+    /// Requires flags of open(2) with which no file can be changed.
+    const fn only_reads(argument: u8) -> Self {
+        Self { argument, bits: O_ACCMODE | O_CREAT | O_TRUNC, value: O_RDONLY }
+    }
+
+    fn compile(self) -> Result<SeccompCondition, seccompiler::BackendError> {
+        let bits = u64::from(self.bits as u32);
+        let value = u64::from(self.value as u32);
+        SeccompCondition::new(self.argument, Dword, MaskedEq(bits), value)
+    }
+}
 
 /// Restricts all threads of this process, and the processes that it starts from now on.
 ///
 /// # Errors
 /// If the kernel has no seccomp filters, or another filter forbids new ones.
 pub fn enter_sandbox(daemon: Option<Pid>) -> Result<(), seccompiler::Error> {
-    let only_reads = |position| (position, O_ACCMODE | O_CREAT | O_TRUNC, O_RDONLY);
+    seccompiler::apply_filter_all_threads(&compile(limited_calls(daemon))?)
+}
+
+/// Returns the calls that are allowed if their arguments meet all conditions of one of their entries.
+fn limited_calls(daemon: Option<Pid>) -> Vec<(c_long, Vec<Condition>)> {
     let namespaces = CLONE_NEWUSER | CLONE_NEWNS | CLONE_NEWNET | CLONE_NEWPID;
-    let mut limited: Vec<(c_long, Vec<Condition>)> = vec![
-        (SYS_openat, vec![only_reads(2)]),
+    let no_new_namespace = Condition { argument: 0, bits: namespaces, value: 0 };
+    let is_datagram = Condition { argument: 1, bits: SOCK_TYPE_MASK, value: SOCK_DGRAM };
+    let mut calls = vec![
+        (SYS_openat, vec![Condition::only_reads(2)]),
         #[cfg(any(target_arch = "x86_64", target_arch = "arm"))]
-        (SYS_open, vec![only_reads(1)]),
-        (SYS_clone, vec![(0, namespaces, 0)]),
+        (SYS_open, vec![Condition::only_reads(1)]),
+        (SYS_clone, vec![no_new_namespace]),
         // libc asks about interfaces with such a socket.
-        (SYS_socket, vec![(0, ALL_BITS, AF_UNIX), (1, SOCK_TYPE_MASK, SOCK_DGRAM)]),
+        (SYS_socket, vec![Condition::equals(0, AF_UNIX), is_datagram]),
     ];
-    let families = [AF_INET, AF_INET6, AF_NETLINK, AF_PACKET];
-    limited.extend(families.map(|family| (SYS_socket, vec![(0, ALL_BITS, family)])));
-    let requests = [SIOCGIFINDEX, SIOCGIFNAME, SIOCGIFFLAGS, SIOCGIFHWADDR].map(|it| it as c_int);
-    let requests = requests.into_iter().chain([FIONBIO as c_int]);
-    limited.extend(requests.map(|request| (SYS_ioctl, vec![(1, ALL_BITS, request)])));
+
+    for family in [AF_INET, AF_INET6, AF_NETLINK, AF_PACKET] {
+        calls.push((SYS_socket, vec![Condition::equals(0, family)]));
+    }
+
+    for request in [SIOCGIFINDEX, SIOCGIFNAME, SIOCGIFFLAGS, SIOCGIFHWADDR] {
+        calls.push((SYS_ioctl, vec![Condition::equals(1, request as c_int)]));
+    }
+    calls.push((SYS_ioctl, vec![Condition::equals(1, FIONBIO as c_int)]));
+
     // Not F_SETOWN, with which a socket would send signals.
-    let commands = [F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD_CLOEXEC];
-    limited.extend(commands.map(|command| (FCNTL, vec![(1, ALL_BITS, command)])));
-    limited.extend(daemon.map(|pid| (SYS_kill, vec![(0, ALL_BITS, pid.as_raw())])));
-    seccompiler::apply_filter_all_threads(&compile(limited)?)
+    for command in [F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD_CLOEXEC] {
+        calls.push((FCNTL, vec![Condition::equals(1, command)]));
+    }
+
+    if let Some(pid) = daemon {
+        calls.push((SYS_kill, vec![Condition::equals(0, pid.as_raw())]));
+    }
+    calls
 }
 
 #[allow(clippy::useless_conversion)] // c_long has 32 bits on ARM
@@ -101,23 +138,22 @@ fn compile(
         rules.insert((*call).into(), Vec::new());
     }
     for (call, conditions) in limited {
-        let conditions = conditions.into_iter().map(|(position, bits, value)| {
-            let [bits, value] = [bits, value].map(|number| u64::from(number as u32));
-            SeccompCondition::new(position, Dword, MaskedEq(bits), value)
-        });
+        let conditions = conditions.into_iter().map(Condition::compile);
         let rule = SeccompRule::new(conditions.collect::<Result<_, _>>()?)?;
         rules.entry(call.into()).or_default().push(rule);
     }
+
     let is_arm = cfg!(target_arch = "arm");
     let arch = if is_arm { TargetArch::aarch64 } else { std::env::consts::ARCH.try_into()? };
     let refusal = SeccompAction::Errno(ENOSYS as u32);
     let filter = SeccompFilter::new(rules, refusal.clone(), SeccompAction::Allow, arch)?;
+
     // The program begins: load the architecture, skip one if it is ours, kill. The crate doesn't know
     // 32-bit ARM, but nothing else in the program depends on the architecture.
     let mut program = BpfProgram::try_from(filter)?;
     if is_arm {
         program[1].k = AUDIT_ARCH_ARM;
     }
-    program[2].k = refusal.into();
+    program[2].k = refusal.into(); // refuse calls of other architectures, instead of killing
     Ok(program)
 }

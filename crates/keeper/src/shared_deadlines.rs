@@ -17,6 +17,7 @@ const FENCED_BIT: u64 = 1;
 const READING_BIT: u64 = 1;
 const WORDS_PER_SOURCE: usize = 3;
 
+/// The shared memory. Neither process ever waits for the other to use it.
 #[derive(Debug)]
 pub struct SharedDeadlines(SharedNumbers<{ WORDS_PER_SOURCE * HoldSource::ALL.len() }>);
 
@@ -30,19 +31,23 @@ struct SourceWords<'a> {
 }
 
 impl SharedDeadlines {
+    /// Maps the memory. Call it before the fork.
     pub fn new() -> io::Result<Self> {
         SharedNumbers::new().map(Self)
     }
 
     fn words(&self, source: HoldSource) -> SourceWords<'_> {
-        let [deadline, withdrawn, followed] =
-            [0, 1, 2].map(|n| &self.0[WORDS_PER_SOURCE * source as usize + n]);
-        SourceWords { deadline, withdrawn, followed }
+        let first = WORDS_PER_SOURCE * source as usize;
+        SourceWords {
+            deadline: &self.0[first],
+            withdrawn: &self.0[first + 1],
+            followed: &self.0[first + 2],
+        }
     }
 
     /// Replaces the deadline. For the daemon.
     pub fn write(&self, source: HoldSource, Deadline { until, is_fenced }: Deadline) {
-        let word = until.as_nanos() & !FENCED_BIT | u64::from(is_fenced);
+        let word = (until.as_nanos() & !FENCED_BIT) | u64::from(is_fenced);
         self.words(source).deadline.store(word, SeqCst);
     }
 
@@ -54,6 +59,7 @@ impl SharedDeadlines {
         let words = self.words(source);
         words.withdrawn.store(newest.0, SeqCst);
         words.deadline.store(0, SeqCst);
+
         // Either the keeper reads no deadline from now on, or its bit is visible here.
         let followed = words.followed.load(SeqCst);
         if followed & READING_BIT == 0 { Instant::from_nanos(followed) } else { latest }
@@ -69,11 +75,14 @@ impl SharedDeadlines {
     pub fn read(&self, source: HoldSource, follow: impl FnOnce(Deadline, HoldId) -> Instant) {
         let words = self.words(source);
         let before = words.followed.fetch_or(READING_BIT, SeqCst);
+
         // In this order, a deadline never comes without the withdrawal that preceded it.
         let word = words.deadline.load(SeqCst);
         let withdrawn = HoldId(words.withdrawn.load(SeqCst));
         let until = Instant::from_nanos(word & !FENCED_BIT);
         let followed = follow(Deadline { until, is_fenced: word & FENCED_BIT != 0 }, withdrawn);
+
+        // The time never falls: the fence's timer may still run for an earlier, longer deadline.
         words.followed.store(before.max(followed.as_nanos()) & !READING_BIT, SeqCst);
     }
 }

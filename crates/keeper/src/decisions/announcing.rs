@@ -1,8 +1,8 @@
 //! Announcements and probes: when they are sent, and how claims of other hosts are handled (RFC
 //! 5227 §2.4).
 //!
-//! If another host claims a VIP, the keeper reports it, announces the address again, and
-//! keeps it. Two nodes of one cluster never hold the same address, so the other host doesn't belong
+//! If another host claims a VIP, the keeper reports it, announces the VIP again, and
+//! keeps it. Two nodes of one cluster never hold the same VIP, so the other host doesn't belong
 //! to the cluster, and an administrator has to find it. The same is done for this node's own
 //! address.
 //!
@@ -16,8 +16,8 @@ use kube_vip_common::log_once::LogOnce;
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
 /// Announcements for IPv4. The first three make up for lost frames. The others are spread over more
@@ -55,11 +55,11 @@ const MAX_REPORTED_HOSTS: usize = 4;
 /// Minimum time between two announcements of this node's address.
 ///
 /// After each claim, the peers may send their replies to the other machine. A holder that gets none
-/// for most of a lease has to release its addresses, so the answer must be fast.
+/// for most of a lease has to release its VIPs, so the answer must be fast.
 const NODE_ADDRESS_DEFEND_INTERVAL: Duration = Duration::from_millis(100);
 /// A machine that claims this node's address this soon after the start had it first.
 const FIRST_CLAIM_WINDOW: Duration = Duration::from_secs(3);
-/// That machine is considered gone after this time without a claim.
+/// A machine that had this node's address first counts as gone after this time without a claim.
 const CLAIM_EXPIRY: Duration = Duration::from_secs(30);
 
 /// Times of frames: at fixed offsets after the start, then at a fixed interval or never again.
@@ -122,8 +122,8 @@ impl FrameSchedule {
 
     /// Returns true if a frame that arrives now may be the answer to a probe.
     fn is_awaiting_answers(&self, now: Instant) -> bool {
-        self.next.is_some()
-            || now < self.start + PROBE_OFFSETS[PROBE_OFFSETS.len() - 1] + PROBE_ANSWER_TIMEOUT
+        let last_probe_at = self.start + PROBE_OFFSETS[PROBE_OFFSETS.len() - 1];
+        self.next.is_some() || now < last_probe_at + PROBE_ANSWER_TIMEOUT
     }
 }
 
@@ -173,9 +173,11 @@ impl VipKeeper {
         if !is_conflict {
             return;
         }
+
         if self.claims.reported.should_log(now, mac) {
             self.queue_report(KeeperReport::Conflict { mac });
         }
+
         // There are only announcements during a hold.
         let Some(announcing) = &mut self.announcing else { return };
         if self.claims.start_defence(now) {
@@ -183,6 +185,7 @@ impl VipKeeper {
             self.claims.is_defence_due = true;
             self.claims.may_repeat_defence = true;
         } else if self.claims.may_repeat_defence && !self.claims.is_defence_due {
+            // Clients believe whoever has spoken last.
             announcing.send_by(now + LAST_WORD_DELAY);
             self.claims.may_repeat_defence = false;
         }
@@ -190,8 +193,7 @@ impl VipKeeper {
 
     /// Handles the defence of another holder. The last holder sends none, so it always counts.
     pub(super) fn on_rival(&mut self, rival: Rival, now: Instant) {
-        let is_held = self.hold.is_some_and(|current| current.is_held);
-        if is_held && now >= self.claims.next_rival_report {
+        if self.is_holding() && now >= self.claims.next_rival_report {
             self.claims.next_rival_report = now + RIVAL_REPORT_INTERVAL;
             self.queue_report(KeeperReport::Rival(rival));
         }
@@ -214,7 +216,7 @@ impl VipKeeper {
         }
     }
 
-    /// Sends no frames before this time, because many other addresses are being announced.
+    /// Sends no frames before this time, because many other VIPs are being announced.
     pub(crate) fn delay_frames(&mut self, until: Instant) {
         self.frames_from = until;
     }
@@ -225,28 +227,48 @@ impl VipKeeper {
         Some(next.max(self.frames_from))
     }
 
+    /// Returns the announcement or probe that is due, if any.
     pub(super) fn next_frame(&mut self, now: Instant) -> Option<KeeperAction> {
         if now < self.frames_from {
             return None;
         }
-        if let Some(announcing) = self.announcing.as_mut().filter(|s| s.is_due(now)) {
-            if self.claims.is_defence_due {
-                self.claims.is_defence_due = false;
-                return Some(KeeperAction::SendFrame(FrameKind::Defend));
-            }
-
-            let is_reply_form = self.needs_reply_form;
-            self.needs_reply_form = !is_reply_form && !self.config.address.is_ipv6();
-            if !self.needs_reply_form {
-                announcing.on_frame_sent(now);
-            }
-            let kind = if is_reply_form { FrameKind::AnnounceReply } else { FrameKind::Announce };
+        if let Some(kind) = self.next_announcement(now) {
             return Some(KeeperAction::SendFrame(kind));
         }
-        let probes = [&mut self.watching, &mut self.probing].into_iter().flatten();
-        let due = probes.into_iter().find(|schedule| schedule.is_due(now))?;
-        due.on_frame_sent(now);
-        Some(KeeperAction::SendFrame(FrameKind::Probe))
+
+        for probes in [&mut self.watching, &mut self.probing].into_iter().flatten() {
+            if probes.is_due(now) {
+                probes.on_frame_sent(now);
+                return Some(KeeperAction::SendFrame(FrameKind::Probe));
+            }
+        }
+        None
+    }
+
+    /// Returns the next frame of the announcement that is due. An announcement has up to three: a
+    /// defence, the usual frame, and for IPv4 an ARP reply. The schedule advances with the last.
+    fn next_announcement(&mut self, now: Instant) -> Option<FrameKind> {
+        let schedule = self.announcing.as_mut()?;
+        if !schedule.is_due(now) {
+            return None;
+        }
+
+        if self.claims.is_defence_due {
+            self.claims.is_defence_due = false;
+            return Some(FrameKind::Defend);
+        }
+        if self.needs_reply_form {
+            self.needs_reply_form = false;
+            schedule.on_frame_sent(now);
+            return Some(FrameKind::AnnounceReply);
+        }
+
+        if self.config.address.is_ipv4() {
+            self.needs_reply_form = true;
+        } else {
+            schedule.on_frame_sent(now);
+        }
+        Some(FrameKind::Announce)
     }
 }
 
@@ -291,6 +313,7 @@ impl NodeAddressDefence {
             self.announce_at = now + NODE_ADDRESS_DEFEND_INTERVAL;
             return Some(FrameKind::Announce);
         }
+
         if !self.probes.is_due(now) {
             return None;
         }
@@ -300,7 +323,7 @@ impl NodeAddressDefence {
 
     pub(super) fn next_frame_time(&self) -> Option<Instant> {
         let announcement = self.needs_announcement.then_some(self.announce_at);
-        self.probes.next_frame_time().into_iter().chain(announcement).min()
+        [self.probes.next_frame_time(), announcement].into_iter().flatten().min()
     }
 }
 
@@ -336,7 +359,9 @@ mod tests {
         let mut s = FrameSchedule::probe(Instant::default());
         assert_eq!(run(s, 9), [0, 300, 1000, 2000]);
         let at = |n: u64| Instant::from_nanos(n * 1_000_000);
-        [0, 300, 1000, 2000].into_iter().for_each(|ms| s.on_frame_sent(at(ms)));
+        for ms in [0, 300, 1000, 2000] {
+            s.on_frame_sent(at(ms));
+        }
         assert_eq!(
             (s.next_frame_time(), s.is_awaiting_answers(at(2999)), s.is_awaiting_answers(at(3000))),
             (None, true, false)

@@ -1,20 +1,22 @@
 //! The deadline of each source of holds: which one the keeper follows, and what the kernel fence
-//! needs to enforce it. Nothing here depends on the number of addresses.
+//! needs to enforce it. Nothing here depends on the number of VIPs.
 //!
 //! The fence has one timer for each source. It must never run longer than the deadline. With each
 //! new deadline it is renewed without a transaction, for the longest of the [`renewal_timeouts`] that
-//! fits, but only while it runs. Otherwise a transaction starts it, which also blocks the addresses of all expired holds.
+//! fits, but only while it runs. Otherwise a transaction starts it, which also blocks the VIPs of
+//! all expired holds.
 //!
-//! A fence that doesn't work delays nothing: then only the lifetime of the addresses limits them, so
+//! A fence that doesn't work delays nothing: then only the lifetime of the VIPs limits them, so
 //! the kernel gets a shorter one, and the daemon asks the voters to wait for longer.
 
+use crate::family::PerFamily;
 use crate::messages::{HoldId, HoldSource};
 use kube_vip_holds::Deadline;
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
 /// A renewal needs a rule with its timeout. With this many, the fence closes at most 50 ms before a
@@ -30,15 +32,21 @@ const MAX_TICK: Duration = ms(20);
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before retrying a fence that has never worked. This kernel may not have nf_tables.
 const UNSUPPORTED_FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Pause between attempts to take addresses out of a fence that has failed.
+/// Pause between attempts to take VIPs out of a fence that has failed.
 const CLEARING_INTERVAL: Duration = ms(50);
+
+/// A time that has always passed.
+const AT_ONCE: Instant = Instant::from_nanos(0);
 
 /// One value for each [`HoldSource`].
 pub type PerSource<T> = [T; HoldSource::ALL.len()];
 
 /// Returns for how long the timer of a source can be renewed: equal steps up to its `max_hold`.
 pub(crate) fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Duration> {
-    let step = ms((max_hold / RENEWAL_RULES).as_millis() as u64).max(MIN_TIMEOUT);
+    // The kernel takes timeouts in whole milliseconds.
+    let step_millis = (max_hold / RENEWAL_RULES).as_millis() as u64;
+    let step = ms(step_millis).max(MIN_TIMEOUT);
+
     (1..=RENEWAL_RULES).map(move |count| step * count).take_while(move |time| *time <= max_hold)
 }
 
@@ -47,54 +55,59 @@ pub(crate) fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Durat
 pub struct SourceLimits {
     /// This hold and all earlier ones have expired.
     pub expired: HoldId,
+    /// Decides whether a VIP may be added now.
     pub protection: Protection,
-    /// The fence ends the holds in time, so the addresses needn't expire soon by themselves.
+    /// The fence ends the holds in time, so the VIPs needn't expire soon by themselves.
     pub has_long_lifetime: bool,
 }
 
-/// What would end a new address of a source if the keeper froze.
+/// What would end a new VIP of a source if the keeper froze.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protection {
-    /// Nothing, so it has to wait.
+    /// Nothing, so the VIP has to wait.
     #[default]
     Missing,
-    /// The fence's timer, once the address is in the fence.
+    /// The fence's timer, once the VIP is in the fence.
     Timer,
-    /// Its lifetime. The fence has failed, and the deadline doesn't rely on it.
+    /// The VIP's lifetime. The fence has failed, and the deadline doesn't rely on the fence.
     Lifetime,
 }
 
 /// When the fence's timer of a source ends. Each protocol has its own, and the time isn't exact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimerEnd {
+    /// The fence is certainly open until this time.
     pub earliest: Instant,
+    /// The fence is certainly closed from this time on.
     pub latest: Instant,
 }
 
 /// A request to renew the timer of a source without a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
+    /// Whose timer is renewed.
     pub source: HoldSource,
     /// One of the `renewal_timeouts`.
     pub timeout: Duration,
-    /// The source has IPv4 addresses, and IPv6 addresses.
-    pub families: [bool; 2],
+    /// The families in which the source has VIPs.
+    pub families: PerFamily<bool>,
 }
 
 /// What a transaction does with the VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionKind {
-    /// Makes the changes that they need.
+    /// Changes the entries that are outdated.
     Update,
-    /// Creates the tables again, with all of them.
+    /// Creates the tables again, with all VIPs.
     Recreate,
-    /// Takes those out of a failed fence that don't rely on it. It must not block them.
+    /// Takes VIPs that rely only on their lifetime out of a failed fence, which would block them.
     Clear,
 }
 
 /// A change of the fence's tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transaction {
+    /// What happens to the entries of the VIPs.
     pub kind: TransactionKind,
     /// The timers to start, each with its end.
     pub timers: PerSource<Option<Instant>>,
@@ -102,12 +115,14 @@ pub struct Transaction {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum FenceHealth {
-    /// The next transaction shows whether it works.
+    /// The next transaction shows whether the fence works.
     #[default]
     Untested,
     Working,
     Failed {
+        /// When to create the tables again.
         retry_at: Instant,
+        /// No [`TransactionKind::Clear`] before this time.
         clear_at: Instant,
     },
 }
@@ -118,9 +133,10 @@ struct Followed {
     deadline: Deadline,
     /// The daemon's newest deadline relies on the fence, whether or not it is followed.
     is_fence_wanted: bool,
-    /// The kernel may keep an address for longer than the voters wait without a fence.
+    /// The kernel may keep a VIP for longer than the voters wait without a fence.
     had_long_lifetime: bool,
-    families: [bool; 2],
+    families: PerFamily<bool>,
+    /// When to read the daemon's deadline again.
     look_at: Instant,
     /// When the fence closes, or has closed. `None` until its timer has run for these holds.
     closes_at: Option<Instant>,
@@ -129,14 +145,23 @@ struct Followed {
 #[derive(Clone, Copy, Debug, Default)]
 struct SourceState {
     followed: Option<Followed>,
+    /// The newest hold that was ordered.
     newest: HoldId,
+    /// This hold and all earlier ones have expired.
     expired: HoldId,
-    /// `None` if unknown, or if it doesn't run.
+    /// `None` if the timer doesn't run, or its end is unknown.
     timer: Option<TimerEnd>,
-    /// The last renewal didn't work.
+    /// The last renewal didn't work, so a transaction has to start the timer.
     needs_start: bool,
     /// For how long the fence was closed during holds, until that is reported.
     silence: Duration,
+}
+
+/// A transaction whose result hasn't arrived yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingTransaction {
+    transaction: Transaction,
+    started_at: Instant,
 }
 
 /// The deadlines of all sources, and the state of the fence.
@@ -145,9 +170,10 @@ pub struct Deadlines {
     max_holds: PerSource<Duration>,
     sources: PerSource<SourceState>,
     health: FenceHealth,
+    /// A transaction has succeeded once, so this kernel supports the fence.
     has_worked: bool,
-    /// The transaction that is in progress, and when it began.
-    pending: Option<(Transaction, Instant)>,
+    /// There is at most one transaction at a time.
+    pending: Option<PendingTransaction>,
 }
 
 impl Deadlines {
@@ -163,25 +189,32 @@ impl Deadlines {
 
     /// Handles the daemon's signal that it has written a deadline.
     pub fn on_new_deadline(&mut self) {
-        let all = self.sources.iter_mut().flat_map(|state| &mut state.followed);
-        all.for_each(|followed| followed.look_at = Instant::default());
+        for state in &mut self.sources {
+            state.plan_look(AT_ONCE);
+        }
     }
 
-    /// Handles an order to hold a VIP. The deadline is due now, because it may be earlier.
+    /// Handles an order to hold a VIP.
     pub fn begin_hold(&mut self, source: HoldSource, hold: HoldId, is_ipv6: bool) {
         let state = &mut self.sources[source as usize];
         state.newest = state.newest.max(hold);
+
+        // The new hold may have an earlier deadline, which must be read before the VIP is added.
         let followed = state.followed.get_or_insert(Followed {
             deadline: Deadline { until: Instant::NEVER, is_fenced: false },
             is_fence_wanted: false,
             had_long_lifetime: false,
-            families: [false; 2],
-            look_at: Instant::default(),
+            families: PerFamily::default(),
+            look_at: AT_ONCE,
             closes_at: None,
         });
-        followed.look_at = Instant::default();
-        if !std::mem::replace(&mut followed.families[usize::from(is_ipv6)], true) {
-            state.timer = None; // it wasn't renewed for this family
+        followed.look_at = AT_ONCE;
+
+        let is_family_used =
+            if is_ipv6 { &mut followed.families.ipv6 } else { &mut followed.families.ipv4 };
+        if !*is_family_used {
+            *is_family_used = true;
+            state.timer = None; // the timer wasn't renewed for this family
         }
     }
 
@@ -190,14 +223,15 @@ impl Deadlines {
         self.sources[source as usize].followed = None;
     }
 
-    /// Must be called when a source has no VIP with a long lifetime, and its terms forbid one.
+    /// Must be called when a source has no VIP with a long lifetime, and its limits forbid one.
     pub fn on_lifetimes_short(&mut self, source: HoldSource) {
-        let is_allowed = self.limits_of(source).has_long_lifetime;
-        if let Some(followed) = &mut self.sources[source as usize].followed
-            && followed.had_long_lifetime
-            && !is_allowed
-        {
-            (followed.had_long_lifetime, followed.look_at) = (false, Instant::default());
+        let allows_long_lifetime = self.limits_of(source).has_long_lifetime;
+        let Some(followed) = &mut self.sources[source as usize].followed else { return };
+
+        if followed.had_long_lifetime && !allows_long_lifetime {
+            followed.had_long_lifetime = false;
+            // A deadline that doesn't rely on the fence can be followed now.
+            followed.look_at = AT_ONCE;
         }
     }
 
@@ -212,7 +246,7 @@ impl Deadlines {
     }
 
     /// Handles the daemon's deadline, which isn't valid for `withdrawn` and earlier holds. Returns
-    /// the time that the keeper follows from now on.
+    /// the time that the keeper follows from now on, which is zero if no hold is left.
     pub fn follow(
         &mut self,
         source: HoldSource,
@@ -223,24 +257,38 @@ impl Deadlines {
         let state = &mut self.sources[source as usize];
         state.expired = state.expired.max(withdrawn);
         let Some(followed) = &mut state.followed else { return Instant::default() };
-        let until = ordered.until.min(now + self.max_holds[source as usize]);
+
+        // "The kernel enforces the deadline" (docs/safety.md, "The idea"): by the fence if the
+        // voters rely on it, and otherwise by a short lifetime of all VIPs.
         let is_enforced = if ordered.is_fenced {
             self.health == FenceHealth::Working
         } else {
             !followed.had_long_lifetime
         };
+
+        let until = ordered.until.min(now + self.max_holds[source as usize]);
         followed.is_fence_wanted = ordered.is_fenced;
         followed.deadline = if is_enforced {
             Deadline { until, ..ordered }
         } else {
+            // A deadline that the kernel wouldn't enforce can shorten the holds, but not extend them.
             let is_fenced = followed.deadline.is_fenced || ordered.is_fenced;
             Deadline { until: until.min(followed.deadline.until), is_fenced }
         };
-        followed.had_long_lifetime |= followed.deadline.is_fenced && is_enforced;
-        if now < followed.deadline.until && state.expired < state.newest {
+        debug_assert!(followed.deadline.until <= ordered.until, "only the daemon extends a hold");
+
+        if is_enforced && followed.deadline.is_fenced {
+            followed.had_long_lifetime = true;
+        }
+
+        let has_valid_hold = state.expired < state.newest;
+        if has_valid_hold && now < followed.deadline.until {
             return followed.deadline.until;
         }
-        (state.followed, state.expired) = (None, state.expired.max(state.newest));
+
+        // All holds of the source have ended, and no later deadline brings them back.
+        state.followed = None;
+        state.expired = state.expired.max(state.newest);
         Instant::default()
     }
 
@@ -254,29 +302,37 @@ impl Deadlines {
         send: impl FnOnce(Renewal) -> Option<TimerEnd>,
     ) {
         let state = &mut self.sources[source as usize];
-        let Some(Followed { deadline: Deadline { until, .. }, families, .. }) = state.followed
-        else {
-            return;
-        };
-        let fits = |timeout: &Duration| now + *timeout <= until;
-        let timeout = renewal_timeouts(self.max_holds[source as usize]).take_while(fits).last();
-        if let Some(timeout) = timeout.filter(|_| self.has_worked)
-            && !state.is_timer_past(now + timeout - MAX_TIMER_DELAY)
+        let Some(Followed { deadline, families, .. }) = state.followed else { return };
+        let until = deadline.until;
+
+        // The timer must never outlast the deadline (docs/safety.md, "The idea", point 3).
+        let longest_timeout = renewal_timeouts(self.max_holds[source as usize])
+            .take_while(|timeout| now + *timeout <= until)
+            .last();
+        if self.has_worked
+            && let Some(timeout) = longest_timeout
         {
-            state.set_timer(send(Renewal { source, timeout, families }));
-            state.needs_start = !state.is_timer_past(now + timeout - MAX_TICK);
+            let wanted_end = now + timeout;
+            let is_up_to_date = state.is_timer_valid_beyond(wanted_end - MAX_TIMER_DELAY);
+            if !is_up_to_date {
+                state.set_timer(send(Renewal { source, timeout, families }));
+                state.needs_start = !state.is_timer_valid_beyond(wanted_end - MAX_TICK);
+            }
         }
-        // Usually the next deadline comes first. But the daemon's may be beyond `max_holds`.
-        let look_at = until.min(now + ((until - now) / 2).max(MIN_TIMEOUT));
-        state.followed.iter_mut().for_each(|followed| followed.look_at = look_at);
+
+        // Look again halfway to the deadline. Usually the daemon signals a new one before that, but
+        // its current one may be beyond `max_holds`.
+        let pause = ((until - now) / 2).max(MIN_TIMEOUT);
+        state.plan_look(until.min(now + pause));
     }
 
-    /// Returns for how long the fence has blocked the addresses of a source although their holds went
+    /// Returns for how long the fence has blocked the VIPs of a source although their holds went
     /// on, since the last call.
     pub(crate) fn take_silence(&mut self, source: HoldSource) -> Duration {
         std::mem::take(&mut self.sources[source as usize].silence)
     }
 
+    /// Returns what the VIPs have to know: see [`KeeperInput::Limits`](super::KeeperInput::Limits).
     pub fn limits(&self) -> PerSource<SourceLimits> {
         HoldSource::ALL.map(|source| self.limits_of(source))
     }
@@ -287,14 +343,18 @@ impl Deadlines {
         let Some(followed) = state.followed else {
             return SourceLimits { expired, ..SourceLimits::default() };
         };
-        let is_starting = self.pending.is_some_and(|(t, _)| t.timers[source as usize].is_some());
+
+        // While a transaction starts the timer, it is unknown when the timer will end.
+        let is_starting = self
+            .pending
+            .is_some_and(|pending| pending.transaction.timers[source as usize].is_some());
+        let has_safe_timer = state.is_timer_valid_beyond(Instant::default()) && !is_starting;
         let protection = match self.health {
-            FenceHealth::Working if state.is_timer_past(Instant::default()) && !is_starting => {
-                Protection::Timer
-            }
+            FenceHealth::Working if has_safe_timer => Protection::Timer,
             FenceHealth::Failed { .. } if !followed.deadline.is_fenced => Protection::Lifetime,
             _ => Protection::Missing,
         };
+
         let has_long_lifetime = self.health == FenceHealth::Working
             && followed.is_fence_wanted
             && followed.had_long_lifetime;
@@ -304,69 +364,100 @@ impl Deadlines {
     /// Returns true if a timer needs a transaction.
     pub fn needs_transaction(&self) -> bool {
         let is_possible = self.health == FenceHealth::Working && self.pending.is_none();
-        is_possible && self.sources.iter().any(|s| s.needs_start && s.followed.is_some())
+        is_possible
+            && self.sources.iter().any(|state| state.needs_start && state.followed.is_some())
     }
 
-    /// Returns the next transaction, if one is due and the last has ended. The addresses must know the
+    /// Returns the next transaction, if one is due and the last has ended. The VIPs must know the
     /// newest [`Self::limits`] before they choose their entries.
     ///
-    /// `has_changes` returns true if a kind of transaction would change one of them.
+    /// `has_changes` returns true if a kind of transaction would change the entry of a VIP.
     pub fn start_transaction(
         &mut self,
         has_tables: bool,
         has_changes: impl FnOnce(TransactionKind) -> bool,
         now: Instant,
     ) -> Option<Transaction> {
-        use TransactionKind::{Clear, Recreate, Update};
-        let kind = match self.health {
-            _ if self.pending.is_some() => return None,
-            FenceHealth::Working if has_tables => {
-                (self.needs_transaction() || has_changes(Update)).then_some(Update)?
-            }
-            FenceHealth::Working => Recreate,
-            FenceHealth::Failed { retry_at, clear_at } if now < retry_at => {
-                (now >= clear_at && has_changes(Clear)).then_some(Clear)?
-            }
-            FenceHealth::Failed { .. } | FenceHealth::Untested => {
-                self.health = FenceHealth::Untested;
-                Recreate
-            }
-        };
-        // A transaction may be late. So it doesn't touch a timer that can be renewed.
+        if self.pending.is_some() {
+            return None;
+        }
+
+        let kind = self.due_transaction(has_tables, has_changes, now)?;
+        if kind == TransactionKind::Recreate && self.health != FenceHealth::Working {
+            self.health = FenceHealth::Untested;
+        }
+
+        // New tables have no timers. In existing ones, a timer that can be renewed is left alone,
+        // because the transaction may be late.
+        let creates_tables = kind == TransactionKind::Recreate || !has_tables;
         let timers = self.sources.map(|state| {
-            let must_start = kind == Recreate || !has_tables || kind == Update && state.needs_start;
-            Some(state.followed.filter(|_| must_start)?.deadline.until)
+            let followed = state.followed?;
+            let must_start =
+                creates_tables || (kind == TransactionKind::Update && state.needs_start);
+            must_start.then_some(followed.deadline.until)
         });
-        self.pending = Some((Transaction { kind, timers }, now));
-        Some(Transaction { kind, timers })
+
+        let transaction = Transaction { kind, timers };
+        self.pending = Some(PendingTransaction { transaction, started_at: now });
+        Some(transaction)
+    }
+
+    /// Returns the kind of transaction that the fence needs now, if any.
+    fn due_transaction(
+        &self,
+        has_tables: bool,
+        has_changes: impl FnOnce(TransactionKind) -> bool,
+        now: Instant,
+    ) -> Option<TransactionKind> {
+        match self.health {
+            FenceHealth::Working if has_tables => {
+                let is_due = self.needs_transaction() || has_changes(TransactionKind::Update);
+                is_due.then_some(TransactionKind::Update)
+            }
+            FenceHealth::Failed { retry_at, clear_at } if now < retry_at => {
+                let is_due = now >= clear_at && has_changes(TransactionKind::Clear);
+                is_due.then_some(TransactionKind::Clear)
+            }
+            // The tables are missing, or it is time to test whether the fence works.
+            _ => Some(TransactionKind::Recreate),
+        }
     }
 
     /// Handles the result of the transaction: 0, an errno, or `None` if it has to be repeated.
-    /// Returns the same if that is the new state of the fence.
+    ///
+    /// Returns `errno` if the result shows whether the fence works, and otherwise `None`.
     pub fn finish_transaction(&mut self, errno: Option<i32>, now: Instant) -> Option<i32> {
-        let (Transaction { kind, timers }, started_at) = self.pending.take()?;
-        for (state, until) in self.sources.iter_mut().zip(timers) {
-            if let Some(until) = until.filter(|_| errno == Some(0)) {
-                let closes_at = state.followed.and_then(|followed| followed.closes_at);
-                state.silence += now - closes_at.unwrap_or(now);
+        let PendingTransaction { transaction, started_at } = self.pending.take()?;
+        let has_succeeded = errno == Some(0);
+
+        for (state, timer_end) in self.sources.iter_mut().zip(transaction.timers) {
+            if has_succeeded && let Some(until) = timer_end {
+                state.count_silence(now);
                 state.on_timer_started(until, now - started_at);
             }
             // The timer may be late, and the fence may now allow another deadline.
-            state.followed.iter_mut().for_each(|followed| followed.look_at = now);
+            state.plan_look(now);
         }
-        let clear_at = now + CLEARING_INTERVAL;
-        if let (TransactionKind::Clear, FenceHealth::Failed { retry_at, .. }) = (kind, self.health)
+
+        // Taking VIPs out of a failed fence doesn't show that the fence works again.
+        if transaction.kind == TransactionKind::Clear
+            && let FenceHealth::Failed { clear_at, .. } = &mut self.health
         {
-            self.health = FenceHealth::Failed { retry_at, clear_at };
-            return None; // this doesn't show that the fence works again
+            *clear_at = now + CLEARING_INTERVAL;
+            return None;
         }
-        self.has_worked |= errno? == 0;
-        let pause =
-            if self.has_worked { FENCE_RETRY_INTERVAL } else { UNSUPPORTED_FENCE_RETRY_INTERVAL };
-        self.health = match errno? {
-            0 => FenceHealth::Working,
-            _ => FenceHealth::Failed { retry_at: now + pause, clear_at: now },
-        };
+
+        if has_succeeded {
+            self.has_worked = true;
+            self.health = FenceHealth::Working;
+        } else if errno.is_some() {
+            let pause = if self.has_worked {
+                FENCE_RETRY_INTERVAL
+            } else {
+                UNSUPPORTED_FENCE_RETRY_INTERVAL
+            };
+            self.health = FenceHealth::Failed { retry_at: now + pause, clear_at: now };
+        }
         errno
     }
 
@@ -380,24 +471,49 @@ impl Deadlines {
 
 impl SourceState {
     /// Returns true if the timer ends after `time`, but not after the deadline.
-    fn is_timer_past(&self, time: Instant) -> bool {
-        self.timer.zip(self.followed).is_some_and(|(timer, followed)| {
-            timer.earliest > time && timer.latest <= followed.deadline.until + MAX_TIMER_DELAY
-        })
+    fn is_timer_valid_beyond(&self, time: Instant) -> bool {
+        let Some(timer) = self.timer else { return false };
+        let Some(followed) = self.followed else { return false };
+
+        timer.earliest > time && timer.latest <= followed.deadline.until + MAX_TIMER_DELAY
     }
 
-    /// The kernel got a relative time, so it ends the timer later if the transaction `took` long. A
-    /// renewal may have come after it, and made the timer shorter or longer.
+    /// Sets when to read the daemon's deadline again, if the source has holds.
+    fn plan_look(&mut self, time: Instant) {
+        if let Some(followed) = &mut self.followed {
+            followed.look_at = time;
+        }
+    }
+
+    /// Adds the time for which the fence has been closed, when it opens again.
+    fn count_silence(&mut self, now: Instant) {
+        if let Some(followed) = self.followed
+            && let Some(closes_at) = followed.closes_at
+        {
+            self.silence += now - closes_at; // zero if the fence is still open
+        }
+    }
+
+    /// Records that a transaction has started the timer, which was meant to run `until` then.
     fn on_timer_started(&mut self, until: Instant, took: Duration) {
-        let earliest = self.timer.map_or(until, |renewed| renewed.earliest.min(until));
-        let latest = self.timer.map_or(until + took, |renewed| renewed.latest.max(until + took));
-        self.set_timer(Some(TimerEnd { earliest, latest }));
+        // The kernel got a relative time, so the timer is late by up to what the transaction took.
+        let mut end = TimerEnd { earliest: until, latest: until + took };
+
+        // A renewal may have come after the transaction, and made the timer shorter or longer.
+        if let Some(renewed) = self.timer {
+            end.earliest = end.earliest.min(renewed.earliest);
+            end.latest = end.latest.max(renewed.latest);
+        }
+
+        self.set_timer(Some(end));
         self.needs_start = false;
     }
 
     fn set_timer(&mut self, timer: Option<TimerEnd>) {
         self.timer = timer;
-        if let Some((followed, timer)) = self.followed.as_mut().zip(timer) {
+        if let Some(timer) = timer
+            && let Some(followed) = &mut self.followed
+        {
             followed.closes_at = Some(timer.earliest);
         }
     }

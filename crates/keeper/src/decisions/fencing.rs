@@ -1,6 +1,6 @@
-//! What the kernel fence has to do with one address.
+//! What the kernel fence has to do with one VIP.
 //!
-//! The address is in the fence before it is added, and until it is gone. While its hold lasts, the
+//! The VIP is in the fence before it is added, and until it is gone. While its hold lasts, the
 //! timer of its source decides whether it passes.
 
 use super::deadlines::{Protection, TransactionKind};
@@ -8,41 +8,43 @@ use super::{VipKeeper, VipPresence};
 use crate::messages::{HoldId, HoldSource};
 use kube_vip_sys::clock::Instant;
 
-/// How the fence treats an address. One without an entry is never blocked.
+/// How the fence treats a VIP. One without an entry is never blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceEntry {
-    /// It passes while the timer of this source runs. `None`: never.
+    /// The VIP's packets pass while the timer of this source runs. `None`: never.
     pub source: Option<HoldSource>,
     /// Only ARP packets are blocked.
     pub only_arp: bool,
 }
 
-/// Why an address needs the fence.
+/// Why a VIP needs the fence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Guard {
     #[default]
     Unneeded,
-    /// It may be on its interface for this hold.
+    /// The VIP may be on its interface for this hold.
     Held(HoldSource, HoldId),
-    /// It may be there although its hold has expired, or another program has added it.
+    /// The VIP may be there although its hold has expired, or another program has added it.
     Blocked,
 }
 
+/// What the kernel's fence has for one VIP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FenceState {
     guard: Guard,
     /// The entry that the kernel has.
     pub current: Option<FenceEntry>,
-    /// The same after the transaction that is in progress.
+    /// The entry that the kernel will have after the transaction that is in progress.
     pub next: Option<FenceEntry>,
 }
 
 impl VipKeeper {
+    /// Returns the VIP's entry in the fence, before and after the current transaction.
     pub const fn fence(&self) -> &FenceState {
         &self.fence
     }
 
-    /// Returns true if the address needs the deadline of this source.
+    /// Returns true if the VIP needs the deadline of this source.
     pub fn uses_source(&self, source: HoldSource) -> bool {
         self.hold.is_some_and(|current| current.source == source)
             || matches!(self.fence.guard, Guard::Held(guarded, _) if guarded == source)
@@ -58,39 +60,49 @@ impl VipKeeper {
         self.fence.next = self.entry_after(kind);
     }
 
+    /// Handles the end of the transaction that [`Self::start_fence_change`] has prepared.
     pub fn finish_fence_change(&mut self, has_succeeded: bool) {
-        let FenceState { current, next, .. } = &mut self.fence;
-        if current != next {
-            let entry = if has_succeeded { *next } else { *current };
-            (*current, *next, self.idle_until) = (entry, entry, Instant::default());
+        if self.fence.current == self.fence.next {
+            return;
         }
+
+        if has_succeeded {
+            self.fence.current = self.fence.next;
+        } else {
+            self.fence.next = self.fence.current;
+        }
+        self.idle_until = Instant::default(); // an action may have waited for the fence
     }
 
     fn entry_after(&self, kind: TransactionKind) -> Option<FenceEntry> {
         match kind {
             TransactionKind::Update | TransactionKind::Recreate => self.wanted_entry(),
-            TransactionKind::Clear => self.fence.current.filter(|_| !self.is_held_without_fence()),
+            TransactionKind::Clear if self.is_held_without_fence() => None,
+            TransactionKind::Clear => self.fence.current,
         }
     }
 
-    /// Another interface may have a copy of the address, now or later. While this node doesn't hold
-    /// the address, other machines must not find the copy. But packets for it may arrive: a load
+    /// Returns how the fence should treat the VIP now.
+    ///
+    /// Another interface may have a copy of the VIP, now or later. While this node doesn't hold
+    /// the VIP, other machines must not find the copy. But packets for it may arrive: a load
     /// balancer sends them to its servers, and kube-proxy handles those of local Pods.
     fn wanted_entry(&self) -> Option<FenceEntry> {
-        let VipPresence { foreign, has_copy: only_arp, .. } = self.last_seen;
+        let VipPresence { foreign, has_copy, .. } = self.last_seen;
         let has_ended = self.hold.is_none() || self.ending.is_some();
-        let silent = FenceEntry { source: None, only_arp: true };
+        let block_arp = FenceEntry { source: None, only_arp: true };
+
         match self.fence.guard {
-            Guard::Held(..) if only_arp && has_ended => Some(silent),
-            Guard::Held(source, _) => Some(FenceEntry { source: Some(source), only_arp }),
-            Guard::Blocked => Some(FenceEntry { source: None, only_arp }),
+            Guard::Held(..) if has_copy && has_ended => Some(block_arp),
+            Guard::Held(source, _) => Some(FenceEntry { source: Some(source), only_arp: has_copy }),
+            Guard::Blocked => Some(FenceEntry { source: None, only_arp: has_copy }),
             // An address of another program is none of our business.
             Guard::Unneeded if foreign || self.not_configured => None,
-            Guard::Unneeded => Some(silent),
+            Guard::Unneeded => Some(block_arp),
         }
     }
 
-    /// Returns true if the address may still be on its interface, even if its hold has been released.
+    /// Returns true if the VIP may still be on its interface, even if its hold has been released.
     pub(super) const fn is_within_deadline(&self) -> bool {
         matches!(self.fence.guard, Guard::Held(..))
     }
@@ -100,17 +112,26 @@ impl VipKeeper {
         self.limits[source as usize].protection == Protection::Lifetime
     }
 
-    /// Puts the address into the fence. Returns true if it may be added.
-    pub(super) fn guard_hold(&mut self, source: HoldSource, hold: HoldId) -> bool {
+    /// Makes the next transaction put the VIP into the fence for this hold.
+    pub(super) fn guard_hold(&mut self, source: HoldSource, hold: HoldId) {
         self.fence.guard = Guard::Held(source, hold);
+    }
+
+    /// Returns true if the VIP may be added, because the kernel would end it in time even if the
+    /// keeper froze ("The kernel enforces the deadline" in docs/safety.md).
+    pub(super) fn is_protected(&self, source: HoldSource) -> bool {
         match self.limits[source as usize].protection {
             Protection::Missing => false,
-            Protection::Timer => [self.fence.current, self.fence.next] == [self.wanted_entry(); 2],
+            Protection::Timer => {
+                // The kernel has the entry, and no transaction in progress replaces it.
+                let wanted = self.wanted_entry();
+                self.fence.current == wanted && self.fence.next == wanted
+            }
             Protection::Lifetime => true,
         }
     }
 
-    /// Blocks the address if its hold has expired, because the timer may start again for others.
+    /// Blocks the VIP if its hold has expired, because the timer may start again for others.
     pub(super) fn block_if_expired(&mut self) {
         if let Guard::Held(source, hold) = self.fence.guard
             && hold <= self.limits[source as usize].expired
@@ -119,10 +140,10 @@ impl VipKeeper {
         }
     }
 
-    /// Takes the address out of the fence when it is gone.
+    /// Takes the VIP out of the fence when it is gone.
     ///
-    /// If another program has added the same address, it would answer in addition to the next
-    /// holder. So the kernel blocks the address until that program removes it, or until this one
+    /// If another program has added the same VIP, it would answer in addition to the next
+    /// holder. So the kernel blocks the VIP until that program removes it, or until this one
     /// ends. A single node has no next holder.
     pub(super) fn unguard(&mut self, is_foreign: bool) {
         let must_block = is_foreign
@@ -136,10 +157,10 @@ impl VipKeeper {
     /// Returns true if the hold has ended, but the kernel still answers ARP requests for a copy.
     /// The removal has to wait, because the next holder may answer right after it.
     pub(super) fn has_open_copy(&self) -> bool {
-        self.last_seen.has_copy
-            && self.ending.is_some()
-            && self.is_within_deadline()
-            && !self.is_held_without_fence()
-            && [self.fence.current, self.fence.next].iter().flatten().any(|e| e.source.is_some())
+        let is_fenced = self.is_within_deadline() && !self.is_held_without_fence();
+        let entries = [self.fence.current, self.fence.next];
+        let may_pass = entries.iter().flatten().any(|entry| entry.source.is_some());
+
+        self.last_seen.has_copy && self.ending.is_some() && is_fenced && may_pass
     }
 }

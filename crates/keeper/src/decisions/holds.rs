@@ -10,7 +10,7 @@ pub(super) struct CurrentHold {
     pub id: HoldId,
     pub source: HoldSource,
     pub ordered_at: Instant,
-    /// The kernel has added the address.
+    /// The kernel has added the VIP.
     pub is_held: bool,
     pub held_since: Instant,
     pub add_attempts: u8,
@@ -24,16 +24,19 @@ pub(super) struct EndingHold {
 }
 
 impl VipKeeper {
+    /// Replaces the current hold with a newer one, or refuses the order.
     pub(super) fn handle_hold_order(&mut self, id: HoldId, source: HoldSource, now: Instant) {
-        if Some(id) <= self.last_ended.max(self.hold.map(|current| current.id)) {
+        let newest_known = self.last_ended.max(self.hold.map(|current| current.id));
+        if newest_known.is_some_and(|newest| id <= newest) {
             let why = RefusalReason::AlreadyEnded;
             self.queue_report(KeeperReport::Refused { hold: id, why });
-            // Otherwise the end of the current hold is also reported for this one.
+            // The daemon waits for a `Removed`. That of a current hold will cover this one too.
             if self.hold.is_none() {
                 self.release_hold(id, RemovalReason::Released, now);
             }
             return;
         }
+
         self.end_hold(RemovalReason::Released, now);
         self.hold = Some(CurrentHold {
             id,
@@ -43,11 +46,12 @@ impl VipKeeper {
             held_since: now,
             add_attempts: 0,
         });
+
         if self.not_configured {
             self.refuse_hold(RefusalReason::NotConfigured, now);
         } else if self.is_stopping {
             self.refuse_hold(RefusalReason::Stopping, now);
-        } else if self.link.is_some_and(|(present, _)| !present) {
+        } else if self.link.is_some_and(|link| !link.is_present) {
             self.refuse_hold(RefusalReason::NoInterface, now);
         }
     }
@@ -55,6 +59,8 @@ impl VipKeeper {
     pub(super) fn set_limits(&mut self, limits: PerSource<SourceLimits>, now: Instant) {
         self.limits = limits;
         self.expire_hold(now);
+
+        // If the fence no longer protects the VIP, its lifetime is shortened at once.
         if self.has_long_lifetime && self.vip_lifetime() < ADDRESS_LIFETIME {
             self.renew_at = now;
         }
@@ -65,8 +71,11 @@ impl VipKeeper {
     pub(super) fn release_hold(&mut self, id: HoldId, why: RemovalReason, now: Instant) {
         self.expire_hold(now);
         self.end_hold(why, now);
+
         let newest = self.last_ended.map_or(id, |ended| ended.max(id));
         self.last_ended = Some(newest);
+
+        // One report covers all holds up to the newest. A dump first verifies that the VIP is gone.
         match &mut self.ending {
             Some(ending) => ending.id = newest,
             None => {
@@ -76,24 +85,36 @@ impl VipKeeper {
         }
     }
 
-    /// Ends the current hold, if there is one. Its removal is reported once the address is gone.
+    /// Ends the current hold, if there is one. Its removal is reported once the VIP is gone.
     pub(super) fn end_hold(&mut self, why: RemovalReason, now: Instant) {
         let Some(current) = self.hold.take() else { return };
-        let id = current.id;
-        // Without a cable, clients wouldn't notice it, and this node may get the VIP back.
+
+        // Without a cable, clients wouldn't get the resets, and this node may get the VIP back.
         let is_final = self.is_stopping || self.not_configured || self.has_link();
         if current.is_held && why.ends_connections() && is_final {
             self.closing = Closing::Needed;
         }
-        self.last_ended = Some(id);
-        self.ending =
-            Some(EndingHold { id, why, since: self.ending.map_or(now, |ending| ending.since) });
-        self.needs_dump |= !self.seen.is_some_and(|seen| seen.ours);
+
+        // If an earlier hold is still ending, one report covers both.
+        let since = self.ending.map_or(now, |ending| ending.since);
+        self.ending = Some(EndingHold { id: current.id, why, since });
+        self.last_ended = Some(current.id);
+
+        // A VIP that is known to be there is removed at once. Its absence has to be verified.
+        let is_known_present = self.seen.is_some_and(|seen| seen.ours);
+        if !is_known_present {
+            self.needs_dump = true;
+        }
         self.retry_at = now;
-        (self.announcing, self.watching) = (None, None);
-        (self.needs_reply_form, self.lost_since, self.last_restored) = (false, None, None);
+
+        self.announcing = None;
+        self.watching = None;
+        self.needs_reply_form = false;
+        self.lost_since = None;
+        self.last_restored = None;
     }
 
+    /// Ends the current hold if its deadline has passed.
     pub(super) fn expire_hold(&mut self, now: Instant) {
         self.block_if_expired();
         if self.hold.is_some_and(|hold| hold.id <= self.limits[hold.source as usize].expired) {
@@ -111,7 +132,7 @@ impl VipKeeper {
         self.reports.close();
         self.is_stopping = true;
         self.end_hold(RemovalReason::Released, now);
-        self.needs_dump = true; // the keeper must verify that the address is gone before it exits
+        self.needs_dump = true; // the keeper must verify that the VIP is gone before it exits
     }
 
     pub(super) fn set_configured(&mut self, is_configured: bool, now: Instant) {

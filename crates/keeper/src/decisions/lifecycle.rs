@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// How long the daemon may take to stop, unless it asks for more. Then it is killed.
 const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most that it can ask for.
+/// The most additional time that the daemon can ask for.
 const MAX_EXIT_DELAY: Duration = Duration::from_secs(3 * 3600);
 /// If the kernel doesn't report the end of the killed daemon within this time, it counts as ended.
 /// The service manager ends what is left of it.
@@ -20,11 +20,12 @@ const DAEMON_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const NOTICE_OFFSETS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(25)];
 
+/// The state of the keeper that belongs to no single VIP.
 #[derive(Debug, Default)]
 pub struct KeeperLifecycle {
     /// When the stop began.
     stop_at: Option<Instant>,
-    /// How much longer it may take to exit.
+    /// How much longer than [`DAEMON_EXIT_TIMEOUT`] the daemon may take to exit.
     exit_delay: Duration,
     was_killed: bool,
     /// Since when the daemon has been unable to send orders, with all VIPs gone.
@@ -49,19 +50,21 @@ impl KeeperLifecycle {
         self.exit_delay = delay.min(MAX_EXIT_DELAY);
     }
 
-    /// Queues a report that doesn't come from an [`super::VipKeeper`].
+    /// Queues a report that doesn't come from a [`super::VipKeeper`].
     pub fn queue_report(&mut self, report: FromKeeper) {
         self.reports.push(report);
     }
 
     /// Returns true if further reports could soon be dropped.
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.reports.queue.len() + 2 > MAX_QUEUED_REPORTS && !self.reports.is_closed
+        self.reports.queue.len() + MAX_REPORTS_PER_ORDER > MAX_QUEUED_REPORTS
+            && !self.reports.is_closed
     }
 
     /// Handles the result of a change of the kernel fence: 0 or an errno.
     pub fn on_fence_changed(&mut self, errno: i32) {
-        if self.fence_errno.replace(errno) != Some(errno) {
+        if self.fence_errno != Some(errno) {
+            self.fence_errno = Some(errno);
             self.queue_report(FromKeeper::Fence { errno });
         }
     }
@@ -78,18 +81,19 @@ impl KeeperLifecycle {
                 self.on_daemon_closed(now);
                 self.daemon_ended_at.get_or_insert(now);
             }
-            KeeperInput::Claim(mac)
-                if self.node_address.as_mut().is_some_and(|own| own.on_claim(mac, now)) =>
-            {
-                self.queue_report(FromKeeper::NodeAddressConflict { mac });
+            KeeperInput::Claim(mac) => {
+                let Some(defence) = &mut self.node_address else { return };
+                let must_report = defence.on_claim(mac, now);
+                if must_report {
+                    self.queue_report(FromKeeper::NodeAddressConflict { mac });
+                }
             }
             KeeperInput::ReportSent => self.reports.remove_sent(),
             KeeperInput::SocketFull(true) => self.reports.block(),
             // The other reports needn't be repeated: the events they are about happen again.
             KeeperInput::SocketFull(false) => {
-                if self.reports.unblock()
-                    && let Some(errno) = self.fence_errno
-                {
+                let were_reports_dropped = self.reports.unblock();
+                if were_reports_dropped && let Some(errno) = self.fence_errno {
                     self.queue_report(FromKeeper::Fence { errno });
                 }
             }
@@ -102,19 +106,26 @@ impl KeeperLifecycle {
         self.stop_at.get_or_insert(now);
     }
 
-    /// Returns the next action. Call it only when no address needs one. `are_gone` returns true if
+    /// Returns the next action. Call it only when no VIP needs one. `are_gone` returns true if
     /// the kernel lists none of them.
     pub fn next_action(&mut self, now: Instant, are_gone: impl FnOnce() -> bool) -> KeeperAction {
         if let Some(report) = self.reports.next_to_send() {
             return KeeperAction::SendReport(report);
         }
-        if let Some(kind) = self.node_address.as_mut().and_then(|own| own.next_frame(now)) {
+        if let Some(defence) = &mut self.node_address
+            && let Some(kind) = defence.next_frame(now)
+        {
             return KeeperAction::SendFrame(kind);
         }
-        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
-        if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
+
+        let has_kill_timed_out =
+            self.was_killed && self.kill_time().is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT);
+        if has_kill_timed_out {
             self.handle_input(KeeperInput::DaemonEnded, now);
         }
+
+        // "If a daemon dies, its keeper removes the VIPs, and only then sends the proof"
+        // (docs/safety.md). With its socket closed, the daemon can't order another hold.
         if self.reports.is_closed && self.vacated_at.is_none() && are_gone() {
             self.vacated_at = Some(now);
         }
@@ -122,16 +133,29 @@ impl KeeperLifecycle {
             self.sent_notices += 1;
             return KeeperAction::SendExitNotice;
         }
+
         if let Some(ended_at) = self.daemon_ended_at {
             let gone = self.vacated_at.is_some();
-            if gone && self.next_notice_time().is_none() || now >= ended_at + MAX_VIP_LIFETIME {
+            let is_finished = gone && self.next_notice_time().is_none();
+            if is_finished || now >= ended_at + MAX_VIP_LIFETIME {
                 return KeeperAction::Exit { gone };
             }
-        } else if kill_at.is_some_and(|at| now >= at)
-            && !std::mem::replace(&mut self.was_killed, true)
-        {
+        } else if !self.was_killed && self.kill_time().is_some_and(|at| now >= at) {
+            self.was_killed = true;
             return KeeperAction::KillDaemon;
         }
+
+        KeeperAction::Wait(self.next_wake_time(now))
+    }
+
+    /// Returns when the daemon is killed unless it has exited. `None` until a stop begins.
+    fn kill_time(&self) -> Option<Instant> {
+        self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay)
+    }
+
+    /// Returns when the next action is due if there is no input before.
+    fn next_wake_time(&self, now: Instant) -> Option<Instant> {
+        let kill_at = self.kill_time();
         let times = [
             self.next_notice_time(),
             kill_at,
@@ -139,17 +163,26 @@ impl KeeperLifecycle {
             self.daemon_ended_at.map(|at| at + MAX_VIP_LIFETIME),
             self.node_address.as_ref().and_then(NodeAddressDefence::next_frame_time),
         ];
-        KeeperAction::Wait(times.into_iter().flatten().filter(|at| *at > now).min())
+        times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
+    /// Returns when to send the next exit notice. `None` until all VIPs are gone, and after the last.
     fn next_notice_time(&self) -> Option<Instant> {
         let has_peers = self.node_address.is_some();
-        Some(self.vacated_at.filter(|_| has_peers)? + *NOTICE_OFFSETS.get(self.sent_notices)?)
+        if !has_peers {
+            return None;
+        }
+
+        let vacated_at = self.vacated_at?;
+        let offset = NOTICE_OFFSETS.get(self.sent_notices)?;
+        Some(vacated_at + *offset)
     }
 }
 
 /// Maximum number of reports that wait for a daemon that doesn't read.
 pub(super) const MAX_QUEUED_REPORTS: usize = 16;
+/// An order to hold an unknown VIP is answered with `Refused` and `Removed`.
+const MAX_REPORTS_PER_ORDER: usize = 2;
 
 /// Reports for the daemon. If the queue is full, the oldest one is dropped, but not a `Removed`.
 #[derive(Debug)]
@@ -172,17 +205,23 @@ impl Default for ReportQueue {
 impl ReportQueue {
     pub(super) fn push(&mut self, report: FromKeeper) {
         if self.queue.len() >= MAX_QUEUED_REPORTS {
-            let is_removed =
-                |r: &FromKeeper| matches!(r, FromKeeper::Vip(_, KeeperReport::Removed { .. }));
-            let oldest = self.queue.iter().position(|r| !is_removed(r)).unwrap_or(0);
-            self.queue.remove(oldest);
+            // The daemon waits for `Removed`, so one is only dropped if there is nothing else.
+            let oldest_other = self.queue.iter().position(|queued| {
+                !matches!(queued, FromKeeper::Vip(_, KeeperReport::Removed { .. }))
+            });
+            self.queue.remove(oldest_other.unwrap_or(0));
             self.has_dropped = true;
         }
+
         self.queue.push_back(report);
+        debug_assert!(self.queue.len() <= MAX_QUEUED_REPORTS, "the queue never has to grow");
     }
 
     pub(super) fn next_to_send(&self) -> Option<FromKeeper> {
-        self.queue.front().filter(|_| !self.is_blocked && !self.is_closed).copied()
+        if self.is_blocked || self.is_closed {
+            return None;
+        }
+        self.queue.front().copied()
     }
 
     pub(super) fn remove_sent(&mut self) {

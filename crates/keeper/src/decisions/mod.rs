@@ -1,11 +1,11 @@
-//! The keeper's decisions about one address: compares what the daemon orders with what the kernel
+//! The keeper's decisions about one VIP: compares what the daemon orders with what the kernel
 //! reports, and returns the next action.
 //!
 //! Everything here is pure. The caller passes all [`KeeperInput`]s that are available, then calls
 //! [`VipKeeper::next_action`] with the current time and carries the action out, until it has to
 //! wait. After a delay, the keeper acts on the newest order, not on the oldest.
 //!
-//! An address doesn't know its deadline. [`Deadlines`] has one for each source, and the caller passes
+//! A VIP doesn't know its deadline. [`Deadlines`] has one for each source, and the caller passes
 //! on its [`SourceLimits`] before each action if a hold may have expired.
 
 mod announcing;
@@ -44,12 +44,12 @@ use std::time::Duration;
 
 /// Pause before a request that the kernel refused is repeated.
 const KERNEL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Minimum time between restorations of an address that another program keeps removing.
+/// Minimum time between restorations of a VIP that another program keeps removing.
 const MIN_RESTORE_INTERVAL: Duration = Duration::from_millis(50);
-/// The addresses of Services are renewed at this many different times, because the kernel needs
+/// The VIPs of Services are renewed at this many different times, because the kernel needs
 /// longer than a second for thousands.
 const RENEWAL_SLOTS: u64 = 29;
-/// A renewal that is this late no longer waits for the changes of other addresses.
+/// A renewal that is this late no longer waits for the changes of other VIPs.
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(250);
 /// Interval between dumps without a reason. The kernel can lose events without reporting it.
 const DUMP_INTERVAL: Duration = Duration::from_secs(10);
@@ -59,19 +59,34 @@ const MIN_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// isn't in the dump.
 const MAX_ADD_ATTEMPTS: u8 = 5;
 
-/// The connections are over when this node has given the address up, or another node has it.
+/// Progress in closing a VIP's connections, after this node has given it up or another node has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Closing {
     #[default]
     Done,
     Needed,
-    /// Their resets only reach the clients while the address is there. So it stays until then.
+    /// Resets only reach the clients while the VIP is there, so its removal waits `until` then.
     Running {
         until: Instant,
     },
 }
 
-/// The keeper's state for one address.
+/// The state of a VIP's interface.
+#[derive(Clone, Copy, Debug)]
+struct LinkState {
+    is_present: bool,
+    is_up: bool,
+}
+
+/// The keeper has added a VIP again that another program had removed.
+#[derive(Clone, Copy, Debug)]
+struct Restoration {
+    /// If that program keeps removing the VIP, this is the first time.
+    first_lost_at: Instant,
+    restored_at: Instant,
+}
+
+/// The keeper's state for one VIP.
 #[derive(Debug, Default)]
 pub struct VipKeeper {
     config: VipKeeperConfig,
@@ -81,7 +96,7 @@ pub struct VipKeeper {
     /// The newest hold that has ended.
     last_ended: Option<HoldId>,
     limits: PerSource<SourceLimits>,
-    /// `None` if unknown. The keeper then reads the addresses before it does anything else.
+    /// What the kernel has. If that is unknown, the keeper dumps the host's addresses first.
     seen: Option<VipPresence>,
     /// The result of the last complete dump.
     last_seen: VipPresence,
@@ -92,17 +107,16 @@ pub struct VipKeeper {
     /// The kernel has answered a removal since the last dump.
     was_removed: bool,
     closing: Closing,
-    /// When another program removed the address during a hold.
+    /// When another program removed the VIP during a hold.
     lost_since: Option<Instant>,
-    /// The last restoration: when it was needed first, and when it succeeded. A program that keeps
-    /// removing the address makes the keeper restore it again and again.
-    last_restored: Option<(Instant, Instant)>,
+    /// The last restoration during the current hold.
+    last_restored: Option<Restoration>,
     renew_at: Instant,
     /// For how long this process may stall without losing a hold by the votes of its peers.
     longest_stall: Duration,
-    /// Lifetime in the last request to add or renew the address.
+    /// Lifetime in the last request to add or renew the VIP.
     requested_lifetime: Duration,
-    /// The kernel may keep the address for longer than the voters wait without a fence.
+    /// The kernel may keep the VIP for longer than the voters wait without a fence.
     has_long_lifetime: bool,
     /// No requests to the kernel before this time.
     retry_at: Instant,
@@ -119,40 +133,40 @@ pub struct VipKeeper {
     watching: Option<FrameSchedule>,
     /// No frames before this time.
     frames_from: Instant,
-    /// No changes of the address before this time.
+    /// No changes of the VIP before this time.
     changes_from: Instant,
     claims: AddressClaims,
     fence: FenceState,
-    /// The interface exists, and it is up.
-    link: Option<(bool, bool)>,
+    /// `None` until the first [`KeeperInput::Link`].
+    link: Option<LinkState>,
     chosen_interface: Option<InterfaceName>,
     lacks_own_address: bool,
     reports: ReportQueue,
     next_error_report_at: Instant,
     is_stopping: bool,
-    /// The address was removed from the configuration.
+    /// The VIP was removed from the configuration.
     not_configured: bool,
-    /// There is nothing to do before, unless there is an input. The default means that this isn't
-    /// known.
+    /// Without an input, there is nothing to do before this time. Zero if that is unknown.
     idle_until: Instant,
 }
 
 impl VipKeeper {
+    /// Creates the state without a hold. Its first action is to read the host's addresses.
     pub fn new(config: VipKeeperConfig) -> Self {
         Self { config, ..Self::default() }
     }
 
-    /// Returns true if the kernel has added the address for the current hold.
+    /// Returns true if the kernel has added the VIP for the current hold.
     pub fn is_holding(&self) -> bool {
         self.hold.is_some_and(|current| current.is_held)
     }
 
-    /// Returns true if the address is on this host, as far as is known.
+    /// Returns true if the VIP is on this host, as far as is known.
     pub fn has_address(&self) -> bool {
         self.seen.is_none_or(|seen| seen.ours)
     }
 
-    /// Returns false if the address was removed from the configuration.
+    /// Returns false if the VIP was removed from the configuration.
     pub fn is_configured(&self) -> bool {
         !self.not_configured
     }
@@ -170,7 +184,7 @@ impl VipKeeper {
         self.changes_from = until;
     }
 
-    /// Returns true if the kernel may keep the address for longer than is safe without a fence.
+    /// Returns true if the kernel may keep the VIP for longer than is safe without a fence.
     pub const fn has_long_lifetime(&self) -> bool {
         self.has_long_lifetime
     }
@@ -180,7 +194,7 @@ impl VipKeeper {
         Self { fence, ..self }
     }
 
-    /// Returns true if there is no hold, and the kernel has confirmed that the address is gone.
+    /// Returns true if there is no hold, and the kernel has confirmed that the VIP is gone.
     pub fn is_gone(&self) -> bool {
         let is_idle = self.pending_task.is_none()
             && !self.needs_dump
@@ -189,17 +203,20 @@ impl VipKeeper {
         is_idle && self.seen.is_some_and(|seen| !seen.ours)
     }
 
-    /// Returns true if the address was removed from the configuration and there is nothing left to
+    /// Returns true if the VIP was removed from the configuration and there is nothing left to
     /// do for it.
     pub(crate) fn can_be_forgotten(&self) -> bool {
         self.not_configured
             && self.is_gone()
             && self.reports.is_empty()
-            && [self.fence.current, self.fence.next] == [None; 2]
+            && self.fence.current.is_none()
+            && self.fence.next.is_none()
     }
 
+    /// Records an input. Call [`Self::next_action`] afterwards.
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         self.idle_until = Instant::default();
+
         match input {
             KeeperInput::Order(KeeperOrder::Hold { hold, source }) => {
                 self.handle_hold_order(hold, source, now)
@@ -211,22 +228,10 @@ impl VipKeeper {
             KeeperInput::Order(KeeperOrder::Expire { hold }) => {
                 self.release_hold(hold, RemovalReason::Deadline, now)
             }
-            KeeperInput::Order(KeeperOrder::Probe) => {
-                self.start_probing(now);
-                // This may be the first order for a new address. The daemon didn't know it yet when
-                // the first reports arrived.
-                let has_fault =
-                    self.last_seen.foreign || !self.has_link() || self.lacks_own_address;
-                if has_fault || self.chosen_interface.is_some() {
-                    self.report_state();
-                }
-            }
-            KeeperInput::Order(KeeperOrder::CloseConnections) if self.hold.is_some() => {}
-            KeeperInput::Order(KeeperOrder::CloseConnections) => self.closing = Closing::Needed,
-            KeeperInput::ConnectionsClosed if self.closing == Closing::Needed => {} // an earlier time
-            KeeperInput::ConnectionsClosed => self.closing = Closing::Done,
-            KeeperInput::NewMac if self.is_holding() => self.start_announcing(now),
-            KeeperInput::NewMac => {}
+            KeeperInput::Order(KeeperOrder::Probe) => self.handle_probe_order(now),
+            KeeperInput::Order(KeeperOrder::CloseConnections) => self.handle_close_order(),
+            KeeperInput::ConnectionsClosed => self.on_connections_closed(),
+            KeeperInput::NewMac => self.announce_if_held(now),
             KeeperInput::KernelAnswer(errno) => self.on_kernel_answer(errno, now),
             KeeperInput::AddressesDumped(seen) => self.on_dump(seen, now),
             KeeperInput::FenceLost => {
@@ -236,16 +241,11 @@ impl VipKeeper {
                 self.report_kernel_error(KernelTask::Redirect, errno, now)
             }
             KeeperInput::AddressEvent => self.on_address_event(now),
-            KeeperInput::Link { present, up } => self.on_link_changed(present, up, now),
-            KeeperInput::InterfaceChosen(name) if self.chosen_interface != Some(name) => {
-                self.chosen_interface = Some(name);
-                self.queue_report(KeeperReport::InterfaceChosen(name));
+            KeeperInput::Link { present, up } => {
+                self.on_link_changed(LinkState { is_present: present, is_up: up }, now)
             }
-            KeeperInput::OwnAddress { missing } if self.lacks_own_address != missing => {
-                self.lacks_own_address = missing;
-                self.queue_report(KeeperReport::OwnAddress { missing });
-            }
-            KeeperInput::InterfaceChosen(_) | KeeperInput::OwnAddress { .. } => {}
+            KeeperInput::InterfaceChosen(name) => self.on_interface_chosen(name),
+            KeeperInput::OwnAddress { missing } => self.set_lacks_own_address(missing),
             KeeperInput::Claim(mac) => self.on_claim(mac, now),
             KeeperInput::Rival(rival) => self.on_rival(rival, now),
             KeeperInput::Stop => self.is_stopping = true,
@@ -257,58 +257,137 @@ impl VipKeeper {
         }
     }
 
-    /// Returns the next action: first the end of connections, then changes of the address,
+    fn handle_probe_order(&mut self, now: Instant) {
+        self.start_probing(now);
+
+        // This may be the first order for a new VIP. The daemon didn't know the VIP yet when the
+        // first reports arrived.
+        let has_fault = self.last_seen.foreign || !self.has_link() || self.lacks_own_address;
+        if has_fault || self.chosen_interface.is_some() {
+            self.report_state();
+        }
+    }
+
+    fn handle_close_order(&mut self) {
+        if self.hold.is_none() {
+            self.closing = Closing::Needed;
+        }
+    }
+
+    fn on_connections_closed(&mut self) {
+        // If closing is needed again, this is the result of an earlier request.
+        if self.closing != Closing::Needed {
+            self.closing = Closing::Done;
+        }
+    }
+
+    fn announce_if_held(&mut self, now: Instant) {
+        if self.is_holding() {
+            self.start_announcing(now);
+        }
+    }
+
+    fn on_interface_chosen(&mut self, name: InterfaceName) {
+        if self.chosen_interface != Some(name) {
+            self.chosen_interface = Some(name);
+            self.queue_report(KeeperReport::InterfaceChosen(name));
+        }
+    }
+
+    fn set_lacks_own_address(&mut self, missing: bool) {
+        if self.lacks_own_address != missing {
+            self.lacks_own_address = missing;
+            self.queue_report(KeeperReport::OwnAddress { missing });
+        }
+    }
+
+    /// Returns the next action: first the end of connections, then changes of the VIP,
     /// then frames, then reports.
     pub fn next_action(&mut self, now: Instant) -> KeeperAction {
         if now < self.idle_until {
             return KeeperAction::Wait(Some(self.idle_until));
         }
         self.expire_hold(now);
+
         if self.closing == Closing::Needed {
             self.closing = Closing::Running { until: now + MAX_CLOSING_TIME };
             return KeeperAction::CloseConnections;
         }
-        self.next_address_action(now)
-            .or_else(|| self.next_frame(now))
-            .or_else(|| self.reports.next_to_send().map(KeeperAction::SendReport))
-            .unwrap_or_else(|| {
-                let next = self.next_wake_time(now);
-                self.idle_until = next.unwrap_or_default();
-                KeeperAction::Wait(next)
-            })
+        if let Some(action) = self.next_kernel_action(now) {
+            return action;
+        }
+        if let Some(action) = self.next_frame(now) {
+            return action;
+        }
+        if let Some(report) = self.reports.next_to_send() {
+            return KeeperAction::SendReport(report);
+        }
+
+        let wake_at = self.next_wake_time(now);
+        self.idle_until = wake_at.unwrap_or_default();
+        KeeperAction::Wait(wake_at)
     }
 
-    fn next_address_action(&mut self, now: Instant) -> Option<KeeperAction> {
+    /// Returns the request that brings the kernel closer to the daemon's order, if one is due.
+    fn next_kernel_action(&mut self, now: Instant) -> Option<KeeperAction> {
         if self.pending_task.is_some() {
             return None;
         }
         if now < self.retry_at {
             return self.renew_without_dump(now);
         }
-        let Some(seen) = self.seen.filter(|_| !self.needs_dump && now < self.dump_at) else {
-            (self.needs_dump, self.pending_task) = (false, Some(KernelTask::Dump));
+
+        let Some(seen) = self.fresh_presence(now) else {
+            self.needs_dump = false;
+            self.pending_task = Some(KernelTask::Dump);
             return Some(KeeperAction::DumpAddresses);
         };
+
+        // "The kernel never answers ARP for a VIP that the node doesn't hold" (docs/safety.md), so
+        // the fence must silence a copy on another interface before the next holder may begin.
         if self.has_open_copy() {
             return None;
         }
         if !seen.ours {
-            let ended = self.ending.take();
-            if ended.is_some() || self.hold.is_none() {
-                self.has_long_lifetime = false;
-                self.unguard(seen.foreign);
-            }
-            if let Some(EndingHold { id, why, since }) = ended {
-                self.queue_report(KeeperReport::Removed { hold: id, why, took: now - since });
-            }
+            self.on_vip_absent(seen, now);
         }
-        let is_urgent = self.is_holding() && now >= self.renew_at + MAX_RENEWAL_DELAY;
-        match self.hold {
-            _ if now < self.changes_from && !is_urgent => None,
-            Some(current) if self.ending.is_none() => self.next_hold_action(current, seen, now),
-            None if !seen.ours => None,
-            _ if self.closing_until().is_some_and(|until| now < until) => None,
-            _ => Some(self.request_change(AddressChange::Remove)),
+
+        let is_renewal_overdue = self.is_holding() && now >= self.renew_at + MAX_RENEWAL_DELAY;
+        if now < self.changes_from && !is_renewal_overdue {
+            return None;
+        }
+
+        // A new hold only begins when the VIP of the last one is gone.
+        if let Some(current) = self.hold
+            && self.ending.is_none()
+        {
+            return self.next_hold_action(current, seen, now);
+        }
+
+        let is_closing_connections = self.closing_until().is_some_and(|until| now < until);
+        if !seen.ours || is_closing_connections {
+            return None;
+        }
+        Some(self.request_change(AddressChange::Remove))
+    }
+
+    /// Returns what the kernel has, or `None` if that has to be read again.
+    fn fresh_presence(&self, now: Instant) -> Option<VipPresence> {
+        let is_outdated = self.needs_dump || now >= self.dump_at;
+        if is_outdated { None } else { self.seen }
+    }
+
+    /// Completes the end of a hold, now that the kernel doesn't list our VIP.
+    fn on_vip_absent(&mut self, seen: VipPresence, now: Instant) {
+        let is_vip_wanted = self.hold.is_some() && self.ending.is_none();
+        if is_vip_wanted {
+            return;
+        }
+
+        self.has_long_lifetime = false;
+        self.unguard(seen.foreign);
+        if let Some(EndingHold { id, why, since }) = self.ending.take() {
+            self.queue_report(KeeperReport::Removed { hold: id, why, took: now - since });
         }
     }
 
@@ -318,46 +397,67 @@ impl VipKeeper {
         self.is_within_deadline().then_some(until)
     }
 
-    /// Keeps a held address from expiring while dumps fail. They do for seconds if the kernel removes
-    /// thousands of other addresses.
+    /// Keeps a held VIP from expiring while dumps fail. They do for seconds if the kernel removes
+    /// thousands of other VIPs.
     fn renew_without_dump(&mut self, now: Instant) -> Option<KeeperAction> {
-        if !self.is_holding()
-            || self.seen.is_some()
-            || self.last_seen.foreign
-            || now < self.renew_at
-        {
+        let is_due = self.is_holding() && now >= self.renew_at;
+        let has_dump = self.seen.is_some();
+        // A renewal would take over the address of another program.
+        if !is_due || has_dump || self.last_seen.foreign {
             return None;
         }
-        (self.needs_dump, self.lost_since) = (true, None);
+
+        self.needs_dump = true;
+        self.lost_since = None; // a renewal also adds a missing VIP
         Some(self.request_change(AddressChange::Renew))
     }
 
+    /// Adds or renews the VIP for the current hold, or ends the hold if that is impossible.
     fn next_hold_action(
         &mut self,
         current: CurrentHold,
         seen: VipPresence,
         now: Instant,
     ) -> Option<KeeperAction> {
-        match (seen.ours, seen.foreign, current.is_held) {
-            (false, true, false) => self.refuse_hold(RefusalReason::Foreign, now),
-            (false, true, true) => self.end_hold(RemovalReason::Foreign, now),
-            (true, _, true) if now < self.renew_at => return None,
-            (false, false, true) if self.cannot_restore(now) => {
-                self.refuse_hold(RefusalReason::KeepsDisappearing, now)
+        if seen.ours {
+            if current.is_held && now < self.renew_at {
+                return None;
             }
-            (false, false, true) if now < self.restore_at => return None,
-            (true, ..) => return self.change_after_fence(current, AddressChange::Renew),
-            (false, false, _) => return self.change_after_fence(current, AddressChange::Add),
+            return self.change_after_fence(current, AddressChange::Renew);
         }
-        self.next_address_action(now)
+
+        if seen.foreign {
+            if current.is_held {
+                self.end_hold(RemovalReason::Foreign, now);
+            } else {
+                self.refuse_hold(RefusalReason::Foreign, now);
+            }
+            return self.next_kernel_action(now);
+        }
+
+        // The VIP is missing. If it was held already, another program has removed it.
+        if current.is_held {
+            if self.cannot_restore(now) {
+                self.refuse_hold(RefusalReason::KeepsDisappearing, now);
+                return self.next_kernel_action(now);
+            }
+            if now < self.restore_at {
+                return None;
+            }
+        }
+        self.change_after_fence(current, AddressChange::Add)
     }
 
-    /// Returns when the address disappeared. If it was restored since, but never stayed for the
+    /// Returns when the VIP disappeared. If it was restored since, but never stayed for the
     /// length of a hold, this is when it first disappeared.
     fn first_lost(&self) -> Option<Instant> {
-        let lost = self.lost_since?;
-        let recently = self.last_restored.filter(|(_, at)| lost < *at + self.config.max_hold);
-        Some(recently.map_or(lost, |(first, _)| first))
+        let lost_at = self.lost_since?;
+        match self.last_restored {
+            Some(last) if lost_at < last.restored_at + self.config.max_hold => {
+                Some(last.first_lost_at)
+            }
+            _ => Some(lost_at),
+        }
     }
 
     /// Returns true if another node should have the VIP, because this one could not put it back
@@ -367,33 +467,49 @@ impl VipKeeper {
             && self.first_lost().is_some_and(|first| now >= first + self.config.max_hold)
     }
 
-    /// Changes the address. If the hold has just begun, it has to wait for the fence.
+    /// Changes the VIP. If the hold has just begun, it has to wait for the fence.
     fn change_after_fence(
         &mut self,
         current: CurrentHold,
         change: AddressChange,
     ) -> Option<KeeperAction> {
-        (current.is_held || self.guard_hold(current.source, current.id))
-            .then(|| self.request_change(change))
+        if !current.is_held {
+            self.guard_hold(current.source, current.id);
+            if !self.is_protected(current.source) {
+                return None;
+            }
+        }
+
+        Some(self.request_change(change))
     }
 
     /// Returns the lifetime for the VIP. It is long only if the fence ends the hold in time.
     pub fn vip_lifetime(&self) -> Duration {
-        let is_long = self.hold.is_some_and(|c| self.limits[c.source as usize].has_long_lifetime);
+        let is_long =
+            self.hold.is_some_and(|hold| self.limits[hold.source as usize].has_long_lifetime);
         if is_long { self.long_lifetime() } else { UNFENCED_ADDRESS_LIFETIME }
     }
 
-    /// Half of the lifetime is left at each renewal. That must outlast any stall which the hold survives.
+    /// Returns the lifetime for a VIP with a fence, in whole seconds as the kernel needs it.
+    ///
+    /// Half of it is left at each renewal. That must outlast any stall which the hold survives.
     fn long_lifetime(&self) -> Duration {
         let whole_seconds = Duration::from_secs((self.longest_stall * 2).as_secs() + 1);
         whole_seconds.clamp(ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME)
     }
 
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
+        debug_assert!(self.pending_task.is_none(), "one request to the kernel at a time");
+
         if change != AddressChange::Remove {
+            debug_assert!(self.hold.is_some(), "only a hold adds or renews a VIP");
+            // A long lifetime counts from the request on, and a short one only once it is confirmed.
             self.requested_lifetime = self.vip_lifetime();
-            self.has_long_lifetime |= self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
+            if self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME {
+                self.has_long_lifetime = true;
+            }
         }
+
         self.pending_task = Some(match change {
             AddressChange::Add => KernelTask::Add,
             AddressChange::Renew => KernelTask::Renew,
@@ -405,18 +521,28 @@ impl VipKeeper {
     fn on_kernel_answer(&mut self, errno: i32, now: Instant) {
         let Some(task) = self.pending_task.take() else { return };
         self.expire_hold(now);
+
         match (task, errno) {
-            (KernelTask::Add | KernelTask::Renew, 0) => self.on_address_present(now),
-            (KernelTask::Remove, _) => (self.seen, self.was_removed) = (None, true),
-            (KernelTask::Add, libc::EEXIST) => self.on_address_exists(now),
+            (KernelTask::Add | KernelTask::Renew, 0) => self.on_vip_present(now),
+            (KernelTask::Remove, _) => {
+                // Only a dump proves that the VIP is gone.
+                self.seen = None;
+                self.was_removed = true;
+            }
+            (KernelTask::Add, libc::EEXIST) => self.on_vip_exists(now),
             _ => self.seen = None,
         }
-        if errno == 0
-            || errno == libc::EEXIST
-            || (task == KernelTask::Remove && matches!(errno, libc::EADDRNOTAVAIL | libc::ENODEV))
-        {
-            return;
+
+        let was_already_gone =
+            task == KernelTask::Remove && matches!(errno, libc::EADDRNOTAVAIL | libc::ENODEV);
+        let has_failed = errno != 0 && errno != libc::EEXIST && !was_already_gone;
+        if has_failed {
+            self.on_task_failed(task, errno, now);
         }
+    }
+
+    /// Plans the next attempt after the kernel has refused a request. A new hold gets none.
+    fn on_task_failed(&mut self, task: KernelTask, errno: i32, now: Instant) {
         match task {
             KernelTask::Add if !self.is_holding() => {
                 return self.refuse_hold(RefusalReason::Kernel(errno), now);
@@ -426,27 +552,35 @@ impl VipKeeper {
             KernelTask::Remove | KernelTask::Dump => self.retry_at = now + KERNEL_RETRY_INTERVAL,
             KernelTask::Fence | KernelTask::Redirect => {} // have their own inputs
         }
-        // While thousands of addresses expire, each dump is interrupted. The next one will succeed.
-        if (task, errno) != (KernelTask::Dump, libc::EAGAIN) {
+
+        // While thousands of VIPs expire, each dump is interrupted. The next one will succeed.
+        let was_interrupted = task == KernelTask::Dump && errno == libc::EAGAIN;
+        if !was_interrupted {
             self.report_kernel_error(task, errno, now);
         }
     }
 
     /// Handles a successful addition or renewal.
-    fn on_address_present(&mut self, now: Instant) {
+    fn on_vip_present(&mut self, now: Instant) {
         self.seen = Some(VipPresence { ours: true, ..self.last_seen });
         self.has_long_lifetime = self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
+
+        // The fence may have failed since the request. Then the lifetime is shortened at once.
         let is_too_long = self.requested_lifetime > self.vip_lifetime();
         self.renew_at = if is_too_long { now } else { self.next_renewal(now) };
+
         let Some(current) = &mut self.hold else { return };
-        if !std::mem::replace(&mut current.is_held, true) {
+        if !current.is_held {
+            current.is_held = true;
             current.held_since = now;
             let took = now - current.ordered_at;
             let report = KeeperReport::Held { hold: current.id, took };
             self.queue_report(report);
             self.start_announcing(now);
         } else if let Some(lost_since) = self.lost_since {
-            self.last_restored = self.first_lost().map(|first| (first, now));
+            self.last_restored = self
+                .first_lost()
+                .map(|first_lost_at| Restoration { first_lost_at, restored_at: now });
             self.lost_since = None;
             self.restore_at = now + MIN_RESTORE_INTERVAL;
             self.queue_report(KeeperReport::Restored { took: now - lost_since });
@@ -454,28 +588,34 @@ impl VipKeeper {
         }
     }
 
-    /// Returns when to renew the address. Many have the same time, so that one wake-up renews them.
+    /// Returns when to renew the VIP: at the next tick of a clock whose period is half the lifetime.
+    /// Many VIPs share these ticks, so that one wake-up renews them all.
     fn next_renewal(&self, now: Instant) -> Instant {
-        let period = (self.requested_lifetime / 2).as_nanos() as u64;
+        let period_nanos = (self.requested_lifetime / 2).as_nanos() as u64;
 
+        // There may be thousands of Services, so their ticks are shifted against each other.
         let slot = if self.config.is_service {
-            fingerprint(octets(self.config.address).into_iter())
+            fingerprint(octets(self.config.address).into_iter()) % RENEWAL_SLOTS
         } else {
             0
         };
-        let offset = period / RENEWAL_SLOTS * (slot % RENEWAL_SLOTS);
-        now + Duration::from_nanos(period - now.as_nanos().wrapping_add(offset) % period)
+        let shift_nanos = period_nanos / RENEWAL_SLOTS * slot;
+
+        let nanos_since_tick = now.as_nanos().wrapping_add(shift_nanos) % period_nanos;
+        now + Duration::from_nanos(period_nanos - nanos_since_tick)
     }
 
-    /// Handles an addition that failed because the address exists, although the last dump didn't
+    /// Handles an addition that failed because the VIP exists, although the last dump didn't
     /// contain it.
-    fn on_address_exists(&mut self, now: Instant) {
+    fn on_vip_exists(&mut self, now: Instant) {
         self.seen = None;
+
         let Some(current) = &mut self.hold else { return };
         current.add_attempts = current.add_attempts.saturating_add(1);
         if current.add_attempts < MAX_ADD_ATTEMPTS {
             return;
         }
+
         if current.is_held {
             self.restore_at = now + MIN_RESTORE_INTERVAL;
         } else {
@@ -487,13 +627,18 @@ impl VipKeeper {
         self.pending_task = None;
         self.seen = Some(seen);
         self.dump_at = now + DUMP_INTERVAL;
-        if std::mem::replace(&mut self.last_seen, seen).foreign != seen.foreign {
+
+        if seen.foreign != self.last_seen.foreign {
             self.queue_report(KeeperReport::Foreign { present: seen.foreign });
         }
-        if std::mem::take(&mut self.was_removed) && seen.ours {
-            // The kernel reported a successful removal, but the address still exists.
+        self.last_seen = seen;
+
+        if self.was_removed && seen.ours {
+            // The kernel has answered the removal, but the VIP still exists.
             self.retry_at = now + KERNEL_RETRY_INTERVAL;
         }
+        self.was_removed = false;
+
         if seen.ours {
             self.lost_since = None;
         } else if self.is_holding() {
@@ -501,6 +646,7 @@ impl VipKeeper {
         }
     }
 
+    /// Handles a change of the VIP by another program. Until a dump shows the VIP, it counts as lost.
     fn on_address_event(&mut self, now: Instant) {
         self.needs_dump = true;
         if self.is_holding() {
@@ -508,25 +654,26 @@ impl VipKeeper {
         }
     }
 
-    fn on_link_changed(&mut self, present: bool, up: bool, now: Instant) {
-        let old = self.link.replace((present, up));
-        if old.is_none_or(|(_, was_up)| was_up != up) {
-            self.queue_report(KeeperReport::Link { up });
-            if up && self.is_holding() {
-                self.start_announcing(now); // the cable may be in another switch now
+    fn on_link_changed(&mut self, link: LinkState, now: Instant) {
+        let is_news = self.link.is_none_or(|old| old.is_up != link.is_up);
+        self.link = Some(link);
+
+        if is_news {
+            self.queue_report(KeeperReport::Link { up: link.is_up });
+            if link.is_up {
+                self.announce_if_held(now); // the cable may be in another switch now
             }
         }
-        if !present {
+        if !link.is_present {
             self.end_hold(RemovalReason::InterfaceRemoved, now);
         }
     }
 
     /// Returns when the next action is due if there is no input before.
     fn next_wake_time(&self, now: Instant) -> Option<Instant> {
-        let held = self.hold.filter(|current| current.is_held);
         let times = [
-            held.map(|_| self.renew_at),
-            held.map(|_| self.restore_at),
+            self.is_holding().then_some(self.renew_at),
+            self.is_holding().then_some(self.restore_at),
             Some(self.retry_at),
             Some(self.changes_from),
             Some(self.dump_at),
@@ -539,22 +686,24 @@ impl VipKeeper {
     /// Continues to send reports. If some were dropped because the daemon didn't read, the current
     /// state is reported again.
     fn on_socket_writable(&mut self) {
-        if self.reports.unblock() {
+        let were_reports_dropped = self.reports.unblock();
+        if were_reports_dropped {
             self.report_state();
         }
     }
 
     fn has_link(&self) -> bool {
-        self.link.is_none_or(|(_, up)| up)
+        self.link.is_none_or(|link| link.is_up)
     }
 
+    /// Repeats the reports about the VIP's interface and about other programs.
     fn report_state(&mut self) {
         if let Some(name) = self.chosen_interface {
             self.queue_report(KeeperReport::InterfaceChosen(name));
         }
         self.queue_report(KeeperReport::OwnAddress { missing: self.lacks_own_address });
-        if let Some((_, up)) = self.link {
-            self.queue_report(KeeperReport::Link { up });
+        if let Some(link) = self.link {
+            self.queue_report(KeeperReport::Link { up: link.is_up });
         }
         if self.last_seen.foreign {
             self.queue_report(KeeperReport::Foreign { present: true });

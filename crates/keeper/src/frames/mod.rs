@@ -13,11 +13,46 @@ use crate::kernel::{octets, parse_octets};
 use kube_vip_holds::{fingerprint, mix_bits};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+/// An Ethernet address, in the order of the bytes in a frame.
 pub type MacAddress = [u8; 6];
 
 /// Returns a MAC address as text, e.g. `02:00:00:00:00:aa`.
 pub fn format_mac(mac: MacAddress) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+pub(crate) const ETHERNET_HEADER_LEN: usize = 14;
+/// Length of an IPv4 header without options.
+pub(crate) const IPV4_HEADER_LEN: usize = 20;
+pub(crate) const IPV6_HEADER_LEN: usize = 40;
+/// The first byte of an IPv4 header without options.
+const PLAIN_IPV4_HEADER: u8 = 0x45;
+/// The first byte of an IPv6 header without a traffic class.
+const PLAIN_IPV6_HEADER: u8 = 0x60;
+const DEFAULT_HOP_LIMIT: u8 = 64;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+
+/// Where the fields are in an Ethernet frame (RFC 826, RFC 8200 §3, RFC 4861 §4.4).
+mod field {
+    use std::ops::Range;
+
+    pub(super) const DESTINATION_MAC: Range<usize> = 0..6;
+    pub(super) const SOURCE_MAC: Range<usize> = 6..12;
+    pub(super) const ETHERTYPE: Range<usize> = 12..14;
+
+    pub(super) const ARP_FORMAT: Range<usize> = 14..20;
+    pub(super) const ARP_OPERATION: Range<usize> = 20..22;
+    pub(super) const ARP_SENDER_MAC: Range<usize> = 22..28;
+    pub(super) const ARP_SENDER_IP: Range<usize> = 28..32;
+    pub(super) const ARP_TARGET_MAC: Range<usize> = 32..38;
+
+    pub(super) const IPV4_PROTOCOL: usize = 23;
+    pub(super) const IPV6_NEXT_HEADER: usize = 20;
+    pub(super) const IPV6_HOP_LIMIT: usize = 21;
+    pub(super) const ICMPV6_TYPE: usize = 54;
+    pub(super) const NEIGHBOUR_TARGET: Range<usize> = 62..78;
+    pub(super) const NEIGHBOUR_OPTION: Range<usize> = 78..86;
 }
 
 /// Length of an Ethernet frame with an ARP packet. The kernel pads it to 60 bytes.
@@ -48,6 +83,7 @@ const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 /// The acknowledgement number in [`build_stray_segments`]. It is arbitrary.
 pub(super) const STRAY_SEGMENT_ACK: [u8; 4] = *b"kvip";
 
+const UNKNOWN_MAC: MacAddress = [0; 6];
 const BROADCAST_MAC: MacAddress = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// Beginning of every ARP packet: Ethernet, IPv4, and the lengths of their addresses.
@@ -55,6 +91,7 @@ const ARP_FOR_IPV4: [u8; 6] = [0, 1, 0x08, 0, 6, 4];
 /// Neighbour messages are only valid with this hop limit, which no router forwards (RFC 4861).
 const NEIGHBOR_HOP_LIMIT: u8 = 255;
 
+/// A frame of at most [`MAX_FRAME_LEN`] bytes, which needs no allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EthernetFrame {
     bytes: [u8; MAX_FRAME_LEN],
@@ -84,12 +121,12 @@ pub enum FrameKind {
     /// Announces that this host has the VIP: a gratuitous ARP request, or an unsolicited neighbour
     /// advertisement.
     Announce,
-    /// The same advertisement with the Router flag. Without it, hosts would drop their routes over the
+    /// [`Self::Announce`] with the Router flag. Without it, hosts would drop their routes over the
     /// VIP (RFC 4861 §7.2.5). IPv6 only.
     AnnounceRouter,
     /// An announcement against another host's claim. It has a [`DefenceMark`].
     Defend,
-    /// The same with the Router flag. IPv6 only.
+    /// [`Self::Defend`] with the Router flag. IPv6 only.
     DefendRouter,
     /// Asks for the MAC address of a neighbour in the VIP's name, so that it learns the VIP's.
     Ask(IpAddr),
@@ -113,19 +150,23 @@ impl DefenceMark {
 
     /// Returns the mark of the interface with this address.
     pub fn of(mac: MacAddress) -> Self {
-        let [.., a, b, c, d] = mix_bits(fingerprint(mac.into_iter())).to_be_bytes();
-        Self([Self::MAGIC[0], Self::MAGIC[1], a, b, c, d])
+        let hash = mix_bits(fingerprint(mac.into_iter())) as u32;
+
+        let mut mark = [0; 6];
+        mark[..2].copy_from_slice(&Self::MAGIC);
+        mark[2..].copy_from_slice(&hash.to_be_bytes());
+        Self(mark)
     }
 
     /// Returns the mark in a frame that [`parse_claim`] has accepted, if it has one.
     pub fn parse(frame: &[u8]) -> Option<Self> {
-        let place = if frame.get(12..14)? == ARP_ETHERTYPE {
-            // In a reply, that field is the address of whoever has asked.
-            let is_request = frame.get(20..22)? == ARP_REQUEST;
+        let place = if frame.get(field::ETHERTYPE)? == ARP_ETHERTYPE {
+            // In a reply, the target is whoever has asked.
+            let is_request = frame.get(field::ARP_OPERATION)? == ARP_REQUEST;
             if !is_request {
                 return None;
             }
-            frame.get(32..)?
+            frame.get(field::ARP_TARGET_MAC)?
         } else {
             frame.get(NEIGHBOUR_FRAME_LEN..)?.strip_prefix(&Self::OPTION)?
         };
@@ -138,13 +179,15 @@ impl DefenceMark {
 /// Builds a frame. Returns `None` if its kind doesn't exist for this IP version.
 pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<EthernetFrame> {
     Some(match (kind, vip) {
-        (FrameKind::Announce, IpAddr::V4(vip)) => build_arp(ARP_REQUEST, mac, vip, [0; 6], vip),
+        (FrameKind::Announce, IpAddr::V4(vip)) => {
+            build_arp(ARP_REQUEST, mac, vip, UNKNOWN_MAC, vip)
+        }
         (FrameKind::AnnounceReply, IpAddr::V4(vip)) => build_arp(ARP_REPLY, mac, vip, mac, vip),
         (FrameKind::Probe, IpAddr::V4(vip)) => {
-            build_arp(ARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, [0; 6], vip)
+            build_arp(ARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, UNKNOWN_MAC, vip)
         }
         (FrameKind::Ask(IpAddr::V4(other)), IpAddr::V4(vip)) => {
-            build_arp(ARP_REQUEST, mac, vip, [0; 6], other)
+            build_arp(ARP_REQUEST, mac, vip, UNKNOWN_MAC, other)
         }
         (FrameKind::Defend, IpAddr::V4(vip)) => {
             build_arp(ARP_REQUEST, mac, vip, DefenceMark::of(mac).0, vip)
@@ -169,6 +212,8 @@ pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<Ethe
 /// experiments (RFC 5494, RFC 3692).
 pub(super) const RENEWAL_ARP_OPERATION: u8 = 24;
 pub(super) const RENEWAL_IP_PROTOCOL: u8 = 253;
+/// A renewal never leaves this host.
+const RENEWAL_HOP_LIMIT: u8 = 1;
 
 /// A random number in the packets that renew a fence. All tables of a host see each packet on `lo`,
 /// but only the one with the same token may react to it. The second half names the timer and its timeout.
@@ -177,25 +222,52 @@ pub(super) type RenewalToken = [u8; 10];
 /// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. They are only sent on
 /// `lo`, where a rule of the fence drops them.
 pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
-    let (operation, protocol) = (RENEWAL_ARP_OPERATION, RENEWAL_IP_PROTOCOL);
-    let (host, host6) = (Ipv4Addr::LOCALHOST.octets(), Ipv6Addr::LOCALHOST.octets());
-    let build = |ethertype: [u8; 2], parts: &[&[u8]]| {
-        let mut frame = EthernetFrame::new();
-        frame.put(&[0; 12]).put(&ethertype); // interfaces like `lo` have no addresses
-        for part in parts {
-            frame.put(part);
-        }
-        frame
-    };
-    let mut ipv4 = [0x45, 0, 0, 30, 0, 0, 0, 0, 1, protocol, 0, 0];
-    let sum = checksum(&[&ipv4, &host, &host]);
-    ipv4[10..].copy_from_slice(&sum.to_be_bytes());
-    let ipv6 = [0x60, 0, 0, 0, 0, 10, protocol, 1];
-    [
-        build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &[0; 6], &host]),
-        build(IPV4_ETHERTYPE, &[&ipv4, &host, &host, &token]),
-        build(IPV6_ETHERTYPE, &[&ipv6, &host6, &host6, &token]),
-    ]
+    [build_arp_renewal(token), build_ipv4_renewal(token), build_ipv6_renewal(token)]
+}
+
+fn build_arp_renewal(token: RenewalToken) -> EthernetFrame {
+    let mut frame = start_loopback_frame(ARP_ETHERTYPE);
+    frame.put(&ARP_FOR_IPV4).put(&[0, RENEWAL_ARP_OPERATION]);
+    frame.put(&token); // in place of the sender's addresses
+    frame.put(&UNKNOWN_MAC).put(&Ipv4Addr::LOCALHOST.octets());
+    frame
+}
+
+fn build_ipv4_renewal(token: RenewalToken) -> EthernetFrame {
+    let localhost = Ipv4Addr::LOCALHOST.octets();
+    let head = ipv4_head(token.len() as u8, RENEWAL_IP_PROTOCOL, RENEWAL_HOP_LIMIT);
+    let sum = checksum(&[&head, &localhost, &localhost]);
+
+    let mut frame = start_loopback_frame(IPV4_ETHERTYPE);
+    frame.put(&head).put(&sum.to_be_bytes()).put(&localhost).put(&localhost).put(&token);
+    frame
+}
+
+fn build_ipv6_renewal(token: RenewalToken) -> EthernetFrame {
+    let localhost = Ipv6Addr::LOCALHOST.octets();
+    let head = ipv6_head(token.len() as u8, RENEWAL_IP_PROTOCOL, RENEWAL_HOP_LIMIT);
+
+    let mut frame = start_loopback_frame(IPV6_ETHERTYPE);
+    frame.put(&head).put(&localhost).put(&localhost).put(&token);
+    frame
+}
+
+/// Returns the Ethernet header of a frame on `lo`, which has no MAC address.
+fn start_loopback_frame(ethertype: [u8; 2]) -> EthernetFrame {
+    let mut frame = EthernetFrame::new();
+    frame.put(&UNKNOWN_MAC).put(&UNKNOWN_MAC).put(&ethertype);
+    frame
+}
+
+/// Returns the part of an IPv4 header that comes before its checksum and addresses (RFC 791 §3.1).
+const fn ipv4_head(body_len: u8, protocol: u8, hop_limit: u8) -> [u8; 10] {
+    let total_len = IPV4_HEADER_LEN as u8 + body_len;
+    [PLAIN_IPV4_HEADER, 0, 0, total_len, 0, 0, 0, 0, hop_limit, protocol]
+}
+
+/// Returns the part of an IPv6 header that comes before its addresses (RFC 8200 §3).
+const fn ipv6_head(body_len: u8, protocol: u8, hop_limit: u8) -> [u8; 8] {
+    [PLAIN_IPV6_HEADER, 0, 0, 0, 0, body_len, protocol, hop_limit]
 }
 
 /// Builds a broadcast ARP packet (RFC 826).
@@ -252,16 +324,22 @@ fn build_neighbour_message(
     let packet =
         build_packet([source.into(), group.into()], NEIGHBOR_HOP_LIMIT, ICMPV6_PROTOCOL, body);
     let mut frame = EthernetFrame::new();
-    frame.put(&[0x33, 0x33]).put(&group.octets()[12..]).put(&mac).put(&IPV6_ETHERTYPE).put(&packet);
+    // The group's MAC address is 33:33 and the last four bytes of its IP address.
+    frame.put(&[0x33, 0x33]).put(&group.octets()[12..]);
+    frame.put(&mac).put(&IPV6_ETHERTYPE).put(&packet);
     frame
 }
 
 /// Builds an IP packet with an ICMP echo request (RFC 792, RFC 4443). `content` begins with identifier
 /// and sequence number.
 pub fn build_ping(source: IpAddr, destination: IpAddr, hop_limit: u8, content: &[u8]) -> Vec<u8> {
-    let (protocol, kind) =
-        if source.is_ipv4() { (ICMP_PROTOCOL, 8) } else { (ICMPV6_PROTOCOL, 128) };
-    build_packet([source, destination], hop_limit, protocol, [&[kind, 0, 0, 0], content].concat())
+    let (protocol, kind) = if source.is_ipv4() {
+        (ICMP_PROTOCOL, ICMP_ECHO_REQUEST)
+    } else {
+        (ICMPV6_PROTOCOL, ICMPV6_ECHO_REQUEST)
+    };
+    let head = [kind, 0, 0, 0]; // type, code and checksum
+    build_packet([source, destination], hop_limit, protocol, [&head, content].concat())
 }
 
 /// Builds two IP packets that look like a client's, but have wrong numbers. At most one of them can be
@@ -269,37 +347,55 @@ pub fn build_ping(source: IpAddr, destination: IpAddr, hop_limit: u8, content: &
 /// answers segments without any.
 pub(super) fn build_stray_segments(client: SocketAddr, server: SocketAddr) -> [Vec<u8>; 2] {
     let ports = [client.port(), server.port()].map(u16::to_be_bytes).concat();
-    let rest = [5 << 4, 0x10, 0, 0, 0, 0, 0, 0, 0]; // five words of header, ACK
+    // Five words of header, the flag ACK, no window, checksum or urgent pointer, and the data byte.
+    let rest = [5 << 4, 0x10, 0, 0, 0, 0, 0, 0, 0];
+
+    // The sequence numbers are as far apart as possible.
     [0u32, 1 << 31].map(|sequence| {
         let segment = [&ports[..], &sequence.to_be_bytes(), &STRAY_SEGMENT_ACK, &rest].concat();
-        build_packet([client.ip(), server.ip()], 64, TCP_PROTOCOL, segment)
+        build_packet([client.ip(), server.ip()], DEFAULT_HOP_LIMIT, TCP_PROTOCOL, segment)
     })
 }
 
 /// Puts a short TCP, UDP or ICMP message with a zero checksum into an IP packet from the first address
 /// to the second, and fills in all checksums (RFC 791, RFC 8200 §8.1).
 pub fn build_packet(ends: [IpAddr; 2], hop_limit: u8, protocol: u8, mut body: Vec<u8>) -> Vec<u8> {
-    let (addresses, len) = (ends.map(octets).concat(), body.len() as u8);
-    let with_pseudo_header = checksum(&[&addresses, &[0, protocol, 0, len], &body]);
-    let (at, sum) = match protocol {
-        ICMP_PROTOCOL => (2, checksum(&[&body])),
-        ICMPV6_PROTOCOL => (2, with_pseudo_header),
-        TCP_PROTOCOL => (16, with_pseudo_header),
-        _ => (6, with_pseudo_header),
+    let [source, _] = ends;
+    let addresses = ends.map(octets).concat();
+    let len = body.len() as u8;
+
+    // All checksums but that of ICMP for IPv4 also cover a pseudo-header.
+    let body_sum = if protocol == ICMP_PROTOCOL {
+        checksum(&[&body])
+    } else {
+        checksum(&[&addresses, &[0, protocol, 0, len], &body])
     };
-    body[at..at + 2].copy_from_slice(&sum.to_be_bytes());
-    if ends[0].is_ipv6() {
-        return [&[0x60, 0, 0, 0, 0, len, protocol, hop_limit], &addresses[..], &body].concat();
+    let checksum_field = match protocol {
+        ICMP_PROTOCOL | ICMPV6_PROTOCOL => 2..4,
+        TCP_PROTOCOL => 16..18,
+        _ => 6..8, // UDP
+    };
+    body[checksum_field].copy_from_slice(&body_sum.to_be_bytes());
+
+    if source.is_ipv6() {
+        let head = ipv6_head(len, protocol, hop_limit);
+        [&head[..], &addresses, &body].concat()
+    } else {
+        let head = ipv4_head(len, protocol, hop_limit);
+        let header_sum = checksum(&[&head, &addresses]);
+        [&head[..], &header_sum.to_be_bytes(), &addresses, &body].concat()
     }
-    let head = [0x45, 0, 0, 20 + len, 0, 0, 0, 0, hop_limit, protocol];
-    [&head[..], &checksum(&[&head, &addresses]).to_be_bytes(), &addresses, &body].concat()
 }
 
 /// Returns the Internet checksum (RFC 1071). Only the last part may have an odd length.
 fn checksum(parts: &[&[u8]]) -> u16 {
-    let words = parts.iter().flat_map(|part| part.chunks(2));
-    let mut sum: u32 =
-        words.map(|it| u32::from(it[0]) << 8 | u32::from(*it.get(1).unwrap_or(&0))).sum();
+    let mut sum = 0;
+    for word in parts.iter().flat_map(|part| part.chunks(2)) {
+        let low_byte = word.get(1).copied().unwrap_or(0); // an odd length is padded
+        sum += u32::from(u16::from_be_bytes([word[0], low_byte]));
+    }
+
+    // In one's complement, the carries are added to the sum.
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
@@ -309,21 +405,40 @@ fn checksum(parts: &[&[u8]]) -> u16 {
 /// Returns the address that an ARP packet or a neighbour advertisement claims, and the MAC address of
 /// its host. Returns `None` for any other frame, including truncated ones.
 pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, MacAddress)> {
-    let (address, mac) = if frame.get(12..14)? == ARP_ETHERTYPE {
-        let arp = frame.get(14..ARP_FRAME_LEN).filter(|arp| arp[..6] == ARP_FOR_IPV4)?;
-        (&arp[14..18], &arp[8..14])
-    } else {
-        // 40 bytes of IPv6 header, and 24 of the advertisement.
-        let ip = frame.get(14..78).filter(|ip| {
-            frame[12..14] == IPV6_ETHERTYPE
-                && ip[6..8] == [ICMPV6_PROTOCOL, NEIGHBOR_HOP_LIMIT]
-                && ip[40] == NEIGHBOR_ADVERTISEMENT
-        })?;
-        let option =
-            frame.get(78..NEIGHBOUR_FRAME_LEN).and_then(|it| it.strip_prefix(&TARGET_MAC_OPTION));
-        (&ip[48..64], option.unwrap_or(&frame[6..12]))
-    };
-    Some((parse_octets(address)?, mac.try_into().ok()?))
+    match frame.get(field::ETHERTYPE)?.try_into().ok()? {
+        ARP_ETHERTYPE => parse_arp_claim(frame),
+        IPV6_ETHERTYPE => parse_advertisement(frame),
+        _ => None,
+    }
+}
+
+/// Every ARP packet claims the address of its sender.
+fn parse_arp_claim(frame: &[u8]) -> Option<(IpAddr, MacAddress)> {
+    if frame.len() < ARP_FRAME_LEN || frame[field::ARP_FORMAT] != ARP_FOR_IPV4 {
+        return None;
+    }
+
+    let address = parse_octets(&frame[field::ARP_SENDER_IP])?;
+    let mac = frame[field::ARP_SENDER_MAC].try_into().ok()?;
+    Some((address, mac))
+}
+
+/// A neighbour advertisement claims its target address.
+fn parse_advertisement(frame: &[u8]) -> Option<(IpAddr, MacAddress)> {
+    // The target is the last field that is required, so this also checks the frame's length.
+    let address = parse_octets(frame.get(field::NEIGHBOUR_TARGET)?)?;
+    let is_advertisement = frame[field::IPV6_NEXT_HEADER] == ICMPV6_PROTOCOL
+        && frame[field::IPV6_HOP_LIMIT] == NEIGHBOR_HOP_LIMIT
+        && frame[field::ICMPV6_TYPE] == NEIGHBOR_ADVERTISEMENT;
+    if !is_advertisement {
+        return None;
+    }
+
+    // Without the option for the MAC address, the sender of the frame counts.
+    let option = frame.get(field::NEIGHBOUR_OPTION);
+    let target_mac = option.and_then(|option| option.strip_prefix(&TARGET_MAC_OPTION));
+    let mac = target_mac.unwrap_or(&frame[field::SOURCE_MAC]);
+    Some((address, mac.try_into().ok()?))
 }
 
 #[cfg(test)]

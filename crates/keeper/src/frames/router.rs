@@ -10,35 +10,59 @@ use serde::{Deserialize, Serialize};
 /// entry, and a bundle of links chooses one path.
 const ECHO_ID: [u8; 4] = *b"kv\0\0";
 const ECHO_MAGIC: [u8; 4] = *b"kvr\x01";
-const ECHO_HOP_LIMIT: u8 = 64;
-
-/// Where the IP header begins in a frame.
-const IP_START: usize = 14;
-/// The first byte of an IPv4 header without options.
-const PLAIN_IPV4_HEADER: u8 = 0x45;
+/// Type, code, checksum, identifier and sequence number.
+const ECHO_HEADER_LEN: usize = 8;
 /// In the second word of an IPv4 header: "more fragments", and the offset of the fragment.
 const FRAGMENT_BITS: [u8; 4] = [0, 0, 0x3f, 0xff];
 
 /// The reply to a ping of one of the nodes. Any machine in the network may have forged it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouterReply {
+    /// The sender of the frame, which should be the router.
     pub from: MacAddress,
+    /// The MAC address that the router has for the lock.
     pub to: MacAddress,
+    /// The content of the ping.
     pub echo: Echo,
 }
 
 /// Returns a link-local address for a lock. Without `lockAddress`, the keeper sends from no others.
 pub fn link_local_lock(number: u32) -> IpAddr {
-    Ipv6Addr::from_bits(0xfe80 << 112 | 0x6b76_6970 << 32 | u128::from(number)).into()
+    // 6b76:6970 is "kvip" in ASCII.
+    let prefix = Ipv6Addr::new(0xfe80, 0, 0, 0, 0x6b76, 0x6970, 0, 0);
+    Ipv6Addr::from_bits(prefix.to_bits() | u128::from(number)).into()
 }
 
+/// Returns true for the addresses that [`link_local_lock`] returns.
 pub fn is_link_local_lock(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(v6) if link_local_lock(v6.to_bits() as u32) == address)
+    let IpAddr::V6(ipv6) = address else { return false };
+    let number = ipv6.to_bits() as u32; // the last 32 bits
+    link_local_lock(number) == address
 }
 
-/// Returns the Ethernet type, the ICMP type of a reply, and where the ICMP header is in a frame.
-fn layout(is_ipv6: bool) -> ([u8; 2], u8, usize) {
-    if is_ipv6 { (IPV6_ETHERTYPE, 129, 54) } else { (IPV4_ETHERTYPE, 0, 34) }
+/// What differs between frames with an echo reply for IPv4 and for IPv6.
+struct Layout {
+    ethertype: [u8; 2],
+    /// The ICMP type of an echo reply.
+    reply_type: u8,
+    /// Where the ICMP header is in the frame.
+    icmp_start: usize,
+}
+
+fn layout(is_ipv6: bool) -> Layout {
+    if is_ipv6 {
+        Layout {
+            ethertype: IPV6_ETHERTYPE,
+            reply_type: 129,
+            icmp_start: ETHERNET_HEADER_LEN + IPV6_HEADER_LEN,
+        }
+    } else {
+        Layout {
+            ethertype: IPV4_ETHERTYPE,
+            reply_type: 0,
+            icmp_start: ETHERNET_HEADER_LEN + IPV4_HEADER_LEN,
+        }
+    }
 }
 
 /// Describes a whole echo reply from the router to the lock's address.
@@ -46,17 +70,17 @@ fn layout(is_ipv6: bool) -> ([u8; 2], u8, usize) {
 /// The router also forwards packets of other networks, with its own MAC address. So only the IP
 /// header tells its replies from those.
 pub(crate) fn reply_pattern(entry: &RouterEntry) -> FramePattern {
-    let (ethertype, reply_type, icmp_start) = layout(entry.lock.is_ipv6());
+    let Layout { ethertype, reply_type, icmp_start } = layout(entry.lock.is_ipv6());
 
     let mut pattern = FramePattern::default();
-    pattern.require(IP_START - ethertype.len(), &ethertype);
+    pattern.require(field::ETHERTYPE.start, &ethertype);
     if entry.lock.is_ipv6() {
         // A fragment would name its own header here.
-        pattern.require(IP_START + 6, &[ICMPV6_PROTOCOL]);
+        pattern.require(field::IPV6_NEXT_HEADER, &[ICMPV6_PROTOCOL]);
     } else {
-        pattern.require(IP_START, &[PLAIN_IPV4_HEADER]);
-        pattern.require_zero_bits(IP_START + 4, FRAGMENT_BITS);
-        pattern.require(IP_START + 9, &[ICMP_PROTOCOL]);
+        pattern.require(ETHERNET_HEADER_LEN, &[PLAIN_IPV4_HEADER]);
+        pattern.require_zero_bits(ETHERNET_HEADER_LEN + 4, FRAGMENT_BITS);
+        pattern.require(field::IPV4_PROTOCOL, &[ICMP_PROTOCOL]);
     }
 
     // Both kinds of IP header end with the source and the destination.
@@ -64,13 +88,13 @@ pub(crate) fn reply_pattern(entry: &RouterEntry) -> FramePattern {
     pattern.require(icmp_start - 2 * address_len, &octets(entry.router));
     pattern.require(icmp_start - address_len, &octets(entry.lock));
     pattern.require(icmp_start, &[reply_type, 0]);
-    pattern.require(icmp_start + 8, &ECHO_MAGIC);
+    pattern.require(icmp_start + ECHO_HEADER_LEN, &ECHO_MAGIC);
     pattern
 }
 
 /// Opens a socket for the router's replies to the lock's address. Needs CAP_NET_RAW.
 pub fn listen_for_router(entry: &RouterEntry) -> std::io::Result<FrameListener> {
-    let (ethertype, ..) = layout(entry.lock.is_ipv6());
+    let Layout { ethertype, .. } = layout(entry.lock.is_ipv6());
     FrameListener::open_for_pattern(u16::from_be_bytes(ethertype), reply_pattern(entry))
 }
 
@@ -83,25 +107,31 @@ pub fn build_for_router(
     mac: MacAddress,
     entry: RouterEntry,
 ) -> Option<EthernetFrame> {
-    let packet = match (content, entry.lock, entry.router) {
-        (_, lock, router) if lock.is_ipv6() != router.is_ipv6() => return None,
-        (RouterFrame::Write, lock, IpAddr::V6(router)) => {
-            let body =
-                [&SOLICITATION_HEAD[..], &router.octets(), &SOURCE_MAC_OPTION, &mac].concat();
-            build_packet([lock, entry.router], NEIGHBOR_HOP_LIMIT, ICMPV6_PROTOCOL, body)
-        }
-        (RouterFrame::Write, lock, router) => {
+    let RouterEntry { lock, router, mac: router_mac } = entry;
+    if lock.is_ipv6() != router.is_ipv6() {
+        return None;
+    }
+
+    let packet = match (content, router) {
+        (RouterFrame::Write, IpAddr::V4(_)) => {
+            // An ARP request, but not as a broadcast.
             let mut frame = build_frame(FrameKind::Ask(router), mac, lock)?;
-            frame.bytes[..6].copy_from_slice(&entry.mac);
+            frame.bytes[field::DESTINATION_MAC].copy_from_slice(&router_mac);
             return Some(frame);
         }
-        (RouterFrame::Read(echo), lock, router) => {
+        (RouterFrame::Write, IpAddr::V6(target)) => {
+            let body =
+                [&SOLICITATION_HEAD[..], &target.octets(), &SOURCE_MAC_OPTION, &mac].concat();
+            build_packet([lock, router], NEIGHBOR_HOP_LIMIT, ICMPV6_PROTOCOL, body)
+        }
+        (RouterFrame::Read(echo), _) => {
             let content = [&ECHO_ID[..], &ECHO_MAGIC, &encoding::encode(&echo).ok()?].concat();
-            build_ping(lock, router, ECHO_HOP_LIMIT, &content)
+            build_ping(lock, router, DEFAULT_HOP_LIMIT, &content)
         }
     };
+
     let mut frame = EthernetFrame::new();
-    frame.put(&entry.mac).put(&mac).put(&layout(entry.lock.is_ipv6()).0).put(&packet);
+    frame.put(&router_mac).put(&mac).put(&layout(lock.is_ipv6()).ethertype).put(&packet);
     Some(frame)
 }
 
@@ -129,9 +159,13 @@ pub(crate) fn parse_router_reply(frame: &[u8], patterns: &[FramePattern]) -> Opt
         return None;
     }
 
-    let (.., icmp_start) = layout(frame.get(12..14)? == IPV6_ETHERTYPE);
-    let echo = encoding::decode(frame.get(icmp_start + 8 + ECHO_MAGIC.len()..)?).ok()?;
-    Some(RouterReply { from: *frame[6..].first_chunk()?, to: *frame.first_chunk()?, echo })
+    let Layout { icmp_start, .. } = layout(frame.get(field::ETHERTYPE)? == IPV6_ETHERTYPE);
+    let content = frame.get(icmp_start + ECHO_HEADER_LEN + ECHO_MAGIC.len()..)?;
+    Some(RouterReply {
+        from: frame[field::SOURCE_MAC].try_into().ok()?,
+        to: frame[field::DESTINATION_MAC].try_into().ok()?,
+        echo: encoding::decode(content).ok()?,
+    })
 }
 
 #[cfg(test)]
@@ -148,7 +182,7 @@ mod tests {
         let frame = build_for_router(RouterFrame::Read(echo), [2; 6], entry);
         let mut bytes = frame.expect("one family").as_bytes().to_vec();
         assert_eq!(parse(&bytes, address), None, "a request");
-        let (_, reply_type, start) = layout(address.is_ipv6());
+        let Layout { reply_type, icmp_start: start, .. } = layout(address.is_ipv6());
         bytes[start] = reply_type;
         bytes
     }

@@ -16,35 +16,44 @@ const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
-/// Each for the source and the destination.
-const CTA_IP_V4: [u16; 2] = [1, 2];
-const CTA_IP_V6: [u16; 2] = [3, 4];
-const CTA_PROTO_PORT: [u16; 2] = [2, 3];
+/// CTA_IP_V4_SRC, CTA_IP_V6_SRC and CTA_PROTO_SRC_PORT.
+const SOURCE: EndAttributes = EndAttributes { ipv4: 1, ipv6: 3, port: 2 };
+/// CTA_IP_V4_DST, CTA_IP_V6_DST and CTA_PROTO_DST_PORT.
+const DESTINATION: EndAttributes = EndAttributes { ipv4: 2, ipv6: 4, port: 3 };
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
 
+/// The numbers of the attributes that describe one end of a connection.
+struct EndAttributes {
+    ipv4: u16,
+    ipv6: u16,
+    port: u16,
+}
+
 /// A connection as its client sees it, before any translation.
 #[derive(Clone, Copy, Debug)]
-pub struct Tracked {
+pub(crate) struct Tracked {
     pub client: SocketAddr,
     pub server: SocketAddr,
     pub is_open: bool,
 }
 
 #[derive(Debug)]
-pub struct Conntrack(Netlink);
+pub(crate) struct Conntrack(Netlink);
 
 impl Conntrack {
-    pub fn open() -> nix::Result<Self> {
+    pub(crate) fn open() -> nix::Result<Self> {
         Netlink::open(Protocol::NetlinkNetFilter, 0).map(Self)
     }
 
     /// Returns the address that the client of a socket has connected to. It differs from the local
     /// one if the connection was redirected. `None` if the kernel doesn't track it.
     pub(crate) fn requested_address(&mut self, connection: &Connection) -> Option<IpAddr> {
-        let ends = [connection.local, connection.remote];
-        let found = self.0.list(request(IPCTNL_MSG_CT_GET, CTA_TUPLE_REPLY, ends), parse);
-        Some(found.ok()?.pop()?.server.ip())
+        // The socket's own packets are the replies.
+        let question =
+            request(IPCTNL_MSG_CT_GET, CTA_TUPLE_REPLY, connection.local, connection.remote);
+        let tracked = self.0.list(question, parse).ok()?.pop()?;
+        Some(tracked.server.ip())
     }
 
     /// Begins a list of all connections in the family of an address. Nothing else can be asked until
@@ -55,39 +64,57 @@ impl Conntrack {
 
     /// Passes the next connections of the list to `each`. Returns true if they were the last ones.
     pub(crate) fn continue_list(&self, mut each: impl FnMut(Tracked)) -> nix::Result<bool> {
-        self.0.receive_part(&mut |message| parse(message).into_iter().for_each(&mut each))
+        self.0.receive_part(&mut |message| {
+            if let Some(tracked) = parse(message) {
+                each(tracked);
+            }
+        })
     }
 
     /// Makes the kernel forget a connection, unless it has done that already.
-    pub fn forget(&mut self, Tracked { client, server, .. }: Tracked) {
-        let delete = request(IPCTNL_MSG_CT_DELETE, CTA_TUPLE_ORIG, [client, server]);
+    pub(crate) fn forget(&mut self, Tracked { client, server, .. }: Tracked) {
+        let delete = request(IPCTNL_MSG_CT_DELETE, CTA_TUPLE_ORIG, client, server);
         let _ = self.0.ask(&[delete], &mut |_| {});
     }
 }
 
 /// Builds a request about the connection that has this source and destination in one `direction`.
-fn request(kind: (i32, i32), direction: u16, ends: [SocketAddr; 2]) -> Request {
-    let address_kinds = if ends[0].is_ipv4() { CTA_IP_V4 } else { CTA_IP_V6 };
-    let address = |n: usize| attribute(address_kinds[n], &octets(ends[n].ip()));
-    let port = |n: usize| attribute(CTA_PROTO_PORT[n], &ends[n].port().to_be_bytes());
-    let tcp = attribute(CTA_PROTO_NUM, &[libc::IPPROTO_TCP as u8]);
-    let tuple = [
-        nested(CTA_TUPLE_IP, &[address(0), address(1)]),
-        nested(CTA_TUPLE_PROTO, &[tcp, port(0), port(1)]),
-    ];
-    netfilter_request(kind, NLM_F_ACK, family_of(ends[0].ip()), &[nested(direction, &tuple)])
+fn request(
+    kind: (i32, i32),
+    direction: u16,
+    source: SocketAddr,
+    destination: SocketAddr,
+) -> Request {
+    let mut addresses = Vec::new();
+    let mut protocol = vec![attribute(CTA_PROTO_NUM, &[libc::IPPROTO_TCP as u8])];
+    for (end, kinds) in [(source, SOURCE), (destination, DESTINATION)] {
+        let address_kind = if source.is_ipv4() { kinds.ipv4 } else { kinds.ipv6 };
+        addresses.push(attribute(address_kind, &octets(end.ip())));
+        protocol.push(attribute(kinds.port, &end.port().to_be_bytes()));
+    }
+
+    let tuple = [nested(CTA_TUPLE_IP, &addresses), nested(CTA_TUPLE_PROTO, &protocol)];
+    netfilter_request(kind, NLM_F_ACK, family_of(source.ip()), &[nested(direction, &tuple)])
 }
 
 fn parse(message: Message<'_>) -> Option<Tracked> {
     let attributes = netfilter_attributes(message)?;
-    let get = |part, kind| find(attributes, &[CTA_TUPLE_ORIG, part, kind]);
-    let end = |n: usize| {
-        let address =
-            get(CTA_TUPLE_IP, CTA_IP_V4[n]).or_else(|| get(CTA_TUPLE_IP, CTA_IP_V6[n]))?;
-        let port = u16::from_be_bytes(*get(CTA_TUPLE_PROTO, CTA_PROTO_PORT[n])?.first_chunk()?);
-        Some(SocketAddr::new(parse_octets(address)?, port))
-    };
+
     let state = find(attributes, &[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE])?;
     let is_open = ![TCP_CONNTRACK_TIME_WAIT, TCP_CONNTRACK_CLOSE].contains(state.first()?);
-    Some(Tracked { client: end(0)?, server: end(1)?, is_open })
+
+    let tuple = find(attributes, &[CTA_TUPLE_ORIG])?;
+    Some(Tracked {
+        client: parse_end(tuple, SOURCE)?,
+        server: parse_end(tuple, DESTINATION)?,
+        is_open,
+    })
+}
+
+/// Reads the source or the destination of a connection.
+fn parse_end(tuple: &[u8], kinds: EndAttributes) -> Option<SocketAddr> {
+    let addresses = find(tuple, &[CTA_TUPLE_IP])?;
+    let address = find(addresses, &[kinds.ipv4]).or_else(|| find(addresses, &[kinds.ipv6]))?;
+    let port = find(tuple, &[CTA_TUPLE_PROTO, kinds.port])?.first_chunk()?;
+    Some(SocketAddr::new(parse_octets(address)?, u16::from_be_bytes(*port)))
 }

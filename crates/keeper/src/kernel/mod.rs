@@ -1,11 +1,12 @@
 //! What the keeper asks of the kernel over netlink. Nothing here decides anything.
 
-pub mod conntrack; // the connections that the kernel tracks
+pub(crate) mod conntrack; // the connections that the kernel tracks
 pub mod nft; // tables of nf_tables
 pub mod route; // interfaces and addresses
-pub mod sockets; // this host's TCP connections
+pub(crate) mod sockets; // this host's TCP connections
 
-use kube_vip_sys::netlink::{Message, Request};
+use kube_vip_sys::netlink::{Message, Netlink, Request};
+use nix::errno::Errno;
 use std::net::IpAddr;
 
 /// Returns AF_INET or AF_INET6. NFPROTO_IPV4 and NFPROTO_IPV6 are the same numbers.
@@ -23,8 +24,11 @@ pub fn octets(address: IpAddr) -> Vec<u8> {
 
 /// The opposite of [`octets`].
 pub(crate) fn parse_octets(bytes: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    if let Ok(ipv4) = <[u8; 4]>::try_from(bytes) {
+        return Some(ipv4.into());
+    }
+    let ipv6 = <[u8; 16]>::try_from(bytes).ok()?;
+    Some(ipv6.into())
 }
 
 /// Returns 0 or the OS error number, as messages to the daemon have it.
@@ -45,5 +49,31 @@ fn netfilter_request(
 }
 
 fn netfilter_attributes(message: Message<'_>) -> Option<&[u8]> {
-    message.body.get(4..)
+    message.body.get(4..) // after struct nfgenmsg
+}
+
+/// The result of [`receive_events`].
+pub(crate) struct ReceivedEvents<T> {
+    pub events: Vec<T>,
+    /// The socket has overflowed or failed, so anything may have changed.
+    pub were_some_lost: bool,
+}
+
+/// Reads the events that wait in a socket, from at most `max_datagrams`.
+pub(crate) fn receive_events<T>(
+    socket: &Netlink,
+    max_datagrams: usize,
+    parse: fn(Message<'_>) -> Option<T>,
+) -> ReceivedEvents<T> {
+    let mut events = Vec::new();
+    let mut were_some_lost = false;
+
+    for _ in 0..max_datagrams {
+        match socket.receive(&mut |message| events.extend(parse(message))) {
+            Ok(()) => {}
+            Err(Errno::EAGAIN) => break,
+            Err(_) => were_some_lost = true,
+        }
+    }
+    ReceivedEvents { events, were_some_lost }
 }

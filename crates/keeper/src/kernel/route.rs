@@ -1,6 +1,7 @@
 //! Interfaces, addresses and routes (rtnetlink(7)).
 
 use super::{family_of, octets, parse_octets};
+use crate::family::PerFamily;
 use crate::frames::MacAddress;
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local, is_single_address};
 use kube_vip_sys::host;
@@ -37,10 +38,10 @@ pub(crate) const OUR_ADDRESS_PROTO: u8 = b'k';
 pub(crate) const INFINITE_LIFETIME: u32 = u32::MAX;
 
 /// Addresses that are in nobody's network, so only a default route leads there.
-const FAR_ADDRESSES: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)),
-    IpAddr::V6(Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 1)),
-];
+const FAR_ADDRESSES: PerFamily<IpAddr> = PerFamily {
+    ipv4: IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1)),
+    ipv6: IpAddr::V6(Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 1)),
+};
 
 /// What to do with an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,13 +50,16 @@ pub enum AddressChange {
     Add,
     /// Resets lifetime and owner, and adds the address if it is missing.
     Renew,
+    /// Fails with EADDRNOTAVAIL if the interface doesn't have the address.
     Remove,
 }
 
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostAddress {
+    /// The [`Link::index`] of the interface.
     pub interface_index: u32,
+    /// The address with its prefix length.
     pub network: IpNet,
     /// The kernel adds a route to the network.
     pub has_route: bool,
@@ -97,19 +101,22 @@ impl HostAddress {
 /// An interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
+    /// The kernel's number for the interface. It stays the same if the interface is renamed.
     pub index: u32,
+    /// The main name, like `eth0`.
     pub name: String,
     /// `altname` in `ip link`.
     pub other_names: Vec<String>,
     /// `None` if the interface isn't Ethernet, or without ARP (loopback, tunnels, `dummy`).
     pub mac: Option<MacAddress>,
-    /// It is enabled, and the driver reports that it can transmit.
+    /// The interface is enabled, and the driver reports that it can transmit.
     pub up: bool,
     /// The index of the interface below a macvlan or VLAN, if that is in this namespace.
     pub parent: Option<u32>,
 }
 
 impl Link {
+    /// Returns true if `name` is the main name or an alternative one.
     pub fn is_named(&self, name: &str) -> bool {
         self.name == name || self.other_names.iter().any(|other| other == name)
     }
@@ -118,11 +125,13 @@ impl Link {
 /// A change that the kernel reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteEvent {
-    /// It was added or changed.
+    /// An address was added or changed.
     Address(HostAddress),
+    /// An address was removed, or its lifetime has ended.
     AddressRemoved(HostAddress),
-    /// It was added or changed.
+    /// An interface was added or changed.
     Link(Link),
+    /// An interface was deleted, or has left this namespace.
     LinkRemoved(Link),
 }
 
@@ -133,6 +142,7 @@ impl RouteEvent {
         Netlink::open(Protocol::NetlinkRoute, groups as u32)
     }
 
+    /// Returns `None` for other messages, and for incomplete ones.
     pub fn parse(message: Message<'_>) -> Option<Self> {
         match message.kind {
             libc::RTM_NEWADDR => parse_address(message).map(Self::Address),
@@ -144,10 +154,12 @@ impl RouteEvent {
     }
 }
 
+/// A socket for requests about interfaces, addresses and routes.
 #[derive(Debug)]
 pub struct Route(Netlink);
 
 impl Route {
+    /// Opens the socket. Only changes need CAP_NET_ADMIN.
     pub fn open() -> nix::Result<Self> {
         Netlink::open(Protocol::NetlinkRoute, 0).map(Self)
     }
@@ -167,16 +179,19 @@ impl Route {
         {
             return self.change(AddressChange::Remove, address);
         }
+
         self.set_promotion(interface_index, true);
         let result = self.change(AddressChange::Remove, address);
         self.set_promotion(interface_index, false);
         result
     }
 
+    /// Sets `promote_secondaries` for the interface with this index.
     fn set_promotion(&mut self, index: u32, is_on: bool) {
         let setting = attribute(IPV4_DEVCONF_PROMOTE_SECONDARIES, &u32::from(is_on).to_ne_bytes());
         let ipv4 = attribute(libc::AF_INET as u16, &attribute(IFLA_INET_CONF, &setting));
-        let header = [0, index, 0, 0].map(u32::to_ne_bytes).concat();
+        let header = [0, index, 0, 0].map(u32::to_ne_bytes).concat(); // struct ifinfomsg
+
         let body = [header, attribute(IFLA_AF_SPEC, &ipv4)].concat();
         let request = Request { kind: libc::RTM_SETLINK, flags: NLM_F_ACK, body };
         let _ = self.0.ask(&[request], &mut |_| {}); // the address has to go in any case
@@ -192,10 +207,12 @@ impl Route {
     /// Returns the IPv4 or the IPv6 addresses of this host, in the order in which the kernel has them.
     pub fn addresses(&mut self, is_ipv6: bool) -> nix::Result<Vec<HostAddress>> {
         let mut body = vec![0; ADDRESS_HEADER_LEN];
-        body[0] = family_of(FAR_ADDRESSES[usize::from(is_ipv6)]);
+        body[0] = if is_ipv6 { libc::AF_INET6 } else { libc::AF_INET } as u8; // ifa_family
         let request = Request { kind: libc::RTM_GETADDR, flags: NLM_F_DUMP, body };
+
         let mut all = self.0.list(request, parse_address)?;
-        all.retain(|it| it.network.addr().is_ipv6() == is_ipv6); // a kernel without IPv6 lists all
+        // A kernel without IPv6 answers with the addresses of all families.
+        all.retain(|address| address.network.addr().is_ipv6() == is_ipv6);
         Ok(all)
     }
 
@@ -204,6 +221,7 @@ impl Route {
         Ok([self.addresses(false)?, self.addresses(true)?].concat())
     }
 
+    /// Returns all interfaces. That can fail while they keep changing.
     pub fn links(&mut self) -> nix::Result<Vec<Link>> {
         let body = vec![0; LINK_HEADER_LEN];
         self.0.list(Request { kind: libc::RTM_GETLINK, flags: NLM_F_DUMP, body }, parse_link)
@@ -211,19 +229,17 @@ impl Route {
 
     /// Returns the default router on an interface, for packets from an address of this host.
     pub fn router(&mut self, index: u32, source: IpAddr) -> Option<IpAddr> {
-        let (bits, index) = (IpNet::from(source).prefix_len(), index.to_ne_bytes());
+        // Ask for the route to a far address. A struct rtmsg begins with the family and the prefix
+        // lengths of destination and source.
+        let bits = IpNet::from(source).prefix_len();
         let mut body = vec![family_of(source), bits, bits];
         body.resize(ROUTE_HEADER_LEN, 0);
-        body.extend(attribute(RTA_DST, &octets(FAR_ADDRESSES[usize::from(source.is_ipv6())])));
+        body.extend(attribute(RTA_DST, &octets(*FAR_ADDRESSES.of(source))));
         body.extend(attribute(RTA_SRC, &octets(source)));
-        body.extend(attribute(RTA_OIF, &index));
+        body.extend(attribute(RTA_OIF, &index.to_ne_bytes()));
         let request = Request { kind: libc::RTM_GETROUTE, flags: 0, body };
-        let parse = |message: Message<'_>| {
-            let attributes = message.body.get(ROUTE_HEADER_LEN..)?;
-            let router = parse_octets(find(attributes, &[RTA_GATEWAY])?)?;
-            Some((router, *find(attributes, &[RTA_OIF])?.first_chunk()?))
-        };
-        let (router, found_index) = self.0.list(request, parse).ok()?.pop()?;
+
+        let (router, found_index) = self.0.list(request, parse_route).ok()?.pop()?;
         (found_index == index && router != source).then_some(router)
     }
 }
@@ -234,10 +250,15 @@ fn change_request(change: AddressChange, address: &HostAddress) -> Request {
         AddressChange::Renew => (libc::RTM_NEWADDR, libc::NLM_F_REPLACE),
         AddressChange::Remove => (libc::RTM_DELADDR, 0),
     };
-    let (ip, prefix_len) = (address.network.addr(), address.network.prefix_len());
+
+    // A struct ifaddrmsg, and the address.
+    let ip = address.network.addr();
+    let prefix_len = address.network.prefix_len();
     let mut body = vec![family_of(ip), prefix_len, 0, 0];
     body.extend(address.interface_index.to_ne_bytes());
-    body.extend([IFA_LOCAL, IFA_ADDRESS].map(|kind| attribute(kind, &octets(ip))).concat());
+    body.extend(attribute(IFA_LOCAL, &octets(ip)));
+    body.extend(attribute(IFA_ADDRESS, &octets(ip)));
+
     if change != AddressChange::Remove {
         // An IPv4 /32 gets no route anyway, and FRR 10 announces no address with this flag.
         let is_single = ip.is_ipv4() && prefix_len == 32;
@@ -251,45 +272,74 @@ fn change_request(change: AddressChange, address: &HostAddress) -> Request {
     Request { kind, flags: flags | NLM_F_ACK, body }
 }
 
+/// Returns the router of a route, and the index of its interface.
+fn parse_route(Message { body, .. }: Message<'_>) -> Option<(IpAddr, u32)> {
+    let attributes = body.get(ROUTE_HEADER_LEN..)?;
+    let router = parse_octets(find(attributes, &[RTA_GATEWAY])?)?;
+    let index = read_u32(find(attributes, &[RTA_OIF])?, 0)?;
+    Some((router, index))
+}
+
+/// Reads a struct ifaddrmsg and its attributes.
 fn parse_address(Message { body, .. }: Message<'_>) -> Option<HostAddress> {
     let attributes = body.get(ADDRESS_HEADER_LEN..)?;
-    let get = |kind| find(attributes, &[kind]);
+    let prefix_len = body[1];
+    let header_flags = body[2];
+    let interface_index = read_u32(body, 4)?;
+
     // On point-to-point interfaces IFA_ADDRESS is the other end, and IFA_LOCAL is the address.
-    let address = parse_octets(get(IFA_LOCAL).or_else(|| get(IFA_ADDRESS))?)?;
-    let number = |kind, at| read_u32(get(kind)?, at);
+    let local = find(attributes, &[IFA_LOCAL]).or_else(|| find(attributes, &[IFA_ADDRESS]))?;
+    let address = parse_octets(local)?;
+
+    let flags = find(attributes, &[IFA_FLAGS]).and_then(|flags| read_u32(flags, 0));
+    let forbids_route = flags.is_some_and(|flags| flags & IFA_F_NOPREFIXROUTE != 0);
+    let is_single_ipv4 = address.is_ipv4() && prefix_len == 32;
+
+    // An address without a struct ifa_cacheinfo is permanent.
+    let lifetimes = find(attributes, &[IFA_CACHEINFO]);
+    let preferred = lifetimes.and_then(|lifetimes| read_u32(lifetimes, 0));
+    let valid = lifetimes.and_then(|lifetimes| read_u32(lifetimes, 4));
+
     Some(HostAddress {
-        interface_index: read_u32(body, 4)?,
-        network: IpNet::new(address, body[1]).ok()?,
-        has_route: !(address.is_ipv4() && body[1] == 32)
-            && number(IFA_FLAGS, 0).is_none_or(|flags| flags & IFA_F_NOPREFIXROUTE == 0),
-        is_secondary: address.is_ipv4() && body[2] & IFA_F_SECONDARY != 0,
-        proto: get(IFA_PROTO).and_then(|value| value.first().copied()),
-        preferred_seconds: number(IFA_CACHEINFO, 0).unwrap_or(INFINITE_LIFETIME),
-        valid_seconds: number(IFA_CACHEINFO, 4).unwrap_or(INFINITE_LIFETIME),
+        interface_index,
+        network: IpNet::new(address, prefix_len).ok()?,
+        has_route: !is_single_ipv4 && !forbids_route,
+        is_secondary: address.is_ipv4() && header_flags & IFA_F_SECONDARY != 0,
+        proto: find(attributes, &[IFA_PROTO]).and_then(|value| value.first().copied()),
+        preferred_seconds: preferred.unwrap_or(INFINITE_LIFETIME),
+        valid_seconds: valid.unwrap_or(INFINITE_LIFETIME),
     })
 }
 
+/// Reads a struct ifinfomsg and its attributes.
 fn parse_link(Message { body, .. }: Message<'_>) -> Option<Link> {
     let attributes = body.get(LINK_HEADER_LEN..)?;
-    let get = |kind| find(attributes, &[kind]);
+    let family = i32::from(body[0]);
+    let hardware_type = read_u16(body, 2)?;
+    let index = read_u32(body, 4)?;
+    let flags = read_u32(body, 8)? as i32;
+
     // Bridges send such messages about their ports, and Wi-Fi sends incomplete ones.
-    if i32::from(body[0]) != libc::AF_UNSPEC || get(IFLA_MTU).is_none() {
+    if family != libc::AF_UNSPEC || find(attributes, &[IFLA_MTU]).is_none() {
         return None;
     }
-    let (flags, up_and_running) = (read_u32(body, 8)? as i32, libc::IFF_UP | libc::IFF_RUNNING);
-    let has_arp = read_u16(body, 2)? == libc::ARPHRD_ETHER && flags & libc::IFF_NOARP == 0;
-    let properties = parse_attributes(get(IFLA_PROP_LIST).unwrap_or_default());
+
+    let has_arp = hardware_type == libc::ARPHRD_ETHER && flags & libc::IFF_NOARP == 0;
+    let mac = if has_arp { find(attributes, &[IFLA_ADDRESS]) } else { None };
+
+    let is_parent_in_other_namespace = find(attributes, &[libc::IFLA_LINK_NETNSID]).is_some();
+    let parent =
+        if is_parent_in_other_namespace { None } else { find(attributes, &[libc::IFLA_LINK]) };
+
+    let properties = parse_attributes(find(attributes, &[IFLA_PROP_LIST]).unwrap_or_default());
     let other_names = properties.filter(|(kind, _)| *kind == IFLA_ALT_IFNAME);
-    let parent = match get(libc::IFLA_LINK_NETNSID) {
-        Some(_) => None,
-        None => get(libc::IFLA_LINK).and_then(|index| read_u32(index, 0)),
-    };
+
     Some(Link {
-        index: read_u32(body, 4)?,
-        name: read_text(get(IFLA_IFNAME)?)?,
+        index,
+        name: read_text(find(attributes, &[IFLA_IFNAME])?)?,
         other_names: other_names.filter_map(|(_, name)| read_text(name)).collect(),
-        mac: get(IFLA_ADDRESS).filter(|_| has_arp).and_then(|mac| mac.try_into().ok()),
-        up: flags & up_and_running == up_and_running,
-        parent,
+        mac: mac.and_then(|mac| mac.try_into().ok()),
+        up: flags & libc::IFF_UP != 0 && flags & libc::IFF_RUNNING != 0,
+        parent: parent.and_then(|index| read_u32(index, 0)),
     })
 }

@@ -12,6 +12,9 @@ const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
 const INET_DIAG_BC_JMP: u8 = 1;
 const INET_DIAG_BC_S_COND: u8 = 7;
+/// The size of a struct inet_diag_bc_op.
+const INSTRUCTION_LEN: usize = 4;
+const ANY_PORT: i32 = -1;
 const TCP_TIME_WAIT: u32 = 6;
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
@@ -25,7 +28,7 @@ const MAX_FILTER_ADDRESSES: usize = 32;
 type SocketId = [u8; 48];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Connection {
+pub(crate) struct Connection {
     pub local: SocketAddr,
     pub remote: SocketAddr,
     family: u8,
@@ -33,10 +36,10 @@ pub struct Connection {
 }
 
 #[derive(Debug)]
-pub struct Sockets(Netlink);
+pub(crate) struct Sockets(Netlink);
 
 impl Sockets {
-    pub fn open() -> nix::Result<Self> {
+    pub(crate) fn open() -> nix::Result<Self> {
         Netlink::open(Protocol::NetlinkSockDiag, 0).map(Self)
     }
 
@@ -47,26 +50,33 @@ impl Sockets {
     }
 
     /// Closes some connections with a reset, unless they have ended.
-    pub fn close(&mut self, connections: &[Connection]) {
-        let to_request = |it: &Connection| request(SOCK_DESTROY, 0, it.family, &it.id);
+    pub(crate) fn close(&mut self, connections: &[Connection]) {
+        let requests: Vec<_> = connections
+            .iter()
+            .map(|connection| request(SOCK_DESTROY, 0, connection.family, &connection.id))
+            .collect();
         // Only errors are answered.
-        let _ = self.0.ask(&connections.iter().map(to_request).collect::<Vec<_>>(), &mut |_| {});
+        let _ = self.0.ask(&requests, &mut |_| {});
     }
 
     /// Returns at least the connections with these local addresses. The kernel can skip some if
     /// others end meanwhile.
-    pub fn list(&mut self, addresses: &[IpAddr]) -> Vec<Connection> {
-        // A service that listens on `::` has IPv6 sockets for its IPv4 clients, too.
+    pub(crate) fn list(&mut self, addresses: &[IpAddr]) -> Vec<Connection> {
+        // A program that listens on `::` has IPv6 sockets for its IPv4 clients, too.
         let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
-        let families = has_ipv4.then_some(AF_INET).into_iter().chain([AF_INET6]);
-        let list = |family| {
+        let families: &[i32] = if has_ipv4 { &[AF_INET, AF_INET6] } else { &[AF_INET6] };
+
+        let mut connections = Vec::new();
+        for &family in families {
             let mut request = request(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, family as u8, &[0; _]);
             if addresses.len() <= MAX_FILTER_ADDRESSES {
                 request.body.extend(attribute(INET_DIAG_REQ_BYTECODE, &build_filter(addresses)));
             }
-            self.0.list(request, parse).unwrap_or_default()
-        };
-        families.flat_map(list).collect()
+            if let Ok(listed) = self.0.list(request, parse) {
+                connections.extend(listed);
+            }
+        }
+        connections
     }
 }
 
@@ -78,29 +88,52 @@ fn request(kind: u16, flags: i32, family: u8, id: &SocketId) -> Request {
 
 /// Builds a program that accepts a socket by reaching its end, and refuses it by jumping beyond that.
 fn build_filter(addresses: &[IpAddr]) -> Vec<u8> {
-    // A struct inet_diag_bc_op: how many bytes to go on if it applies, and if not.
-    let instruction =
-        |code, yes: usize, no: usize| [[code, yes as u8], (no as u16).to_ne_bytes()].concat();
-    addresses.iter().fold(Vec::new(), |rest, &address| {
-        // A struct inet_diag_hostcond, for any port.
-        let head = [family_of(address), IpNet::from(address).prefix_len(), 0, 0];
-        let condition = [&head[..], &(-1i32).to_ne_bytes(), &octets(address)].concat();
-        let len = 4 + condition.len();
-        let mut program = [instruction(INET_DIAG_BC_S_COND, len, len + 4), condition].concat();
-        if !rest.is_empty() {
-            program.extend([instruction(INET_DIAG_BC_JMP, 4, 4 + rest.len()), rest].concat());
+    // The program is built from its end, because each jump has to know how much follows.
+    let mut program = Vec::new();
+    for &address in addresses {
+        let mut step = compare_local_address(address);
+        if !program.is_empty() {
+            // After a match, jump over the other comparisons. A jump always takes its second offset.
+            step.extend(instruction(
+                INET_DIAG_BC_JMP,
+                INSTRUCTION_LEN,
+                INSTRUCTION_LEN + program.len(),
+            ));
         }
-        program
-    })
+        program = [step, program].concat();
+    }
+    program
+}
+
+/// Builds an instruction that skips the next one unless the socket has this local address.
+fn compare_local_address(address: IpAddr) -> Vec<u8> {
+    // A struct inet_diag_hostcond.
+    let head = [family_of(address), IpNet::from(address).prefix_len(), 0, 0];
+    let condition = [&head[..], &ANY_PORT.to_ne_bytes(), &octets(address)].concat();
+
+    let len = INSTRUCTION_LEN + condition.len();
+    [instruction(INET_DIAG_BC_S_COND, len, len + INSTRUCTION_LEN), condition].concat()
+}
+
+/// Builds a struct inet_diag_bc_op. The offsets say by how many bytes the program goes on.
+fn instruction(code: u8, offset_if_true: usize, offset_if_false: usize) -> Vec<u8> {
+    [[code, offset_if_true as u8], (offset_if_false as u16).to_ne_bytes()].concat()
 }
 
 /// Reads a struct inet_diag_msg.
 fn parse(Message { body, .. }: Message<'_>) -> Option<Connection> {
-    let (id, family): (SocketId, _) = (*body.get(4..)?.first_chunk()?, body[0]);
-    let len = if i32::from(family) == AF_INET { 4 } else { 16 };
-    let end = |port_at, address_at: usize| {
-        let address = parse_octets(&id[address_at..address_at + len])?.to_canonical();
-        Some(SocketAddr::new(address, u16::from_be(read_u16(&id, port_at)?)))
-    };
-    Some(Connection { local: end(0, 4)?, remote: end(2, 20)?, family, id })
+    let family = *body.first()?;
+    let id: SocketId = *body.get(4..)?.first_chunk()?;
+
+    // The id begins with both ports. Then it has 16 bytes for each address.
+    let local = parse_end(family, &id[0..2], &id[4..20])?;
+    let remote = parse_end(family, &id[2..4], &id[20..36])?;
+    Some(Connection { local, remote, family, id })
+}
+
+/// Reads one end of a connection. An IPv4 address of an IPv6 socket is returned as IPv4.
+fn parse_end(family: u8, port: &[u8], address: &[u8]) -> Option<SocketAddr> {
+    let address_len = if i32::from(family) == AF_INET { 4 } else { 16 };
+    let address = parse_octets(&address[..address_len])?.to_canonical();
+    Some(SocketAddr::new(address, u16::from_be(read_u16(port, 0)?)))
 }

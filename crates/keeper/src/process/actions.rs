@@ -1,7 +1,7 @@
-//! Carries out the actions that `decisions` returns, in turns over all addresses.
+//! Carries out the actions that `decisions` returns, in turns over all VIPs.
 //!
-//! Requests for several addresses are combined: there is one transaction for the fence, one dump for
-//! each IP family, and one search for connections. So eight addresses wake the keeper as often as one.
+//! Requests for several VIPs are combined: there is one transaction for the fence, one dump for
+//! each IP family, and one search for connections. So eight VIPs wake the keeper as often as one.
 
 use super::Keeper;
 use crate::decisions::{KeeperAction, KeeperInput};
@@ -9,50 +9,65 @@ use crate::kernel::errno_of;
 use crate::kernel::route::AddressChange;
 use crate::messages::{FromKeeper, send_message};
 use crate::rules::resets::EndingConnections;
-use crate::worker::{Job, Services};
+use crate::worker::{Job, Serving};
 use kube_vip_spread::MAX_SPREAD_VIPS;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::process;
 use std::io;
-use std::ops::ControlFlow;
 use std::time::Duration;
 
-/// Maximum number of frames in [`FRAME_INTERVAL`]. Announcing a thousand addresses at once takes half
+/// Maximum number of frames in [`FRAME_INTERVAL`]. Announcing a thousand VIPs at once takes half
 /// a second; more frames could get lost in a slow network.
 const MAX_FRAMES: u32 = 20;
 const FRAME_INTERVAL: Duration = Duration::from_millis(5);
-/// Once changes of addresses have taken this fraction of the longest hold, further ones wait for the
+/// Once changes of VIPs have taken this fraction of the shortest hold, further ones wait for the
 /// next turn. A thousand would delay the next orders and reports.
 const CHANGE_TIME_FRACTION: u32 = 16;
 /// A change counts for at most this time. On a busy machine, it may have been interrupted, and there
-/// would be a turn over all addresses for every few changes.
+/// would be a turn over all VIPs for every few changes.
 const MAX_CHANGE_COST: Duration = Duration::from_micros(150);
 /// The keeper pauses after each turn for twice as long as that took, but at most for this time. It has
 /// a higher priority than the daemon, and would look at all VIPs after each single order.
 const MAX_PAUSE: Duration = Duration::from_millis(3);
 /// After so many orders at once, more are on their way. Those for Services wait for them, because one
-/// may be for a configured address.
+/// may be for a configured VIP.
 const MANY_ORDERS: usize = 64;
-/// With so few addresses, turns are short enough without these limits.
-const MAX_QUICK_ADDRESSES: usize = 16;
+/// With so few VIPs, turns are short enough without these limits.
+const MAX_QUICK_VIPS: usize = 16;
+
+/// With each further group of this many VIPs, turns become rarer and longer.
+const VIPS_PER_SCALE_STEP: usize = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Family {
+    Ipv4,
+    Ipv6,
+}
+
+/// What the loop does when no action is due any more.
+enum NextStep {
+    WaitUntil(Instant),
+    Exit { are_vips_gone: bool },
+}
 
 /// Limits the rate of frames.
 #[derive(Debug, Default)]
 pub(super) struct FrameBudget {
     left: u32,
     refill_at: Instant,
-    /// Index of the address that is the next to send a frame, if not all could.
+    /// Index of the VIP that is the next to send a frame, if not all could.
     first_row: usize,
 }
 
 impl FrameBudget {
-    /// Returns how long addresses have to wait with their frames, if they have to.
-    fn wait_time(&mut self, now: Instant, scale: u32) -> Option<Instant> {
+    /// Refills the budget if that is due. Returns the time of the next refill if no frame is left.
+    fn exhausted_until(&mut self, now: Instant, scale: u32) -> Option<Instant> {
         if now >= self.refill_at {
             if self.left > 0 {
-                self.first_row = 0;
+                self.first_row = 0; // no VIP is still waiting for its turn
             }
-            (self.left, self.refill_at) = (MAX_FRAMES * scale, now + FRAME_INTERVAL * scale);
+            self.left = MAX_FRAMES * scale;
+            self.refill_at = now + FRAME_INTERVAL * scale;
         }
         (self.left == 0).then_some(self.refill_at)
     }
@@ -66,19 +81,28 @@ impl FrameBudget {
 }
 
 impl Keeper {
-    /// Works until the daemon has ended. Returns true if all addresses are gone.
+    /// Works until the daemon has ended. Returns true if all VIPs are gone.
     pub(super) fn run_until_exit(&mut self) -> bool {
         loop {
-            let (started, is_quick) = (clock::now(), self.rows.len() <= MAX_QUICK_ADDRESSES);
-            let change_time = self.config.shortest_hold() / CHANGE_TIME_FRACTION;
-            let wake_at = match self.run_actions(if is_quick { Duration::MAX } else { change_time })
-            {
-                ControlFlow::Break(are_gone) => return are_gone,
-                ControlFlow::Continue(wake_at) => wake_at,
+            let started = clock::now();
+            let has_many_vips = self.rows.len() > MAX_QUICK_VIPS;
+            let change_time = if has_many_vips {
+                self.config.shortest_hold() / CHANGE_TIME_FRACTION
+            } else {
+                Duration::MAX
             };
-            if !is_quick {
-                std::thread::sleep((MAX_PAUSE * self.scale()).min((clock::now() - started) * 2));
+
+            let wake_at = match self.run_actions(change_time) {
+                NextStep::Exit { are_vips_gone } => return are_vips_gone,
+                NextStep::WaitUntil(wake_at) => wake_at,
+            };
+
+            // Leave time for the daemon, which has a lower priority.
+            if has_many_vips {
+                let took = clock::now() - started;
+                std::thread::sleep((took * 2).min(MAX_PAUSE * self.scale()));
             }
+
             if let Err(e) = self.wait_for_events(wake_at) {
                 // No deadline can be kept. The loop continues without waiting until all are gone.
                 self.exit.error = Some(e);
@@ -87,71 +111,102 @@ impl Keeper {
         }
     }
 
-    /// Returns 1 up to a thousand addresses, and one more for each further thousand. Each turn looks
+    /// Returns 1 up to a thousand VIPs, and one more for each further thousand. Each turn looks
     /// at all of them, so there have to be fewer turns, with more frames in each.
     fn scale(&self) -> u32 {
-        self.rows.len().div_ceil(1000).max(1) as u32
+        self.rows.len().div_ceil(VIPS_PER_SCALE_STEP).max(1) as u32
     }
 
-    /// Carries out all actions that are due. Returns when the next one is, or at the end whether
-    /// all addresses are gone. `change_time`: how long changes of addresses may take.
-    fn run_actions(&mut self, mut change_time: Duration) -> ControlFlow<bool, Instant> {
+    /// Carries out all actions that are due. Changes of VIPs may take `change_time` in all.
+    fn run_actions(&mut self, mut change_time: Duration) -> NextStep {
         loop {
             let rows_at = self.run_turn(&mut change_time);
-            if self.dump_addresses() || self.update_fence() {
+
+            // After each of these two steps, the VIPs may have more to do.
+            let has_dumped = self.dump_addresses();
+            if has_dumped {
                 continue;
             }
+            let has_fence_news = self.update_fence();
+            if has_fence_news {
+                continue;
+            }
+
             self.remove_finished_rows();
-            self.update_services();
-            let are_gone = || self.rows.iter().all(|row| row.decisions.is_gone());
-            match self.lifecycle.next_action(clock::now(), are_gone) {
+            self.update_serving();
+
+            let action = self
+                .lifecycle
+                .next_action(clock::now(), || self.rows.iter().all(|row| row.decisions.is_gone()));
+            match action {
                 KeeperAction::SendReport(report) => self.send_report(None, &report),
                 KeeperAction::SendFrame(kind) => self.send_node_address_frame(kind),
                 KeeperAction::SendExitNotice => self.send_exit_notice(),
-                KeeperAction::KillDaemon => {
-                    // That fails if it has just ended.
-                    let _ = self.daemon.process.map(|daemon| process::kill_child(daemon.pid));
-                }
-                KeeperAction::Exit { gone } => return ControlFlow::Break(gone),
-                KeeperAction::Wait(at) => {
-                    let fence_at =
-                        self.deadlines.update(|it| it.next_transaction_time(clock::now()));
-                    let frames_at = self.frames.as_ref().and_then(|frames| frames.paused_until);
-                    let replies_at = self.router_replies.paused_until();
-                    let times =
-                        [rows_at, at, fence_at, frames_at, replies_at, self.reloads.lock_retry_at];
-                    return ControlFlow::Continue(
-                        times.into_iter().flatten().min().unwrap_or(Instant::NEVER),
-                    );
+                KeeperAction::KillDaemon => self.kill_daemon(),
+                KeeperAction::Exit { gone } => return NextStep::Exit { are_vips_gone: gone },
+                KeeperAction::Wait(lifecycle_at) => {
+                    return NextStep::WaitUntil(self.next_wake_time(rows_at, lifecycle_at));
                 }
                 _ => {} // only for VIPs
             }
         }
     }
 
-    /// Lets each address act until it waits. Returns when the next action is due.
+    fn kill_daemon(&self) {
+        if let Some(daemon) = self.daemon.process {
+            let _ = process::kill_child(daemon.pid); // fails if the daemon has just ended
+        }
+    }
+
+    /// Returns the earliest of the given times and of the loop's own timers.
+    fn next_wake_time(&self, rows_at: Option<Instant>, lifecycle_at: Option<Instant>) -> Instant {
+        let times = [
+            rows_at,
+            lifecycle_at,
+            self.deadlines.update(|deadlines| deadlines.next_transaction_time(clock::now())),
+            self.frames.as_ref().and_then(|frames| frames.paused_until),
+            self.router_replies.paused_until(),
+            self.reloads.lock_retry_at,
+        ];
+        times.into_iter().flatten().min().unwrap_or(Instant::NEVER)
+    }
+
+    /// Lets each VIP act until it waits. Returns when the next action is due.
     fn run_turn(&mut self, change_time: &mut Duration) -> Option<Instant> {
         self.read_limits();
         self.limits.are_new = false;
-        let (count, first) = (self.rows.len(), self.frame_budget.first_row);
-        let (mut wake_at, mut ending) = (None, Vec::new());
-        // Configured addresses get time and frames before those of Services.
+
+        // Begin with the VIP at which the frames ran out, so that each gets its share.
+        let first = self.frame_budget.first_row;
+        let count = self.rows.len();
+        let mut wake_at = None;
+        let mut ending = Vec::new();
+
+        // Configured VIPs get time and frames before those of Services.
         for is_service in [false, true] {
+            // After many orders more will follow, and one may be for a configured VIP.
             let has_to_wait = is_service && self.daemon.order_count >= MANY_ORDERS;
-            let time = if has_to_wait { &mut Duration::default() } else { &mut *change_time };
-            for row in (0..count).map(|n| (first + n) % count) {
-                if self.rows[row].place.spread.is_service == is_service {
-                    let at = self.run_row_actions(row, time, &mut ending);
-                    wake_at = wake_at.into_iter().chain(at).min();
+            let mut no_time = Duration::ZERO;
+            let time_left = if has_to_wait { &mut no_time } else { &mut *change_time };
+
+            for offset in 0..count {
+                let row = (first + offset) % count;
+                if self.rows[row].vip.spread.is_service == is_service {
+                    let row_at = self.run_row_actions(row, time_left, &mut ending);
+                    wake_at = [wake_at, row_at].into_iter().flatten().min();
                 }
             }
         }
+
         if !ending.is_empty() {
             self.worker.jobs.push(Job::Close(ending));
         }
         wake_at
     }
 
+    /// Lets one VIP act until it waits. Returns when its next action is due.
+    ///
+    /// Changes use up `change_time`. Connections that have to be closed are added to `ending`.
     fn run_row_actions(
         &mut self,
         row: usize,
@@ -161,24 +216,22 @@ impl Keeper {
         if change_time.is_zero() {
             self.rows[row].decisions.delay_changes(clock::now() + MAX_PAUSE);
         }
+
         loop {
             let now = self.check_deadlines();
-            if let Some(at) = self.frame_budget.wait_time(now, self.scale()) {
+            if let Some(at) = self.frame_budget.exhausted_until(now, self.scale()) {
                 self.rows[row].decisions.delay_frames(at);
             }
+
             match self.rows[row].decisions.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
-                    let errno = errno_of(self.rows[row].change(&mut self.host.route, change));
-                    self.check_deadlines();
-                    self.rows[row].tell(KeeperInput::KernelAnswer(errno));
-                    self.read_host_events(1); // the one about this change would end the next wait
+                    self.change_vip(row, change);
                     let took = (clock::now() - now).min(MAX_CHANGE_COST);
                     *change_time = change_time.saturating_sub(took);
                 }
                 KeeperAction::CloseConnections => ending.push(self.rows[row].ending_connections()),
                 KeeperAction::DumpAddresses => {
-                    let is_ipv6 = self.rows[row].place.address.is_ipv6();
-                    self.host.needs_addresses[usize::from(is_ipv6)] = true;
+                    *self.host.needs_addresses.of_mut(self.rows[row].vip.address) = true;
                 }
                 KeeperAction::SendFrame(kind) => {
                     self.frame_budget.on_frame_sent(row);
@@ -191,68 +244,112 @@ impl Keeper {
         }
     }
 
-    /// Reads the addresses that are needed, and tells all rows of their family. Returns false if there
-    /// was nothing to do.
+    /// Asks the kernel to add, renew or remove a VIP, and passes the answer on to its decisions.
+    fn change_vip(&mut self, row: usize, change: AddressChange) {
+        let result = self.rows[row].change(&mut self.host.route, change);
+        self.check_deadlines(); // the kernel may have taken long
+        self.rows[row].tell(KeeperInput::KernelAnswer(errno_of(result)));
+
+        // The event about this change would end the next wait.
+        self.read_host_events(1);
+    }
+
+    /// Reads this host's addresses in one family that needs it. Returns false if none does.
     fn dump_addresses(&mut self) -> bool {
-        let Some(family) = self.host.needs_addresses.iter().position(|is_needed| *is_needed) else {
-            return false;
-        };
-        self.host.needs_addresses[family] = false;
-        let is_ipv6 = family == 1;
-        let listed = self.host.route.addresses(is_ipv6);
-        let result = listed.map(|listed| self.host.known.set_addresses(is_ipv6, listed));
-        for row in self.rows.iter_mut().filter(|row| row.place.address.is_ipv6() == is_ipv6) {
-            match result {
-                Ok(()) => row.read_situation(&self.host.known),
-                Err(errno) => row.tell(KeeperInput::KernelAnswer(errno as i32)),
+        if self.host.needs_addresses.ipv4 {
+            self.host.needs_addresses.ipv4 = false;
+            self.dump_family(Family::Ipv4);
+            true
+        } else if self.host.needs_addresses.ipv6 {
+            self.host.needs_addresses.ipv6 = false;
+            self.dump_family(Family::Ipv6);
+            true
+        } else {
+            false
+        }
+    }
+
+    /// Reads this host's addresses in a family, and tells its VIPs the result.
+    fn dump_family(&mut self, family: Family) {
+        let is_ipv6 = family == Family::Ipv6;
+
+        let dump = self.host.route.addresses(is_ipv6);
+        let has_succeeded = dump.is_ok();
+        let rows = self.rows.iter_mut().filter(|row| row.vip.address.is_ipv6() == is_ipv6);
+        match dump {
+            Ok(addresses) => {
+                self.host.known.set_addresses(is_ipv6, addresses);
+                for row in rows {
+                    row.read_situation(&self.host.known);
+                }
+            }
+            Err(errno) => {
+                for row in rows {
+                    row.tell(KeeperInput::KernelAnswer(errno as i32));
+                }
             }
         }
+
         self.update_links();
         self.check_deadlines();
-        let is_read =
-            |row: &&mut super::AddressRow| result.is_ok() && row.place.address.is_ipv6() == is_ipv6;
-        for row in self.rows.iter_mut().filter(is_read).filter(|row| row.must_move_back()) {
-            // Open connections don't notice it. If adding fails, the event about the removal makes
-            // the keeper restore the address.
-            for change in [AddressChange::Remove, AddressChange::Renew] {
-                let _ = row.change(&mut self.host.route, change);
+        if has_succeeded {
+            self.move_vips_back(is_ipv6);
+        }
+    }
+
+    /// Adds those VIPs of a family again that come before the node address or have a wrong prefix.
+    fn move_vips_back(&mut self, is_ipv6: bool) {
+        for row in &mut self.rows {
+            if row.vip.address.is_ipv6() == is_ipv6 && row.must_move_back() {
+                // Open connections don't notice this. If adding fails, the event about the removal
+                // makes the keeper restore the VIP.
+                let _ = row.change(&mut self.host.route, AddressChange::Remove);
+                let _ = row.change(&mut self.host.route, AddressChange::Renew);
             }
         }
-        true
     }
 
     /// Tells the worker which tables are wanted for `spread` and `redirect`, if that has changed.
-    fn update_services(&mut self) {
+    fn update_serving(&mut self) {
         let Some(fence) = &self.fence else { return };
-        let mut addresses: Vec<_> =
+
+        let mut vips: Vec<_> =
             self.rows.iter().filter_map(|row| row.served(&self.host.known)).collect();
-        let spread = addresses.iter_mut().filter(|served| !served.spread.ports.is_empty());
-        spread.skip(MAX_SPREAD_VIPS).for_each(|served| served.spread.ports.clear());
-        let services = Services {
+        let with_spread = vips.iter_mut().filter(|served| !served.spread.ports.is_empty());
+        for beyond_limit in with_spread.skip(MAX_SPREAD_VIPS) {
+            beyond_limit.spread.ports.clear();
+        }
+
+        let serving = Serving {
             name: fence.rules.name.clone(),
-            addresses,
+            vips,
             are_all_known: !self.config.has_services || self.reloads.has_reloaded,
             probe_interval: self.config.shortest_hold() / 2, // a server is lost after one and a half holds
         };
-        if services != self.worker.services {
-            self.worker.jobs.push(Job::Serve(services.clone()));
-            self.worker.services = services;
+        if serving != self.worker.serving {
+            self.worker.jobs.push(Job::Serve(serving.clone()));
+            self.worker.serving = serving;
         }
     }
 
-    /// Sends a report to the daemon. `row` is the address that it comes from, or `None` if it comes
+    /// Sends a report to the daemon. `row` is the VIP that it comes from, or `None` if it comes
     /// from `lifecycle`.
     fn send_report(&mut self, row: Option<usize>, report: &FromKeeper) {
-        match (self.daemon.socket.as_ref().map(|socket| send_message(socket, report)), row) {
-            (Some(Ok(())), Some(row)) => self.rows[row].tell(KeeperInput::ReportSent),
-            (Some(Ok(())), None) => {
-                self.lifecycle.handle_input(KeeperInput::ReportSent, clock::now())
-            }
-            (Some(Err(e)), _) if e.kind() == io::ErrorKind::WouldBlock => {
+        let Some(socket) = &self.daemon.socket else {
+            self.on_daemon_closed();
+            return;
+        };
+
+        match send_message(socket, report) {
+            Ok(()) => match row {
+                Some(row) => self.rows[row].tell(KeeperInput::ReportSent),
+                None => self.lifecycle.handle_input(KeeperInput::ReportSent, clock::now()),
+            },
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 self.daemon.is_full = true;
                 self.tell_all(KeeperInput::SocketFull(true));
             }
-            _ => self.on_daemon_closed(),
+            Err(_) => self.on_daemon_closed(),
         }
     }
 }

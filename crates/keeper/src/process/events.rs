@@ -1,9 +1,11 @@
 //! Waits for events and handles them: changes of addresses and interfaces, results of the worker,
 //! orders from the daemon, and signals.
 
-use super::{AddressRow, Keeper};
+use super::{Keeper, ReloadScope, VipRow};
 use crate::decisions::KeeperInput;
+use crate::family::PerFamily;
 use crate::host::Host;
+use crate::kernel::receive_events;
 use crate::kernel::route::{HostAddress, Link, RouteEvent};
 use crate::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
@@ -14,9 +16,7 @@ use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::host::filters_by_route;
 use kube_vip_sys::process;
-use nix::errno::Errno;
 use nix::sys::signal::Signal;
-
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -24,23 +24,40 @@ use std::time::Duration;
 
 /// Maximum number of events about this host that are read before others have their turn.
 const MAX_EVENTS_PER_TURN: usize = 64;
-/// The same for orders. Those that arrive together only need one change of the fence.
+/// Maximum number of orders that are read at once. Together they only need one change of the fence.
 const MAX_ORDERS_PER_TURN: usize = 1024;
 
+/// Which of the loop's descriptors are ready.
+struct Ready {
+    host: bool,
+    deadlines: bool,
+    worker: bool,
+    daemon: bool,
+    signals: bool,
+    config: bool,
+    timer: bool,
+    router_replies: bool,
+    claims: bool,
+}
+
 impl Keeper {
-    pub(super) fn wait_for_events(&mut self, until: Instant) -> io::Result<()> {
-        self.timer.arm(Some(until))?;
-        let daemon_interest = match (self.daemon.is_full, self.lifecycle.is_backed_up()) {
-            (true, true) => PollInterest::Write,
-            (true, false) => PollInterest::ReadOrWrite,
-            (false, _) => PollInterest::Read,
+    /// Waits until one of the loop's descriptors is ready.
+    fn wait_until_ready(&self) -> io::Result<Ready> {
+        let daemon_interest = if !self.daemon.is_full {
+            PollInterest::Read
+        } else if self.lifecycle.is_backed_up() {
+            PollInterest::Write // there is no space for the replies to further orders
+        } else {
+            PollInterest::ReadOrWrite
         };
+
+        // Other hosts can flood these sockets, so they are left out during a pause.
         let frames = self.frames.as_ref().filter(|frames| frames.paused_until.is_none());
-        let listener = |n: usize| frames.and_then(|frames| readable(&frames.listeners[n]));
-        let is_paused = self.router_replies.paused_until().is_some();
-        let replies = |n: usize| {
-            self.router_replies.listeners[n].as_ref().filter(|_| !is_paused).and_then(readable)
+        let replies = match self.router_replies.paused_until() {
+            Some(_) => &PerFamily::default(),
+            None => &self.router_replies.listeners,
         };
+
         let [
             host,
             deadlines,
@@ -51,7 +68,8 @@ impl Keeper {
             timer,
             ipv4_replies,
             ipv6_replies,
-            frames @ ..,
+            ipv4_claims,
+            ipv6_claims,
         ] = epoll::wait_ready([
             readable(&self.host.events),
             readable(&self.deadlines),
@@ -60,38 +78,64 @@ impl Keeper {
             readable(&self.signals),
             self.reloads.reader.as_ref().and_then(readable),
             readable(&self.timer),
-            replies(0),
-            replies(1),
-            listener(0),
-            listener(1),
+            replies.ipv4.as_ref().and_then(readable),
+            replies.ipv6.as_ref().and_then(readable),
+            frames.and_then(|frames| readable(&frames.listeners.ipv4)),
+            frames.and_then(|frames| readable(&frames.listeners.ipv6)),
         ])?;
-        // The decisions about everything else depend on these two.
+
+        let router_replies = ipv4_replies || ipv6_replies;
+        let claims = ipv4_claims || ipv6_claims;
+        Ok(Ready {
+            host,
+            deadlines,
+            worker,
+            daemon,
+            signals,
+            config,
+            timer,
+            router_replies,
+            claims,
+        })
+    }
+
+    /// Waits for events, but not beyond `until`, and handles them.
+    pub(super) fn wait_for_events(&mut self, until: Instant) -> io::Result<()> {
+        self.timer.arm(Some(until))?;
+        let ready = self.wait_until_ready()?;
+
+        // The decisions about everything else depend on the deadlines and the host's state.
         self.check_deadlines();
-        if host {
+        if ready.host {
             self.read_host_events(MAX_EVENTS_PER_TURN);
         }
-        if deadlines {
+
+        if ready.deadlines {
             self.deadlines.on_woken();
         }
-        if worker {
-            self.worker.outcomes.take_all().into_iter().for_each(|it| self.handle_outcome(it));
+        if ready.worker {
+            for outcome in self.worker.outcomes.take_all() {
+                self.handle_outcome(outcome);
+            }
         }
-        if ipv4_replies || ipv6_replies {
+        if ready.router_replies {
             self.read_router_replies();
         }
+
         // Before the orders, because frames that have waited are no answers to a new probe.
-        self.read_frames(frames.contains(&true), until);
-        self.daemon.order_count = if daemon { self.read_orders() } else { 0 };
-        if signals {
+        self.read_frames(ready.claims, until);
+        self.daemon.order_count = if ready.daemon { self.read_orders() } else { 0 };
+
+        if ready.signals {
             self.read_signals();
         }
-        if config {
+        if ready.config {
             self.on_config_read();
         }
-        if timer {
+        if ready.timer {
             self.timer.on_expired();
             if self.reloads.lock_retry_at.is_some_and(|at| clock::now() >= at) {
-                self.use_addresses();
+                self.use_configured_vips();
             }
         }
         Ok(())
@@ -100,16 +144,10 @@ impl Keeper {
     /// Reads at most `count` datagrams with events. The work for each doesn't depend on the number
     /// of interfaces.
     pub(super) fn read_host_events(&mut self, count: usize) {
-        let (mut events, mut were_lost) = (Vec::new(), false);
-        for _ in 0..count {
-            match self.host.events.receive(&mut |message| events.extend(RouteEvent::parse(message)))
-            {
-                Err(Errno::EAGAIN) => break,
-                result => were_lost |= result.is_err(),
-            }
-        }
+        let received = receive_events(&self.host.events, count, RouteEvent::parse);
+
         let mut has_new_link = false;
-        for event in events {
+        for event in received.events {
             match event {
                 RouteEvent::Address(address) => self.on_address_changed(&address, true),
                 RouteEvent::AddressRemoved(address) => self.on_address_changed(&address, false),
@@ -117,16 +155,19 @@ impl Keeper {
                 RouteEvent::LinkRemoved(link) => has_new_link |= self.set_link(link.index, None),
             }
         }
-        if were_lost {
-            // Those that are left are older than what is read now.
+
+        if received.were_some_lost {
+            // Discard the remaining events: they are older than the dumps that follow.
             while self.host.events.receive(&mut |_| {}).is_ok() {}
-            (self.host.needs_links, self.host.needs_addresses) = (true, [true; 2]);
+            self.host.needs_links = true;
+            self.host.needs_addresses = PerFamily { ipv4: true, ipv6: true };
         }
         if has_new_link || self.host.needs_links {
             self.update_links();
         }
     }
 
+    /// Asks for a new dump if an address that was added, changed or removed concerns a VIP.
     fn on_address_changed(&mut self, changed: &HostAddress, exists: bool) {
         let address = changed.network.addr();
         if let Some(row) = self.find_row(address).map(|row| &mut self.rows[row]) {
@@ -139,22 +180,25 @@ impl Keeper {
             }
             return;
         }
-        // Many interfaces of containers only have a link-local address, and kube-proxy's has
-        // thousands that are in no network.
+
+        // Other addresses only matter if they can affect a VIP. Many interfaces of containers only
+        // have a link-local address, and kube-proxy's has thousands that are in no network.
         let link = self.host.known.links.get(&changed.interface_index);
-        self.host.needs_addresses[usize::from(address.is_ipv6())] |= Some(address)
-            == self.node_address()
-            || changed.is_usable_source()
-                && (!is_single_address(changed.network)
-                    || link.is_some_and(|it| self.has_rows(it)));
+        let is_in_network = !is_single_address(changed.network);
+        let can_affect_vip = changed.is_usable_source()
+            && (is_in_network || link.is_some_and(|link| self.has_vips_on(link)));
+        if can_affect_vip || Some(address) == self.node_address() {
+            *self.host.needs_addresses.of_mut(address) = true;
+        }
     }
 
-    /// Returns true if the change concerns a VIP.
+    /// Stores the state of an interface (`None`: removed). Returns true if that concerns a VIP.
     fn set_link(&mut self, index: u32, link: Option<Link>) -> bool {
         let old = self.host.known.links.remove(&index);
         let has_network = self.host.known.has_network_on(index);
+        // An interface on top of another one, like a macvlan, may speak for the VIPs below it.
         let is_used =
-            old.iter().chain(&link).any(|link| self.has_rows(link) || link.parent.is_some());
+            old.iter().chain(&link).any(|link| self.has_vips_on(link) || link.parent.is_some());
         let is_news = old != link && (is_used || has_network);
         let was_up = old.is_some_and(|old| old.up);
         let is_up = link.as_ref().is_some_and(|new| new.up);
@@ -162,36 +206,39 @@ impl Keeper {
         if let Some(link) = link {
             self.host.known.links.insert(index, link);
         }
+
+        // The peers may have to reach this node by another interface now.
         if has_network && was_up != is_up {
             self.refresh_peer_entries();
         }
         is_news
     }
 
-    fn has_rows(&self, link: &Link) -> bool {
+    fn has_vips_on(&self, link: &Link) -> bool {
         self.host.row_interfaces.iter().any(|name| link.is_named(name))
     }
 
-    /// Tells all addresses about their interfaces. Chooses those that the configuration doesn't name.
+    /// Tells all VIPs about their interfaces. Chooses those that the configuration doesn't name.
     pub(super) fn update_links(&mut self) {
-        // If that fails, interfaces are changing, so there will be another event.
+        // If listing the interfaces fails, they are changing, so there will be another event.
         if self.host.needs_links
             && let Ok(links) = self.host.route.links()
         {
-            self.host.known.links = links.into_iter().map(|link| (link.index, link)).collect();
+            self.host.known.set_links(links);
             self.host.needs_links = false;
         }
         self.choose_interfaces();
 
         let host = &self.host.known;
         let links: Vec<&Link> =
-            self.host.row_interfaces.iter().filter_map(|it| host.link_named(it)).collect();
+            self.host.row_interfaces.iter().filter_map(|name| host.link_named(name)).collect();
         for row in &mut self.rows {
-            let awaits_choice = !row.is_interface_named && !host.knows_family_of(row.place.address);
+            // An interface can only be chosen after the first dump of the host's addresses.
+            let awaits_choice = !row.is_interface_named && !host.knows_family_of(row.vip.address);
             if awaits_choice {
                 continue;
             }
-            let link = links.iter().find(|link| link.is_named(&row.place.interface));
+            let link = links.iter().find(|link| link.is_named(&row.vip.interface));
             row.set_link(link.copied());
         }
 
@@ -200,23 +247,25 @@ impl Keeper {
         }
     }
 
-    /// A VIP keeps its last interface while none is in its network.
+    /// Moves each VIP without a configured interface to the best one in its network. If there is
+    /// none, the VIP keeps its last interface.
     fn choose_interfaces(&mut self) {
         if self.rows.iter().all(|row| row.is_interface_named) {
             return;
         }
 
-        // With a strict filter, only the interface with the best route gets packets. That is the cable,
-        // even if the node address is on Wi-Fi.
+        // Prefer the interface with the node address, unless `rp_filter` is strict. Then only the
+        // interface with the best route gets packets: the cable, even if the node address is on Wi-Fi.
         let node_link = self.node_address().and_then(|address| self.host.known.link_with(address));
         let preferred =
             node_link.filter(|link| !filters_by_route(&link.name)).map(|link| link.index);
 
-        let mut has_changed = false;
+        // Moving adds a held VIP again, so expired holds have to end first.
         self.check_deadlines();
 
+        let mut has_changed = false;
         for row in self.rows.iter_mut().filter(|row| !row.is_interface_named) {
-            if let Some(link) = self.host.known.choose_link(row.place.address, preferred)
+            if let Some(link) = self.host.known.choose_link(row.vip.address, preferred)
                 && row.should_move_to(link)
             {
                 row.move_to(link, &mut self.host.route);
@@ -231,16 +280,23 @@ impl Keeper {
     fn handle_outcome(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Fence(result) => self.finish_transaction(result),
-            Outcome::FenceOutdated => self.fence.iter_mut().for_each(|it| it.has_tables = false),
+            Outcome::FenceOutdated => {
+                if let Some(fence) = &mut self.fence {
+                    fence.has_tables = false;
+                }
+            }
             Outcome::FenceRestored => {
-                self.rows.iter_mut().take(1).for_each(|row| row.tell(KeeperInput::FenceLost))
+                // All VIPs share the fence, so one report is enough.
+                if let Some(row) = self.rows.first_mut() {
+                    row.tell(KeeperInput::FenceLost);
+                }
             }
             Outcome::RedirectFailed(errno) => {
                 self.tell_all(KeeperInput::RedirectFailed(errno as i32))
             }
-            Outcome::Closed(addresses) => {
-                for address in addresses {
-                    if let Some(row) = self.find_row(address) {
+            Outcome::Closed(vips) => {
+                for vip in vips {
+                    if let Some(row) = self.find_row(vip) {
                         self.rows[row].tell(KeeperInput::ConnectionsClosed);
                     }
                 }
@@ -248,57 +304,75 @@ impl Keeper {
         }
     }
 
-    /// Returns the number of orders.
+    /// Handles the messages that the daemon has sent, and returns their number.
     fn read_orders(&mut self) -> usize {
-        if std::mem::take(&mut self.daemon.is_full) {
+        // The socket may have space again. If not, the next report finds that out.
+        if self.daemon.is_full {
+            self.daemon.is_full = false;
             self.tell_all(KeeperInput::SocketFull(false));
         }
+
         for count in 0..MAX_ORDERS_PER_TURN {
-            // The reply to an order for an unknown address must not be dropped.
-            let socket = self.daemon.socket.as_ref().filter(|_| !self.lifecycle.is_backed_up());
-            match socket.map(receive_message) {
-                Some(Ok(Some(message))) => self.handle_message(message),
-                Some(Err(e)) if e.kind() == io::ErrorKind::WouldBlock => return count,
-                Some(Ok(None) | Err(_)) => self.on_daemon_closed(),
-                None => return count,
+            let Some(socket) = &self.daemon.socket else { return count };
+            // The reply to an order for an unknown VIP must not be dropped.
+            if self.lifecycle.is_backed_up() {
+                return count;
+            }
+
+            match receive_message(socket) {
+                Ok(Some(message)) => self.handle_message(message),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return count,
+                Ok(None) | Err(_) => self.on_daemon_closed(),
             }
         }
         MAX_ORDERS_PER_TURN
     }
 
     fn handle_message(&mut self, message: ToKeeper) {
-        let (address, order) = match message {
-            ToKeeper::Vip(address, order) => (address, order),
-            ToKeeper::Reload => return self.start_reload(true),
-            ToKeeper::ReloadLists => return self.start_reload(false),
-            ToKeeper::Router(index, entry, frame) => {
-                return self.send_to_router(index, entry, frame);
-            }
-            ToKeeper::DelayStop(delay) => return self.lifecycle.delay_exit(delay),
-            ToKeeper::Ping => return self.lifecycle.queue_report(FromKeeper::Pong),
+        match message {
+            ToKeeper::Vip(vip, order) => self.handle_order(vip, order),
+            ToKeeper::Reload => self.start_reload(ReloadScope::FileAndLists),
+            ToKeeper::ReloadLists => self.start_reload(ReloadScope::Lists),
+            ToKeeper::Router(index, entry, frame) => self.send_to_router(index, entry, frame),
+            ToKeeper::DelayStop(delay) => self.lifecycle.delay_exit(delay),
+            ToKeeper::Ping => self.lifecycle.queue_report(FromKeeper::Pong),
+        }
+    }
+
+    fn handle_order(&mut self, vip: IpAddr, order: KeeperOrder) {
+        let Some(row) = self.find_row(vip) else {
+            self.answer_for_unknown_vip(vip, order);
+            return;
         };
-        let report = match (self.find_row(address), order) {
-            (Some(row), KeeperOrder::Hold { hold, source }) => {
-                return self.begin_hold(row, hold, source);
-            }
-            (Some(row), _) => return self.rows[row].tell(KeeperInput::Order(order)),
-            (None, KeeperOrder::Hold { hold, .. }) => {
+
+        match order {
+            KeeperOrder::Hold { hold, source } => self.begin_hold(row, hold, source),
+            _ => self.rows[row].tell(KeeperInput::Order(order)),
+        }
+    }
+
+    /// Sends the replies that the daemon waits for, although the keeper doesn't have the VIP.
+    fn answer_for_unknown_vip(&mut self, vip: IpAddr, order: KeeperOrder) {
+        let report = match order {
+            KeeperOrder::Hold { hold, .. } => {
                 let refused = KeeperReport::Refused { hold, why: RefusalReason::NotConfigured };
-                self.lifecycle.queue_report(FromKeeper::Vip(address, refused));
+                self.lifecycle.queue_report(FromKeeper::Vip(vip, refused));
                 KeeperReport::Removed { hold, why: RemovalReason::Refused, took: Duration::ZERO }
             }
-            // The keeper only forgets addresses that are gone.
-            (None, KeeperOrder::Release { hold } | KeeperOrder::Expire { hold }) => {
+            // The keeper only forgets VIPs that are gone.
+            KeeperOrder::Release { hold } | KeeperOrder::Expire { hold } => {
                 KeeperReport::Removed { hold, why: RemovalReason::Released, took: Duration::ZERO }
             }
-            (None, KeeperOrder::Probe) => KeeperReport::Probing, // a hold would be refused
-            (None, KeeperOrder::CloseConnections) => return,
+            KeeperOrder::Probe => KeeperReport::Probing, // a hold would be refused
+            KeeperOrder::CloseConnections => return,
         };
-        self.lifecycle.queue_report(FromKeeper::Vip(address, report));
+        self.lifecycle.queue_report(FromKeeper::Vip(vip, report));
     }
 
     pub(super) fn on_daemon_closed(&mut self) {
         self.daemon.socket = None;
+
+        // The kernel reports the end of a child. Any other daemon counts as ended now.
         let is_child = self.daemon.process.is_some();
         self.tell_all(if is_child { KeeperInput::DaemonClosed } else { KeeperInput::DaemonEnded });
         self.reap_children();
@@ -309,7 +383,11 @@ impl Keeper {
             match signal {
                 Signal::SIGCHLD => self.reap_children(),
                 // The daemon handles it, unless it has just ended.
-                Signal::SIGHUP => _ = self.daemon.process.map(|it| process::send_hangup(it.pid)),
+                Signal::SIGHUP => {
+                    if let Some(daemon) = self.daemon.process {
+                        let _ = process::send_hangup(daemon.pid);
+                    }
+                }
                 _ => {
                     self.exit.stopped = true;
                     self.tell_all(KeeperInput::Stop);
@@ -318,9 +396,11 @@ impl Keeper {
         }
     }
 
+    /// Collects the exit codes of the daemon and of readers that have ended.
     fn reap_children(&mut self) {
         while let Some((pid, code)) = process::reap_child() {
-            if self.daemon.process.take_if(|daemon| daemon.pid == pid).is_some() {
+            if self.daemon.process.is_some_and(|daemon| daemon.pid == pid) {
+                self.daemon.process = None;
                 self.exit.daemon_exit_code = Some(code);
                 self.tell_all(KeeperInput::DaemonEnded);
             }
@@ -330,15 +410,15 @@ impl Keeper {
 
 /// Returns each VIP with the interfaces that may speak for it: its own, and those on top of that.
 /// Containers in a macvlan network only reach their host through such a one.
-fn list_arp_interfaces(rows: &[AddressRow], host: &Host) -> Vec<(IpAddr, u32)> {
+fn list_arp_interfaces(rows: &[VipRow], host: &Host) -> Vec<(IpAddr, u32)> {
     let stacked: Vec<&Link> = host.links.values().filter(|link| link.parent.is_some()).collect();
 
     let mut pairs = Vec::new();
     for row in rows.iter().filter(|row| row.uses_arp()) {
         let own = row.ownership.interface_index;
-        pairs.push((row.place.address, own));
+        pairs.push((row.vip.address, own));
         for link in stacked.iter().filter(|link| link.parent == Some(own)) {
-            pairs.push((row.place.address, link.index));
+            pairs.push((row.vip.address, link.index));
         }
     }
     pairs

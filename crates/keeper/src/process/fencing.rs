@@ -1,7 +1,7 @@
-//! Connects the addresses with the deadlines of their sources, and with the kernel fence.
+//! Connects the VIPs with the deadlines of their sources, and with the kernel fence.
 
 use super::Keeper;
-use crate::decisions::{KeeperInput, PerSource, SourceLimits, TransactionKind};
+use crate::decisions::{KeeperInput, PerSource, SourceLimits, Transaction, TransactionKind};
 use crate::kernel::errno_of;
 use crate::messages::{FromKeeper, HoldId, HoldSource, KeeperOrder};
 use crate::renewer::FenceRenewer;
@@ -12,19 +12,19 @@ use kube_vip_sys::clock::{self, Instant};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
-/// What the addresses know about their sources.
+/// What the VIPs know about their sources.
 #[derive(Default)]
 pub(super) struct KnownLimits {
-    limits: PerSource<SourceLimits>,
+    by_source: PerSource<SourceLimits>,
     /// No further hold expires before this time.
     valid_until: Instant,
-    /// Not all addresses have acted on them yet.
+    /// Not all VIPs have acted on these limits yet.
     pub are_new: bool,
 }
 
 pub(super) struct Fence {
     pub rules: FenceRules,
-    /// Those of the last transaction.
+    /// The rules of the last transaction.
     sent_rules: Option<FenceRules>,
     /// False if the tables have to be written in full.
     pub has_tables: bool,
@@ -33,32 +33,38 @@ pub(super) struct Fence {
 impl Keeper {
     /// Prepares the fence. Its tables are named after a VIP that no other keeper can have.
     pub(super) fn open_fence(&mut self, locked: IpAddr) {
-        let [token @ .., _, _, _] = RandomState::new().hash_one(locked).to_ne_bytes(); // the kernel seeds it
-        let (name, sources) = (table_name(locked), vec![HoldSource::Sessions]);
-        let max_holds = self.config.max_holds();
+        // The kernel seeds `RandomState`. Five of the eight bytes make the token.
+        let random_bytes = RandomState::new().hash_one(locked).to_ne_bytes();
+        let [token @ .., _, _, _] = random_bytes;
         let rules = FenceRules {
-            name,
+            name: table_name(locked),
             token,
-            sources,
-            max_holds,
+            sources: vec![HoldSource::Sessions],
+            max_holds: self.config.max_holds(),
             interfaces: Vec::new(),
             open_ports: Vec::new(),
             services_except: None,
         };
-        // Without it, each renewal needs a transaction.
+
+        // Without a renewer, each renewal needs a transaction.
         self.deadlines.set_renewer(FenceRenewer::open(&rules).ok());
         self.fence = Some(Fence { rules, sent_rules: None, has_tables: false });
     }
 
     /// Handles an order to hold a VIP. Its deadline is read afterwards.
     pub(super) fn begin_hold(&mut self, row: usize, hold: HoldId, source: HoldSource) {
-        if let Some(fence) = self.fence.as_mut().filter(|it| !it.rules.sources.contains(&source)) {
+        if let Some(fence) = &mut self.fence
+            && !fence.rules.sources.contains(&source)
+        {
             fence.rules.sources.push(source);
         }
-        let is_ipv6 = self.rows[row].place.address.is_ipv6();
+
+        let is_ipv6 = self.rows[row].vip.address.is_ipv6();
         self.deadlines.update(|deadlines| deadlines.begin_hold(source, hold, is_ipv6));
         self.read_limits();
-        self.rows[row].tell(KeeperInput::Limits(self.limits.limits));
+
+        // The limits come first, because they decide whether the VIP may be added.
+        self.rows[row].tell(KeeperInput::Limits(self.limits.by_source));
         self.rows[row].tell(KeeperInput::Order(KeeperOrder::Hold { hold, source }));
     }
 
@@ -71,77 +77,127 @@ impl Keeper {
         now
     }
 
-    /// Tells all addresses the terms of the sources, if these have changed.
+    /// Tells all VIPs the limits of the sources, if these have changed.
     pub(super) fn read_limits(&mut self) {
         let (limits, valid_until) = self.deadlines.limits();
         self.limits.valid_until = valid_until;
-        if limits != self.limits.limits {
-            (self.limits.limits, self.limits.are_new) = (limits, true);
-            self.rows.iter_mut().for_each(|row| row.tell(KeeperInput::Limits(limits)));
+        if limits != self.limits.by_source {
+            self.limits.by_source = limits;
+            self.limits.are_new = true;
+            for row in &mut self.rows {
+                row.tell(KeeperInput::Limits(limits));
+            }
         }
     }
 
-    /// Starts a transaction if the fence needs one, and tells the deadlines what the addresses no
-    /// longer need. Returns true if the addresses have something to do now.
+    /// Starts a transaction if the fence needs one, and tells the deadlines what the VIPs no
+    /// longer need. Returns true if the VIPs have something to do now.
     pub(super) fn update_fence(&mut self) -> bool {
         self.start_transaction();
         for source in HoldSource::ALL {
-            let all = self.rows.iter().map(|row| &row.decisions);
-            let mut users = all.filter(|address| address.uses_source(source)).peekable();
-            if users.peek().is_none() {
-                self.deadlines.update(|deadlines| deadlines.on_source_unused(source));
-            } else if !self.limits.limits[source as usize].has_long_lifetime
-                && !users.any(|address| address.has_long_lifetime())
-            {
-                self.deadlines.update(|deadlines| deadlines.on_lifetimes_short(source));
-            }
+            self.update_source_use(source);
         }
+
         self.read_limits();
         self.limits.are_new || self.deadlines.update(|deadlines| deadlines.needs_transaction())
     }
 
-    fn start_transaction(&mut self) {
-        let Self { rows, fence: Some(fence), deadlines, .. } = self else { return };
-        // Before, so that the thread for the deadlines doesn't wait for it.
-        let [update, clear] = [TransactionKind::Update, TransactionKind::Clear]
-            .map(|kind| rows.iter().any(|row| row.decisions.needs_fence_change(kind)));
-        let update = update || fence.sent_rules.as_ref() != Some(&fence.rules);
-        let has_changes = |kind| if kind == TransactionKind::Clear { clear } else { update };
-        let Some(transaction) = deadlines
-            .update(|it| it.start_transaction(fence.has_tables, has_changes, clock::now()))
-        else {
+    /// Tells the deadlines if a source has no VIP any more, or none with a long lifetime.
+    fn update_source_use(&self, source: HoldSource) {
+        let mut vips = self
+            .rows
+            .iter()
+            .map(|row| &row.decisions)
+            .filter(|vip| vip.uses_source(source))
+            .peekable();
+        if vips.peek().is_none() {
+            self.deadlines.update(|deadlines| deadlines.on_source_unused(source));
             return;
-        };
-        // A hold may have expired just now. Its address must not pass when the timer starts again.
+        }
+
+        let allows_long_lifetime = self.limits.by_source[source as usize].has_long_lifetime;
+        if !allows_long_lifetime && vips.all(|vip| !vip.has_long_lifetime()) {
+            self.deadlines.update(|deadlines| deadlines.on_lifetimes_short(source));
+        }
+    }
+
+    /// Gives the worker a transaction for the fence, if one is due.
+    fn start_transaction(&mut self) {
+        let Some(transaction) = self.next_transaction() else { return };
+
+        // A hold may have expired just now. Its VIP must not pass when the timer starts again.
         self.read_limits();
-        let Self { rows, fence: Some(fence), worker, .. } = self else { return };
-        rows.iter_mut().for_each(|row| row.decisions.start_fence_change(transaction.kind));
-        let entry =
-            |row: &super::AddressRow| Some((row.place.address, row.decisions.fence().next?));
+
+        let mut entries = Vec::new();
+        for row in &mut self.rows {
+            row.decisions.start_fence_change(transaction.kind);
+            if let Some(entry) = row.decisions.fence().next {
+                entries.push((row.vip.address, entry));
+            }
+        }
+
+        let Some(fence) = &mut self.fence else { return };
         fence.sent_rules = Some(fence.rules.clone());
-        fence.has_tables &= transaction.kind != TransactionKind::Recreate;
-        worker.jobs.push(Job::Fence(FenceJob {
+        if transaction.kind == TransactionKind::Recreate {
+            fence.has_tables = false;
+        }
+        self.worker.jobs.push(Job::Fence(FenceJob {
             rules: fence.rules.clone(),
-            entries: rows.iter().filter_map(entry).collect(),
+            entries,
             timers: transaction.timers,
             is_complete: !fence.has_tables,
         }));
     }
 
+    /// Asks the deadlines for a transaction, which then counts as in progress.
+    fn next_transaction(&self) -> Option<Transaction> {
+        let fence = self.fence.as_ref()?;
+
+        // Look at the VIPs before locking the deadlines, so that their thread doesn't have to wait.
+        let has_new_rules = fence.sent_rules.as_ref() != Some(&fence.rules);
+        let needs_update = has_new_rules || self.changes_any_entry(TransactionKind::Update);
+        let needs_clear = self.changes_any_entry(TransactionKind::Clear);
+
+        self.deadlines.update(|deadlines| {
+            deadlines.start_transaction(
+                fence.has_tables,
+                |kind| if kind == TransactionKind::Clear { needs_clear } else { needs_update },
+                clock::now(),
+            )
+        })
+    }
+
+    fn changes_any_entry(&self, kind: TransactionKind) -> bool {
+        self.rows.iter().any(|row| row.decisions.needs_fence_change(kind))
+    }
+
     /// Handles an [`Outcome::Fence`](crate::worker::Outcome::Fence).
     pub(super) fn finish_transaction(&mut self, result: Option<nix::Result<()>>) {
-        let (errno, has_succeeded) = (result.map(errno_of), result == Some(Ok(())));
         if let Some(fence) = &mut self.fence {
-            fence.has_tables = has_succeeded || fence.has_tables && result.is_some();
+            match result {
+                Some(Ok(())) => fence.has_tables = true,
+                Some(Err(_)) => {} // a transaction that fails changes nothing
+                None => fence.has_tables = false, // the tables are outdated
+            }
         }
-        let state = self.deadlines.update(|it| it.finish_transaction(errno, clock::now()));
-        state.into_iter().for_each(|errno| self.lifecycle.on_fence_changed(errno));
+
+        let errno = result.map(errno_of);
+        let fence_errno =
+            self.deadlines.update(|deadlines| deadlines.finish_transaction(errno, clock::now()));
+        if let Some(errno) = fence_errno {
+            self.lifecycle.on_fence_changed(errno);
+        }
+
         for source in HoldSource::ALL {
             let time = self.deadlines.update(|deadlines| deadlines.take_silence(source));
             if !time.is_zero() {
                 self.lifecycle.queue_report(FromKeeper::FenceWasClosed { source, time });
             }
         }
-        self.rows.iter_mut().for_each(|row| row.decisions.finish_fence_change(has_succeeded));
+
+        let has_succeeded = result == Some(Ok(()));
+        for row in &mut self.rows {
+            row.decisions.finish_fence_change(has_succeeded);
+        }
     }
 }

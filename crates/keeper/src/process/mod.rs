@@ -1,27 +1,27 @@
-//! The keeper's loop. It has real-time priority, and adds, removes and announces all addresses.
+//! The keeper's loop. It has real-time priority, and adds, removes and announces all VIPs.
 //!
-//! It neither writes to the log nor waits for nf_tables, because both can block, and an address must
+//! It neither writes to the log nor waits for nf_tables, because both can block, and a VIP must
 //! be removed in time. The daemon logs its reports, and the [worker](crate::worker) writes the tables.
 
 mod actions; // carries out what the decisions return
-mod address; // one VIP
 mod events; // waits, and passes on what has happened
-mod fencing; // connects the addresses with their deadlines and the fence
+mod fencing; // connects the VIPs with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
-mod router; // frames to and from the router of a pair
+mod router;
+mod vip; // one VIP // frames to and from the router of a pair
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
 use crate::deadline_thread::DeadlineKeeper;
 use crate::decisions::{KeeperInput, KeeperLifecycle};
+use crate::family::PerFamily;
 use crate::host::Host;
 use crate::kernel::route::Route;
 use crate::locks::SharedLocks;
 use crate::ownership::OwnershipRecord;
-use crate::worker::{Job, Outcome, Services};
+use crate::worker::{Job, Outcome, Serving};
 use actions::FrameBudget;
-use address::AddressRow;
 use fencing::{Fence, KnownLimits};
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::ipc::Queue;
@@ -34,10 +34,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use vip::VipRow;
 
 /// The daemon, a child of the keeper.
 #[derive(Clone, Copy, Debug)]
 pub struct DaemonProcess {
+    /// The only process that the keeper may send signals to.
     pub pid: Pid,
     /// The daemon runs as another user, so the keeper needs CAP_KILL to end it.
     pub other_user: bool,
@@ -46,7 +48,7 @@ pub struct DaemonProcess {
 /// Why [`Keeper::run`] returned.
 #[derive(Debug, Default)]
 pub struct KeeperExit {
-    /// The kernel no longer lists any of the addresses. Otherwise they disappear at the end of
+    /// The kernel no longer lists any of the VIPs. Otherwise they disappear at the end of
     /// their lifetime.
     pub vips_removed: bool,
     /// The keeper was stopped by a signal.
@@ -54,6 +56,7 @@ pub struct KeeperExit {
     /// The daemon's exit code, or 128 + the signal that ended it. `None` if it wasn't a child or
     /// can't be ended.
     pub daemon_exit_code: Option<u8>,
+    /// The failure that made the keeper give up.
     pub error: Option<io::Error>,
 }
 
@@ -64,22 +67,24 @@ impl KeeperExit {
         match self.daemon_exit_code {
             Some(0) | None if !is_clean => 1,
             Some(code) => code,
-            None => u8::from(!self.stopped),
+            None if self.stopped => 0,
+            None => 1,
         }
     }
 }
 
+/// The state of the privileged process: [open](Self::open) it, fork the daemon, and [run](Self::run).
 pub struct Keeper {
     config: KeeperConfig,
     reloads: Reloads,
     locks: SharedLocks,
     record: Option<OwnershipRecord>,
-    /// Sorted by address.
-    rows: Vec<AddressRow>,
+    /// Sorted by VIP.
+    rows: Vec<VipRow>,
     lifecycle: KeeperLifecycle,
     deadlines: DeadlineKeeper,
     limits: KnownLimits,
-    /// `None` until there is an address to name its tables after.
+    /// `None` until there is a VIP to name its tables after.
     fence: Option<Fence>,
     host: HostWatch,
     worker: WorkerLink,
@@ -94,15 +99,23 @@ pub struct Keeper {
     exit: KeeperExit,
 }
 
+/// What a reload reads again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReloadScope {
+    /// Only the lists of Services and nodes that come from Kubernetes.
+    Lists,
+    FileAndLists,
+}
+
 struct Reloads {
     read_config: ReadConfig,
     reader: Option<Reader>,
     /// The file has to be read again when `reader` has finished.
     must_read_again: bool,
-    /// One of the requests that have no reply yet is for the file, and not only for the lists.
-    includes_file: bool,
+    /// The widest scope among the requests that have no reply yet.
+    scope: ReloadScope,
     has_reloaded: bool,
-    /// When to try again to lock the addresses that another keeper has.
+    /// When to try again to lock the VIPs that another keeper has.
     lock_retry_at: Option<Instant>,
 }
 
@@ -114,15 +127,15 @@ struct HostWatch {
     row_interfaces: BTreeSet<String>,
     /// Events about interfaces were lost.
     needs_links: bool,
-    /// The IPv4 addresses have to be read again, and the IPv6 addresses.
-    needs_addresses: [bool; 2],
+    /// The families whose addresses have to be read again.
+    needs_addresses: PerFamily<bool>,
 }
 
 struct WorkerLink {
     jobs: Queue<Job>,
     outcomes: Queue<Outcome>,
-    /// What it was told last.
-    services: Services,
+    /// The last [`Job::Serve`].
+    serving: Serving,
 }
 
 #[derive(Default)]
@@ -136,7 +149,7 @@ struct DaemonLink {
 
 impl Keeper {
     fn find_row(&self, address: IpAddr) -> Option<usize> {
-        self.rows.binary_search_by_key(&address, |row| row.place.address).ok()
+        self.rows.binary_search_by_key(&address, |row| row.vip.address).ok()
     }
 
     /// Returns this node's address, which the other nodes use to reach it.
@@ -144,9 +157,11 @@ impl Keeper {
         self.config.peers.as_ref().map(|peers| peers.node_address)
     }
 
-    /// Handles an input that concerns the process and all addresses.
+    /// Handles an input that concerns the process and all VIPs.
     fn tell_all(&mut self, input: KeeperInput) {
         self.lifecycle.handle_input(input, clock::now());
-        self.rows.iter_mut().for_each(|row| row.tell(input));
+        for row in &mut self.rows {
+            row.tell(input);
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Keeper;
 use crate::decisions::KeeperInput;
+use crate::family::PerFamily;
 use crate::frames::{self, DefenceMark, FrameKind, MacAddress};
 use crate::messages::Rival;
 use kube_vip_common::exit_notice::ExitSecret;
@@ -26,25 +27,27 @@ const MAX_PEERS_ASKED: usize = 16;
 pub(super) struct FrameSockets {
     pub sender: FrameSender,
     /// For claims to IPv4 and IPv6 addresses.
-    pub listeners: [FrameListener; 2],
-    /// They aren't read before this time.
+    pub listeners: PerFamily<FrameListener>,
+    /// The listeners aren't read before this time.
     pub paused_until: Option<Instant>,
 }
 
 impl FrameSockets {
     pub(crate) fn open() -> io::Result<Self> {
-        let listeners =
-            [FrameListener::open_for_claims(false)?, FrameListener::open_for_claims(true)?];
+        let listeners = PerFamily {
+            ipv4: FrameListener::open_for_claims(false)?,
+            ipv6: FrameListener::open_for_claims(true)?,
+        };
         Ok(Self { sender: FrameSender::open()?, listeners, paused_until: None })
     }
 
     /// Replaces the addresses whose claims arrive.
     pub(crate) fn listen_for(&self, addresses: impl Iterator<Item = IpAddr>) {
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
-        for (listener, addresses) in self.listeners.iter().zip([ipv4, ipv6]) {
-            // After an error, claims go unnoticed until the next change. Nothing depends on them.
-            let _ = listener.listen_for(&addresses);
-        }
+
+        // After an error, claims go unnoticed until the next change. Nothing depends on them.
+        let _ = self.listeners.ipv4.listen_for(&ipv4);
+        let _ = self.listeners.ipv6.listen_for(&ipv6);
     }
 }
 
@@ -64,25 +67,25 @@ impl ExitSender {
 impl Keeper {
     /// Errors are ignored: the notice is repeated, and without it the peers wait for the lease.
     pub(super) fn send_exit_notice(&self) {
-        let Some((sender, peers)) = self.exit_sender.as_ref().zip(self.config.peers.as_ref())
-        else {
-            return;
-        };
+        let Some(sender) = &self.exit_sender else { return };
+        let Some(peers) = &self.config.peers else { return };
+
         for peer in &peers.addresses {
             let _ = sender.socket.send_to(&sender.secret.notice(), peer);
         }
     }
 
     /// Sends a frame about a VIP. A router that ignores announcements still learns from
-    /// a question for its node address.
+    /// a question for its own address.
     pub(super) fn send_row_frame(&mut self, row: usize, kind: FrameKind) {
-        let (index, address) =
-            (self.rows[row].ownership.interface_index, self.rows[row].place.address);
-        self.send_frame(index, kind, address);
+        let index = self.rows[row].ownership.interface_index;
+        let vip = self.rows[row].vip.address;
+
+        self.send_frame(index, kind, vip);
         if kind == FrameKind::Announce
-            && let Some(router) = self.host.route.router(index, address)
+            && let Some(router) = self.host.route.router(index, vip)
         {
-            self.send_frame(index, FrameKind::Ask(router), address);
+            self.send_frame(index, FrameKind::Ask(router), vip);
         }
     }
 
@@ -108,59 +111,88 @@ impl Keeper {
 
     fn send_frame(&self, index: u32, kind: FrameKind, address: IpAddr) {
         let Some(link) = self.host.known.links.get(&index) else { return };
-        let Some((frames, mac)) = self.frames.as_ref().zip(link.mac) else { return };
-        let is_router = || address.is_ipv6() && host::forwards_ipv6(&link.name);
+        let Some(mac) = link.mac else { return };
+        let Some(sockets) = &self.frames else { return };
+
+        // Without the Router flag, other hosts would drop their routes over this address.
+        let is_advertisement =
+            address.is_ipv6() && matches!(kind, FrameKind::Announce | FrameKind::Defend);
+        let needs_router_flag = is_advertisement && host::forwards_ipv6(&link.name);
         let kind = match kind {
-            FrameKind::Announce if is_router() => FrameKind::AnnounceRouter,
-            FrameKind::Defend if is_router() => FrameKind::DefendRouter,
+            FrameKind::Announce if needs_router_flag => FrameKind::AnnounceRouter,
+            FrameKind::Defend if needs_router_flag => FrameKind::DefendRouter,
             kind => kind,
         };
+
         // A frame that can't be sent is like one that gets lost. The schedule contains repetitions.
-        let _ = frames::build_frame(kind, mac, address)
-            .map(|it| frames.sender.send(index, it.as_bytes()));
+        if let Some(frame) = frames::build_frame(kind, mac, address) {
+            let _ = sockets.sender.send(index, frame.as_bytes());
+        }
     }
 
     /// Reads the frames that have arrived, if there are any. The loop wanted to wake up at `due`.
-    pub(super) fn read_frames(&mut self, are_there: bool, due: Instant) {
-        let (Some(frames), now) = (&mut self.frames, clock::now()) else { return };
-        let has_paused = frames.paused_until.take_if(|until| now >= *until).is_some();
-        if !are_there && !has_paused {
+    pub(super) fn read_frames(&mut self, is_readable: bool, due: Instant) {
+        let now = clock::now();
+        let Some(frames) = &mut self.frames else { return };
+
+        // The sockets aren't polled during a pause, so frames may be waiting at its end.
+        let has_pause_ended = frames.paused_until.is_some_and(|until| now >= until);
+        if has_pause_ended {
+            frames.paused_until = None;
+        } else if !is_readable {
             return;
         }
-        let claims = frames.listeners.each_ref().map(receive_claims).concat();
-        if are_there || !claims.is_empty() {
+
+        let mut claims = receive_claims(&frames.listeners.ipv4);
+        claims.extend(receive_claims(&frames.listeners.ipv6));
+        if is_readable || !claims.is_empty() {
             frames.paused_until = Some(now + FRAME_READ_INTERVAL);
         }
-        if now - due < MAX_CLAIM_AGE {
+
+        // After a freeze, the claims may be from an earlier holder.
+        let was_frozen = now - due >= MAX_CLAIM_AGE;
+        if !was_frozen {
             for claim in claims {
                 self.on_claim(claim);
             }
         }
     }
 
-    /// On another network, another machine may use the same address. And a second interface of this
-    /// host may answer for it.
-    fn on_claim(&mut self, Claim { index, address, mac, mark }: Claim) {
-        let host = &self.host.known;
-        if let Some(row) = self.find_row(address) {
-            if self.rows[row].ownership.interface_index == index && !host.has_mac(mac) {
-                self.rows[row].tell(KeeperInput::Claim(mac));
-
-                // A repeater may send this host's own defence back, from another MAC address.
-                let own_mark =
-                    host.links.get(&index).and_then(|link| link.mac).map(DefenceMark::of);
-                if let (Some(theirs), Some(own)) = (mark, own_mark)
-                    && theirs != own
-                {
-                    self.rows[row]
-                        .tell(KeeperInput::Rival(Rival { mac, goes_first: theirs < own }));
-                }
+    /// Passes on a claim to a VIP or to the node address.
+    ///
+    /// A claim only counts on the interface of that address, because a machine in another network may
+    /// use the same one. Nor does it count if a second interface of this host has sent it.
+    fn on_claim(&mut self, claim: Claim) {
+        if let Some(row) = self.find_row(claim.address) {
+            self.on_vip_claim(row, claim);
+        } else if Some(claim.address) == self.node_address() {
+            let host = &self.host.known;
+            let is_on_own_interface =
+                host.link_with(claim.address).is_some_and(|link| link.index == claim.index);
+            if is_on_own_interface && !host.has_mac(claim.mac) {
+                self.lifecycle.handle_input(KeeperInput::Claim(claim.mac), clock::now());
             }
-        } else if Some(address) == self.node_address()
-            && host.link_with(address).is_some_and(|link| link.index == index)
-            && !host.has_mac(mac)
-        {
-            self.lifecycle.handle_input(KeeperInput::Claim(mac), clock::now());
+        }
+    }
+
+    /// Tells a VIP about another host's claim, and whether that host is a holder like this one.
+    fn on_vip_claim(&mut self, row: usize, claim: Claim) {
+        let row = &mut self.rows[row];
+        if row.ownership.interface_index != claim.index || self.host.known.has_mac(claim.mac) {
+            return;
+        }
+        row.tell(KeeperInput::Claim(claim.mac));
+
+        // A repeater may send this host's own defence back, from another MAC address.
+        let Some(their_mark) = claim.mark else { return };
+        let Some(own_mark) = self.host.known.mac_of(claim.index).map(DefenceMark::of) else {
+            return;
+        };
+        if their_mark != own_mark {
+            row.tell(KeeperInput::Rival(Rival {
+                mac: claim.mac,
+                goes_first: their_mark < own_mark,
+            }));
         }
     }
 }
@@ -168,7 +200,7 @@ impl Keeper {
 /// A frame in which a host says that it has an address.
 #[derive(Clone, Copy)]
 struct Claim {
-    /// The interface at which it has arrived.
+    /// The interface at which the frame has arrived.
     index: u32,
     address: IpAddr,
     mac: MacAddress,
@@ -177,7 +209,9 @@ struct Claim {
 
 /// Returns the claims in the waiting frames.
 fn receive_claims(listener: &FrameListener) -> Vec<Claim> {
-    let (mut found, mut buffer) = (Vec::new(), [0; frames::MAX_FRAME_LEN]);
+    let mut found = Vec::new();
+    let mut buffer = [0; frames::MAX_FRAME_LEN];
+
     for _ in 0..MAX_FRAMES_PER_READ {
         match listener.receive(&mut buffer) {
             Ok((len, index)) => {

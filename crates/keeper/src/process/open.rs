@@ -1,14 +1,17 @@
 //! Opens everything that the keeper needs, starts its threads, and drops all other privileges.
 
 use super::network::{ExitSender, FrameSockets};
-use super::{DaemonLink, DaemonProcess, HostWatch, Keeper, KeeperExit, Reloads, WorkerLink};
-use crate::config::{KeeperConfig, ReadConfig};
+use super::{
+    DaemonLink, DaemonProcess, HostWatch, Keeper, KeeperExit, ReloadScope, Reloads, WorkerLink,
+};
+use crate::config::{InterfaceVip, KeeperConfig, ReadConfig};
 use crate::deadline_thread::DeadlineKeeper;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
+use crate::family::PerFamily;
 use crate::host::Host;
 use crate::kernel::route::{Route, RouteEvent};
 use crate::link::KeeperLinkEnd;
-use crate::locks::{AddressLocks, SharedLocks};
+use crate::locks::{SharedLocks, VipLocks};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
 use crate::rules::{SPREAD_SUFFIX, table_name};
 use crate::shared_deadlines::SharedDeadlines;
@@ -31,9 +34,9 @@ const DEADLINE_STACK_BYTES: usize = 64 * 1024;
 const WORKER_STACK_BYTES: usize = 96 * 1024;
 
 impl Keeper {
-    /// Locks the addresses, opens sockets, and removes addresses that an earlier run left.
+    /// Locks the VIPs, opens sockets, and removes VIPs that an earlier run left.
     ///
-    /// An address that another keeper on this host has stays off. [`Keeper::run`] reports it as
+    /// A VIP that another keeper on this host has stays off. [`Keeper::run`] reports it as
     /// [`KeeperReport::Foreign`](crate::KeeperReport), and tries again. `secret` proves to the peers
     /// that the exit notice is from this keeper.
     ///
@@ -48,10 +51,16 @@ impl Keeper {
             let text = format!("there are {count} addresses; one node can have {MAX_KEEPER_VIPS}");
             return Err(KeeperOpenError::new(KeeperOpenErrorKind::Interface, text));
         }
-        let _ = process::raise_fd_limit(); // each address has a lock
-        let mut locks = AddressLocks::default();
-        let mut places = [&config.addresses[..], &config.old_services].concat();
-        places.retain(|place| locks.wait_for_lock(place.address).is_ok());
+
+        let _ = process::raise_fd_limit(); // each VIP has a lock
+        let mut locks = VipLocks::default();
+        let mut vips = Vec::new();
+        for vip in config.addresses.iter().chain(&config.old_services) {
+            if locks.wait_for_lock(vip.address).is_ok() {
+                vips.push(vip.clone());
+            }
+        }
+
         let mut host =
             HostWatch::open(&config).map_err(failed_to("read this host's interfaces"))?;
         if !host.route.can_change() {
@@ -63,126 +72,153 @@ impl Keeper {
                 "can't lock the addresses (needs CAP_NET_BIND_SERVICE): a second kube-vip on this host would not be detected"
             );
         }
+
         let frames = open_frame_sockets(&config, &host.known)?;
-        // The worker replaces these tables without a gap. They may silence copies, or serve clients.
-        let own_name = locks.first().map(table_name);
-        let is_kept =
-            |name: &str| name.ends_with(SPREAD_SUFFIX) || Some(name) == own_name.as_deref();
-        for address in cleanup::clean_up(&places, &config.state_file, &is_kept)?.removed {
-            log::info!("removed {address}, which an earlier run left");
-        }
-        let [term, int, hup] = CONTROL_SIGNALS;
-        let lock_retry_at =
-            config.addresses.iter().any(|it| !locks.has(it.address)).then(clock::now);
-        let open = || {
-            Ok(Self {
-                reloads: Reloads {
-                    read_config,
-                    reader: None,
-                    must_read_again: false,
-                    includes_file: false,
-                    has_reloaded: false,
-                    lock_retry_at,
-                },
-                locks: SharedLocks::new(locks),
-                record: create_record(&config),
-                rows: Vec::new(),
-                lifecycle: Default::default(),
-                deadlines: DeadlineKeeper::open(config.max_holds())?,
-                limits: Default::default(),
-                fence: None,
-                host,
-                worker: WorkerLink {
-                    jobs: Queue::new()?,
-                    outcomes: Queue::new()?,
-                    services: Default::default(),
-                },
-                daemon: DaemonLink::default(),
-                frames,
-                router_replies: Default::default(),
-                frame_budget: Default::default(),
-                exit_sender: open_exit_sender(&config, secret),
-                signals: SignalReader::open(&[term, int, hup, Signal::SIGCHLD])?,
-                timer: Timer::open()?,
-                exit: KeeperExit::default(),
-                config,
-            })
-        };
-        let mut keeper = open().map_err(failed_to("open the keeper's descriptors"))?;
-        keeper.add_rows(&places);
+        remove_earlier_run(&vips, &config, &locks)?;
+
+        let mut keeper = Self::from_parts(config, secret, read_config, locks, host, frames)
+            .map_err(failed_to("open the keeper's descriptors"))?;
+        keeper.add_rows(&vips);
         Ok(keeper)
     }
 
-    /// Follows the daemon's orders until the daemon has ended and all addresses are gone.
+    /// Opens the remaining descriptors, and returns a keeper without VIPs.
+    fn from_parts(
+        config: KeeperConfig,
+        secret: &ExitSecret,
+        read_config: ReadConfig,
+        locks: VipLocks,
+        host: HostWatch,
+        frames: Option<FrameSockets>,
+    ) -> io::Result<Self> {
+        let [term, int, hup] = CONTROL_SIGNALS;
+        let lacks_a_lock = config.addresses.iter().any(|vip| !locks.has(vip.address));
+        let lock_retry_at = lacks_a_lock.then(clock::now);
+
+        Ok(Self {
+            reloads: Reloads {
+                read_config,
+                reader: None,
+                must_read_again: false,
+                scope: ReloadScope::Lists,
+                has_reloaded: false,
+                lock_retry_at,
+            },
+            locks: SharedLocks::new(locks),
+            record: create_record(&config),
+            rows: Vec::new(),
+            lifecycle: Default::default(),
+            deadlines: DeadlineKeeper::open(config.max_holds())?,
+            limits: Default::default(),
+            fence: None,
+            host,
+            worker: WorkerLink {
+                jobs: Queue::new()?,
+                outcomes: Queue::new()?,
+                serving: Default::default(),
+            },
+            daemon: DaemonLink::default(),
+            frames,
+            router_replies: Default::default(),
+            frame_budget: Default::default(),
+            exit_sender: open_exit_sender(&config, secret),
+            signals: SignalReader::open(&[term, int, hup, Signal::SIGCHLD])?,
+            timer: Timer::open()?,
+            exit: KeeperExit::default(),
+            config,
+        })
+    }
+
+    /// Follows the daemon's orders until the daemon has ended and all VIPs are gone.
     ///
     /// If the daemon isn't a `child`, it counts as ended when it closes its end of the `link`.
     pub fn run(mut self, link: KeeperLinkEnd, child: Option<DaemonProcess>) -> KeeperExit {
         self.daemon = DaemonLink { socket: Some(link.fd), process: child, ..Default::default() };
-        let worker = self
-            .start_threads(link.deadlines, link.new_deadline, link.spread_socket)
-            .map_err(|e| {
+        let worker = match self.start_threads(link.deadlines, link.new_deadline, link.spread_socket)
+        {
+            Ok(worker) => Some(worker),
+            Err(e) => {
+                // The loop still has to run, to end the daemon.
                 self.exit.error = Some(e);
                 self.on_daemon_closed();
-            });
+                None
+            }
+        };
+
         restrict_loop(child);
         if self.config.peers.is_some() {
             self.lifecycle.defend_node_address(clock::now());
         }
         let vips_removed = self.run_until_exit();
-        // Copies of the addresses must not answer until the next start, which replaces the tables.
+
+        // Copies of the VIPs must not answer until the next start, which replaces the tables.
         let deletes_tables = vips_removed && !self.rows.iter().any(|row| row.situation.has_copy);
         self.worker.jobs.push(Job::Stop { deletes_tables });
-        let _ = worker.map(JoinHandle::join);
+        if let Some(worker) = worker {
+            let _ = worker.join();
+        }
         KeeperExit { vips_removed, ..self.exit }
     }
 
     /// Starts the other threads, and waits until they have dropped their privileges. Returns the worker.
     fn start_threads(
         &self,
-        words: Arc<SharedDeadlines>,
+        shared_deadlines: Arc<SharedDeadlines>,
         new_deadline: Arc<EventFd>,
         daemon: OwnedFd,
     ) -> io::Result<JoinHandle<()>> {
-        let (jobs, outcomes) = (self.worker.jobs.clone(), self.worker.outcomes.clone());
-        let (locks, timer) = (self.locks.clone(), Timer::open()?);
-        let work = || Worker::open(jobs, outcomes, daemon, locks, timer).run();
+        let jobs = self.worker.jobs.clone();
+        let outcomes = self.worker.outcomes.clone();
+        let locks = self.locks.clone();
+        let timer = Timer::open()?;
+
         let deadlines = self.deadlines.clone();
-        deadlines.follow(words);
+        deadlines.follow(shared_deadlines);
         spawn(
             DEADLINE_STACK_BYTES,
             KEEPER_PRIORITY,
             CapabilitySet::NET_ADMIN,
             Box::new(move || deadlines.run(&new_deadline)),
         )?;
-        spawn(WORKER_STACK_BYTES, WORKER_PRIORITY, NETWORK_CAPABILITIES, Box::new(work))
+
+        spawn(
+            WORKER_STACK_BYTES,
+            WORKER_PRIORITY,
+            NETWORK_CAPABILITIES,
+            Box::new(|| Worker::open(jobs, outcomes, daemon, locks, timer).run()),
+        )
     }
 }
 
 const NETWORK_CAPABILITIES: CapabilitySet =
     CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW).union(CapabilitySet::NET_BIND_SERVICE);
 
-/// Priorities and capabilities belong to threads. The loop logs the same errors.
+/// Starts a thread, and waits until it has set its priority and dropped all capabilities but `needed`.
+///
+/// Errors of these two steps are ignored here: [`restrict_loop`] meets and logs the same ones.
 fn spawn(
     stack_bytes: usize,
     priority: u8,
     needed: CapabilitySet,
     run: Box<dyn FnOnce() + Send>,
 ) -> io::Result<JoinHandle<()>> {
-    let is_ready = Arc::new(Barrier::new(2));
-    let own_end = is_ready.clone();
+    let barrier = Arc::new(Barrier::new(2));
+    let thread_barrier = barrier.clone();
     let thread = thread::Builder::new().stack_size(stack_bytes).spawn(move || {
         let _ = process::set_realtime_priority(priority);
         let _ = capabilities::keep_only_capabilities(needed);
-        own_end.wait();
+        thread_barrier.wait();
         run();
     })?;
-    is_ready.wait();
+
+    barrier.wait();
     Ok(thread)
 }
 
 /// Locks memory and sets a real-time priority, so that the keeper is never late. Then drops the
 /// privileges that it no longer needs.
 fn restrict_loop(daemon: Option<DaemonProcess>) {
+    // Locking more memory after a reload may need a capability, which then has to stay.
     let for_locking = process::lift_memory_lock_limit().unwrap_or(CapabilitySet::empty());
     process::reserve_stack();
     if let Err(e) = process::lock_memory() {
@@ -194,9 +230,9 @@ fn restrict_loop(daemon: Option<DaemonProcess>) {
             "the keeper runs without real-time priority: {e}; it may react late on a busy machine (needs CAP_SYS_NICE or LimitRTPRIO={KEEPER_PRIORITY}, and RestrictRealtime=no with systemd)"
         );
     }
-    let kill = daemon
-        .filter(|daemon| daemon.other_user)
-        .map_or(CapabilitySet::empty(), |_| CapabilitySet::KILL);
+
+    let needs_kill = daemon.is_some_and(|daemon| daemon.other_user);
+    let kill = if needs_kill { CapabilitySet::KILL } else { CapabilitySet::empty() };
     if let Err(e) = capabilities::keep_only_capabilities(NETWORK_CAPABILITIES | kill | for_locking)
     {
         log::warn!("can't drop capabilities that the keeper doesn't need: {e}");
@@ -208,14 +244,23 @@ fn restrict_loop(daemon: Option<DaemonProcess>) {
 
 impl HostWatch {
     fn open(config: &KeeperConfig) -> io::Result<Self> {
-        let (events, mut route, mut known) =
-            (RouteEvent::subscribe()?, Route::open()?, Host::default());
-        // While interfaces keep changing, the loop has to try again.
-        let links = route.links();
-        let needs_links = links.is_err();
-        known.links = links.into_iter().flatten().map(|link| (link.index, link)).collect();
-        let own_family = config.peers.as_ref().map(|peers| peers.node_address.is_ipv6());
-        let needs_addresses = [false, true].map(|is_ipv6| own_family == Some(is_ipv6));
+        // Subscribe first, so that no change after the first list is missed.
+        let events = RouteEvent::subscribe()?;
+        let mut route = Route::open()?;
+
+        let mut known = Host::default();
+        let mut needs_links = false;
+        match route.links() {
+            Ok(links) => known.set_links(links),
+            Err(_) => needs_links = true, // interfaces keep changing, so the loop tries again
+        }
+
+        // Each VIP asks for a dump of its family, but the node address may be in the other one.
+        let mut needs_addresses = PerFamily::default();
+        if let Some(peers) = &config.peers {
+            *needs_addresses.of_mut(peers.node_address) = true;
+        }
+
         Ok(Self {
             route,
             events,
@@ -227,29 +272,50 @@ impl HostWatch {
     }
 }
 
+/// Removes the VIPs and tables that an earlier run left.
+fn remove_earlier_run(
+    vips: &[InterfaceVip],
+    config: &KeeperConfig,
+    locks: &VipLocks,
+) -> Result<(), KeeperOpenError> {
+    // The fence and the tables for `spread` stay, because they may silence copies or serve clients.
+    // The worker replaces them without a gap.
+    let fence_name = locks.first().map(table_name);
+    let report = cleanup::clean_up(vips, &config.state_file, &|name| {
+        name.ends_with(SPREAD_SUFFIX) || Some(name) == fence_name.as_deref()
+    })?;
+
+    for vip in report.removed {
+        log::info!("removed {vip}, which an earlier run left");
+    }
+    Ok(())
+}
+
 fn failed_to(task: &str) -> impl Fn(io::Error) -> KeeperOpenError {
     move |e| KeeperOpenError::from_io_error(task, None, &e)
 }
 
-/// If no interface needs announcements, the sockets are only for probes, and an error is ignored.
+/// Opens the sockets for announcements and probes. If no VIP needs announcements, a failure is no
+/// error, and the result is `None`.
 fn open_frame_sockets(
     config: &KeeperConfig,
     host: &Host,
 ) -> Result<Option<FrameSockets>, KeeperOpenError> {
-    let mut is_announced = config.has_services;
-    for place in &config.addresses {
+    let mut needs_announcements = config.has_services;
+    for vip in &config.addresses {
         // An interface that doesn't exist yet may be Ethernet.
-        match host.link_named(&place.interface) {
+        match host.link_named(&vip.interface) {
             Some(link) if link.mac.is_none() => log::info!(
                 "{} isn't an Ethernet interface: not announcing {}",
-                place.interface,
-                place.address
+                vip.interface,
+                vip.address
             ),
-            _ => is_announced = true,
+            _ => needs_announcements = true,
         }
     }
+
     match FrameSockets::open() {
-        Err(e) if is_announced => {
+        Err(e) if needs_announcements => {
             let task = "open a packet socket to announce addresses";
             Err(KeeperOpenError::from_io_error(task, Some("CAP_NET_RAW"), &e))
         }
@@ -259,21 +325,31 @@ fn open_frame_sockets(
 
 fn open_exit_sender(config: &KeeperConfig, secret: &ExitSecret) -> Option<ExitSender> {
     let from = config.peers.as_ref()?.node_address;
-    let log_error = |e| {
-        log::warn!(
-            "can't send from {from}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires"
-        )
-    };
-    ExitSender::open(from, secret).map_err(log_error).ok()
+    match ExitSender::open(from, secret) {
+        Ok(sender) => Some(sender),
+        Err(e) => {
+            log::warn!(
+                "can't send from {from}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires"
+            );
+            None
+        }
+    }
 }
 
+/// Creates the file with the VIPs that are ours, if this kernel doesn't store owners itself.
 fn create_record(KeeperConfig { state_file, .. }: &KeeperConfig) -> Option<OwnershipRecord> {
-    let log_error = |e| {
-        log::warn!(
-            "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its node addresses after a crash",
-            state_file.display()
-        )
-    };
-    let is_needed = !is_kernel_at_least(KERNEL_WITH_OWNERS);
-    is_needed.then(|| OwnershipRecord::create(state_file).map_err(log_error).ok())?
+    if is_kernel_at_least(KERNEL_WITH_OWNERS) {
+        return None;
+    }
+
+    match OwnershipRecord::create(state_file) {
+        Ok(record) => Some(record),
+        Err(e) => {
+            log::warn!(
+                "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its node addresses after a crash",
+                state_file.display()
+            );
+            None
+        }
+    }
 }

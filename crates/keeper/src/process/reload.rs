@@ -1,11 +1,11 @@
-//! Reads the configuration file again and applies the changed addresses, while others are held.
+//! Reads the configuration file again and applies the changed VIPs, while others are held.
 
-use super::{AddressRow, Keeper};
+use super::{Keeper, ReloadScope, VipRow};
 use crate::MAX_KEEPER_VIPS;
 use crate::config::{InterfaceVip, KeeperConfig, Peers, Reader};
 use crate::decisions::{KeeperInput, VipKeeper, VipKeeperConfig};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
-use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRule, is_kernel_at_least};
+use crate::ownership::{KERNEL_WITH_OWNERS, NO_INTERFACE, OwnershipRule, is_kernel_at_least};
 use kube_vip_sys::{clock, process};
 use std::collections::BTreeSet;
 use std::io;
@@ -17,129 +17,181 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Keeper {
     /// Starts to read the configuration. If it is being read already, it is read once more afterwards.
-    pub(super) fn start_reload(&mut self, includes_file: bool) {
-        self.reloads.must_read_again = self.reloads.reader.is_some();
-        if self.reloads.must_read_again {
-            self.reloads.includes_file |= includes_file;
-        } else {
-            self.reloads.includes_file = includes_file;
-            let text = (!includes_file).then_some(&self.config.text[..]);
-            let reader = Reader::start(|| (self.reloads.read_config)(text));
-            self.reloads.reader = reader.and_then(Reader::without_waiting).ok();
+    pub(super) fn start_reload(&mut self, scope: ReloadScope) {
+        if self.reloads.reader.is_some() {
+            self.reloads.must_read_again = true;
+            if scope == ReloadScope::FileAndLists {
+                self.reloads.scope = scope;
+            }
+            return;
         }
-        if self.reloads.reader.is_none() {
-            self.lifecycle.queue_report(FromKeeper::Reloaded(Err(KeeperReloadError::InvalidFile)));
+
+        self.reloads.must_read_again = false;
+        self.reloads.scope = scope;
+
+        let known_text = match scope {
+            ReloadScope::Lists => Some(self.config.text.as_str()),
+            ReloadScope::FileAndLists => None,
+        };
+        let reader = Reader::start(|| (self.reloads.read_config)(known_text));
+        match reader.and_then(Reader::without_waiting) {
+            Ok(reader) => self.reloads.reader = Some(reader),
+            Err(_) => self
+                .lifecycle
+                .queue_report(FromKeeper::Reloaded(Err(KeeperReloadError::InvalidFile))),
         }
     }
 
+    /// Handles data from the reader. Once its result is complete, applies it and tells the daemon.
     pub(super) fn on_config_read(&mut self) {
         let config: Option<KeeperConfig> = match self.reloads.reader.as_mut().map(Reader::result) {
+            Some(Ok(config)) => config,
             Some(Err(e)) if e.kind() == io::ErrorKind::WouldBlock => return,
-            result => result.and_then(Result::ok).flatten(),
+            Some(Err(_)) | None => None,
         };
         self.reloads.reader = None;
+
         if self.reloads.must_read_again {
-            return self.start_reload(self.reloads.includes_file);
+            self.start_reload(self.reloads.scope);
+            return;
         }
-        let result =
-            config.ok_or(KeeperReloadError::InvalidFile).and_then(|it| self.apply_config(it));
+
+        let result = match config {
+            Some(config) => self.apply_config(config),
+            None => Err(KeeperReloadError::InvalidFile),
+        };
         self.lifecycle.queue_report(FromKeeper::Reloaded(result));
     }
 
-    /// Applies all changes of the addresses, the peers and the lease, or none.
+    /// Applies all changes of the VIPs, the peers and the lease, or none.
     fn apply_config(&mut self, config: KeeperConfig) -> Result<(), KeeperReloadError> {
-        let count = config.addresses.iter().filter(|place| !place.spread.is_service).count();
-        if count > MAX_KEEPER_VIPS || count == 0 && !self.config.has_services {
+        let file_vip_count = config.addresses.iter().filter(|vip| !vip.spread.is_service).count();
+        let has_no_vips = file_vip_count == 0 && !self.config.has_services;
+        if has_no_vips || file_vip_count > MAX_KEEPER_VIPS {
             return Err(KeeperReloadError::InvalidFile);
         }
-        self.lock_new_addresses(&config.addresses)?;
+        self.lock_new_vips(&config.addresses)?;
+
         self.config.text = config.text;
-        (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
-        self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));
-        if let Some((peers, new)) = self.config.peers.as_mut().zip(config.peers) {
+        self.config.addresses = config.addresses;
+        self.config.max_hold = config.max_hold;
+        for row in &mut self.rows {
+            row.decisions.set_max_hold(config.max_hold);
+        }
+        if let Some(peers) = &mut self.config.peers
+            && let Some(new) = config.peers
+        {
+            // A reload never changes the node address.
             *peers = Peers { node_address: peers.node_address, ..new };
         }
+
         let max_holds = self.config.max_holds();
         self.deadlines.update(|deadlines| deadlines.set_max_holds(max_holds));
-        self.fence.iter_mut().for_each(|fence| fence.rules.max_holds = max_holds);
-        // The daemon didn't know these addresses yet, so it needs all reports about them again.
-        for place in std::mem::take(&mut self.config.old_services) {
-            let Some(row) = self.find_row(place.address) else { continue };
-            let decisions =
-                self.new_decisions(&place).with_fence(*self.rows[row].decisions.fence());
-            self.rows[row].decisions = decisions;
+        if let Some(fence) = &mut self.fence {
+            fence.rules.max_holds = max_holds;
         }
+
+        // The daemon didn't know the Services of the last run yet. With fresh decisions, it gets all
+        // reports about their VIPs again.
+        for vip in std::mem::take(&mut self.config.old_services) {
+            let Some(row) = self.find_row(vip.address) else { continue };
+            let fence = *self.rows[row].decisions.fence();
+            self.rows[row].decisions = self.new_decisions(&vip).with_fence(fence);
+        }
+
         self.reloads.has_reloaded = true;
-        self.use_addresses();
+        self.use_configured_vips();
         Ok(())
     }
 
-    /// Locks all new addresses, or none if another keeper has one of them.
-    fn lock_new_addresses(&self, places: &[InterfaceVip]) -> Result<(), KeeperReloadError> {
-        let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|it| it.address).collect();
-        let new = places.iter().map(|place| place.address).filter(|it| !known.contains(it));
+    /// Locks all new VIPs, or none if another keeper has one of them.
+    fn lock_new_vips(&self, vips: &[InterfaceVip]) -> Result<(), KeeperReloadError> {
+        let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|vip| vip.address).collect();
+        let new_vips = vips.iter().map(|vip| vip.address).filter(|vip| !known.contains(vip));
+
         let mut locks = self.locks.get();
-        let Some(taken) = new.clone().find(|address| locks.lock(*address).is_err()) else {
-            return Ok(());
-        };
-        new.filter(|address| self.find_row(*address).is_none()).for_each(|it| locks.unlock(it));
-        Err(KeeperReloadError::OtherKeeper(taken))
+        for vip in new_vips.clone() {
+            if locks.lock(vip).is_ok() {
+                continue;
+            }
+
+            // A VIP that is still being removed has a row, and needs its lock.
+            for unused in new_vips.filter(|other| self.find_row(*other).is_none()) {
+                locks.unlock(unused);
+            }
+            return Err(KeeperReloadError::OtherKeeper(vip));
+        }
+        Ok(())
     }
 
-    /// Uses all configured addresses, except those that another keeper has locked. They are tried
+    /// Uses all configured VIPs, except those that another keeper has locked. They are tried
     /// again later.
-    pub(super) fn use_addresses(&mut self) {
-        let is_locked = |place: &InterfaceVip| self.locks.get().lock(place.address).is_ok();
-        let (places, taken): (Vec<_>, Vec<_>) =
-            self.config.addresses.iter().cloned().partition(is_locked);
-        self.reloads.lock_retry_at =
-            (!taken.is_empty()).then(|| clock::now() + LOCK_RETRY_INTERVAL);
+    pub(super) fn use_configured_vips(&mut self) {
+        let mut locked = Vec::new();
+        let mut is_any_taken = false;
+        for vip in &self.config.addresses {
+            if self.locks.get().lock(vip.address).is_ok() {
+                locked.push(vip.clone());
+            } else {
+                is_any_taken = true;
+                let report = KeeperReport::Foreign { present: true };
+                self.lifecycle.queue_report(FromKeeper::Vip(vip.address, report));
+            }
+        }
+        self.reloads.lock_retry_at = is_any_taken.then(|| clock::now() + LOCK_RETRY_INTERVAL);
+
+        // Another keeper may have had the new VIPs until now.
         let new: Vec<_> =
-            places.iter().filter(|it| self.find_row(it.address).is_none()).cloned().collect();
-        for (places, present) in [(&taken, true), (&new, false)] {
-            for place in places {
-                let report = KeeperReport::Foreign { present };
-                self.lifecycle.queue_report(FromKeeper::Vip(place.address, report));
-            }
+            locked.iter().filter(|vip| self.find_row(vip.address).is_none()).cloned().collect();
+        for vip in &new {
+            let report = KeeperReport::Foreign { present: false };
+            self.lifecycle.queue_report(FromKeeper::Vip(vip.address, report));
         }
-        let configured: BTreeSet<IpAddr> = places.iter().map(|place| place.address).collect();
+
+        let configured: BTreeSet<IpAddr> = locked.iter().map(|vip| vip.address).collect();
         for row in &mut self.rows {
-            row.tell(KeeperInput::Configured(configured.contains(&row.place.address)));
+            row.tell(KeeperInput::Configured(configured.contains(&row.vip.address)));
         }
-        for place in places {
-            if let Some(row) = self.find_row(place.address) {
-                self.rows[row].set_place(place);
+        for vip in locked {
+            if let Some(row) = self.find_row(vip.address) {
+                self.rows[row].set_config(vip);
             }
         }
+
         self.add_rows(&new);
         let _ = process::lock_memory(); // an error was logged at the start
     }
 
-    fn new_decisions(&self, place: &InterfaceVip) -> VipKeeper {
+    fn new_decisions(&self, vip: &InterfaceVip) -> VipKeeper {
         VipKeeper::new(VipKeeperConfig {
             max_hold: self.config.max_hold,
             announce: self.frames.is_some(),
-            address: place.address,
+            address: vip.address,
             has_peers: self.config.peers.is_some(),
-            is_service: place.spread.is_service,
+            is_service: vip.spread.is_service,
         })
     }
 
-    pub(super) fn add_rows(&mut self, places: &[InterfaceVip]) {
+    /// Starts to manage VIPs that are locked. The first one also opens the fence.
+    pub(super) fn add_rows(&mut self, vips: &[InterfaceVip]) {
         let has_record = !is_kernel_at_least(KERNEL_WITH_OWNERS);
-        for place in places {
-            self.rows.push(AddressRow {
-                place: place.clone(),
-                is_interface_named: !place.interface.is_empty(),
+        for vip in vips {
+            self.rows.push(VipRow {
+                vip: vip.clone(),
+                is_interface_named: !vip.interface.is_empty(),
                 has_had_own_address: false,
-                decisions: self.new_decisions(place),
-                ownership: OwnershipRule { vip: place.address, interface_index: 0, has_record },
+                decisions: self.new_decisions(vip),
+                ownership: OwnershipRule {
+                    vip: vip.address,
+                    interface_index: NO_INTERFACE,
+                    has_record,
+                },
                 mac: None,
                 situation: Default::default(),
             });
         }
-        self.rows.sort_unstable_by_key(|row| row.place.address);
-        self.rows.dedup_by_key(|row| row.place.address);
+        self.rows.sort_unstable_by_key(|row| row.vip.address);
+        self.rows.dedup_by_key(|row| row.vip.address);
 
         if let Some(peers) = &self.config.peers {
             for row in &mut self.rows {
@@ -147,37 +199,48 @@ impl Keeper {
             }
         }
 
-        let first = self.locks.get().first();
-        if let Some(address) = first.filter(|_| self.fence.is_none()) {
-            self.open_fence(address);
+        let first_locked = self.locks.get().first();
+        if self.fence.is_none()
+            && let Some(vip) = first_locked
+        {
+            self.open_fence(vip);
         }
         self.on_rows_changed();
         self.update_links();
     }
 
-    /// Removes the rows of addresses that are no longer in the file, once they are finished.
+    /// Removes the rows of VIPs that are no longer in the file, once they are finished.
     pub(super) fn remove_finished_rows(&mut self) {
-        let finished = self.rows.extract_if(.., |row| row.decisions.can_be_forgotten());
-        if finished.inspect(|row| self.locks.get().unlock(row.place.address)).count() > 0 {
+        let old_count = self.rows.len();
+        for finished in self.rows.extract_if(.., |row| row.decisions.can_be_forgotten()) {
+            self.locks.get().unlock(finished.vip.address);
+        }
+
+        if self.rows.len() < old_count {
             self.on_rows_changed();
         }
     }
 
     /// Updates everything that depends on the configuration of the rows.
     pub(super) fn on_rows_changed(&mut self) {
-        let places = self.rows.iter().map(|row| &row.place);
-        self.host.row_interfaces = places.clone().map(|place| place.interface.clone()).collect();
+        let vips = self.rows.iter().map(|row| &row.vip);
+        self.host.row_interfaces = vips.clone().map(|vip| vip.interface.clone()).collect();
+
         if let Some(fence) = &mut self.fence {
             let spread = self.rows.iter().filter(|row| !row.lasting_ports().is_empty());
             fence.rules.open_ports =
-                spread.map(|row| (row.place.address, row.lasting_ports().into())).collect();
-            let others = places.clone().filter(|place| !place.spread.is_service);
+                spread.map(|row| (row.vip.address, row.lasting_ports().into())).collect();
+
+            let from_file = vips.clone().filter(|vip| !vip.spread.is_service);
             fence.rules.services_except =
-                self.config.has_services.then(|| others.map(|place| place.address).collect());
+                self.config.has_services.then(|| from_file.map(|vip| vip.address).collect());
         }
+
         if let Some(frames) = &self.frames {
-            frames.listen_for(places.clone().map(|place| place.address).chain(self.node_address()));
+            frames.listen_for(vips.clone().map(|vip| vip.address).chain(self.node_address()));
         }
-        let _ = self.record.as_ref().map(|record| record.write(places));
+        if let Some(record) = &self.record {
+            let _ = record.write(vips);
+        }
     }
 }

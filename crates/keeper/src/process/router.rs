@@ -1,6 +1,7 @@
 //! Passes frames between the daemon and the router of a pair.
 
 use super::Keeper;
+use crate::family::PerFamily;
 use crate::frames::{self, MAX_FRAME_LEN};
 use crate::messages::{FromKeeper, send_message};
 use kube_vip_holds::{RouterEntry, RouterFrame};
@@ -17,10 +18,11 @@ const MAX_ENTRIES: usize = 8;
 
 #[derive(Default)]
 pub(super) struct RouterReplies {
-    /// For IPv4 and IPv6. Each looks at all packets of the host, so it is only opened when needed.
-    pub listeners: [Option<FrameListener>; 2],
+    /// Each socket looks at all packets of the host, so it is only opened when needed.
+    pub listeners: PerFamily<Option<FrameListener>>,
     /// The replies for the entries that were used last, the newest at the end.
     patterns: Vec<FramePattern>,
+    /// How many replies were read in this interval.
     count: usize,
     interval_end: Instant,
 }
@@ -28,6 +30,7 @@ pub(super) struct RouterReplies {
 impl RouterReplies {
     /// Lets the router's replies for this entry pass.
     fn listen_for(&mut self, entry: &RouterEntry) {
+        // Move the pattern to the end, so that the one used longest ago is dropped.
         let pattern = frames::reply_pattern(entry);
         let is_known = self.patterns.contains(&pattern);
         self.patterns.retain(|known| *known != pattern);
@@ -36,7 +39,7 @@ impl RouterReplies {
             self.patterns.remove(0);
         }
 
-        let listener = &mut self.listeners[usize::from(entry.lock.is_ipv6())];
+        let listener = self.listeners.of_mut(entry.lock);
         if is_known && listener.is_some() {
             return;
         }
@@ -51,15 +54,16 @@ impl RouterReplies {
         }
     }
 
+    /// Returns when to read replies again, if there have been too many.
     pub(crate) fn paused_until(&self) -> Option<Instant> {
         (self.count >= MAX_REPLIES && clock::now() < self.interval_end).then_some(self.interval_end)
     }
 }
 
 impl Keeper {
-    /// A frame that can't be sent is like one that gets lost. A write for any other address than the
-    /// lock's would let the daemon steal that host's traffic.
+    /// Sends a frame on the interface with this index. One that can't be sent is like one that gets lost.
     pub(super) fn send_to_router(&mut self, index: u32, entry: RouterEntry, frame: RouterFrame) {
+        // A write for any other address than a lock's would let the daemon steal a host's traffic.
         let configured = self.config.peers.as_ref().and_then(|peers| peers.lock_address);
         if !frames::is_link_local_lock(entry.lock) && configured != Some(entry.lock) {
             return;
@@ -67,7 +71,7 @@ impl Keeper {
 
         self.router_replies.listen_for(&entry);
         let Some(sockets) = &self.frames else { return };
-        let Some(mac) = self.host.known.links.get(&index).and_then(|link| link.mac) else { return };
+        let Some(mac) = self.host.known.mac_of(index) else { return };
 
         if let Some(built) = frames::build_for_router(frame, mac, entry) {
             let _ = sockets.sender.send(index, built.as_bytes());
@@ -79,28 +83,31 @@ impl Keeper {
         }
     }
 
-    /// A switch that floods also delivers the replies for the other node, which prove nothing.
+    /// Passes the router's replies on to the daemon, at most [`MAX_REPLIES`] in each interval.
     pub(super) fn read_router_replies(&mut self) {
-        let (now, mut buffer) = (clock::now(), [0; MAX_FRAME_LEN]);
-        if now >= self.router_replies.interval_end {
-            (self.router_replies.count, self.router_replies.interval_end) =
-                (0, now + REPLY_INTERVAL);
+        let replies = &mut self.router_replies;
+        let now = clock::now();
+        if now >= replies.interval_end {
+            replies.count = 0;
+            replies.interval_end = now + REPLY_INTERVAL;
         }
-        let mut count = self.router_replies.count;
-        for listener in self.router_replies.listeners.iter().flatten() {
-            while count < MAX_REPLIES
-                && let Ok((len, index)) = listener.receive(&mut buffer)
-            {
-                count += 1;
-                let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
-                let reply =
-                    frames::parse_router_reply(&buffer[..len], &self.router_replies.patterns)
-                        .filter(|reply| mac == Some(reply.to));
-                if let Some((reply, daemon)) = reply.zip(self.daemon.socket.as_ref()) {
+
+        let mut buffer = [0; MAX_FRAME_LEN];
+        for listener in replies.listeners.iter().flatten() {
+            while replies.count < MAX_REPLIES {
+                let Ok((len, index)) = listener.receive(&mut buffer) else { break };
+                replies.count += 1;
+                let Some(reply) = frames::parse_router_reply(&buffer[..len], &replies.patterns)
+                else {
+                    continue;
+                };
+
+                // A switch that floods also delivers the other node's replies, which prove nothing.
+                let is_for_this_node = self.host.known.mac_of(index) == Some(reply.to);
+                if is_for_this_node && let Some(daemon) = &self.daemon.socket {
                     let _ = send_message(daemon, &FromKeeper::Router(reply));
                 }
             }
         }
-        self.router_replies.count = count;
     }
 }

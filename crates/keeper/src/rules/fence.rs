@@ -1,7 +1,7 @@
-//! The kernel fence: rules that block an address after its deadline, even if all processes on this
+//! The kernel fence: rules that block a VIP after its deadline, even if all processes on this
 //! machine are dead or frozen.
 //!
-//! Packets to and from an address in the set `guarded` only pass if it is also in `held`, and `alive`
+//! Packets to and from a VIP in the set `guarded` only pass if it is also in `held`, and `alive`
 //! has the packet's protocol. That element has a timeout: it is the timer for the deadline. Each
 //! Kubernetes Lease has sets `held` and `alive` of its own.
 //!
@@ -11,11 +11,11 @@
 //! on the host renews this fence, and no later run does. Other machines can't reach `lo`, and local
 //! programs need CAP_NET_RAW to send such frames, with which they could answer for the VIP anyway.
 //!
-//! ARP packets of other hosts pass, because this host's own neighbour entry must follow the address
+//! ARP packets of other hosts pass, because this host's own neighbour entry must follow the VIP
 //! to its next holder. Frames that the keeper sends itself pass too. If it was frozen just before
-//! sending one, the next holder announces the address again.
+//! sending one, the next holder announces the VIP again.
 //!
-//! Another interface may have a copy of an address (`lo`, `kube-ipvs0`), which other machines must
+//! Another interface may have a copy of a VIP (`lo`, `kube-ipvs0`), which other machines must
 //! not find. So ARP is blocked whenever this node doesn't hold the VIP, even before the copy
 //! exists. Other packets for a copy always pass, for clients on this machine. IPv6 needs no rule for
 //! that: the kernel only answers for addresses of the interface that was asked.
@@ -45,14 +45,21 @@ const INET: u8 = libc::NFPROTO_INET as u8;
 const ARP_REQUEST: u16 = 1;
 const ARP_REPLY: u16 = 2;
 
+// The halves of a `RenewalToken`: the random one, and the choice of timer and timeout. In an ARP
+// packet, they are in place of the sender's addresses.
+const ARP_TOKEN: Field = nh(8, 5);
+const ARP_CHOICE: Field = nh(13, 5);
+const IP_TOKEN: Field = th(0, 5);
+const IP_CHOICE: Field = th(5, 5);
+
 /// The elements that make up a timer, for ARP, IPv4 and IPv6: a table's family and an Ethernet type.
 pub(crate) const TIMER_ELEMENTS: [(u8, u16); 3] =
     [(ARP, libc::ETH_P_ARP as u16), (INET, libc::ETH_P_IP as u16), (INET, libc::ETH_P_IPV6 as u16)];
 
-/// What the rules of a fence depend on. Its addresses only change the elements of sets.
+/// What the rules of a fence depend on. Its VIPs only change the elements of sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceRules {
-    /// The [`table_name`](super::table_name) of an address that this keeper has locked.
+    /// The [`table_name`](super::table_name) of a VIP that this keeper has locked.
     pub name: String,
     /// Only frames with this token renew a timer.
     pub token: [u8; 5],
@@ -64,7 +71,7 @@ pub struct FenceRules {
     pub interfaces: Vec<(IpAddr, u32)>,
     /// Ports that are never blocked, because all nodes serve them.
     pub open_ports: Vec<(IpAddr, Vec<SpreadPort>)>,
-    /// All addresses but these belong to Kubernetes Services. `None` if there are no Services.
+    /// All VIPs but these belong to Kubernetes Services. `None` if there are no Services.
     pub services_except: Option<Vec<IpAddr>>,
 }
 
@@ -83,25 +90,49 @@ fn version(ip: &Ip) -> &'static str {
     if ip.family == IP.family { "4" } else { "6" }
 }
 
+/// Requires a packet of this IP version.
+fn is_version(ip: &Ip) -> Statement {
+    META_NFPROTO.is(ip.family)
+}
+
+/// Packets of one protocol and direction, which the fence checks.
+struct PacketKind {
+    /// Selects these packets.
+    condition: Statement,
+    /// The field that may have a VIP.
+    address: Field,
+    /// What follows `guarded` and `held` in the names of the sets.
+    version: &'static str,
+}
+
+impl PacketKind {
+    fn ip(ip: &Ip, address: Field) -> Self {
+        Self { condition: is_version(ip), address, version: version(ip) }
+    }
+}
+
 /// Keeps SSH, the API server and the kubelet from answering at the VIPs of Services. By this hook,
 /// kube-proxy has translated or taken the packets for their own ports.
-fn close_host_ports(other_addresses: &[IpAddr]) -> Chain {
+fn close_host_ports(other_vips: &[IpAddr]) -> Chain {
     let mut chain = Chain::hooked("services", "filter", NF_INET_LOCAL_IN, LAST_PRIORITY);
-    let tcp = || META_L4PROTO.is(TCP);
-    chain.rule(&[tcp(), TCP_FLAGS.has(ACK), accept()]); // also replies to clients on this host
+    // Only new connections are refused. This also passes replies to clients on this host.
+    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(ACK), accept()]);
     chain.rule(&[META_MARK.is_not(0u32), accept()]); // for a transparent proxy, as in Cilium
-    for address in other_addresses {
-        let ip = Ip::of(*address);
-        chain.rule(&[META_NFPROTO.is(ip.family), ip.daddr.is(*address), accept()]);
+
+    for vip in other_vips {
+        let ip = Ip::of(*vip);
+        chain.rule(&[is_version(ip), ip.daddr.is(*vip), accept()]);
     }
+
     for ip in [&IP, &IP6] {
         let is_guarded = in_set(&[ip.daddr], &format!("guarded{}", version(ip)));
-        chain.rule(&[META_NFPROTO.is(ip.family), is_guarded, tcp(), discard()]);
+        chain.rule(&[is_version(ip), is_guarded, META_L4PROTO.is(TCP), discard()]);
     }
     chain
 }
 
 impl FenceRules {
+    /// Returns the id of the fence's table in a family (NFPROTO_*).
     pub fn id(&self, family: u8) -> TableId {
         TableId { family, name: self.name.clone() }
     }
@@ -109,9 +140,13 @@ impl FenceRules {
     /// Returns the token of the frames that renew a timer. It contains the timeout, so that the rules
     /// of an earlier lease can't choose a longer one.
     pub(crate) fn renewal_token(&self, source: HoldSource, timeout: Duration) -> RenewalToken {
-        let ([a, b, c, d, e], [f, g, h, i]) =
-            (self.token, (timeout.as_millis() as u32).to_be_bytes());
-        [a, b, c, d, e, source as u8, f, g, h, i]
+        let timeout_millis = timeout.as_millis() as u32;
+
+        let mut token = RenewalToken::default();
+        token[..5].copy_from_slice(&self.token);
+        token[5] = source as u8;
+        token[6..].copy_from_slice(&timeout_millis.to_be_bytes());
+        token
     }
 
     /// Returns the tables in the families `arp` and `inet`, without their timers.
@@ -124,9 +159,18 @@ impl FenceRules {
     fn arp_table(&self, entries: &[(IpAddr, FenceEntry)], can_change_packets: bool) -> Table {
         let mut renewing = Chain::hooked("renewing", "filter", NF_ARP_IN, FIRST_PRIORITY);
         let is_renewal = ARP_OPERATION.is(u16::from(RENEWAL_ARP_OPERATION));
-        // The token is in place of the sender's addresses.
-        renewing.rule(&[IIF.is(LO), is_renewal, nh(8, 5).is(&self.token[..]), goto("renewals")]);
+        renewing.rule(&[IIF.is(LO), is_renewal, ARP_TOKEN.is(&self.token[..]), goto("renewals")]);
 
+        let vips = self.vip_sets("", &IP, entries.iter());
+        Table {
+            id: self.id(ARP),
+            sets: [self.timer_sets(), vips, self.interface_sets()].concat(),
+            chains: vec![renewing, self.renewals(ARP_CHOICE), self.leaving_arp(can_change_packets)],
+        }
+    }
+
+    /// "The kernel never answers ARP for a VIP that the node doesn't hold" (docs/safety.md).
+    fn leaving_arp(&self, can_change_packets: bool) -> Chain {
         let mut leaving = Chain::hooked("leaving", "filter", NF_ARP_OUT, FIRST_PRIORITY);
         let is_on_other_interface = in_set(&[ARP_SADDR_IP], "guarded")
             .and(in_set(&[ARP_SADDR_IP], "bound"))
@@ -136,22 +180,23 @@ impl FenceRules {
         let hide_sender =
             ARP_OPERATION.is(ARP_REQUEST).and(ARP_SADDR_IP.set(constant(IpAddr::from([0; 4]))));
 
+        // Only the VIP's own interface may speak for it.
         leaving.rule(&[is_on_other_interface.clone(), ARP_OPERATION.is(ARP_REPLY), discard()]);
         if can_change_packets {
             leaving.rule(&[is_on_other_interface, hide_sender.clone(), accept()]);
         }
-        self.accept_held(&mut leaving, &[(Statement::default(), ARP_SADDR_IP, "")]);
+
+        let all_arp =
+            PacketKind { condition: Statement::default(), address: ARP_SADDR_IP, version: "" };
+        self.accept_held(&mut leaving, &[all_arp]);
+
+        // What remains is from a VIP that this node doesn't hold.
         if can_change_packets {
             leaving.rule(&[hide_sender, accept()]);
         }
         leaving.rule(&[discard()]);
 
-        let addresses = self.address_sets("", &IP, entries.iter());
-        Table {
-            id: self.id(ARP),
-            sets: [self.timer_sets(), addresses, self.interface_sets()].concat(),
-            chains: vec![renewing, self.renewals(nh(13, 5)), leaving],
-        }
+        leaving
     }
 
     fn interface_sets(&self) -> Vec<Set> {
@@ -164,52 +209,77 @@ impl FenceRules {
     }
 
     fn inet_table(&self, entries: &[(IpAddr, FenceEntry)]) -> Table {
-        let is_version = |ip: &Ip| META_NFPROTO.is(ip.family);
-        let mut arriving = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, FIRST_PRIORITY);
-        let mut leaving = Chain::hooked("leaving", "filter", NF_INET_POST_ROUTING, LAST_PRIORITY);
+        let guarded = entries.iter().filter(|(_, entry)| !entry.only_arp);
+        let mut sets = self.timer_sets();
+        for ip in [&IP, &IP6] {
+            sets.extend(self.vip_sets(version(ip), ip, guarded.clone()));
+        }
+
+        let mut chains = vec![self.arriving_ip(), self.renewals(IP_CHOICE), self.leaving_ip()];
+        if let Some(other_vips) = &self.services_except {
+            chains.push(close_host_ports(other_vips));
+        }
+
+        Table { id: self.id(INET), sets, chains }
+    }
+
+    /// Finds renewals, and drops packets to a VIP that isn't held, except for its open ports.
+    fn arriving_ip(&self) -> Chain {
+        let mut chain = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, FIRST_PRIORITY);
         let is_renewal = META_L4PROTO.is(RENEWAL_IP_PROTOCOL);
-        arriving.rule(&[IIF.is(LO), is_renewal, th(0, 5).is(&self.token[..]), goto("renewals")]);
-        let both = [&IP, &IP6];
-        self.accept_held(&mut arriving, &both.map(|ip| (is_version(ip), ip.daddr, version(ip))));
-        self.accept_held(&mut leaving, &both.map(|ip| (is_version(ip), ip.saddr, version(ip))));
-        for (address, ports) in &self.open_ports {
-            let ip = Ip::of(*address);
-            let [to, from] = [ip.daddr, ip.saddr].map(|end| is_version(ip).and(end.is(*address)));
+        chain.rule(&[IIF.is(LO), is_renewal, IP_TOKEN.is(&self.token[..]), goto("renewals")]);
+        self.accept_held(&mut chain, &[&IP, &IP6].map(|ip| PacketKind::ip(ip, ip.daddr)));
+
+        for (vip, ports) in &self.open_ports {
+            let ip = Ip::of(*vip);
+            let to_vip = is_version(ip).and(ip.daddr.is(*vip));
             for port in ports {
                 let protocol = META_L4PROTO.is(protocol_of(*port));
-                arriving.rule(&[to.clone(), protocol.clone(), TH_DPORT.is(port.port), accept()]);
-                leaving.rule(&[from.clone(), protocol, TH_SPORT.is(port.port), accept()]);
+                chain.rule(&[to_vip.clone(), protocol, TH_DPORT.is(port.port), accept()]);
             }
-            leaving.rule(&[from, is_probe(ip), accept()]); // the holder's, on their way back
         }
-        arriving.rule(&[discard()]);
-        leaving.rule(&[discard()]);
 
-        let entries = || entries.iter().filter(|(_, entry)| !entry.only_arp);
-        let [ipv4, ipv6] = both.map(|ip| self.address_sets(version(ip), ip, entries()));
-        let mut chains = vec![arriving, self.renewals(th(5, 5)), leaving];
-        chains.extend(self.services_except.as_deref().map(close_host_ports));
-        Table { id: self.id(INET), sets: [self.timer_sets(), ipv4, ipv6].concat(), chains }
+        chain.rule(&[discard()]);
+        chain
     }
 
-    /// Accepts the packets whose address needs no fence, or is held while its timer runs. Each kind
-    /// of packets has a condition, a field with the VIP, and the ending of the names of its sets.
-    fn accept_held(&self, chain: &mut Chain, kinds: &[(Statement, Field, &str)]) {
-        // First, because this is the end for most packets.
-        for (is_kind, address, version) in kinds {
-            let guarded = format!("guarded{version}");
-            chain.rule(&[is_kind.clone(), not_in_set(&[*address], &guarded), accept()]);
+    /// Drops packets from a VIP that isn't held, except for its open ports.
+    fn leaving_ip(&self) -> Chain {
+        let mut chain = Chain::hooked("leaving", "filter", NF_INET_POST_ROUTING, LAST_PRIORITY);
+        self.accept_held(&mut chain, &[&IP, &IP6].map(|ip| PacketKind::ip(ip, ip.saddr)));
+
+        for (vip, ports) in &self.open_ports {
+            let ip = Ip::of(*vip);
+            let from_vip = is_version(ip).and(ip.saddr.is(*vip));
+            for port in ports {
+                let protocol = META_L4PROTO.is(protocol_of(*port));
+                chain.rule(&[from_vip.clone(), protocol, TH_SPORT.is(port.port), accept()]);
+            }
+            chain.rule(&[from_vip, is_probe(ip), accept()]); // the holder's probes, on their way back
         }
+
+        chain.rule(&[discard()]);
+        chain
+    }
+
+    /// Accepts the packets whose address needs no fence, or is a held VIP whose timer runs.
+    fn accept_held(&self, chain: &mut Chain, kinds: &[PacketKind]) {
+        // First, because this is the end for most packets.
+        for PacketKind { condition, address, version } in kinds {
+            let guarded = format!("guarded{version}");
+            chain.rule(&[condition.clone(), not_in_set(&[*address], &guarded), accept()]);
+        }
+
         for &source in &self.sources {
-            for (is_kind, address, version) in kinds {
+            for PacketKind { condition, address, version } in kinds {
                 let is_held = in_set(&[*address], &set_name(&format!("held{version}"), source));
                 let is_alive = in_set(&[META_PROTOCOL], &timer_set(source));
-                chain.rule(&[is_kind.clone(), is_held, is_alive, accept()]);
+                chain.rule(&[condition.clone(), is_held, is_alive, accept()]);
             }
         }
     }
 
-    /// The second half of the token chooses the timer and its timeout.
+    /// Returns a rule for each timer and timeout. `choice` is the half of the token that picks one.
     fn renewals(&self, choice: Field) -> Chain {
         let mut chain = Chain::new("renewals");
         for &source in &self.sources {
@@ -217,6 +287,7 @@ impl FenceRules {
             for timeout in renewal_timeouts(self.max_holds[source as usize]) {
                 chain.rule(&[
                     choice.is(&self.renewal_token(source, timeout)[5..]),
+                    // "An expired fence can't be renewed, only written again" (docs/safety.md).
                     in_set(&[META_PROTOCOL], &alive),
                     update(&alive, &[META_PROTOCOL], timeout),
                 ]);
@@ -228,23 +299,33 @@ impl FenceRules {
 
     fn timer_sets(&self) -> Vec<Set> {
         let flags = libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL;
-        let empty = |source| Set::new(&timer_set(source), ETHER_TYPE, []);
-        self.sources.iter().map(|source| Set { flags, size: Some(16), ..empty(*source) }).collect()
+        self.sources
+            .iter()
+            .map(|source| Set {
+                flags,
+                size: Some(16),
+                ..Set::new(&timer_set(*source), ETHER_TYPE, [])
+            })
+            .collect()
     }
 
-    fn address_sets<'a>(
+    /// Returns the set `guarded` with all VIPs of a family, and the set `held` of each source.
+    fn vip_sets<'a>(
         &self,
         version: &str,
         ip: &Ip,
         entries: impl Iterator<Item = &'a (IpAddr, FenceEntry)> + Clone,
     ) -> Vec<Set> {
-        let entries = entries.filter(|(address, _)| Ip::of(*address).family == ip.family);
-        let set = |name: &str, source: Option<HoldSource>| {
-            let members = entries.clone().filter(|(_, it)| source.is_none() || it.source == source);
-            Set::new(name, ip.addr_type, members.map(|(address, _)| octets(*address)))
-        };
-        let held = format!("held{version}");
-        let held = self.sources.iter().map(|source| set(&set_name(&held, *source), Some(*source)));
-        [set(&format!("guarded{version}"), None)].into_iter().chain(held).collect()
+        let entries = entries.filter(|(vip, _)| Ip::of(*vip).family == ip.family);
+
+        let guarded = entries.clone().map(|(vip, _)| octets(*vip));
+        let mut sets = vec![Set::new(&format!("guarded{version}"), ip.addr_type, guarded)];
+
+        for &source in &self.sources {
+            let name = set_name(&format!("held{version}"), source);
+            let held = entries.clone().filter(|(_, entry)| entry.source == Some(source));
+            sets.push(Set::new(&name, ip.addr_type, held.map(|(vip, _)| octets(*vip))));
+        }
+        sets
     }
 }

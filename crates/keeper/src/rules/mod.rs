@@ -1,11 +1,11 @@
 //! The tables that the kernel should have. Pure: each is a function of the configuration, the holds
-//! and this host's addresses. `tests/rules` has what `nft list ruleset` prints for them.
+//! and this host's addresses. `tests/keeper/rules` has what `nft list ruleset` prints for them.
 //!
 //! They look like those of any other program: the rule set can be saved and loaded again, even before
 //! the interfaces exist, and a firewall may delete them (`flush ruleset`). The worker then writes them
 //! again.
 
-pub mod fence; // blocks an address after its deadline
+pub mod fence; // blocks a VIP after its deadline
 pub mod redirect; // translates the ports that `redirect` names
 pub mod resets; // resets connections if the kernel can't close them
 pub mod spread; // lets all nodes serve the ports that `spread` names
@@ -18,16 +18,20 @@ use kube_vip_spread::{SpreadPort, SpreadPorts};
 use std::net::IpAddr;
 
 const TABLE_NAME_PREFIX: &str = "kube-vip_";
+/// Follows the [`table_name`] in the name of a table for [`resets`].
 pub const RESETS_SUFFIX: &str = "_resets";
 pub(crate) const SPREAD_SUFFIX: &str = "_spread";
 
-/// An address with `spread` or `redirect`, and where this host serves it.
+/// A VIP with `spread` or `redirect`, and where this host serves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServedVip {
+    /// The VIP.
     pub address: IpAddr,
+    /// The ports that all nodes serve.
     pub spread: SpreadPorts,
+    /// The ports that are translated to this node's address.
     pub redirect: Vec<SpreadPort>,
-    /// This node's address on the same interface, at which its services answer.
+    /// This node's address on the same interface, at which its programs answer.
     pub own: Option<IpNet>,
     /// The kernel's names for the interfaces in that network. A Raspberry Pi often has two, and both
     /// answer ARP requests for all its addresses.
@@ -35,22 +39,25 @@ pub struct ServedVip {
 }
 
 /// Returns the tables for `redirect`, which have the keeper's `name`, and those for `spread`. Until
-/// the daemon has sent `orders`, there are none of these.
-pub(crate) fn service_tables(
+/// the daemon has sent `orders`, there are none for `spread`.
+pub(crate) fn serving_tables(
     name: &str,
-    addresses: &[ServedVip],
+    vips: &[ServedVip],
     orders: Option<&SpreadOrders>,
 ) -> Vec<Table> {
-    let spread = addresses.iter().filter_map(|address| spread::table(address, orders?));
-    redirect::tables(name, addresses).into_iter().chain(spread).collect()
+    let mut tables = redirect::tables(name, vips);
+    if let Some(orders) = orders {
+        tables.extend(vips.iter().filter_map(|vip| spread::table(vip, orders)));
+    }
+    tables
 }
 
 /// Returns a unique name that nft(8) accepts, e.g. `kube-vip_10.0.0.9` or `kube-vip_fd00__9`.
-pub fn table_name(address: IpAddr) -> String {
-    format!("{TABLE_NAME_PREFIX}{address}").replace(':', "_")
+pub fn table_name(vip: IpAddr) -> String {
+    format!("{TABLE_NAME_PREFIX}{vip}").replace(':', "_")
 }
 
-/// Returns the address that a table is named after. `None` for those of other programs.
+/// Returns the VIP that a table is named after. `None` for those of other programs.
 pub fn vip_of_table(name: &str) -> Option<IpAddr> {
     let name = name.strip_prefix(TABLE_NAME_PREFIX)?;
     let base = [RESETS_SUFFIX, SPREAD_SUFFIX].into_iter().find_map(|end| name.strip_suffix(end));

@@ -2,7 +2,7 @@
 //!
 //! A table only exists if it has such ports, because it makes the kernel track all connections of
 //! its family. The rules have no effect while this node doesn't have the VIP, so the map `own`
-//! also contains addresses that are on other nodes, and a dead process does no harm.
+//! also contains VIPs that are on other nodes, and a dead process does no harm.
 
 use super::{ServedVip, protocol_of};
 use crate::kernel::nft::syntax::*;
@@ -22,13 +22,15 @@ const SNAT_PRIORITY: i32 = 110;
 const CONNTRACK_ZONE: u16 = 107;
 
 /// Returns a table for each IP version that has such ports.
-pub fn tables(name: &str, addresses: &[ServedVip]) -> Vec<Table> {
-    [&IP, &IP6].into_iter().filter_map(|ip| table(name, ip, addresses)).collect()
+pub fn tables(name: &str, vips: &[ServedVip]) -> Vec<Table> {
+    [&IP, &IP6].into_iter().filter_map(|ip| table(name, ip, vips)).collect()
 }
 
-fn table(name: &str, ip: &Ip, addresses: &[ServedVip]) -> Option<Table> {
-    let (mut elements, mut node_addresses) = (BTreeMap::new(), BTreeSet::new());
-    for served in addresses.iter().filter(|served| Ip::of(served.address).family == ip.family) {
+/// Returns the table for one IP version, or `None` if it has no port to translate.
+fn table(name: &str, ip: &Ip, vips: &[ServedVip]) -> Option<Table> {
+    let mut elements = BTreeMap::new();
+    let mut node_addresses = BTreeSet::new();
+    for served in vips.iter().filter(|served| Ip::of(served.address).family == ip.family) {
         let Some(own) = served.own else { continue };
         for port in &served.redirect {
             let key = concat(&[&served.address, &protocol_of(*port), &port.port]);
@@ -39,39 +41,48 @@ fn table(name: &str, ip: &Ip, addresses: &[ServedVip]) -> Option<Table> {
     if elements.is_empty() {
         return None;
     }
-    let zone = udp_zone(node_addresses).to_ne_bytes();
+
     let key_type = ip.addr_type.and(INET_PROTO).and(INET_SERVICE);
     let own = Set { value: Some(ip.addr_type), elements, ..Set::new("own", key_type, []) };
-    let [to, from] = [ip.daddr, ip.saddr].map(|address| [address, META_L4PROTO, TH_DPORT]);
-    // A frozen keeper leaves an address in the map after the kernel has removed it.
-    let is_here = || FIB_DADDR_TYPE.is(LOCAL);
+    let id = TableId { family: ip.family, name: name.to_owned() };
+    Some(Table { id, sets: vec![own], chains: chains(ip, udp_zone(node_addresses)) })
+}
+
+/// Returns the chains that translate by the map `own`, from a VIP's port to this node's address.
+fn chains(ip: &Ip, zone: u16) -> Vec<Chain> {
+    let to = [ip.daddr, META_L4PROTO, TH_DPORT];
+    let from = [ip.saddr, META_L4PROTO, TH_DPORT];
+    // A frozen keeper leaves a VIP in the map after the kernel has removed it.
+    let is_here = FIB_DADDR_TYPE.is(LOCAL);
 
     // This node may have seen packets of a client before it redirected them. In another zone, their
     // old conntrack entries don't apply.
     let mut apart = Chain::hooked("apart", "filter", NF_INET_PRE_ROUTING, RAW_PRIORITY);
-    let use_zone = CT_ORIGINAL_ZONE.set(constant(&zone[..]));
-    apart.rule(&[META_L4PROTO.is(UDP), in_set(&to, "own"), is_here(), use_zone]);
+    let use_zone = CT_ORIGINAL_ZONE.set(constant(&zone.to_ne_bytes()[..]));
+    apart.rule(&[META_L4PROTO.is(UDP), in_set(&to, "own"), is_here.clone(), use_zone]);
 
-    // A service that is bound to the VIP needs no translation, nor does TCP on all.
+    // A socket that is bound to the VIP needs no translation, nor does a TCP socket on all addresses.
     let mut arriving = Chain::hooked("arriving", "nat", NF_INET_PRE_ROUTING, DNAT_PRIORITY);
     arriving.rule(&[SOCKET_WILDCARD.is(0u8), accept()]);
     arriving.rule(&[META_L4PROTO.is(TCP), SOCKET_WILDCARD.is(1u8), accept()]);
-    arriving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
+    arriving.rule(&[is_here.clone(), dnat_to(ip, map(&to, "own"))]);
 
     // Programs on this node have the VIP as their source. A UDP server on all addresses
     // would answer from there, which NAT doesn't expect.
     let mut leaving = Chain::hooked("leaving", "nat", NF_INET_LOCAL_OUT, DNAT_PRIORITY);
-    leaving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
+    leaving.rule(&[is_here.clone(), dnat_to(ip, map(&to, "own"))]);
     let mut looping = Chain::hooked("looping", "nat", NF_INET_POST_ROUTING, SNAT_PRIORITY);
-    looping.rule(&[is_here(), snat_to(ip, map(&from, "own"))]);
+    looping.rule(&[is_here, snat_to(ip, map(&from, "own"))]);
 
-    let id = TableId { family: ip.family, name: name.to_owned() };
-    Some(Table { id, sets: vec![own], chains: vec![apart, arriving, leaving, looping] })
+    vec![apart, arriving, leaving, looping]
 }
 
 /// Returns another zone after this node's address has changed, because the kernel would
 /// redirect the packets of known clients to the old one.
 fn udp_zone(node_addresses: BTreeSet<IpAddr>) -> u16 {
-    let add = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-    node_addresses.into_iter().flat_map(octets).fold(CONNTRACK_ZONE, add).max(1)
+    let mut hash = CONNTRACK_ZONE;
+    for byte in node_addresses.into_iter().flat_map(octets) {
+        hash = hash.wrapping_mul(31).wrapping_add(byte.into());
+    }
+    hash.max(1) // 0 is the default zone
 }

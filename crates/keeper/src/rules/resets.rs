@@ -22,40 +22,51 @@ const LAST_PRIORITY: i32 = 400;
 /// The TCP connections that end with a hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndingConnections {
+    /// The VIP.
     pub address: IpAddr,
     /// This host still has the VIP.
     pub is_present: bool,
-    /// The address of this host that they may have been redirected to. Its others stay open.
+    /// The address of this host that the connections may have been redirected to. Other connections
+    /// to that address stay open.
     pub redirected_to: Option<IpAddr>,
     /// Connections to these ports stay open, because all nodes serve them.
     pub lasting_ports: Vec<u16>,
 }
 
+/// Returns the table that turns the answers of these connections into resets.
 pub fn table(ending: &EndingConnections) -> Table {
-    let (address, ip) = (ending.address, Ip::of(ending.address));
-    let tcp = || META_L4PROTO.is(TCP);
+    let vip = ending.address;
+    let ip = Ip::of(vip);
 
     // A firewall could drop the segments as invalid.
     let mut untracked = Chain::hooked("untracked", "filter", NF_INET_LOCAL_OUT, FIRST_PRIORITY);
-    untracked.rule(&[tcp(), TCP_ACKSEQ.is(&STRAY_SEGMENT_ACK[..]), notrack()]);
+    untracked.rule(&[META_L4PROTO.is(TCP), TCP_ACKSEQ.is(&STRAY_SEGMENT_ACK[..]), notrack()]);
 
     let mut leaving = Chain::hooked("leaving", "filter", NF_INET_LOCAL_OUT, LAST_PRIORITY);
     for &port in &ending.lasting_ports {
-        leaving.rule(&[tcp(), TH_SPORT.is(port), accept()]);
-        leaving.rule(&[tcp(), TH_DPORT.is(port), accept()]); // from a program on this host
+        leaving.rule(&[META_L4PROTO.is(TCP), TH_SPORT.is(port), accept()]);
+        leaving.rule(&[META_L4PROTO.is(TCP), TH_DPORT.is(port), accept()]); // from a program on this host
     }
-    let redirected = |own| ip.saddr.is(own).and(ip.ct_original_daddr.is(address));
+
+    let mut senders = vec![ip.saddr.is(vip)];
+    if let Some(own) = ending.redirected_to {
+        senders.push(ip.saddr.is(own).and(ip.ct_original_daddr.is(vip)));
+    }
+
     let connection = [ip.daddr, TH_DPORT, TH_SPORT];
-    for from in [ip.saddr.is(address)].into_iter().chain(ending.redirected_to.map(redirected)) {
+    for from in senders {
+        // A socket's second answer is rejected, which resets the socket.
         let has_answered = in_set(&connection, "answered");
-        leaving.rule(&[tcp(), from.clone(), has_answered, reject_with_tcp_reset()]);
+        leaving.rule(&[META_L4PROTO.is(TCP), from.clone(), has_answered, reject_with_tcp_reset()]);
+
+        // Its first answer is remembered, and becomes a reset for the client.
         let reset = TCP_FLAGS.set(constant(RST | ACK)); // the checksum is added later
-        leaving.rule(&[tcp(), from, add("answered", &connection), reset, accept()]);
+        leaving.rule(&[META_L4PROTO.is(TCP), from, add("answered", &connection), reset, accept()]);
     }
 
     let answered = Set::new("answered", ip.addr_type.and(INET_SERVICE).and(INET_SERVICE), []);
     Table {
-        id: TableId { family: ip.family, name: table_name(address) + RESETS_SUFFIX },
+        id: TableId { family: ip.family, name: table_name(vip) + RESETS_SUFFIX },
         sets: vec![Set { flags: libc::NFT_SET_EVAL, size: Some(MAX_CONNECTIONS), ..answered }],
         chains: vec![untracked, leaving],
     }

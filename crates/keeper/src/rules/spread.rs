@@ -1,11 +1,11 @@
-//! Rules with which all nodes serve the same ports of an address, each its own clients.
+//! Rules with which all nodes serve the same ports of a VIP, each its own clients.
 //!
 //! **A packet takes at most one step between nodes**, whatever they know about slots and ports. Each
 //! packet that is passed on gets a hop limit (TTL) that marks it, and no rule passes on a packet with
 //! such a mark. Nor does routing: `forwarded` drops it. A machine without these rules may send it back,
 //! but then it still has a mark.
 //!
-//! Connections don't depend on which node has the VIP, because they are redirected to the node's
+//! Connections don't depend on which node has the VIP, because they are redirected to the
 //! node address even there. The rules name no interface that has to exist, so a saved rule set can be
 //! loaded early in a boot. They stay when the keeper ends, because this node's connections go on.
 
@@ -38,13 +38,16 @@ const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(30);
 const RAW_PRIORITY: i32 = -350;
 /// After connection tracking, and before NAT.
 const TRACKED_PRIORITY: i32 = -150;
-/// Docker and kube-proxy translate between these two.
-const NAT_PRIORITIES: [i32; 2] = [-101, -95];
+/// Before Docker and kube-proxy translate.
+const EARLY_NAT_PRIORITY: i32 = -101;
+/// After Docker and kube-proxy have translated.
+const LATE_NAT_PRIORITY: i32 = -95;
 const AFTER_NAT_PRIORITY: i32 = -80;
 const BEFORE_FIREWALL_PRIORITY: i32 = -450;
 
-pub fn table_id(address: IpAddr) -> TableId {
-    TableId { family: Ip::of(address).family, name: table_name(address) + SPREAD_SUFFIX }
+/// Returns the id of the table for a VIP.
+pub fn table_id(vip: IpAddr) -> TableId {
+    TableId { family: Ip::of(vip).family, name: table_name(vip) + SPREAD_SUFFIX }
 }
 
 /// Returns the addresses that packets may be passed on to. DHCPv6 gives addresses without the prefix
@@ -59,28 +62,37 @@ pub(super) fn is_probe(ip: &Ip) -> Statement {
     is_ping.and(ICMP_ID.is(&PROBE_MAGIC[..2])).and(ICMP_SEQUENCE.is(&PROBE_MAGIC[2..]))
 }
 
-/// Returns the table of an address, unless it has no `spread` or this node has no address there.
+/// Returns the table of a VIP, unless it has no `spread` or this node has no address there.
 pub fn table(served: &ServedVip, orders: &SpreadOrders) -> Option<Table> {
-    let (address, own) = (served.address, served.own.filter(|_| !served.spread.ports.is_empty())?);
-    let slots = orders.state.table(address);
+    let own = served.own?;
+    if served.spread.ports.is_empty() {
+        return None;
+    }
+
+    // The daemon names the servers. It must not have packets sent beyond this node's network.
+    let slots = orders.state.table(served.address);
     let servers = slots.into_iter().flat_map(|slots| &slots.servers);
-    // The daemon names the servers. It must not have packets sent anywhere else.
-    let others = servers.filter(|it| it.node != orders.me && neighbours(own).contains(&it.address));
-    let (shared, has_service) =
-        (slots.map_or(0, SlotTable::shared_slots), orders.with_service.contains(&address));
-    Some(build_table(served, own, others.collect(), shared, has_service))
+    let others = servers
+        .filter(|server| server.node != orders.me && neighbours(own).contains(&server.address));
+
+    let shared = slots.map_or(0, SlotTable::shared_slots);
+    let can_serve = orders.with_service.contains(&served.address);
+    Some(build_table(served, own, others.collect(), shared, can_serve))
 }
 
-/// `others` are the other servers, and `shared` the slots that several nodes receive.
+/// Builds the table of a VIP. `others` are the other servers, and `shared` the slots that several
+/// nodes receive. `can_serve` is true if the VIP's ports work on this node.
 pub fn build_table(
     served: &ServedVip,
     own: IpNet,
     others: Vec<&Server>,
     shared: Slots,
-    has_service: bool,
+    can_serve: bool,
 ) -> Table {
-    let (address, ip) = (served.address, Ip::of(served.address));
-    let rules = Rules { ip, address, own, others };
+    let vip = served.address;
+    let ip = Ip::of(vip);
+    let rules = Rules { ip, vip, own, others };
+
     let mut chains = vec![
         rules.arriving(&served.spread.ports),
         rules.client(shared),
@@ -90,64 +102,84 @@ pub fn build_table(
         rules.forwarded(),
         rules.leaving(),
     ];
+
     // kube-proxy translates the ports of a Service.
     if !served.spread.is_service {
-        chains.extend(rules.translations(has_service));
-        chains.extend(address.is_ipv6().then(|| rules.replies()).into_iter().flatten());
+        chains.extend(rules.translations(can_serve));
+        if vip.is_ipv6() {
+            chains.extend(rules.replies());
+        }
     }
+
+    Table { id: table_id(vip), sets: build_sets(served, ip), chains }
+}
+
+/// Returns the name of an interface as rules compare it: filled up with zeros.
+fn padded_name(name: &str) -> Vec<u8> {
+    let mut bytes = name.as_bytes().to_vec();
+    bytes.resize(IIFNAME.len as usize, 0);
+    bytes
+}
+
+fn build_sets(served: &ServedVip, ip: &Ip) -> Vec<Set> {
     let ports = served.spread.ports.iter().map(|port| concat(&[&protocol_of(*port), &port.port]));
-    let names = served
-        .interfaces
-        .iter()
-        .map(|name| name.bytes().chain(std::iter::repeat(0)).take(IIFNAME.len as usize).collect());
+    let names = served.interfaces.iter().map(|name| padded_name(name));
     let unanswered = Set::new("unanswered", ip.addr_type.and(INET_SERVICE).and(MARK), []);
-    let sets = vec![
+
+    vec![
         Set::new("ports", INET_PROTO.and(INET_SERVICE), ports),
         Set::new("network", IFNAME, names),
         Set { flags: libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL, ..unanswered },
-    ];
-    Table { id: table_id(address), sets, chains }
+    ]
 }
 
 struct Rules<'a> {
     ip: &'static Ip,
-    address: IpAddr,
+    vip: IpAddr,
     own: IpNet,
     others: Vec<&'a Server>,
 }
 
 impl Rules<'_> {
-    /// Returns probes, and finds the packets for the next three chains.
+    /// Sends probes back, and finds the packets for the chains `client` and `too_big`.
     fn arriving(&self, ports: &[SpreadPort]) -> Chain {
-        let (ip, network) = (self.ip, neighbours(self.own));
-        let (first, last) = (network.network(), network.broadcast());
+        let ip = self.ip;
+        let network = neighbours(self.own);
         let mut chain = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, RAW_PRIORITY);
         chain.rule(&[
             self.is_our_probe(),
             ip.ttl.is(FOR_OWNER),
             from_network(),
-            ip.daddr.is_between(first, last),
+            ip.daddr.is_between(network.network(), network.broadcast()),
             self.mark_copies(RETURNED_PROBE),
             dup_to(load(&[ip.daddr])),
         ]);
         chain.rule(&[self.is_our_probe(), discard()]);
-        chain.rule(&[ip.daddr.is_not(self.address), accept()]);
+
+        chain.rule(&[ip.daddr.is_not(self.vip), accept()]);
         chain.rule(&[to_ports(), goto("client")]);
-        // Type and code of "packet too big", and where it has the protocol and port of that packet.
-        let ([kind, code], protocol, port): ([u8; 2], _, _) = match self.address {
-            IpAddr::V4(_) => ([3, 4], th(17, 1), th(28, 2)),
-            IpAddr::V6(_) => ([2, 0], th(14, 1), th(48, 2)),
-        };
-        for it in ports {
-            let too_big = META_L4PROTO.is(ip.icmp).and(ICMP_TYPE.is(kind)).and(ICMP_CODE.is(code));
-            chain.rule(&[
-                too_big,
-                protocol.is(protocol_of(*it)),
-                port.is(it.port),
-                goto("too_big"),
-            ]);
+        for port in ports {
+            chain.rule(&[self.is_too_big_for(*port), goto("too_big")]);
         }
         chain
+    }
+
+    /// Requires the ICMP error "packet too big" about a packet from this port (RFC 792, RFC 4443 §3.2).
+    fn is_too_big_for(&self, port: SpreadPort) -> Statement {
+        let is_too_big = match self.vip {
+            IpAddr::V4(_) => ICMP_TYPE.is(3u8).and(ICMP_CODE.is(4u8)),
+            IpAddr::V6(_) => ICMP_TYPE.is(2u8).and(ICMP_CODE.is(0u8)),
+        };
+
+        // The error quotes the beginning of that packet.
+        let quoted_protocol = if self.vip.is_ipv4() { th(17, 1) } else { th(14, 1) };
+        let quoted_port = if self.vip.is_ipv4() { th(28, 2) } else { th(48, 2) };
+
+        META_L4PROTO
+            .is(self.ip.icmp)
+            .and(is_too_big)
+            .and(quoted_protocol.is(protocol_of(port)))
+            .and(quoted_port.is(port.port))
     }
 
     /// Begins a chain that passes packets on. Those that have been passed on already stay here.
@@ -171,19 +203,26 @@ impl Rules<'_> {
         chain
     }
 
-    /// Does that too, and sends copies to the next and former owners. They also need the first packet:
-    /// it ends what their connection tracking remembers of an earlier connection with the same ports.
+    /// Passes a packet of a shared slot on to its owner, with copies for the next and former owners.
+    ///
+    /// These also need the first packet: it ends what their connection tracking remembers of an
+    /// earlier connection with the same ports.
     fn shared(&self, shared: Slots) -> Chain {
         let mut chain = Chain::new("shared");
         chain.rule(&[self.mark_copies(COPY)]);
         for server in &self.others {
             chain.rule(&[self.in_slots(server.copied()), send_to(server)]);
         }
+
+        // Only the owner of the slot may accept a new connection.
         chain.rule(&[has_tcp_flag(SYN), self.mark_copies(FOR_OWNER)]);
         for server in &self.others {
             chain.rule(&[self.in_slots(server.owned & shared), send_to(server)]);
         }
-        let own = self.others.iter().fold(shared, |own, server| own & !server.owned);
+
+        // This node takes new connections in its own slots, and treats all other packets as copies.
+        let owned_by_others = self.others.iter().fold(0, |slots, server| slots | server.owned);
+        let own = shared & !owned_by_others;
         chain.rule(&[has_tcp_flag(SYN), self.in_slots(own), accept()]);
         chain.rule(&[self.ip.ttl.set(constant(COPY))]);
         chain
@@ -201,13 +240,16 @@ impl Rules<'_> {
     /// Drops copies of connections that this node doesn't have.
     fn checked(&self) -> Chain {
         let mut chain = Chain::hooked("checked", "filter", NF_INET_PRE_ROUTING, TRACKED_PRIORITY);
-        let is_unknown_copy = || CT_STATE.has(NEW).and(self.is_marked(COPY));
+        let is_unknown_copy = CT_STATE.has(NEW).and(self.is_marked(COPY));
         let segment = [self.ip.saddr, TH_SPORT, META_MARK];
-        chain.rule(&[self.ip.daddr.is_not(self.address), accept()]);
+        chain.rule(&[self.ip.daddr.is_not(self.vip), accept()]);
         chain.rule(&[not_in_set(&[META_L4PROTO, TH_DPORT], "ports"), accept()]);
         chain.rule(&[CT_STATE.has(INVALID), discard()]);
+
+        // If a client keeps repeating its data, no node has the connection. The kernel gets that
+        // packet, and answers with a reset.
         chain.rule(&[
-            is_unknown_copy(),
+            is_unknown_copy.clone(),
             has_tcp_flag(PSH),
             // nft(8) can't read a set with a sequence number, so that becomes the packet's mark.
             META_MARK.set(load(&[TCP_SEQUENCE])),
@@ -215,20 +257,21 @@ impl Rules<'_> {
             META_MARK.set(constant(0u32)),
             accept(),
         ]);
-        chain.rule(&[is_unknown_copy(), discard()]);
+        chain.rule(&[is_unknown_copy, discard()]);
         chain
     }
 
     /// Drops packets that nothing on this node has taken. It may have fewer ports than the holder.
     fn forwarded(&self) -> Chain {
         let mut chain = Chain::hooked("forwarded", "filter", NF_INET_FORWARD, TRACKED_PRIORITY);
-        chain.rule(&[self.ip.daddr.is_not(self.address), accept()]);
+        chain.rule(&[self.ip.daddr.is_not(self.vip), accept()]);
         chain.rule(&[from_elsewhere(), accept()]);
         chain.rule(&[to_ports(), discard()]);
         chain.rule(&[self.is_marked(FOR_OWNER), discard()]);
         chain
     }
 
+    /// Keeps probes out of connection tracking.
     fn leaving(&self) -> Chain {
         let mut chain = Chain::hooked("leaving", "filter", NF_INET_LOCAL_OUT, RAW_PRIORITY);
         chain.rule(&[self.is_our_probe(), notrack()]);
@@ -238,51 +281,61 @@ impl Rules<'_> {
     /// Redirects connections to this node's address. NAT only looks at their first packet, which
     /// has that address already when it reaches the rules that publish ports there.
     ///
-    /// If this node's service works, it also serves its own programs, and clients on other interfaces.
-    /// Otherwise their packets go to the holder.
-    fn translations(&self, has_service: bool) -> Vec<Chain> {
-        let Self { ip, address, own, .. } = *self;
-        let from = if has_service { Statement::default() } else { from_network() };
-        let hooks =
-            [("own", "served", NF_INET_PRE_ROUTING), ("own_out", "served_out", NF_INET_LOCAL_OUT)];
-        let to_chains = |(first, second, hook)| {
-            let mut first = Chain::hooked(first, "nat", hook, NAT_PRIORITIES[0]);
-            let mut second = Chain::hooked(second, "nat", hook, NAT_PRIORITIES[1]);
-            if has_service || hook == NF_INET_PRE_ROUTING {
+    /// If this node `can_serve` the ports, it also serves its own programs, and clients on other
+    /// interfaces. Otherwise their packets go to the holder.
+    fn translations(&self, can_serve: bool) -> Vec<Chain> {
+        let Self { ip, vip, own, .. } = *self;
+        let from = if can_serve { Statement::default() } else { from_network() };
+
+        let mut chains = Vec::new();
+        for (early_name, late_name, hook) in
+            [("own", "served", NF_INET_PRE_ROUTING), ("own_out", "served_out", NF_INET_LOCAL_OUT)]
+        {
+            let mut early = Chain::hooked(early_name, "nat", hook, EARLY_NAT_PRIORITY);
+            let mut late = Chain::hooked(late_name, "nat", hook, LATE_NAT_PRIORITY);
+
+            if can_serve || hook == NF_INET_PRE_ROUTING {
+                // Show Docker and kube-proxy the node address, at which they may publish the port.
                 let to_own = ip.daddr.set(constant(own.addr()));
-                first.rule(&[ip.daddr.is(address), to_ports(), from.clone(), to_own]);
-                second.rule(&[
-                    ip.ct_original_daddr.is(address),
+                early.rule(&[ip.daddr.is(vip), to_ports(), from.clone(), to_own]);
+
+                // Translate the connection if neither of them has.
+                late.rule(&[
+                    ip.ct_original_daddr.is(vip),
                     to_ports(),
                     from.clone(),
-                    // With IPv6, the kernel's own checksum is wrong until the address is back.
-                    ip.daddr.set(constant(address)),
+                    // With IPv6, the kernel's own checksum is wrong until the VIP is back.
+                    ip.daddr.set(constant(vip)),
                     dnat_to(ip, constant(own.addr())),
                 ]);
             }
-            [first, second]
-        };
-        hooks.into_iter().flat_map(to_chains).collect()
+            chains.extend([early, late]);
+        }
+        chains
     }
 
     /// With IPv6, programs on the holder have the VIP as their source (RFC 6724, rule 1). After a
     /// move, the replies would go to the next holder.
     fn replies(&self) -> [Chain; 2] {
-        let Self { ip, address, own, .. } = *self;
+        let Self { ip, vip, own, .. } = *self;
         let is_reply = (CT_DIRECTION.is(REPLY))
-            .and(ip.ct_original_saddr.is(address))
-            .and(ip.ct_original_daddr.is(address))
+            .and(ip.ct_original_saddr.is(vip))
+            .and(ip.ct_original_daddr.is(vip))
             .and(in_set(&[META_L4PROTO, TH_SPORT], "ports"));
+
+        // Route the reply to the node address, so that it stays on this host.
         let mut out = Chain::hooked("replying", "route", NF_INET_LOCAL_OUT, AFTER_NAT_PRIORITY);
-        out.rule(&[ip.daddr.is(address), is_reply.clone(), ip.daddr.set(constant(own.addr()))]);
+        out.rule(&[ip.daddr.is(vip), is_reply.clone(), ip.daddr.set(constant(own.addr()))]);
+
+        // Put the VIP back before the client's socket is looked up.
         let mut back =
             Chain::hooked("replied", "filter", NF_INET_LOCAL_IN, BEFORE_FIREWALL_PRIORITY);
-        back.rule(&[is_reply, ip.daddr.set(constant(address))]);
+        back.rule(&[is_reply, ip.daddr.set(constant(vip))]);
         [out, back]
     }
 
     fn is_our_probe(&self) -> Statement {
-        self.ip.saddr.is(self.address).and(is_probe(self.ip))
+        self.ip.saddr.is(self.vip).and(is_probe(self.ip))
     }
 
     /// Requires that the hop limit is a mark, and at most this one.
@@ -292,11 +345,11 @@ impl Rules<'_> {
 
     /// Makes the next copies arrive with this hop limit.
     fn mark_copies(&self, mark: u8) -> Statement {
-        self.ip.ttl.set(constant(mark + 1))
+        self.ip.ttl.set(constant(mark + 1)) // sending a copy takes one hop
     }
 
     fn in_slots(&self, slots: Slots) -> Statement {
-        let numbers = (0..SLOT_COUNT).filter(|slot| slots >> slot & 1 == 1);
+        let numbers = (0..SLOT_COUNT).filter(|slot| (slots >> slot) & 1 == 1);
         jhash_is_one_of(self.ip.saddr, SLOT_COUNT, HASH_SEED, numbers.collect())
     }
 }

@@ -28,11 +28,11 @@ use std::time::Duration;
 use tables::Tables;
 
 #[derive(Debug)]
-pub enum Job {
+pub(crate) enum Job {
     /// The result is [`Outcome::Fence`].
     Fence(FenceJob),
-    /// Replaces the last one.
-    Serve(Services),
+    /// Replaces the VIPs that need tables for `spread` or `redirect`.
+    Serve(Serving),
     /// The result is [`Outcome::Closed`].
     Close(Vec<EndingConnections>),
     /// End the thread. The fence and the tables for `redirect` are deleted first, if this is true.
@@ -41,7 +41,7 @@ pub enum Job {
 
 /// One transaction of the fence.
 #[derive(Debug)]
-pub struct FenceJob {
+pub(crate) struct FenceJob {
     pub rules: FenceRules,
     pub entries: Vec<(IpAddr, FenceEntry)>,
     /// The timers to start, each with its end.
@@ -50,26 +50,45 @@ pub struct FenceJob {
     pub is_complete: bool,
 }
 
-/// What the keeper knows about the addresses with `spread` or `redirect`.
+/// What the keeper knows about the VIPs with `spread` or `redirect`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Services {
+pub(crate) struct Serving {
     /// The name of this keeper's tables.
     pub name: String,
-    pub addresses: Vec<ServedVip>,
-    /// False until the addresses of Kubernetes Services are known.
+    pub vips: Vec<ServedVip>,
+    /// False until the VIPs of Kubernetes Services are known.
     pub are_all_known: bool,
     pub probe_interval: Duration,
 }
 
+impl Serving {
+    /// Returns the VIPs with ports that all nodes serve.
+    fn spread_vips(&self) -> impl Iterator<Item = &ServedVip> {
+        self.vips.iter().filter(|served| !served.spread.ports.is_empty())
+    }
+
+    /// Returns true if an outdated table should stay. For `spread`, rules of the last run or for a
+    /// node address that is gone are better than none.
+    fn may_need(&self, id: &TableId) -> bool {
+        if !id.name.ends_with(SPREAD_SUFFIX) {
+            return false;
+        }
+        !self.are_all_known
+            || self.spread_vips().any(|served| rules::spread::table_id(served.address) == *id)
+    }
+}
+
+/// What the worker tells the keeper's loop.
 #[derive(Debug)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// `None` if the tables are outdated, so that the job has to be repeated in full.
     Fence(Option<nix::Result<()>>),
     /// Another program may have changed the fence's tables.
     FenceOutdated,
-    /// It certainly had, and they have been written again.
+    /// Another program had changed the fence's tables, and they have been written again.
     FenceRestored,
     RedirectFailed(Errno),
+    /// The worker is done with the connections to these VIPs.
     Closed(Vec<IpAddr>),
 }
 
@@ -80,7 +99,7 @@ pub(crate) struct Worker {
     tables: Tables,
     /// `None` if this kernel can neither close nor reset connections.
     closer: Option<ConnectionCloser>,
-    services: Services,
+    serving: Serving,
     /// For [`SpreadOrders`] and their reports. `None` when the daemon has closed it.
     daemon: Option<OwnedFd>,
     orders: Option<SpreadOrders>,
@@ -99,18 +118,20 @@ impl Worker {
         timer: Timer,
     ) -> Self {
         let mut tables = Tables::open(locks, outcomes.clone());
-        let log_error = |e| {
+        let closer = ConnectionCloser::open(None, &mut tables.nft);
+        if let Err(e) = &closer {
             log::info!(
                 "this kernel can't close connections ({e}): after a VIP has moved, a client that only receives waits until its own timeout"
             );
-        };
+        }
+
         Self {
             jobs,
             outcomes,
             timer,
-            closer: ConnectionCloser::open(None, &mut tables.nft).map_err(log_error).ok(),
+            closer: closer.ok(),
             tables,
-            services: Services::default(),
+            serving: Serving::default(),
             daemon: Some(daemon),
             orders: None,
             wanted: Vec::new(),
@@ -121,36 +142,42 @@ impl Worker {
     /// Works until [`Job::Stop`].
     pub(crate) fn run(mut self) {
         loop {
-            let sources = [
-                self.tables.events(),
-                self.daemon.as_ref().map(OwnedFd::as_fd),
-                Some(self.jobs.as_fd()),
-                Some(self.timer.as_fd()),
-            ];
-            // Without memory for poll(2), it looks at everything.
-            let [events, orders, _, timer] =
-                epoll::wait_ready(sources.map(|fd| Some((fd?, PollInterest::Read))))
-                    .unwrap_or([true; _]);
-            if events {
-                self.tables.read_events();
-            }
-            if orders {
-                self.read_orders();
-            }
-            if timer {
-                self.timer.on_expired();
-            }
+            self.wait_for_events();
+
             for job in self.jobs.take_all() {
                 match job {
                     Job::Fence(job) => self.tables.write_fence(&job),
-                    Job::Serve(services) => self.serve(services),
+                    Job::Serve(serving) => self.serve(serving),
                     Job::Close(ending) => self.close(&ending),
                     Job::Stop { deletes_tables: true } => return self.tables.delete_own(),
                     Job::Stop { deletes_tables: false } => return,
                 }
             }
+
             let next_step = self.step();
             let _ = self.timer.arm(Some(next_step)); // only fails for an invalid time
+        }
+    }
+
+    /// Waits until there is a job or something else to do, and reads events and orders.
+    fn wait_for_events(&mut self) {
+        let ready = epoll::wait_ready([
+            self.tables.events().map(|fd| (fd, PollInterest::Read)),
+            self.daemon.as_ref().map(|socket| (socket.as_fd(), PollInterest::Read)),
+            Some((self.jobs.as_fd(), PollInterest::Read)),
+            Some((self.timer.as_fd(), PollInterest::Read)),
+        ]);
+        // If the kernel has no memory for poll(2), look at everything.
+        let [has_events, has_orders, _has_jobs, has_timer_expired] = ready.unwrap_or([true; _]);
+
+        if has_events {
+            self.tables.read_events();
+        }
+        if has_orders {
+            self.read_orders();
+        }
+        if has_timer_expired {
+            self.timer.on_expired();
         }
     }
 
@@ -159,49 +186,46 @@ impl Worker {
         match receive_spread_message(daemon) {
             Ok(orders) => {
                 self.orders = Some(orders);
-                self.serve(self.services.clone());
+                self.serve(self.serving.clone());
             }
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => self.daemon = None,
             Err(_) => {} // the last orders stay valid
         }
     }
 
-    fn serve(&mut self, services: Services) {
-        self.wanted =
-            rules::service_tables(&services.name, &services.addresses, self.orders.as_ref());
-        self.services = services;
+    fn serve(&mut self, serving: Serving) {
+        self.wanted = rules::serving_tables(&serving.name, &serving.vips, self.orders.as_ref());
+        self.serving = serving;
     }
 
     fn close(&mut self, ending: &[EndingConnections]) {
         if let Some(closer) = &mut self.closer {
             closer.close_all(ending, &mut self.tables.nft, MAX_CLOSING_TIME);
         }
-        self.outcomes.push(Outcome::Closed(ending.iter().map(|it| it.address).collect()));
+        self.outcomes
+            .push(Outcome::Closed(ending.iter().map(|connections| connections.address).collect()));
     }
 
     /// Does a small part of the other work. Returns when the next one is due.
     fn step(&mut self) -> Instant {
-        if self.closer.as_mut().is_some_and(ConnectionCloser::close_queued) {
-            return clock::now();
+        if let Some(closer) = &mut self.closer {
+            let are_more_queued = closer.close_queued();
+            if are_more_queued {
+                return clock::now();
+            }
         }
-        let Services { addresses, are_all_known, .. } = &self.services;
-        // Rules of the last run, or for a node address that is gone, are better than none.
-        let may_be_needed = |id: &TableId| {
-            let is_spread = |it: &ServedVip| {
-                !it.spread.ports.is_empty() && rules::spread::table_id(it.address) == *id
-            };
-            id.name.ends_with(SPREAD_SUFFIX) && (!are_all_known || addresses.iter().any(is_spread))
-        };
-        let next_write = self.tables.write_next(&self.wanted, &may_be_needed);
-        let Some((daemon, orders)) = self.daemon.as_ref().zip(self.orders.as_ref()) else {
-            return next_write;
-        };
-        let next_look = self.spread.look(&self.services, orders);
-        // The report says that the kernel has the rules for these orders.
+
+        let next_write = self.tables.write_next(&self.wanted, &|id| self.serving.may_need(id));
+
+        let Some(daemon) = &self.daemon else { return next_write };
+        let Some(orders) = &self.orders else { return next_write };
+        let next_look = self.spread.look(&self.serving, orders);
+
+        // The report says that the kernel has the rules for these orders, so it waits for all tables.
         if next_write <= clock::now() {
             return next_write;
         }
-        let result = |address| self.tables.result(&rules::spread::table_id(address));
-        next_write.min(next_look).min(self.spread.report(daemon, &self.services, orders, &result))
+        let next_report = self.spread.report(daemon, &self.serving, orders, &self.tables);
+        next_write.min(next_look).min(next_report)
     }
 }

@@ -1,14 +1,16 @@
-//! Finds out what the daemon needs to know about the addresses that all nodes serve: which servers
+//! Finds out what the daemon needs to know about the VIPs that all nodes serve: which servers
 //! this node reaches while it is the holder, and which of its former slots still have connections.
 
-use super::Services;
-use crate::frames::build_ping;
+use super::Serving;
+use super::tables::Tables;
+use crate::family::PerFamily;
+use crate::frames::{ETHERNET_HEADER_LEN, IPV4_HEADER_LEN, IPV6_HEADER_LEN, build_ping};
 use crate::kernel::conntrack::{Conntrack, Tracked};
 use crate::kernel::{errno_of, octets};
 use crate::messages::{SpreadOrders, SpreadReport, SpreadResult, send_message};
 use crate::rules::ServedVip;
-use crate::rules::spread::{FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, neighbours};
-use kube_vip_spread::{BusySlots, ProbeHistory, Server, SpreadPort, slot_of};
+use crate::rules::spread::{FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, neighbours, table_id};
+use kube_vip_spread::{BusySlots, Contact, ProbeHistory, Server, SpreadPort, slot_of};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::{FrameListener, PacketSender};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,24 +23,43 @@ use std::time::Duration;
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Connections of a server survive an interruption of this length.
 const GONE_AFTER: Duration = Duration::from_secs(3);
-/// Time between two searches for connections while this node drains, and while it only has former
-/// slots. It is also at least so many times as long as the last search took.
-const DRAINING_PAUSE: (Duration, u32) = (Duration::from_millis(250), 20);
-const USUAL_PAUSE: (Duration, u32) = (Duration::from_secs(5), 200);
+/// A server only counts as gone after at least this many probes without an answer.
+const MIN_LOST_PROBES: u128 = 6;
+/// The pause between searches while this node drains.
+const DRAINING_PAUSE: SearchPause = SearchPause { min: Duration::from_millis(250), factor: 20 };
+/// The pause between searches while this node only has former slots.
+const USUAL_PAUSE: SearchPause = SearchPause { min: Duration::from_secs(5), factor: 200 };
 /// Anybody in the network could send more frames that look like probes.
 const MAX_READ_PROBES: usize = 1000;
 
 #[derive(Default)]
 pub(super) struct SpreadWatch {
-    /// For IPv4 and IPv6, once they are needed.
-    probe_sockets: [Option<(PacketSender, FrameListener)>; 2],
+    /// Opened when they are first needed.
+    probe_sockets: PerFamily<Option<ProbeSockets>>,
     /// The servers that got the last probe.
     probed: BTreeMap<IpAddr, ProbeHistory>,
     next_probe: Instant,
-    /// The result of the last search for each VIP, and when the next one is due.
-    busy: BTreeMap<IpAddr, (BusySlots, Instant)>,
+    /// The result of the last search for each VIP.
+    busy: BTreeMap<IpAddr, SearchResult>,
     search: Option<Search>,
     reported: SpreadReport,
+}
+
+struct ProbeSockets {
+    sender: PacketSender,
+    listener: FrameListener,
+}
+
+/// The time between two searches for connections.
+struct SearchPause {
+    min: Duration,
+    /// The pause is at least this many times as long as the last search took.
+    factor: u32,
+}
+
+struct SearchResult {
+    busy: BusySlots,
+    repeat_at: Instant,
 }
 
 /// A search for the connections in this node's former slots. The kernel may track a million.
@@ -52,194 +73,276 @@ struct Search {
 }
 
 impl SpreadWatch {
-    /// Probes and searches, as far as that is due. Returns when it is next.
-    pub(super) fn look(&mut self, services: &Services, orders: &SpreadOrders) -> Instant {
-        self.probe_servers(services, orders).min(self.search_connections(services, orders))
+    /// Probes and searches, as far as that is due. Returns when the next step is due.
+    pub(super) fn look(&mut self, serving: &Serving, orders: &SpreadOrders) -> Instant {
+        let next_probe = self.probe_servers(serving, orders);
+        let next_search = self.search_connections(serving, orders);
+        next_probe.min(next_search)
     }
 
     /// Tells the daemon what has changed. Returns when to try again if that isn't possible.
     pub(super) fn report(
         &mut self,
         daemon: &OwnedFd,
-        services: &Services,
+        serving: &Serving,
         orders: &SpreadOrders,
-        table_result: &dyn Fn(IpAddr) -> Option<nix::Result<()>>,
+        tables: &Tables,
     ) -> Instant {
-        let interval = services.probe_interval.as_millis().max(1);
-        let gone_after = (GONE_AFTER.as_millis() / interval).max(6) as i16;
-        let contact =
-            |(at, history): (&_, &ProbeHistory)| Some((*at, history.contact(gone_after)?));
-        let to_result = |&ServedVip { address, own, .. }: &ServedVip| {
-            let result = table_result(address);
-            SpreadResult {
-                address,
-                node_address: own.filter(|_| result == Some(Ok(()))).map(|own| own.addr()),
-                errno: result.map_or(0, errno_of) as u32,
-                busy: self.busy.get(&address).map(|(busy, _)| *busy),
-            }
-        };
         let report = SpreadReport {
             version: orders.state.version,
-            addresses: spread_addresses(services).map(to_result).collect(),
-            contacts: self.probed.iter().filter_map(contact).collect(),
+            addresses: serving
+                .spread_vips()
+                .map(|served| self.result_for(served, tables))
+                .collect(),
+            contacts: self.contacts(serving.probe_interval),
         };
-        if report != self.reported && send_message(daemon, &report).is_err() {
+        if report == self.reported {
+            return Instant::NEVER;
+        }
+
+        if send_message(daemon, &report).is_err() {
             return clock::now() + REPORT_RETRY_INTERVAL;
         }
         self.reported = report;
         Instant::NEVER
     }
 
-    /// A probe goes the way of a client's packet, and comes back the way of a reply: it has the shared
-    /// address as its source and this node as its destination, and the server's rules return it.
-    fn probe_servers(&mut self, services: &Services, orders: &SpreadOrders) -> Instant {
+    fn result_for(&self, served: &ServedVip, tables: &Tables) -> SpreadResult {
+        let table_result = tables.result(&table_id(served.address));
+        let has_rules = table_result == Some(Ok(()));
+
+        SpreadResult {
+            address: served.address,
+            node_address: if has_rules { served.own.map(|own| own.addr()) } else { None },
+            errno: table_result.map_or(0, errno_of) as u32,
+            busy: self.busy.get(&served.address).map(|last| last.busy),
+        }
+    }
+
+    /// Returns how well this node reaches each server, as far as the probes have shown that.
+    fn contacts(&self, probe_interval: Duration) -> Vec<(IpAddr, Contact)> {
+        let interval_millis = probe_interval.as_millis().max(1);
+        let probes_until_gone = (GONE_AFTER.as_millis() / interval_millis).max(MIN_LOST_PROBES);
+
+        let mut contacts = Vec::new();
+        for (server, history) in &self.probed {
+            if let Some(contact) = history.contact(probes_until_gone as i16) {
+                contacts.push((*server, contact));
+            }
+        }
+        contacts
+    }
+
+    /// Probes the servers of the VIPs that this node holds, if that is due. Returns when it is next.
+    fn probe_servers(&mut self, serving: &Serving, orders: &SpreadOrders) -> Instant {
         if clock::now() < self.next_probe {
             return self.next_probe;
         }
-        let (answered, mut last) = (self.read_probes(), std::mem::take(&mut self.probed));
-        last.iter_mut().for_each(|(server, history)| history.record(answered.contains(server)));
-        for served in spread_addresses(services).filter(|it| orders.held.contains(&it.address)) {
-            let Some((own, slots)) = served.own.zip(orders.state.table(served.address)) else {
-                continue;
-            };
-            let sockets = &mut self.probe_sockets[usize::from(served.address.is_ipv6())];
-            if sockets.is_none() {
-                *sockets = open_probe_sockets(served.address).ok();
-            }
-            for &Server { ref node, address, .. } in &slots.servers {
-                if *node == orders.me || self.probed.contains_key(&address) {
-                    continue;
-                }
-                self.probed.insert(address, last.remove(&address).unwrap_or_default());
-                if let Some((sender, _)) =
-                    sockets.as_ref().filter(|_| neighbours(own).contains(&address))
-                {
-                    let content = [&PROBE_MAGIC[..], &octets(address)].concat();
-                    let probe = build_ping(served.address, own.addr(), FOR_OWNER, &content);
-                    let _ = sender.send(address, &probe); // like one that gets lost
-                }
+
+        let answered = self.read_probes();
+        let mut last_round = std::mem::take(&mut self.probed);
+        for (server, history) in &mut last_round {
+            history.record(answered.contains(server));
+        }
+
+        for served in serving.spread_vips() {
+            if orders.held.contains(&served.address) {
+                self.probe_servers_of(served, orders, &mut last_round);
             }
         }
         if self.probed.is_empty() {
             return Instant::NEVER;
         }
-        self.next_probe = clock::now() + services.probe_interval;
+
+        self.next_probe = clock::now() + serving.probe_interval;
         self.next_probe
+    }
+
+    /// Probes each server of a VIP that has no probe in this round yet, and takes over its history.
+    ///
+    /// A probe goes the way of a client's packet, and comes back the way of a reply: it has the VIP
+    /// as its source and this node as its destination, and the server's rules return it.
+    fn probe_servers_of(
+        &mut self,
+        served: &ServedVip,
+        orders: &SpreadOrders,
+        last_round: &mut BTreeMap<IpAddr, ProbeHistory>,
+    ) {
+        let Some(own) = served.own else { return };
+        let Some(slots) = orders.state.table(served.address) else { return };
+
+        let sockets = self.probe_sockets.of_mut(served.address);
+        if sockets.is_none() {
+            *sockets = open_probe_sockets(served.address).ok();
+        }
+
+        for server in &slots.servers {
+            if server.node == orders.me || self.probed.contains_key(&server.address) {
+                continue;
+            }
+            let history = last_round.remove(&server.address).unwrap_or_default();
+            self.probed.insert(server.address, history);
+
+            // A probe that can't be sent is like one that gets lost.
+            if let Some(sockets) = sockets
+                && neighbours(own).contains(&server.address)
+            {
+                let content = [&PROBE_MAGIC[..], &octets(server.address)].concat();
+                let probe = build_ping(served.address, own.addr(), FOR_OWNER, &content);
+                let _ = sockets.sender.send(server.address, &probe);
+            }
+        }
     }
 
     /// Returns the servers whose probes have come back.
     fn read_probes(&self) -> BTreeSet<IpAddr> {
-        let (mut answered, mut frame) = (BTreeSet::new(), [0; 128]);
-        for (_, listener) in self.probe_sockets.iter().flatten() {
+        let mut answered = BTreeSet::new();
+        let mut buffer = [0; 128];
+
+        for sockets in self.probe_sockets.iter().flatten() {
             for _ in 0..MAX_READ_PROBES {
-                let Ok((len, _)) = listener.receive(&mut frame) else { break };
-                let is_answer = |server: &&IpAddr| {
-                    let (hop_limit, magic) = probe_offsets(**server);
-                    let content = frame[..len].get(magic + PROBE_MAGIC.len()..).unwrap_or_default();
-                    frame[hop_limit] == RETURNED_PROBE && content.starts_with(&octets(**server))
-                };
-                answered.extend(self.probed.keys().filter(is_answer));
+                let Ok((len, _)) = sockets.listener.receive(&mut buffer) else { break };
+                for &server in self.probed.keys() {
+                    if is_probe_returned_by(server, &buffer[..len]) {
+                        answered.insert(server);
+                    }
+                }
             }
         }
         answered
     }
 
-    /// Continues the search that has begun, or begins the one that is due.
-    fn search_connections(&mut self, services: &Services, orders: &SpreadOrders) -> Instant {
+    /// Continues the search that has begun, or begins the one that is due. Returns when to go on.
+    fn search_connections(&mut self, serving: &Serving, orders: &SpreadOrders) -> Instant {
         let now = clock::now();
-        if let Some(mut search) = self.search.take() {
-            match search.advance() {
-                Ok(false) => self.search = Some(search),
-                result => {
-                    _ = self.busy.insert(search.served.address, search.finish(result.is_ok()))
-                }
-            }
+        if let Some(search) = self.search.take() {
+            self.continue_search(search);
             return now;
         }
-        self.busy.retain(|address, _| spread_addresses(services).any(|it| it.address == *address));
+
+        self.busy.retain(|vip, _| serving.spread_vips().any(|served| served.address == *vip));
+
         let mut next = Instant::NEVER;
-        for served in spread_addresses(services) {
+        for served in serving.spread_vips() {
             let Some(slots) = orders.state.table(served.address) else { continue };
-            let is_needed = orders.state.needs_busy_slots(&orders.me, served.address);
-            let Some(server) = slots.server(&orders.me).filter(|_| is_needed) else { continue };
-            match self.busy.get(&served.address) {
-                Some((busy, due)) if busy.version == slots.version && now < *due => {
-                    next = next.min(*due)
-                }
-                _ => {
-                    self.search = Search::start(served, server, slots.version).ok();
-                    if self.search.is_none() {
-                        let all = BusySlots {
-                            version: slots.version,
-                            slots: server.former,
-                            connections: 0,
-                        };
-                        self.busy.insert(served.address, (all, now + USUAL_PAUSE.0));
-                    }
-                    return now;
-                }
+            let Some(server) = slots.server(&orders.me) else { continue };
+            if !orders.state.needs_busy_slots(&orders.me, served.address) {
+                continue;
             }
+
+            if let Some(last) = self.busy.get(&served.address)
+                && last.busy.version == slots.version
+                && now < last.repeat_at
+            {
+                next = next.min(last.repeat_at);
+                continue;
+            }
+
+            self.start_search(served, server, slots.version, now);
+            return now;
         }
         next
+    }
+
+    fn start_search(&mut self, served: &ServedVip, server: &Server, version: u64, now: Instant) {
+        match Search::start(served, server, version) {
+            Ok(search) => self.search = Some(search),
+            Err(_) => {
+                // Without a list of connections, all former slots count as busy.
+                let busy = BusySlots { version, slots: server.former, connections: 0 };
+                let repeat_at = now + USUAL_PAUSE.min;
+                self.busy.insert(served.address, SearchResult { busy, repeat_at });
+            }
+        }
+    }
+
+    fn continue_search(&mut self, mut search: Search) {
+        match search.advance() {
+            Ok(false) => {
+                self.search = Some(search); // there are more connections
+                return;
+            }
+            Ok(true) => {}
+            // Without the whole list of connections, all former slots count as busy.
+            Err(_) => search.found.slots = search.server.former,
+        }
+        self.busy.insert(search.served.address, search.finish());
     }
 }
 
 impl Search {
     fn start(served: &ServedVip, server: &Server, version: u64) -> nix::Result<Self> {
-        let (started, mut conntrack) = (clock::now(), Conntrack::open()?);
+        let started = clock::now();
+        let mut conntrack = Conntrack::open()?;
         conntrack.start_list(served.address)?;
-        let (served, server, found) =
-            (served.clone(), server.clone(), BusySlots { version, slots: 0, connections: 0 });
-        Ok(Self { conntrack, served, server, started, found, closed: Vec::new() })
+
+        Ok(Self {
+            conntrack,
+            served: served.clone(),
+            server: server.clone(),
+            started,
+            found: BusySlots { version, slots: 0, connections: 0 },
+            closed: Vec::new(),
+        })
     }
 
     /// Looks at some more connections. Returns true if they were the last ones.
     fn advance(&mut self) -> nix::Result<bool> {
         let Self { conntrack, served, server, found, closed, .. } = self;
         conntrack.continue_list(|tracked| {
-            let (client, port) = (tracked.client.ip(), tracked.server.port());
-            let is_ours = tracked.server.ip() == served.address
-                && served.spread.ports.contains(&SpreadPort { port, is_udp: false })
-                && ![server.address, served.address].contains(&client);
-            match slot_of(client) & server.former {
-                slot @ 1.. if is_ours && tracked.is_open => {
-                    found.slots |= slot;
-                    found.connections = found.connections.saturating_add(1);
-                }
-                1.. if is_ours => closed.push(tracked),
-                _ => {}
+            let client = tracked.client.ip();
+            let port = SpreadPort { port: tracked.server.port(), is_udp: false };
+            let is_spread =
+                tracked.server.ip() == served.address && served.spread.ports.contains(&port);
+            let is_local_client = client == server.address || client == served.address;
+            let former_slot_bit = slot_of(client) & server.former;
+            if !is_spread || is_local_client || former_slot_bit == 0 {
+                return;
+            }
+
+            if tracked.is_open {
+                found.slots |= former_slot_bit;
+                found.connections = found.connections.saturating_add(1);
+            } else {
+                closed.push(tracked);
             }
         })
     }
 
     /// Returns the result, and when to search again.
-    fn finish(mut self, is_complete: bool) -> (BusySlots, Instant) {
-        // Another node may get a new connection with the same ports, and this one would answer its
-        // copies.
-        self.closed.iter().for_each(|tracked| self.conntrack.forget(*tracked));
-        let slots = if is_complete { self.found.slots } else { self.server.former };
-        let (pause, factor) = if self.server.weight == 0 { DRAINING_PAUSE } else { USUAL_PAUSE };
-        let pause = pause.max((clock::now() - self.started) * factor);
-        (BusySlots { slots, ..self.found }, self.started + pause)
+    fn finish(mut self) -> SearchResult {
+        // Another node may get a new connection with the same ports as a closed one. If this node
+        // still tracked that, it would answer the copies of the new packets.
+        for tracked in &self.closed {
+            self.conntrack.forget(*tracked);
+        }
+
+        let is_draining = self.server.weight == 0;
+        let SearchPause { min, factor } = if is_draining { DRAINING_PAUSE } else { USUAL_PAUSE };
+        let took = clock::now() - self.started;
+        SearchResult { busy: self.found, repeat_at: self.started + (took * factor).max(min) }
     }
 }
 
-fn spread_addresses(services: &Services) -> impl Iterator<Item = &ServedVip> {
-    services.addresses.iter().filter(|served| !served.spread.ports.is_empty())
+/// Returns where an Ethernet frame with a probe has [`PROBE_MAGIC`], in the family of an address.
+const fn magic_offset(like: IpAddr) -> usize {
+    let ip_header_len = if like.is_ipv4() { IPV4_HEADER_LEN } else { IPV6_HEADER_LEN };
+    ETHERNET_HEADER_LEN + ip_header_len + 4 // after the ICMP type, code and checksum
 }
 
-/// Returns where an Ethernet frame with a ping has the hop limit, and the identifier.
-const fn probe_offsets(like: IpAddr) -> (usize, usize) {
-    if like.is_ipv4() { (14 + 8, 14 + 20 + 4) } else { (14 + 7, 14 + 40 + 4) }
+/// Returns true if a frame with a probe names this server, and has passed its rules.
+fn is_probe_returned_by(server: IpAddr, frame: &[u8]) -> bool {
+    let Some(content) = frame.get(magic_offset(server) + PROBE_MAGIC.len()..) else { return false };
+
+    let ip_header = &frame[ETHERNET_HEADER_LEN..];
+    let hop_limit = if server.is_ipv4() { ip_header[8] } else { ip_header[7] };
+    hop_limit == RETURNED_PROBE && content.starts_with(&octets(server))
 }
 
 /// Opens sockets that send and receive probes.
-fn open_probe_sockets(like: IpAddr) -> io::Result<(PacketSender, FrameListener)> {
+fn open_probe_sockets(like: IpAddr) -> io::Result<ProbeSockets> {
     let ethertype = if like.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 };
-    let listener = FrameListener::open_for_protocol(
-        ethertype as u16,
-        probe_offsets(like).1 as u32,
-        PROBE_MAGIC,
-    )?;
-    Ok((PacketSender::open(like)?, listener))
+    let listener =
+        FrameListener::open_for_protocol(ethertype as u16, magic_offset(like) as u32, PROBE_MAGIC)?;
+    Ok(ProbeSockets { sender: PacketSender::open(like)?, listener })
 }

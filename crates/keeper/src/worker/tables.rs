@@ -1,13 +1,14 @@
 //! Remembers which of this keeper's tables the kernel has, and writes what differs from the wanted ones.
 //!
 //! Another program may load an old copy of a table, even with the name of an earlier configuration.
-//! That would block addresses for ever, so it is deleted, unless it belongs to another keeper on this
+//! That would block VIPs for ever, so it is deleted, unless it belongs to another keeper on this
 //! host. Tables of other programs are never touched.
 
 use super::{FenceJob, Outcome};
-use crate::cleanup::remove_abandoned_addresses;
+use crate::cleanup::remove_abandoned_vips;
 use crate::decisions::MIN_TIMEOUT;
 use crate::kernel::nft::{Nft, Table, TableEvent, TableId, Transaction};
+use crate::kernel::receive_events;
 use crate::kernel::route::Route;
 use crate::locks::{LOCK_RETRY_INTERVAL, SharedLocks};
 use crate::messages::HoldSource;
@@ -28,11 +29,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_READS_PER_TURN: usize = 64;
 /// No hold is longer.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The first version of Linux that lets a new element of a set expire before its timeout.
+const KERNEL_WITH_EXPIRATION: (u32, u32) = (5, 3);
 
 /// What the kernel has under the name of a table.
 #[derive(Debug)]
 enum Content {
-    /// It is from an earlier run, or another program has changed or deleted it.
+    /// The table is from an earlier run, or another program has changed or deleted it.
     Unknown,
     Written(Table),
     Refused {
@@ -51,7 +54,7 @@ pub(super) struct Tables {
     contents: BTreeMap<TableId, Content>,
     /// The tables that only [`Tables::write_fence`] changes. Empty before the first job.
     fence: Vec<TableId>,
-    /// Another program has changed one of them since.
+    /// Another program has changed one of the fence's tables since they were written.
     was_fence_changed: bool,
     /// See [`FenceRules::tables`](crate::rules::fence::FenceRules::tables).
     can_change_packets: bool,
@@ -71,7 +74,7 @@ impl Tables {
             fence: Vec::new(),
             was_fence_changed: false,
             can_change_packets: true,
-            can_set_expiration: is_kernel_at_least((5, 3)),
+            can_set_expiration: is_kernel_at_least(KERNEL_WITH_EXPIRATION),
         };
         tables.forget_all();
         tables
@@ -81,22 +84,18 @@ impl Tables {
         self.events.as_ref().map(Netlink::as_fd)
     }
 
+    /// Forgets the content of each table that another program has changed.
     pub(super) fn read_events(&mut self) {
         let Some(socket) = &self.events else { return };
-        let (mut events, mut were_lost) = (Vec::new(), false);
-        for _ in 0..MAX_READS_PER_TURN {
-            match socket.receive(&mut |message| events.extend(TableEvent::parse(message))) {
-                Err(Errno::EAGAIN) => break,
-                result => were_lost |= result.is_err(),
-            }
-        }
-        for TableEvent { id, was_created } in events {
+        let received = receive_events(socket, MAX_READS_PER_TURN, TableEvent::parse);
+
+        for TableEvent { id, was_created } in received.events {
             self.was_fence_changed |= self.fence.contains(&id);
             if was_created || self.contents.contains_key(&id) {
                 self.forget(id);
             }
         }
-        if were_lost {
+        if received.were_some_lost {
             self.forget_all();
         }
     }
@@ -104,7 +103,9 @@ impl Tables {
     fn forget_all(&mut self) {
         let known: Vec<TableId> = self.contents.keys().cloned().collect();
         let listed = self.nft.tables().unwrap_or_default();
-        known.into_iter().chain(listed).for_each(|id| self.forget(id));
+        for id in known.into_iter().chain(listed) {
+            self.forget(id);
+        }
     }
 
     /// Makes the next write replace or delete a table, unless it isn't this keeper's business.
@@ -113,10 +114,10 @@ impl Tables {
             self.contents.remove(&id);
             return;
         }
-        let is_fence = self.fence.contains(&id);
-        if let Some(Content::Written(_)) = self.contents.insert(id, Content::Unknown)
-            && is_fence
-        {
+
+        let was_written_fence = self.fence.contains(&id) && self.written(&id).is_some();
+        self.contents.insert(id, Content::Unknown);
+        if was_written_fence {
             self.outcomes.push(Outcome::FenceOutdated);
         }
     }
@@ -137,32 +138,46 @@ impl Tables {
         }
     }
 
+    /// Carries out a transaction of the fence, and tells the loop the result.
     pub(super) fn write_fence(&mut self, job: &FenceJob) {
+        let result = self.commit_fence(job);
+
+        if result == Some(Ok(())) && job.is_complete && self.was_fence_changed {
+            self.was_fence_changed = false;
+            self.outcomes.push(Outcome::FenceRestored);
+        }
+        self.outcomes.push(Outcome::Fence(result));
+    }
+
+    /// Returns the kernel's answer, or `None` if the job has to be repeated in full.
+    fn commit_fence(&mut self, job: &FenceJob) -> Option<nix::Result<()>> {
         let tables = job.rules.tables(&job.entries, self.can_change_packets);
         self.fence = tables.iter().map(|table| table.id.clone()).collect();
+
         if job.is_complete {
-            self.contents.extend(self.fence.iter().map(|id| (id.clone(), Content::Unknown)));
+            for id in &self.fence {
+                self.contents.insert(id.clone(), Content::Unknown);
+            }
         } else if self.fence.iter().any(|id| self.written(id).is_none()) {
-            return self.outcomes.push(Outcome::Fence(None));
+            return None;
         }
+
         let can_set_expiration = self.can_set_expiration;
-        let result = self.write(&tables, &|it| start_timers(it, job, can_set_expiration));
+        let result =
+            self.write(&tables, &|transaction| start_timers(transaction, job, can_set_expiration));
         match result {
+            // In a container with its own users, rules must not change packets.
             Err(Errno::EPERM) if self.can_change_packets => {
                 self.can_change_packets = false;
-                return self.write_fence(job);
+                self.commit_fence(job)
             }
-            // The event about that is still to be read.
+            // Another program has changed the tables, and the event is still to be read.
             Err(Errno::ENOENT | Errno::EEXIST) if !job.is_complete => {
                 self.was_fence_changed = true;
-                return self.outcomes.push(Outcome::Fence(None));
+                None
             }
-            Ok(()) if job.is_complete && std::mem::take(&mut self.was_fence_changed) => {
-                self.outcomes.push(Outcome::FenceRestored)
-            }
-            _ => {}
+            _ => Some(result),
         }
-        self.outcomes.push(Outcome::Fence(Some(result)));
     }
 
     /// Writes one of the `wanted` tables, or deletes those that aren't wanted and can't be needed.
@@ -172,31 +187,49 @@ impl Tables {
         wanted: &[Table],
         may_be_needed: &dyn Fn(&TableId) -> bool,
     ) -> Instant {
-        let due_at = |wanted: &Table| match self.contents.get(&wanted.id) {
-            Some(Content::Written(table)) if table == wanted => Instant::NEVER,
-            Some(Content::Refused { table, retry_at, .. }) if table == wanted => *retry_at,
-            _ => Instant::default(),
-        };
-        let (now, next) = (clock::now(), wanted.iter().map(|table| (due_at(table), table)));
-        let next = next.min_by_key(|(at, _)| *at);
-        if let Some((_, table)) = next.filter(|(at, _)| *at <= now) {
-            self.write_service(table);
-            return now;
+        let now = clock::now();
+        let mut next_write = Instant::NEVER;
+        if let Some(table) = wanted.iter().min_by_key(|table| self.write_time(table)) {
+            next_write = self.write_time(table);
+            if next_write <= now {
+                self.write_serving_table(table);
+                return now;
+            }
         }
-        let is_used = |id: &TableId| {
-            let is_wanted = self.fence.contains(id) || wanted.iter().any(|table| table.id == *id);
-            is_wanted || self.fence.is_empty() || may_be_needed(id)
-        };
-        let unused = self.contents.keys().filter(|id| !is_used(id)).cloned().collect();
-        self.delete(unused).min(next.map_or(Instant::NEVER, |(at, _)| at))
+
+        // Before the fence's first job, any table may be the fence of the last run.
+        if self.fence.is_empty() {
+            return next_write;
+        }
+
+        let unused = self.contents.keys().filter(|id| {
+            let is_wanted = self.fence.contains(id) || wanted.iter().any(|table| table.id == **id);
+            !is_wanted && !may_be_needed(id)
+        });
+        let next_deletion = self.delete(unused.cloned().collect());
+        next_write.min(next_deletion)
     }
 
-    fn write_service(&mut self, table: &Table) {
+    /// Returns when a table has to be written.
+    fn write_time(&self, wanted: &Table) -> Instant {
+        match self.contents.get(&wanted.id) {
+            Some(Content::Written(table)) if table == wanted => Instant::NEVER,
+            Some(Content::Refused { table, retry_at, .. }) if table == wanted => *retry_at,
+            _ => Instant::default(), // at once
+        }
+    }
+
+    /// Writes a table for `spread` or `redirect`. If the kernel refuses it, plans the next attempt.
+    fn write_serving_table(&mut self, table: &Table) {
         let last_result = self.result(&table.id);
         let Err(errno) = self.write(std::slice::from_ref(table), &|_| {}) else { return };
-        if last_result != Some(Err(errno)) && !table.id.name.ends_with(SPREAD_SUFFIX) {
+
+        // The errors of `spread` are part of its own report.
+        let is_redirect = !table.id.name.ends_with(SPREAD_SUFFIX);
+        if is_redirect && last_result != Some(Err(errno)) {
             self.outcomes.push(Outcome::RedirectFailed(errno));
         }
+
         let retry_at = clock::now() + RETRY_INTERVAL;
         let refused = Content::Refused { table: table.clone(), errno, retry_at };
         self.contents.insert(table.id.clone(), refused);
@@ -204,25 +237,29 @@ impl Tables {
 
     /// Writes tables in one transaction, together with what `finish` adds.
     fn write(&mut self, tables: &[Table], finish: &dyn Fn(&mut Transaction)) -> nix::Result<()> {
-        let build = |known: &Self, must_replace: bool| {
-            let mut transaction = Transaction::default();
-            for table in tables {
-                if must_replace {
-                    transaction.delete(&table.id);
-                }
-                transaction.write(known.written(&table.id), table);
-            }
-            finish(&mut transaction);
-            transaction
-        };
-        let mut result = self.nft.commit(build(self, false));
+        let mut update = Transaction::default();
+        for table in tables {
+            update.write(self.written(&table.id), table);
+        }
+        finish(&mut update);
+        let mut result = self.nft.commit(update);
+
         // An unknown table may have chains or sets that conflict with the new ones. Replacing it
         // repairs anything, but a packet can miss both the old chains and the new ones.
         if result.is_err() && tables.iter().all(|table| self.written(&table.id).is_none()) {
-            result = self.nft.commit(build(self, true));
+            let mut replacement = Transaction::default();
+            for table in tables {
+                replacement.delete(&table.id);
+                replacement.write(None, table);
+            }
+            finish(&mut replacement);
+            result = self.nft.commit(replacement);
         }
         result?;
-        self.contents.extend(tables.iter().map(|it| (it.id.clone(), Content::Written(it.clone()))));
+
+        for table in tables {
+            self.contents.insert(table.id.clone(), Content::Written(table.clone()));
+        }
         Ok(())
     }
 
@@ -232,25 +269,40 @@ impl Tables {
         self.delete(own.cloned().collect());
     }
 
-    /// Returns when to try again, if that is necessary.
+    /// Deletes tables. Returns when to try again if some have to stay for now.
     fn delete(&mut self, mut tables: Vec<TableId>) -> Instant {
-        // One of them may be the fence of a dead keeper, whose addresses are still there.
-        let is_orphan =
-            |id: &TableId| vip_of_table(&id.name).is_some_and(|it| !self.locks.get().has(it));
-        let remove_abandoned = || remove_abandoned_addresses(&mut Route::open()?);
-        let must_wait = tables.iter().any(is_orphan) && remove_abandoned() != Ok(false);
-        tables.retain(|id| !(must_wait && is_orphan(id)));
-        tables.retain(|id| match self.contents.remove(id) {
-            Some(Content::Unknown) => self.is_ours(id), // another keeper may have started since
-            _ => true,
-        });
-        let _ = self.nft.delete(&tables); // the next start deletes them otherwise
+        // An orphan may be the fence of a dead keeper, which has to stay until its VIPs are gone.
+        let mut must_wait = false;
+        if tables.iter().any(|id| self.is_orphan(id)) {
+            let had_vips = Route::open().and_then(|mut route| remove_abandoned_vips(&mut route));
+            must_wait = had_vips.unwrap_or(true);
+        }
+        if must_wait {
+            tables.retain(|id| !self.is_orphan(id));
+        }
+
+        let mut ours = Vec::new();
+        for id in tables {
+            let content = self.contents.remove(&id);
+            // An unknown table may belong to a keeper that has started since.
+            let is_foreign = matches!(content, Some(Content::Unknown)) && !self.is_ours(&id);
+            if !is_foreign {
+                ours.push(id);
+            }
+        }
+        let _ = self.nft.delete(&ours); // the next start deletes them otherwise
+
         if must_wait { clock::now() + LOCK_RETRY_INTERVAL } else { Instant::NEVER }
+    }
+
+    /// Returns true if a table is named after a VIP that this keeper hasn't locked.
+    fn is_orphan(&self, id: &TableId) -> bool {
+        vip_of_table(&id.name).is_some_and(|vip| !self.locks.get().has(vip))
     }
 
     /// Returns true for a table of this keeper, or of one that has ended.
     fn is_ours(&self, id: &TableId) -> bool {
-        vip_of_table(&id.name).is_some_and(|address| self.locks.get().is_ours_or_free(address))
+        vip_of_table(&id.name).is_some_and(|vip| self.locks.get().is_ours_or_free(vip))
     }
 }
 
@@ -260,14 +312,24 @@ impl Tables {
 /// the keeper checks how long that took.
 fn start_timers(transaction: &mut Transaction, job: &FenceJob, can_set_expiration: bool) {
     for (source, until) in HoldSource::ALL.into_iter().zip(job.timers) {
-        let Some(left) = until.map(|until| until - clock::now()) else { continue };
+        let Some(until) = until else { continue };
+        let left = until - clock::now();
+
+        let set = timer_set(source);
+        let elements = TIMER_ELEMENTS.map(|(family, key)| (job.rules.id(family), key));
+        for (table, _) in &elements {
+            transaction.flush_set(table, &set);
+        }
+
+        // The kernel could round a shorter time to 0, which means for ever. The fence stays closed.
+        if left < MIN_TIMEOUT {
+            continue;
+        }
+
         // A later renewal may exceed the timeout, and nft(8) can't load such an element.
         let timeout = if can_set_expiration { left.max(MAX_TIMEOUT) } else { left };
-        let (set, elements) =
-            (timer_set(source), TIMER_ELEMENTS.map(|(at, key)| (job.rules.id(at), key)));
-        elements.iter().for_each(|(table, _)| transaction.flush_set(table, &set));
-        for (table, key) in elements.iter().filter(|_| left >= MIN_TIMEOUT) {
-            transaction.add_expiring(table, &set, &key.to_be_bytes(), [timeout, left]);
+        for (table, key) in &elements {
+            transaction.add_expiring(table, &set, &key.to_be_bytes(), timeout, left);
         }
     }
 }

@@ -63,7 +63,7 @@ impl Kernel {
     }
 }
 
-/// An [`VipKeeper`] with a simulated kernel and daemon, and a record of all its actions.
+/// A [`VipKeeper`] with a simulated kernel and daemon, and a record of all its actions.
 pub(super) struct World {
     pub keeper: VipKeeper,
     pub lifecycle: KeeperLifecycle,
@@ -203,7 +203,9 @@ impl World {
             self.fence.timer = timer.map_or(self.fence.timer, |until| until + delay);
         }
         let state = self.deadlines.finish_transaction(Some(errno), self.now);
-        state.into_iter().for_each(|errno| self.lifecycle.on_fence_changed(errno));
+        if let Some(errno) = state {
+            self.lifecycle.on_fence_changed(errno);
+        }
         self.keeper.finish_fence_change(errno == 0);
         true
     }

@@ -51,23 +51,32 @@ const NFTA_SET_ELEM_TIMEOUT: u16 = 4;
 const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
 const NFTA_LOOKUP_SET_ID: u16 = 4;
 
+/// Identifies a table in this network namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableId {
     /// NFPROTO_*
     pub family: u8,
+    /// Unique within the family.
     pub name: String,
 }
 
+/// A table with all its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
+    /// The table's family and name.
     pub id: TableId,
+    /// The named sets and maps.
     pub sets: Vec<Set>,
+    /// The chains, with their rules.
     pub chains: Vec<Chain>,
 }
 
+/// A set or a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Set {
+    /// The name by which rules refer to the set.
     pub name: String,
+    /// The type of the keys.
     pub key: DataType,
     /// The type of the values, if it is a map.
     pub value: Option<DataType>,
@@ -79,15 +88,27 @@ pub struct Set {
     pub elements: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
+/// A list of rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
     name: &'static str,
-    /// The type of the chain, NF_INET_* or NF_ARP_*, and the priority.
-    hook: Option<(&'static str, i32, i32)>,
+    /// `None` if packets only get here by `goto`.
+    hook: Option<Hook>,
     rules: Vec<Vec<Statement>>,
 }
 
+/// Where the kernel passes packets to a chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Hook {
+    /// `filter`, `nat` or `route`.
+    kind: &'static str,
+    /// NF_INET_* or NF_ARP_*.
+    number: i32,
+    priority: i32,
+}
+
 impl Set {
+    /// Creates a set without values or flags.
     pub fn new(name: &str, key: DataType, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
         let elements = keys.into_iter().map(|key| (key, None)).collect();
         Self { name: name.to_owned(), key, value: None, flags: 0, size: None, elements }
@@ -100,19 +121,21 @@ impl Chain {
         Self { name, hook: None, rules: Vec::new() }
     }
 
-    /// `type kind hook hook priority priority; policy accept`
+    /// A chain that gets the packets of a hook, and accepts those that no rule drops.
     pub(crate) const fn hooked(
         name: &'static str,
         kind: &'static str,
         hook: i32,
         priority: i32,
     ) -> Self {
-        Self { name, hook: Some((kind, hook, priority)), rules: Vec::new() }
+        Self { name, hook: Some(Hook { kind, number: hook, priority }), rules: Vec::new() }
     }
 
     /// Adds a rule, unless it can never apply.
     pub fn rule(&mut self, statements: &[Statement]) {
-        if !statements.iter().any(|it| it.one_of.as_ref().is_some_and(Vec::is_empty)) {
+        let never_applies =
+            statements.iter().any(|statement| statement.one_of.as_ref().is_some_and(Vec::is_empty));
+        if !never_applies {
             self.rules.push(statements.to_vec());
         }
     }
@@ -141,7 +164,9 @@ impl Transaction {
     /// `old` is what the kernel has, if that is known. Only what differs is written, because the
     /// kernel sends an event for each change. Sets and chains that `new` lacks stay, without effect.
     pub fn write(&mut self, old: Option<&Table>, new: &Table) {
-        let (id, has_new_rules) = (&new.id, old.is_none_or(|old| old.chains != new.chains));
+        let id = &new.id;
+        let has_new_rules = old.is_none_or(|old| old.chains != new.chains);
+
         if old.is_none() {
             self.0.push(id.request(
                 libc::NFT_MSG_NEWTABLE,
@@ -151,40 +176,50 @@ impl Transaction {
         }
         if has_new_rules {
             self.0.push(id.request(libc::NFT_MSG_DELRULE, 0, &[])); // all of them
-            new.chains.iter().for_each(|chain| self.add_chain(id, chain));
-        }
-        for set in &new.sets {
-            let old = old.and_then(|old| old.sets.iter().find(|old| old.name == set.name));
-            if old.is_none() {
-                self.add_set(id, set);
-                self.flush_set(id, &set.name);
+            for chain in &new.chains {
+                self.add_chain(id, chain);
             }
-            self.change_elements(id, old, set, None);
         }
-        for chain in new.chains.iter().filter(|_| has_new_rules) {
-            chain.rules.iter().for_each(|rule| self.add_rule(id, chain.name, rule));
+
+        for set in &new.sets {
+            let old_set = old.and_then(|old| old.sets.iter().find(|other| other.name == set.name));
+            if old_set.is_none() {
+                self.add_set(id, set);
+                self.flush_set(id, &set.name); // the kernel may have the set already
+            }
+            self.change_elements(id, old_set, set, None);
+        }
+
+        // The rules come last, because they refer to chains and sets.
+        if has_new_rules {
+            for chain in &new.chains {
+                for rule in &chain.rules {
+                    self.add_rule(id, chain.name, rule);
+                }
+            }
         }
     }
 
     /// Deletes a table, whether or not it exists.
     pub fn delete(&mut self, id: &TableId) {
-        let requests = [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE];
-        self.0.extend(requests.map(|kind| id.request(kind, 0, &[])));
+        // Deleting a missing table would fail, but creating an existing one doesn't.
+        self.0.push(id.request(libc::NFT_MSG_NEWTABLE, 0, &[]));
+        self.0.push(id.request(libc::NFT_MSG_DELTABLE, 0, &[]));
     }
 
     pub(crate) fn flush_set(&mut self, id: &TableId, set: &str) {
         self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
     }
 
-    /// `add element id set { key timeout timeout expires left }`
+    /// Adds an element with this `timeout` to a set. It expires when the time `left` has passed.
     pub(crate) fn add_expiring(
         &mut self,
         id: &TableId,
         set: &str,
         key: &[u8],
-        times: [Duration; 2],
+        timeout: Duration,
+        left: Duration,
     ) {
-        let [timeout, left] = times;
         let element = [
             data(NFTA_SET_ELEM_KEY, key),
             milliseconds(NFTA_SET_ELEM_TIMEOUT, timeout),
@@ -196,8 +231,8 @@ impl Transaction {
 
     fn add_chain(&mut self, id: &TableId, chain: &Chain) {
         let mut attributes = vec![text(NFTA_CHAIN_NAME, chain.name)];
-        if let Some((kind, hook, priority)) = chain.hook {
-            let hook = numbers(&[(NFTA_HOOK_HOOKNUM, hook), (NFTA_HOOK_PRIORITY, priority)]);
+        if let Some(Hook { kind, number, priority }) = chain.hook {
+            let hook = numbers(&[(NFTA_HOOK_HOOKNUM, number), (NFTA_HOOK_PRIORITY, priority)]);
             attributes.push(nested(NFTA_CHAIN_HOOK, &[hook]));
             attributes.push(numbers(&[(NFTA_CHAIN_POLICY, libc::NF_ACCEPT)]));
             attributes.push(text(NFTA_CHAIN_TYPE, kind));
@@ -208,12 +243,13 @@ impl Transaction {
     /// Returns the number that identifies the set within this transaction.
     fn add_set(&mut self, id: &TableId, set: &Set) -> i32 {
         let number = self.0.len() as i32;
-        let flags = set.flags | set.value.map_or(0, |_| libc::NFT_SET_MAP);
+        let flags = if set.value.is_some() { set.flags | libc::NFT_SET_MAP } else { set.flags };
         let mut attributes = vec![
             text(NFTA_SET_NAME, &set.name),
             numbers(&[(NFTA_SET_ID, number), (NFTA_SET_FLAGS, flags)]),
             numbers(&[(NFTA_SET_KEY_TYPE, set.key.id), (NFTA_SET_KEY_LEN, set.key.len)]),
         ];
+
         if let Some(DataType { id, len }) = set.value {
             attributes.push(numbers(&[(NFTA_SET_DATA_TYPE, id), (NFTA_SET_DATA_LEN, len)]));
         }
@@ -225,47 +261,77 @@ impl Transaction {
             let byte_order = [&[0, 4][..], &1u32.to_ne_bytes()].concat();
             attributes.push(attribute(NFTA_SET_USERDATA, &byte_order));
         }
+
         self.0.push(id.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, &attributes));
         number
     }
 
-    /// `number` identifies a set without a name.
+    /// Turns the elements of the set `old` into those of `new`. `number` identifies a set without a name.
     fn change_elements(&mut self, id: &TableId, old: Option<&Set>, new: &Set, number: Option<i32>) {
-        let (old_elements, empty) = (old.map(|old| &old.elements), BTreeMap::new());
-        let (old, name, new) = (old_elements.unwrap_or(&empty), &new.name, &new.elements);
-        let number = number.map(|number| numbers(&[(NFTA_SET_ELEM_LIST_SET_ID, number)]));
-        for (kind, flags, those, except) in [
-            (libc::NFT_MSG_DELSETELEM, 0, old, new),
-            (libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, new, old),
-        ] {
-            let changed = those.iter().filter(|(key, value)| except.get(*key) != Some(value));
-            let encode = |(key, value): (&Vec<u8>, &Option<Vec<u8>>)| {
-                let value = value.as_ref().filter(|_| kind == libc::NFT_MSG_NEWSETELEM);
-                let value = value.map(|value| data(NFTA_SET_ELEM_DATA, value));
-                nested(NFTA_LIST_ELEM, &[data(NFTA_SET_ELEM_KEY, key), value.unwrap_or_default()])
-            };
-            for part in changed.map(encode).collect::<Vec<_>>().chunks(MAX_ELEMENTS_PER_MESSAGE) {
-                let attributes = [element_list(name, part), number.clone().unwrap_or_default()];
-                self.0.push(id.request(kind, flags, &attributes));
+        let no_elements = BTreeMap::new();
+        let old_elements = old.map_or(&no_elements, |old| &old.elements);
+
+        // An element with another value is deleted and added again.
+        let mut deleted = Vec::new();
+        for (key, value) in old_elements {
+            if new.elements.get(key) != Some(value) {
+                deleted.push(element(key, None));
             }
         }
+        let mut added = Vec::new();
+        for (key, value) in &new.elements {
+            if old_elements.get(key) != Some(value) {
+                added.push(element(key, value.as_deref()));
+            }
+        }
+
+        let set_id = match number {
+            Some(number) => numbers(&[(NFTA_SET_ELEM_LIST_SET_ID, number)]),
+            None => Vec::new(),
+        };
+        for part in deleted.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+            let list = [element_list(&new.name, part), set_id.clone()];
+            self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &list));
+        }
+        for part in added.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+            let list = [element_list(&new.name, part), set_id.clone()];
+            self.0.push(id.request(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, &list));
+        }
+    }
+
+    /// Adds a constant set for one rule. Returns the number that identifies it in this transaction.
+    fn add_anonymous_set(&mut self, id: &TableId, values: &[u32]) -> i32 {
+        let keys = values.iter().map(|value| value.to_ne_bytes().into());
+        let flags = libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT;
+        let set = Set { flags, ..Set::new(ANONYMOUS_SET, INTEGER, keys) };
+
+        let number = self.add_set(id, &set);
+        self.change_elements(id, None, &set, Some(number));
+        number
     }
 
     fn add_rule(&mut self, id: &TableId, chain: &str, statements: &[Statement]) {
         let mut expressions = Vec::new();
         for statement in statements {
             expressions.push(statement.expressions.clone());
-            let Some(numbers) = &statement.one_of else { continue };
-            let keys = numbers.iter().map(|number| number.to_ne_bytes().into());
-            let flags = libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT;
-            let set = Set { flags, ..Set::new(ANONYMOUS_SET, INTEGER, keys) };
-            let number = self.add_set(id, &set);
-            self.change_elements(id, None, &set, Some(number));
-            let lookup = syntax::lookup(ANONYMOUS_SET, &[(NFTA_LOOKUP_SET_ID, number)]);
-            expressions.push(lookup.expressions);
+            if let Some(values) = &statement.one_of {
+                let number = self.add_anonymous_set(id, values);
+                let lookup = syntax::lookup(ANONYMOUS_SET, &[(NFTA_LOOKUP_SET_ID, number)]);
+                expressions.push(lookup.expressions);
+            }
         }
+
         let rule = [text(NFTA_RULE_CHAIN, chain), nested(NFTA_RULE_EXPRESSIONS, &expressions)];
         self.0.push(id.request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &rule));
+    }
+}
+
+/// Encodes an element of a set, or with a `value` one of a map.
+fn element(key: &[u8], value: Option<&[u8]>) -> Vec<u8> {
+    let key = data(NFTA_SET_ELEM_KEY, key);
+    match value {
+        Some(value) => nested(NFTA_LIST_ELEM, &[key, data(NFTA_SET_ELEM_DATA, value)]),
+        None => nested(NFTA_LIST_ELEM, &[key]),
     }
 }
 
@@ -278,20 +344,31 @@ fn element_list(set: &str, elements: &[Vec<u8>]) -> Vec<u8> {
 pub struct ExpiryQuestion([Request; 1]);
 
 impl ExpiryQuestion {
+    /// Encodes the question in advance, so that asking it needs no allocation.
     pub fn new(id: &TableId, set: &str, key: &[u8]) -> Self {
-        let list = element_list(set, &[nested(NFTA_LIST_ELEM, &[data(NFTA_SET_ELEM_KEY, key)])]);
+        let list = element_list(set, &[element(key, None)]);
         Self([id.request(libc::NFT_MSG_GETSETELEM, 0, &[list])])
     }
+}
+
+/// What the kernel does with a transaction that it has checked.
+#[derive(PartialEq, Eq)]
+enum Ending {
+    Commit,
+    Abort,
 }
 
 /// A change of a table.
 #[derive(Debug)]
 pub struct TableEvent {
+    /// The table that was created, changed or deleted.
     pub id: TableId,
+    /// The event is about a new table, and not about its content.
     pub was_created: bool,
 }
 
 impl TableEvent {
+    /// Returns `None` if the message names no table.
     pub fn parse(message: Message<'_>) -> Option<Self> {
         let was_created =
             i32::from(message.kind) == NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_NEWTABLE;
@@ -299,11 +376,12 @@ impl TableEvent {
     }
 }
 
-/// On a kernel without nf_tables, it has the error that all requests return.
+/// A socket for requests to nf_tables, or the error from opening it.
 #[derive(Debug)]
 pub struct Nft(nix::Result<Netlink>);
 
 impl Nft {
+    /// Opens the socket. On a kernel without nf_tables, each request fails later.
     pub fn open() -> Self {
         Self(Netlink::open(Protocol::NetlinkNetFilter, 0))
     }
@@ -318,7 +396,7 @@ impl Nft {
     /// The kernel handles one transaction at a time. While another program loads thousands of rules,
     /// this waits for a second.
     pub fn commit(&mut self, transaction: Transaction) -> nix::Result<()> {
-        self.send(transaction, Some(libc::NFNL_MSG_BATCH_END))
+        self.send(transaction, Ending::Commit)
     }
 
     /// Lets the kernel check a table and load its modules. Changes nothing.
@@ -326,12 +404,15 @@ impl Nft {
         let mut transaction = Transaction::default();
         transaction.delete(&table.id);
         transaction.write(None, table);
-        self.send(transaction, None)
+        self.send(transaction, Ending::Abort)
     }
 
+    /// Deletes the tables in one transaction, whether or not they exist.
     pub fn delete(&mut self, tables: &[TableId]) -> nix::Result<()> {
         let mut transaction = Transaction::default();
-        tables.iter().for_each(|id| transaction.delete(id));
+        for id in tables {
+            transaction.delete(id);
+        }
         self.commit(transaction)
     }
 
@@ -343,34 +424,42 @@ impl Nft {
 
     /// Returns `None` if the element doesn't exist. Waits for no transaction, and allocates no memory.
     pub(crate) fn time_left(&mut self, question: &ExpiryQuestion) -> Option<Duration> {
-        let parse = |message: Message<'_>| {
-            let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_EXPIRATION];
-            let time = find(netfilter_attributes(message)?, &path)?.first_chunk()?;
-            Some(Duration::from_millis(u64::from_be_bytes(*time)))
-        };
+        let netlink = self.netlink().ok()?;
+
         let mut left = None;
-        self.netlink().ok()?.ask(&question.0, &mut |message| left = parse(message)).ok()?;
+        netlink.ask(&question.0, &mut |message| left = parse_expiration(message)).ok()?;
         left
     }
 
-    fn send(
-        &mut self,
-        Transaction(mut requests): Transaction,
-        end: Option<i32>,
-    ) -> nix::Result<()> {
-        // Only the last one is confirmed. An earlier success would hide a later error.
+    fn send(&mut self, Transaction(mut requests): Transaction, ending: Ending) -> nix::Result<()> {
+        // Only the last request is confirmed. An earlier success would hide a later error.
         let Some(last) = requests.last_mut() else { return Ok(()) };
         last.flags |= libc::NLM_F_ACK;
-        let body = vec![0, 0, 0, NFNL_SUBSYS_NFTABLES as u8]; // struct nfgenmsg
-        let mark = |kind: i32| Request { kind: kind as u16, flags: 0, body: body.clone() };
-        requests.insert(0, mark(libc::NFNL_MSG_BATCH_BEGIN));
-        requests.extend(end.map(mark));
+
+        // Without the mark at its end, the kernel checks a batch and then discards it.
+        requests.insert(0, batch_mark(libc::NFNL_MSG_BATCH_BEGIN));
+        if ending == Ending::Commit {
+            requests.push(batch_mark(libc::NFNL_MSG_BATCH_END));
+        }
         self.netlink()?.ask(&requests, &mut |_| {})
     }
 
     fn netlink(&mut self) -> Result<&mut Netlink, Errno> {
         self.0.as_mut().map_err(|errno| *errno)
     }
+}
+
+/// Builds the message that begins or ends a transaction.
+fn batch_mark(kind: i32) -> Request {
+    let body = vec![0, 0, 0, NFNL_SUBSYS_NFTABLES as u8]; // struct nfgenmsg
+    Request { kind: kind as u16, flags: 0, body }
+}
+
+/// Reads for how long the element in a message still exists.
+fn parse_expiration(message: Message<'_>) -> Option<Duration> {
+    let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_EXPIRATION];
+    let millis = find(netfilter_attributes(message)?, &path)?.first_chunk()?;
+    Some(Duration::from_millis(u64::from_be_bytes(*millis)))
 }
 
 /// Encodes attributes with numbers of four bytes.

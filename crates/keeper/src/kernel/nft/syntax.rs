@@ -100,6 +100,7 @@ impl Statement {
 /// Something that a rule compares or writes. Numbers of two bytes are in network byte order, and
 /// those of four bytes in the host's.
 pub trait Value {
+    /// Returns the value as a register has it.
     fn bytes(&self) -> Vec<u8>;
 }
 
@@ -143,34 +144,49 @@ pub struct Field {
 
 #[derive(Clone, Copy, Debug)]
 enum Place {
-    /// NFT_PAYLOAD_*_HEADER and an offset, and whether writing it changes the checksums of the IPv4
-    /// header and of TCP or UDP.
+    /// NFT_PAYLOAD_*_HEADER, and an offset in bytes.
     Payload {
         header: i32,
         offset: i32,
-        checksums: [bool; 2],
+        checksums: Checksums,
     },
     /// NFT_META_*
     Meta(i32),
     /// NFT_CT_*
     Ct(i32),
-    /// The same for the direction from the client.
+    /// NFT_CT_*, for the direction from the client.
     CtOriginal(i32),
     FibDaddrType,
     SocketWildcard,
 }
 
+/// Which checksums change if a field is written.
+#[derive(Clone, Copy, Debug)]
+struct Checksums {
+    /// The checksum of the IPv4 header.
+    ipv4: bool,
+    /// The checksum of TCP or UDP.
+    transport: bool,
+}
+
+/// Whether a field is copied into a register, or the register into the field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 /// `@nh,offset,len`, in bytes: a part of the network header.
 pub(crate) const fn nh(offset: i32, len: i32) -> Field {
-    payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, [false; 2])
+    payload(NFT_PAYLOAD_NETWORK_HEADER, offset, len, Checksums { ipv4: false, transport: false })
 }
 
 /// `@th,offset,len`, in bytes: a part of the transport header.
 pub const fn th(offset: i32, len: i32) -> Field {
-    payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, [false; 2])
+    payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, len, Checksums { ipv4: false, transport: false })
 }
 
-const fn payload(header: i32, offset: i32, len: i32, checksums: [bool; 2]) -> Field {
+const fn payload(header: i32, offset: i32, len: i32, checksums: Checksums) -> Field {
     Field { place: Place::Payload { header, offset, checksums }, len }
 }
 
@@ -207,7 +223,9 @@ pub(crate) const ICMP_SEQUENCE: Field = th(6, 2);
 
 // Values of these fields.
 pub(crate) const LO: u32 = 1;
+/// `tcp`, as a value of `meta l4proto`.
 pub const TCP: u8 = libc::IPPROTO_TCP as u8;
+/// `udp`, as a value of `meta l4proto`.
 pub const UDP: u8 = libc::IPPROTO_UDP as u8;
 pub(crate) const SYN: u8 = 0x02;
 pub(crate) const RST: u8 = 0x04;
@@ -221,25 +239,33 @@ pub(crate) const LOCAL: u32 = libc::RTN_LOCAL as u32;
 /// What differs between `ip` and `ip6`.
 #[derive(Debug)]
 pub struct Ip {
+    /// NFPROTO_*
     pub family: u8,
+    /// `ipv4_addr` or `ipv6_addr`.
     pub addr_type: DataType,
+    /// The source address.
     pub saddr: Field,
+    /// The destination address.
     pub daddr: Field,
     /// `ttl` or `hoplimit`.
     pub ttl: Field,
+    /// The client's address, before any translation.
     pub ct_original_saddr: Field,
+    /// The address that the client has connected to, before any translation.
     pub ct_original_daddr: Field,
     /// The protocol `icmp` or `icmpv6`.
     pub icmp: u8,
+    /// The ICMP type of a ping.
     pub echo_request: u8,
 }
 
+/// The words for IPv4.
 pub const IP: Ip = Ip {
     family: libc::NFPROTO_IPV4 as u8,
     addr_type: DataType { id: 7, len: 4 },
-    saddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4, [true, true]),
-    daddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4, [true, true]),
-    ttl: payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 1, [true, false]),
+    saddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4, Checksums { ipv4: true, transport: true }),
+    daddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4, Checksums { ipv4: true, transport: true }),
+    ttl: payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 1, Checksums { ipv4: true, transport: false }),
     ct_original_saddr: field(Place::CtOriginal(libc::NFT_CT_SRC_IP), 4),
     ct_original_daddr: field(Place::CtOriginal(libc::NFT_CT_DST_IP), 4),
     icmp: libc::IPPROTO_ICMP as u8,
@@ -249,8 +275,8 @@ pub const IP: Ip = Ip {
 pub(crate) const IP6: Ip = Ip {
     family: libc::NFPROTO_IPV6 as u8,
     addr_type: DataType { id: 8, len: 16 },
-    saddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16, [false, true]),
-    daddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16, [false, true]),
+    saddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16, Checksums { ipv4: false, transport: true }),
+    daddr: payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16, Checksums { ipv4: false, transport: true }),
     ttl: nh(7, 1),
     ct_original_saddr: field(Place::CtOriginal(libc::NFT_CT_SRC_IP6), 16),
     ct_original_daddr: field(Place::CtOriginal(libc::NFT_CT_DST_IP6), 16),
@@ -259,6 +285,7 @@ pub(crate) const IP6: Ip = Ip {
 };
 
 impl Ip {
+    /// Returns the words for the family of `address`.
     pub const fn of(address: IpAddr) -> &'static Self {
         if address.is_ipv4() { &IP } else { &IP6 }
     }
@@ -282,10 +309,12 @@ pub(crate) const IFNAME: DataType = DataType { id: 41, len: 16 };
 impl DataType {
     /// `self . next`. Each part fills whole registers.
     pub const fn and(self, next: Self) -> Self {
+        // nft(8) has six bits for the type of each part.
         Self { id: self.id << 6 | next.id, len: 4 * (registers(self.len) + registers(next.len)) }
     }
 }
 
+/// Returns how many registers of four bytes hold `len` bytes.
 const fn registers(len: i32) -> i32 {
     (len + 3) / 4
 }
@@ -295,12 +324,13 @@ pub fn concat(parts: &[&dyn Value]) -> Vec<u8> {
     let mut key = Vec::new();
     for part in parts {
         key.extend(part.bytes());
-        key.resize(key.len().next_multiple_of(4), 0);
+        key.resize(key.len().next_multiple_of(4), 0); // each part fills whole registers
     }
     key
 }
 
 impl Field {
+    /// Requires that the field has this value.
     pub fn is(self, value: impl Value) -> Statement {
         self.compare(libc::NFT_CMP_EQ, &value)
     }
@@ -329,7 +359,7 @@ impl Field {
 
     /// Writes the field, with a `constant` or what `load` reads.
     pub fn set(self, to: Statement) -> Statement {
-        to.and(self.access(REGISTER, true))
+        to.and(self.access(REGISTER, Access::Write))
     }
 
     fn compare(self, operator: i32, value: &dyn Value) -> Statement {
@@ -337,47 +367,53 @@ impl Field {
     }
 
     /// Copies the field into a register, or the other way.
-    fn access(self, register: i32, is_write: bool) -> Statement {
-        let register = |read, write| numbers(&[(if is_write { write } else { read }, register)]);
+    fn access(self, register: i32, access: Access) -> Statement {
+        let is_write = access == Access::Write;
+
         match self.place {
-            Place::Payload { header, offset, checksums: [ipv4, transport] } => {
-                let mut place = vec![
+            Place::Payload { header, offset, checksums } => {
+                let role = if is_write { NFTA_PAYLOAD_SREG } else { NFTA_PAYLOAD_DREG };
+                let mut attributes = vec![
+                    (role, register),
                     (NFTA_PAYLOAD_BASE, header),
                     (NFTA_PAYLOAD_OFFSET, offset),
                     (NFTA_PAYLOAD_LEN, self.len),
                 ];
-                if is_write && ipv4 {
-                    place.push((NFTA_PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET));
-                    place.push((NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET));
+                if is_write && checksums.ipv4 {
+                    attributes.push((NFTA_PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET));
+                    attributes.push((NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET));
                 }
-                if is_write && transport {
-                    place.push((NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR));
+                if is_write && checksums.transport {
+                    attributes.push((NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR));
                 }
-                let register = register(NFTA_PAYLOAD_DREG, NFTA_PAYLOAD_SREG);
-                expression("payload", &[register, numbers(&place)])
+                expression("payload", &[numbers(&attributes)])
             }
             Place::Meta(key) => {
-                let register = register(NFTA_META_DREG, NFTA_META_SREG);
-                expression("meta", &[register, numbers(&[(NFTA_META_KEY, key)])])
+                let role = if is_write { NFTA_META_SREG } else { NFTA_META_DREG };
+                expression("meta", &[numbers(&[(role, register), (NFTA_META_KEY, key)])])
             }
             Place::Ct(key) | Place::CtOriginal(key) => {
-                let mut attributes =
-                    vec![register(NFTA_CT_DREG, NFTA_CT_SREG), numbers(&[(NFTA_CT_KEY, key)])];
+                let role = if is_write { NFTA_CT_SREG } else { NFTA_CT_DREG };
+                let mut attributes = vec![numbers(&[(role, register), (NFTA_CT_KEY, key)])];
                 if let Place::CtOriginal(_) = self.place {
                     attributes.push(attribute(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]));
                 }
                 expression("ct", &attributes)
             }
             Place::FibDaddrType => {
-                let what = [
+                debug_assert!(!is_write, "the type of an address can only be read");
+                let attributes = [
+                    (NFTA_FIB_DREG, register),
                     (NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE),
                     (NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR),
                 ];
-                expression("fib", &[register(NFTA_FIB_DREG, 0), numbers(&what)])
+                expression("fib", &[numbers(&attributes)])
             }
             Place::SocketWildcard => {
-                let key = numbers(&[(NFTA_SOCKET_KEY, NFT_SOCKET_WILDCARD)]);
-                expression("socket", &[register(NFTA_SOCKET_DREG, 0), key])
+                debug_assert!(!is_write, "the binding of a socket can only be read");
+                let attributes =
+                    [(NFTA_SOCKET_DREG, register), (NFTA_SOCKET_KEY, NFT_SOCKET_WILDCARD)];
+                expression("socket", &[numbers(&attributes)])
             }
         }
     }
@@ -385,9 +421,10 @@ impl Field {
 
 /// `a . b . c`, as the value for another statement.
 pub fn load(fields: &[Field]) -> Statement {
-    let (mut loads, mut register) = (Statement::default(), REGISTER);
+    let mut loads = Statement::default();
+    let mut register = REGISTER;
     for field in fields {
-        loads = loads.and(field.access(register, false));
+        loads = loads.and(field.access(register, Access::Read));
         register += registers(field.len);
     }
     loads
@@ -475,6 +512,7 @@ pub(crate) fn reject_with_tcp_reset() -> Statement {
     expression("reject", &[numbers(&[(NFTA_REJECT_TYPE, libc::NFT_REJECT_TCP_RST)])])
 }
 
+/// Lets the packet leave this chain. Chains of other tables may still drop it.
 pub fn accept() -> Statement {
     verdict(libc::NF_ACCEPT, Vec::new())
 }

@@ -649,7 +649,8 @@ fn the_daemon_keeps_one_capability() {
     .expect_err("no such user");
     assert!(e.to_string().contains("there is no user no-such-user"), "{e}");
     // In a home that is closed to it, root runs the tests without a user namespace.
-    if std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|it| it.trim() == "deny") {
+    if std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|setting| setting.trim() == "deny")
+    {
         let e = capabilities::drop_privileges(
             Some("65533"),
             capabilities::CapabilitySet::NET_BIND_SERVICE,

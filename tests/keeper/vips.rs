@@ -1,8 +1,8 @@
 //! A keeper of several addresses with the real kernel: holds end separately, addresses can be
 //! added and removed while others are held, and eight cost little more than one.
 
-use crate::keeper::address::{A, effort, id, network, present, start_keeper};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
+use crate::keeper::vip::{A, effort, id, network, present, start_keeper};
 use kube_vip_keeper::{
     self as keeper, FromKeeper, HoldSource, InterfaceVip, KeeperConfig, KeeperOrder,
     KeeperReloadError, KeeperReport, RefusalReason, RemovalReason, ToKeeper,
@@ -46,7 +46,9 @@ fn each_hold_ends_separately_and_all_of_them_with_the_daemon() {
     let [one, two, three] = [0, 1, 6].map(|n| places[n].address);
     k.hold_from(HoldSource::Lease, one, id(1), HOLD);
     k.expect_at(one, "the hold", |r| matches!(r, KeeperReport::Held { .. }));
-    places[1..].iter().zip(2..).for_each(|(place, n)| _ = k.expect_held_at(place.address, id(n)));
+    for (place, number) in places[1..].iter().zip(2..) {
+        k.expect_held_at(place.address, id(number));
+    }
     assert_eq!(count_present(&places), 8);
     k.expect_removed_at(one, RemovalReason::Deadline);
     k.release_at(two);

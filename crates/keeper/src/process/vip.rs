@@ -1,0 +1,246 @@
+//! One VIP: its configuration, its decisions, and what this host has.
+
+use crate::config::InterfaceVip;
+use crate::decisions::{KeeperInput, VipKeeper, VipPresence};
+use crate::frames::MacAddress;
+use crate::host::{Host, Situation};
+use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
+use crate::messages::InterfaceName;
+use crate::ownership::{NO_INTERFACE, OwnershipRule};
+use crate::rules::ServedVip;
+use crate::rules::resets::EndingConnections;
+use kube_vip_common::ip_network::IpNet;
+use kube_vip_spread::{SpreadPort, SpreadPorts};
+use kube_vip_sys::clock;
+use std::net::IpAddr;
+
+/// All that the loop knows about one VIP.
+#[derive(Debug)]
+pub(super) struct VipRow {
+    pub vip: InterfaceVip,
+    /// The configuration names the interface. Otherwise `vip` has the keeper's choice.
+    pub is_interface_named: bool,
+    /// The interface has had an address of its own. If it never had one, that may be intended: the
+    /// replies leave by another interface.
+    pub has_had_own_address: bool,
+    pub decisions: VipKeeper,
+    pub ownership: OwnershipRule,
+    /// The MAC address of the VIP's interface, if it has one.
+    pub mac: Option<MacAddress>,
+    /// What the last dump has shown about the VIP.
+    pub situation: Situation,
+}
+
+impl VipRow {
+    pub(crate) fn tell(&mut self, input: KeeperInput) {
+        self.decisions.handle_input(input, clock::now());
+    }
+
+    /// Handles the state of the VIP's interface, which may have been removed, or replaced by another one
+    /// with the same name.
+    pub(crate) fn set_link(&mut self, link: Option<&Link>) {
+        let index = link.map_or(NO_INTERFACE, |link| link.index);
+        let old_index = self.ownership.interface_index;
+        self.ownership.interface_index = index;
+        if index != old_index {
+            if old_index != NO_INTERFACE {
+                self.tell(KeeperInput::Link { present: false, up: false });
+            }
+            self.tell(KeeperInput::AddressEvent);
+        }
+        self.tell(KeeperInput::Link {
+            present: link.is_some(),
+            up: link.is_some_and(|link| link.up),
+        });
+
+        let mac = link.and_then(|link| link.mac);
+        if mac != self.mac {
+            self.mac = mac;
+            self.tell(KeeperInput::NewMac);
+        }
+
+        if let Some(link) = link
+            && !self.is_interface_named
+        {
+            self.tell(KeeperInput::InterfaceChosen(InterfaceName::new(&link.name)));
+        }
+    }
+
+    /// False for IPv6, and on an interface like `lo`.
+    pub(crate) fn uses_arp(&self) -> bool {
+        self.vip.address.is_ipv4() && self.mac.is_some()
+    }
+
+    /// Returns true if the VIP should leave its interface for the best one.
+    pub(crate) fn should_move_to(&self, best: &Link) -> bool {
+        let would_lose_arp = self.mac.is_some() && best.mac.is_none();
+        let is_being_removed = self.situation.ours.is_some() && !self.decisions.is_holding();
+        best.name != self.vip.interface && !would_lose_arp && !is_being_removed
+    }
+
+    /// Changes the interface. A hold continues, and so do its connections.
+    pub(crate) fn move_to(&mut self, link: &Link, route: &mut Route) {
+        let must_carry =
+            self.decisions.is_holding() && link.index != self.ownership.interface_index;
+        if must_carry {
+            let _ = self.change(route, AddressChange::Remove); // the old interface may be gone
+        }
+
+        self.vip.interface.clone_from(&link.name);
+        self.ownership.interface_index = link.index;
+
+        if must_carry {
+            let _ = self.change(route, AddressChange::Renew); // the next dump shows the result
+        }
+        self.tell(KeeperInput::AddressEvent);
+    }
+
+    /// Applies a new configuration.
+    pub(crate) fn set_config(&mut self, mut vip: InterfaceVip) {
+        self.is_interface_named = !vip.interface.is_empty();
+        if !self.is_interface_named {
+            vip.interface.clone_from(&self.vip.interface);
+        }
+
+        if self.vip != vip {
+            self.vip = vip;
+            self.tell(KeeperInput::AddressEvent); // it may need another prefix
+        }
+    }
+
+    /// Handles a new dump of the host's addresses in the VIP's family.
+    pub(crate) fn read_situation(&mut self, host: &Host) {
+        self.situation = host.situation(self.ownership);
+
+        let Situation { ours, foreign, has_copy, .. } = self.situation;
+        // For IPv6, the kernel only answers for addresses of the interface that was asked.
+        let has_copy = has_copy && self.vip.address.is_ipv4();
+        let presence = VipPresence { ours: ours.is_some(), foreign, has_copy };
+        self.tell(KeeperInput::AddressesDumped(presence));
+
+        // With a prefix length, the VIP brings its own route. IPv6 can do with a link-local address.
+        self.has_had_own_address |= self.situation.own.is_some();
+        let needs_address =
+            self.has_had_own_address && self.uses_arp() && self.vip.prefix_len.is_none();
+        self.tell(KeeperInput::OwnAddress {
+            missing: needs_address && self.situation.own.is_none(),
+        });
+    }
+
+    /// Asks the kernel to add, renew or remove the VIP.
+    pub(crate) fn change(&mut self, route: &mut Route, change: AddressChange) -> nix::Result<()> {
+        if change == AddressChange::Remove {
+            return self.remove(route);
+        }
+
+        // With another prefix, the kernel would add a second address instead of renewing ours.
+        let mut address = self.wanted();
+        if let Some(ours) = self.situation.ours {
+            address.network = ours.network;
+        }
+
+        route.change(change, &address)?;
+        self.situation.ours = Some(address);
+        Ok(())
+    }
+
+    /// Removes the VIP from the interface that has it, even if that was renamed or replaced.
+    fn remove(&mut self, route: &mut Route) -> nix::Result<()> {
+        let address = self.situation.ours.unwrap_or_else(|| self.wanted());
+
+        // If the VIP has a route, other VIPs may depend on it.
+        if address.has_route || self.situation.has_secondaries {
+            route.remove_alone(&address)?;
+        } else {
+            route.change(AddressChange::Remove, &address)?;
+        }
+        self.situation.ours = None;
+        Ok(())
+    }
+
+    /// Returns the VIP as the kernel should have it. Usually it is in no network, and changes no route.
+    fn wanted(&self) -> HostAddress {
+        let vip = self.vip.address;
+        let mut prefix_len = IpNet::from(vip).prefix_len();
+        let mut has_route = false;
+
+        if let Some(own) = self.situation.own
+            && own.contains(&vip)
+        {
+            // With the same prefix, the VIP is a secondary address. Only then do local programs
+            // connect to it from the node address, so that their connections survive a move.
+            let is_routable_ipv4 = matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local());
+            if is_routable_ipv4 && has_own_nat(&self.vip.spread) {
+                prefix_len = own.prefix_len();
+            }
+        } else if let Some(configured) = self.vip.prefix_len {
+            // The interface has no address in the VIP's network, so the VIP brings the route.
+            prefix_len = configured;
+            has_route = true;
+        }
+
+        let network = IpNet::new(vip, prefix_len).unwrap_or(vip.into());
+        let lifetime = self.decisions.vip_lifetime();
+        HostAddress {
+            has_route,
+            ..HostAddress::ours(self.ownership.interface_index, network, lifetime)
+        }
+    }
+
+    /// Returns true if the VIP has to be added again, behind the node address or with another prefix.
+    pub(crate) fn must_move_back(&self) -> bool {
+        let Some(ours) = self.situation.ours else { return false };
+        let wanted = self.wanted();
+        if !self.decisions.is_holding() || ours.interface_index != wanted.interface_index {
+            return false;
+        }
+
+        self.situation.is_first || ours.network != wanted.network
+    }
+
+    /// Returns the ports whose connections continue when the VIP moves.
+    pub(crate) fn lasting_ports(&self) -> &[SpreadPort] {
+        if self.decisions.is_configured() { &self.vip.spread.ports } else { &[] }
+    }
+
+    /// Returns what the tables for `spread` and `redirect` need, or `None` if the VIP has neither.
+    pub(crate) fn served(&self, host: &Host) -> Option<ServedVip> {
+        let Situation { own, has_copy, .. } = self.situation;
+        // If there is a copy, the program that added it handles the traffic.
+        let redirect = if has_copy { &[][..] } else { &self.vip.redirect };
+        if redirect.is_empty() && self.lasting_ports().is_empty() {
+            return None;
+        }
+
+        let interfaces = own.map(|own| host.names_in_network(self.ownership.interface_index, own));
+        Some(ServedVip {
+            address: self.vip.address,
+            spread: SpreadPorts { ports: self.lasting_ports().into(), ..self.vip.spread },
+            redirect: redirect.into(),
+            own,
+            interfaces: interfaces.unwrap_or_default(),
+        })
+    }
+
+    /// Describes the connections that have to be closed when the VIP leaves.
+    pub(crate) fn ending_connections(&self) -> EndingConnections {
+        let has_nat = has_own_nat(&self.vip.spread) || !self.vip.redirect.is_empty();
+        // If there is a copy, the program that added it handles the traffic.
+        let is_redirected = has_nat && !self.situation.has_copy;
+        let own = if is_redirected { self.situation.own } else { None };
+
+        let lasting = self.lasting_ports().iter().filter(|port| !port.is_udp);
+        EndingConnections {
+            address: self.vip.address,
+            is_present: self.decisions.has_address(),
+            redirected_to: own.map(|own| own.addr()),
+            lasting_ports: lasting.map(|port| port.port).collect(),
+        }
+    }
+}
+
+/// Returns true if the keeper translates the ports of `spread`. For a Service kube-proxy does that,
+/// and its connections may have any local port.
+const fn has_own_nat(spread: &SpreadPorts) -> bool {
+    !spread.ports.is_empty() && !spread.is_service
+}
