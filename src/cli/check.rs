@@ -90,7 +90,7 @@ impl Findings<'_> {
         if config.witness {
             return;
         }
-        for problem in balancer::health::probe_services_once(config) {
+        for problem in balancer::health::probe_vips_once(config) {
             self.warn(&problem);
         }
     }

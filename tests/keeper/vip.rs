@@ -347,7 +347,7 @@ fn clear_errors_before_anything_is_touched() {
         .expect("dropping is allowed");
     let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false);
     assert!(e.is_ok(), "nothing to remove needs no permissions: {e:?}");
-    let lock = keeper::lock_address(VIP.parse().expect("an address")).map_err(|e| e.kind());
+    let lock = keeper::lock_vip(VIP.parse().expect("an address")).map_err(|e| e.kind());
     assert_eq!(lock.err(), Some(ErrorKind::PermissionDenied), "nobody else can stand in the way");
 }
 

@@ -2,7 +2,7 @@
 //! at any time.
 
 use crate::net::redirect::{ask, client_socket, echo};
-use kube_vip_keeper::lock_address;
+use kube_vip_keeper::lock_vip;
 use kube_vip_keeper::rules::{RESETS_SUFFIX, table_name};
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, CommandOutput, Host, LAB_DIR, Lab, secs, wait_until};
@@ -85,7 +85,7 @@ fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
     }
     watch.wait_answer_by(host, secs(20));
     // Another keeper on this host may have such tables.
-    let _lock = host.enter(|| lock_address(others[0])).expect("a free address");
+    let _lock = host.enter(|| lock_vip(others[0])).expect("a free address");
     load(&table_name(others[0]));
     load(&table_name(others[1]));
     wait_until("one is deleted", secs(10), || !has(&table_name(others[1])));

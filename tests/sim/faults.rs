@@ -10,7 +10,7 @@ use super::phases::{Phase, id};
 use super::rng::Rng;
 use super::setup::{Plan, Setup, address_of};
 use super::world::World;
-use kube_vip_balancer::{CheckResult, FailingService, HealthSummary};
+use kube_vip_balancer::{CheckResult, FailingCheck, HealthSummary};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
 use kube_vip_node::{Node, commands};
@@ -473,11 +473,8 @@ impl World {
                 reason: "refused".to_owned(),
                 since: kube_vip_sys::runtime::now(),
             };
-            let service = FailingService {
-                address: address_of(vip),
-                obstacle: Obstacle::HealthCheck,
-                result,
-            };
+            let service =
+                FailingCheck { address: address_of(vip), obstacle: Obstacle::HealthCheck, result };
             node.set_health(HealthSummary { failing: vec![service], ..HealthSummary::default() });
         });
         self.begin(ActiveFault::Service { node }, lasts);

@@ -11,7 +11,7 @@ use super::health::{CheckSubject, FindingCallback, HealthChecker, HealthFinding}
 use super::listener::ClosedSocket;
 use super::resolve::{self, ResolveCallback, Resolver};
 use super::task_spawner::TaskSpawner;
-use super::vip_monitor::{FailingService, FailingServices, VipMonitor};
+use super::vip_monitor::{FailingCheck, FailingChecks, VipMonitor};
 use super::{BackendHealth, CheckResult, HealthSummary};
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
 use crate::forwarder_handle::{ForwarderTask, VipChange};
@@ -247,12 +247,12 @@ impl Forwarder {
 
     /// Reports each closed socket as an obstacle for the VIPs at which it should listen.
     fn report_closed_sockets(&self, closed: &[ClosedSocket], vips: &[IpAddr], since: Instant) {
-        let mut failing = FailingServices::new();
+        let mut failing = FailingChecks::new();
         for socket in closed {
             for &vip in vips {
                 let is_affected = socket.vip.is_none_or(|bound| bound == vip);
                 if is_affected {
-                    failing.push(FailingService {
+                    failing.push(FailingCheck {
                         address: vip,
                         obstacle: Obstacle::NoListener,
                         result: CheckResult::Fails { reason: socket.reason.clone(), since },

@@ -132,7 +132,7 @@ impl ForwarderHandle {
     }
 
     /// Runs the health checks of the VIPs now, because a VIP has arrived.
-    pub async fn check_services(&self) {
+    pub async fn check_vips_now(&self) {
         self.call(async |forwarder| forwarder.vip_monitor.check_now()).await;
     }
 

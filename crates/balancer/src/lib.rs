@@ -44,7 +44,7 @@ pub use forwarder_handle::{ForwarderHandle, start_forwarder};
 pub use listener::ListenError;
 pub use pool::BackendHealth;
 pub use summary::{HealthSummary, PoolState};
-pub use vip_monitor::{CheckResult, FailingService, FailingServices};
+pub use vip_monitor::{CheckResult, FailingCheck, FailingChecks};
 
 use kube_vip_config::{
     BackendTarget, BalancerConfig, Config, HealthCheck, ProxyVersion, VipHealthCheck,

@@ -1,6 +1,6 @@
 //! What the daemon needs to know of the health checks and the backends. It is told of each change.
 
-use crate::FailingServices;
+use crate::FailingChecks;
 use kube_vip_common::text::join_all;
 use kube_vip_holds::Instant;
 use kube_vip_status::{BackendState, BackendStatus};
@@ -13,7 +13,7 @@ const MAX_NAMED_BACKENDS: usize = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthSummary {
     /// The health checks of VIPs that don't pass, and the load balancers that can't listen.
-    pub failing: FailingServices,
+    pub failing: FailingChecks,
     /// The state of each load balancer's backends, by its name.
     pub pools: BTreeMap<String, PoolState>,
     /// For load balancers without health checks, by name: until when the last failure is known to

@@ -24,11 +24,11 @@ const RETRY_PAUSE_FACTOR: u32 = 4;
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Everything that fails on this node. A VIP may be listed several times.
-pub type FailingServices = Vec<FailingService>;
+pub type FailingChecks = Vec<FailingCheck>;
 
 /// A health check or a load balancer of a VIP that isn't known to work on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailingService {
+pub struct FailingCheck {
     /// The VIP.
     pub address: IpAddr,
     /// The kind of failure, which decides how much it counts against this node.
@@ -76,7 +76,7 @@ pub(crate) struct VipMonitor {
     checker: HealthChecker,
     checks: Rc<RefCell<Vec<VipCheck>>>,
     /// The load balancers that can't listen.
-    balancers: RefCell<FailingServices>,
+    balancers: RefCell<FailingChecks>,
     /// The result of [`Self::list_failing`] may have changed.
     changed: Rc<Event>,
     /// The first configuration has been applied, so any further one is a reload.
@@ -97,15 +97,15 @@ impl VipMonitor {
         }
     }
 
-    pub(crate) fn list_failing(&self) -> FailingServices {
-        let mut failing: FailingServices =
+    pub(crate) fn list_failing(&self) -> FailingChecks {
+        let mut failing: FailingChecks =
             self.checks.borrow().iter().filter_map(VipCheck::to_failing).collect();
         failing.extend_from_slice(&self.balancers.borrow());
         failing
     }
 
     /// Replaces the load balancers that can't listen.
-    pub(crate) fn update_balancers(&self, failing: FailingServices) {
+    pub(crate) fn update_balancers(&self, failing: FailingChecks) {
         self.balancers.replace(failing);
         self.changed.notify(usize::MAX);
     }
@@ -227,14 +227,14 @@ impl VipCheck {
         self.failure = Some(CheckResult::Fails { reason, since });
     }
 
-    fn to_failing(&self) -> Option<FailingService> {
+    fn to_failing(&self) -> Option<FailingCheck> {
         let result = match &self.failure {
             Some(failure) => failure.clone(),
             None if self.in_doubt => CheckResult::InDoubt,
             None => return None,
         };
         let obstacle = if self.strict { Obstacle::StrictCheck } else { Obstacle::HealthCheck };
-        Some(FailingService { address: self.vip, obstacle, result })
+        Some(FailingCheck { address: self.vip, obstacle, result })
     }
 }
 

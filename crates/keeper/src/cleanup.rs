@@ -165,7 +165,7 @@ fn remove_old_vips(route: &mut Route, ours: &Rules) -> io::Result<FoundVips> {
 
 /// Returns true if an address looks like a VIP, and no running keeper has locked it.
 fn is_abandoned(address: &HostAddress) -> bool {
-    ownership::looks_like_ours(address) && locks::lock_address(address.network.addr()).is_ok()
+    ownership::looks_like_ours(address) && locks::lock_vip(address.network.addr()).is_ok()
 }
 
 /// Deletes the tables of dead keepers, after their VIPs are gone. A keeper is dead if the VIP
@@ -182,7 +182,7 @@ fn remove_dead_tables(
     };
     tables.retain(|id| {
         let Some(vip) = vip_of_table(&id.name) else { return false };
-        ours.contains_key(&vip) || locks::lock_address(vip).is_ok()
+        ours.contains_key(&vip) || locks::lock_vip(vip).is_ok()
     });
 
     // A dead keeper's VIPs need their fence until they are gone.

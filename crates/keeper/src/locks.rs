@@ -66,7 +66,7 @@ impl VipLocks {
         if self.has(vip) {
             return Ok(());
         }
-        match lock_address(vip) {
+        match lock_vip(vip) {
             Err(e) if e.kind() == ErrorKind::AddrInUse => {
                 let text = format!(
                     "another kube-vip process on this host has {vip}; stop it first (`pgrep -a kube-vip` shows it)"
@@ -89,7 +89,7 @@ impl VipLocks {
 
     /// Returns true if no other keeper has the VIP.
     pub(super) fn is_ours_or_free(&self, vip: IpAddr) -> bool {
-        self.has(vip) || lock_address(vip).is_ok()
+        self.has(vip) || lock_vip(vip).is_ok()
     }
 
     /// Returns true if a second keeper for one of the VIPs would be detected.
@@ -109,7 +109,7 @@ impl VipLocks {
 ///
 /// # Errors
 /// `AddrInUse` if another keeper has it, `PermissionDenied` if this process isn't allowed to try.
-pub fn lock_address(vip: IpAddr) -> io::Result<OwnedFd> {
+pub fn lock_vip(vip: IpAddr) -> io::Result<OwnedFd> {
     let mut port = SocketAddr::new(vip, LOCK_PORT);
     if let SocketAddr::V6(port) = &mut port {
         port.set_scope_id(LO); // a link-local address needs some interface

@@ -229,7 +229,7 @@ impl Spread {
         let core = self.node.core();
         let local = core.vip(vip);
         let has_service =
-            local.is_some_and(|local| !core.obstacles(local, scope).any(Obstacle::is_service));
+            local.is_some_and(|local| !core.obstacles(local, scope).any(Obstacle::is_behind_vip));
         let is_hindered = local.is_some_and(|local| {
             core.obstacles(local, scope).any(|obstacle| keeps_clients_away(obstacle, is_serving))
         });

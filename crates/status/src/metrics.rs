@@ -109,7 +109,7 @@ impl Metrics {
         let ready_nodes = status
             .machines()
             .filter(|machine| machine.can_hold(vip.address) && machine.fault(vip).is_none());
-        let fails_check = status.machine.obstacle(vip.address).is_some_and(Obstacle::is_service);
+        let fails_check = status.machine.obstacle(vip.address).is_some_and(Obstacle::is_behind_vip);
 
         let mut series = self.labeled(&[label]);
         series.add("vip_held", vip.held, "This node holds the VIP");

@@ -181,7 +181,7 @@ impl Obstacle {
     }
 
     /// Returns true if the obstacle concerns what runs behind the VIP, and not the VIP itself.
-    pub fn is_service(self) -> bool {
+    pub fn is_behind_vip(self) -> bool {
         matches!(
             self,
             Self::StrictCheck
@@ -196,7 +196,7 @@ impl Obstacle {
     /// Returns true if something is broken on this machine. The `unable` hook reports that.
     pub fn is_fault(self) -> bool {
         use Obstacle::{Foreign, FrozenKeeper, NoLink, Refused};
-        self.is_service() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused)
+        self.is_behind_vip() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused)
     }
 }
 

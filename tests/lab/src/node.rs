@@ -307,7 +307,7 @@ impl Node {
 
     /// Returns the error of a service behind its first VIP.
     pub fn service_problem(&self) -> Option<String> {
-        self.obstacle().filter(|cause| cause.obstacle.is_service())?.detail
+        self.obstacle().filter(|cause| cause.obstacle.is_behind_vip())?.detail
     }
 
     /// Returns true if this node has such a problem.

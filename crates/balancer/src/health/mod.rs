@@ -29,4 +29,4 @@ pub use client::{ClientPort, visit_balancer};
 pub use protocol::judge_response;
 pub(crate) use protocol::{DNS_HEADER_BYTES, DNS_RESPONSE_FLAG};
 pub(crate) use vip::build_vip_probe;
-pub use vip::probe_services_once;
+pub use vip::probe_vips_once;

@@ -7,16 +7,16 @@ use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// [`probe_services_once`] starts no further health check after this time.
+/// [`probe_vips_once`] starts no further health check after this time.
 const TOTAL_PROBE_TIME: Duration = Duration::from_secs(5);
-/// [`probe_services_once`] waits no longer than this for one health check.
+/// [`probe_vips_once`] waits no longer than this for one health check.
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs each health check of the VIPs once, and returns the problems.
 ///
 /// Skips programs, because the caller may have more permissions than they should run with. Stops
 /// after a few seconds, because the user waits.
-pub fn probe_services_once(config: &Config) -> Vec<String> {
+pub fn probe_vips_once(config: &Config) -> Vec<String> {
     let node_address = config.local.address.ip();
     let deadline = now() + TOTAL_PROBE_TIME;
     let mut problems = Vec::new();

@@ -162,7 +162,7 @@ impl VipKeeper {
     }
 
     /// Returns true if the VIP is on this host, as far as is known.
-    pub fn has_address(&self) -> bool {
+    pub fn has_vip(&self) -> bool {
         self.seen.is_none_or(|seen| seen.ours)
     }
 

@@ -15,8 +15,8 @@ mod updates; // writes to Services, and texts for their owners
 pub use address_pools::AddressPools;
 pub(crate) use allocation::plan_allocation;
 pub use allocation::{
-    AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceInventory, ServiceLimit,
-    ServiceUpdate, ServiceVip, ServiceVips,
+    AllocationPlan, LastChoice, MAX_SERVICE_VIPS, ServiceInventory, ServiceLimit, ServiceUpdate,
+    ServiceVip, ServiceVips,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use networks::allowed_pools;

@@ -37,7 +37,7 @@ pub enum Refusal {
     #[error(
         "the nodes can't hold more than {0} addresses: delete a Service, let several share an address, or add a \
          node (up to {max} addresses, and not with `election: lease`)",
-        max = super::MAX_SERVICE_ADDRESSES
+        max = super::MAX_SERVICE_VIPS
     )]
     TooMany(usize),
     /// The Service can use no range of this family.

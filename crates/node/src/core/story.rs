@@ -118,7 +118,7 @@ fn tell_grant(voter: &NodeId, candidate: &NodeId, Grant { address, previous }: &
 /// Logs why this node's bid has changed.
 pub(super) fn tell_obstacle(vip: IpAddr, obstacle: Option<Obstacle>) {
     match obstacle {
-        Some(obstacle) if obstacle.is_service() => {
+        Some(obstacle) if obstacle.is_behind_vip() => {
             debug!(
                 "{vip}: this node is {}, until its checks pass ({})",
                 describe_fitness(obstacle.fitness()),

@@ -323,7 +323,7 @@ impl Node {
             Action::RecordArrival(hold, silence) => {
                 if self.hooks.borrow().has_health_check(vip) {
                     let balancer = self.parts.balancer.clone();
-                    runtime::spawn(async move { balancer.check_services().await });
+                    runtime::spawn(async move { balancer.check_vips_now().await });
                 }
                 self.history.record_arrival(&self.context, vip, &hold, silence)
             }

@@ -7,9 +7,7 @@ use crate::extension::VipList;
 use crate::inventory::{Origin, Vip};
 use kube_vip_config::{Config, Hooks, PreferredNodes, VipConfig};
 use kube_vip_keeper::{HoldSource, MAX_VIPS_PER_NODE};
-use kube_vip_kubernetes::services::{
-    MAX_SERVICE_ADDRESSES, ServiceVip, ServiceVips, allowed_pools,
-};
+use kube_vip_kubernetes::services::{MAX_SERVICE_VIPS, ServiceVip, ServiceVips, allowed_pools};
 use kube_vip_preflight::expected_interface;
 use kube_vip_spread::{MAX_SPREAD_PORTS, SpreadPort};
 use kube_vip_status::Obstacle;
@@ -81,7 +79,7 @@ fn parse_line(line: &str) -> Option<(IpAddr, ServiceVip)> {
 
 /// Returns how many VIPs of Services a node uses. Without peers, it holds all of them.
 pub(super) fn max_length(config: &Config) -> usize {
-    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_VIPS_PER_NODE }
+    if config.has_cluster() { MAX_SERVICE_VIPS } else { MAX_VIPS_PER_NODE }
 }
 
 /// Returns the VIPs of Services for the inventory, without those that the configuration lists.

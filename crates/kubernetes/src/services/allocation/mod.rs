@@ -21,7 +21,7 @@ use std::net::IpAddr;
 
 /// Maximum number of VIPs for Services, however many nodes there are: two for each of the 10,000
 /// Services that Kubernetes supports (sig-scalability, `thresholds.md`).
-pub const MAX_SERVICE_ADDRESSES: usize = 20_000;
+pub const MAX_SERVICE_VIPS: usize = 20_000;
 
 /// Maximum number of VIPs of Services that all nodes with a Pod serve. The control plane may need
 /// two more.
@@ -558,7 +558,7 @@ impl<'a> Allocations<'a> {
     /// Checks that the nodes can hold these VIPs, too.
     fn check_room(&self, vips: &[IpAddr]) -> Result<(), Refusal> {
         let added = vips.iter().filter(|vip| !self.services.contains_key(vip)).count();
-        let limit = self.inventory.capacity.min(MAX_SERVICE_ADDRESSES);
+        let limit = self.inventory.capacity.min(MAX_SERVICE_VIPS);
         if added > 0 && self.services.len() + added > limit {
             return Err(Refusal::TooMany(limit));
         }
