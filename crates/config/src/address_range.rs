@@ -9,7 +9,9 @@ pub(crate) const REQUESTED_ONLY: &str = "requested";
 /// All addresses from `first` to `last`, including both. They are of the same family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressRange {
+    /// The lowest address.
     pub first: IpAddr,
+    /// The highest address, which may be equal to `first`.
     pub last: IpAddr,
     /// True if a Service only gets an address of this range if it requests it.
     pub requested_only: bool,
@@ -18,8 +20,9 @@ pub struct AddressRange {
 /// A range in `services`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
-    /// Empty if it has none. Several ranges can have the same name.
+    /// Empty if the range has no name. Several ranges can have the same name.
     pub name: String,
+    /// The addresses, and whether Services must request them.
     pub range: AddressRange,
 }
 
@@ -41,14 +44,18 @@ impl AddressRange {
     /// Parses a range like `10.0.0.200-10.0.0.250`, a network like `10.0.0.192/26`, or a single
     /// address.
     pub fn parse(text: &str) -> Option<Self> {
-        let address = |text: &str| text.trim().parse::<IpAddr>().ok();
         if let Some((first, last)) = text.split_once('-') {
-            let (first, last) = (address(first)?, address(last)?);
+            let first: IpAddr = first.trim().parse().ok()?;
+            let last: IpAddr = last.trim().parse().ok()?;
             let is_valid = first.is_ipv4() == last.is_ipv4() && first <= last;
             return is_valid.then_some(Self { first, last, requested_only: false });
         }
-        let network = text.parse().ok().or_else(|| address(text).map(IpNet::from))?;
-        Some(Self::of_network(network))
+        if let Ok(network) = text.parse::<IpNet>() {
+            return Some(Self::of_network(network));
+        }
+
+        let address: IpAddr = text.trim().parse().ok()?;
+        Some(Self::of_network(address.into()))
     }
 
     /// Returns all addresses of a network.
@@ -59,11 +66,12 @@ impl AddressRange {
     /// Like [`parse_pools`], without the names.
     ///
     /// # Errors
-    /// The same.
+    /// The first invalid part.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
         Ok(parse_pools(text)?.into_iter().map(|pool| pool.range).collect())
     }
 
+    /// The inverse of [`to_number`], in the family of this range.
     fn address_at(&self, number: u128) -> IpAddr {
         if self.first.is_ipv4() {
             IpAddr::from((number as u32).to_be_bytes())
@@ -79,21 +87,24 @@ impl AddressRange {
 
     /// Returns the addresses that are in both ranges.
     pub fn intersect(&self, other: &Self) -> Option<Self> {
-        let (first, last) = (self.first.max(other.first), self.last.min(other.last));
-        (self.first.is_ipv4() == other.first.is_ipv4() && first <= last).then_some(Self {
-            first,
-            last,
-            requested_only: self.requested_only || other.requested_only,
-        })
+        let first = self.first.max(other.first);
+        let last = self.last.min(other.last);
+        if self.first.is_ipv4() != other.first.is_ipv4() || first > last {
+            return None;
+        }
+
+        Some(Self { first, last, requested_only: self.requested_only || other.requested_only })
     }
 
     /// Returns the addresses that kube-vip may choose, but not more than about 16 million.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
         // An IPv6 network has more addresses than anybody could use.
-        let (first, last) = (to_number(self.first), to_number(self.last));
-        let count = u64::try_from(last - first).unwrap_or(u64::MAX).min(1 << 24);
-        let numbers = (0..=count).take_while(move |_| !self.requested_only);
-        numbers.map(move |n| self.address_at(first + u128::from(n)))
+        const MAX_OFFSET: u128 = 1 << 24;
+
+        let first = to_number(self.first);
+        let last_offset = (to_number(self.last) - first).min(MAX_OFFSET);
+        let count = if self.requested_only { 0 } else { last_offset + 1 };
+        (0..count).map(move |offset| self.address_at(first + offset))
     }
 }
 

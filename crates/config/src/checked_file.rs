@@ -6,7 +6,7 @@ use super::diagnostics::{
     ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path, key_path,
 };
 use super::diff::make_digest;
-use super::schema::keys::FileKeys;
+use super::schema::keys::{FileKeys, NodeKeys};
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
 use super::{compat, file, overrides, yaml};
@@ -14,7 +14,7 @@ use crate::kubernetes_keys::{DEFAULT_LEASE_NAME, DEFAULT_SERVICES_LEASE_NAME, Le
 use crate::types::{HealthCheck, HealthCheckKind, KeyOverride};
 use kube_vip_common::text::{join_all, join_first};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(3);
@@ -24,6 +24,7 @@ const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A valid file. It isn't known yet which of its nodes this machine is.
 #[derive(Clone, Debug, Default)]
 pub struct CheckedFile {
+    /// What works, but probably not as the user intends.
     pub warnings: Vec<ConfigWarning>,
     fingerprint: u64,
     keys: FileKeys,
@@ -35,7 +36,9 @@ pub struct CheckedFile {
 /// A node's configuration, with its locations in the file.
 #[derive(Clone, Debug)]
 pub struct ResolvedConfig {
+    /// The settings of this node.
     pub config: Config,
+    /// What works, but probably not as the user intends.
     pub warnings: Vec<ConfigWarning>,
     /// Hash of the text, to find out whether another process has read the same file.
     pub fingerprint: u64,
@@ -56,6 +59,7 @@ pub fn check_text(
     let mut diagnostics = Diagnostics::default();
     let (keys, local_node) = read_text(text, overrides, &mut diagnostics)
         .map_err(|problem| ConfigError::new(file, problem))?;
+
     let checked = check_keys(&keys, local_node, overrides, &mut diagnostics);
     let mut common = Config {
         file: file.to_owned(),
@@ -65,14 +69,17 @@ pub fn check_text(
         ..checked
     };
     common.digest = make_digest(&common, &keys.nodes);
+
     let places = std::mem::take(&mut diagnostics.places);
-    let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
+    let warnings = diagnostics.finish(file)?;
+    let fingerprint = file::text_fingerprint(text);
     Ok(CheckedFile { warnings, fingerprint, keys, places, common })
 }
 
 /// A VIP in the flags of a command.
 #[derive(Clone, Debug)]
 pub struct FlaggedVip {
+    /// Without a prefix length.
     pub address: IpAddr,
     /// `None` if no flag names its interface.
     pub interface: Option<String>,
@@ -103,9 +110,12 @@ fn read_text(
     if let Some(explanation) = file::explain_foreign_file(text) {
         return Err(ConfigProblem::new(None, "", explanation));
     }
+
     let (mut root, places) = yaml::parse(text)?;
     diagnostics.places = places;
     compat::normalize(&mut root, diagnostics)?;
+
+    // A file that is a list or a single value stays as it is, so that `expand` refuses it.
     if root.is_null() || root.is_object() {
         overrides::apply(&mut root, &overrides.values, diagnostics);
     }
@@ -113,6 +123,7 @@ fn read_text(
         let text = "the file is empty. `kube-vip sample config` prints a configuration to edit";
         return Err(ConfigProblem::new(None, "", text));
     }
+
     short_forms::expand(&mut root, "", diagnostics)?;
     let local_node = compat::translate(&mut root, diagnostics)?;
     Ok((read::read_keys(&root, &diagnostics.places)?, local_node))
@@ -148,6 +159,7 @@ fn check_keys(
         user: keys.user.clone(),
         ..Config::default()
     };
+
     match config.holder_choice {
         HolderChoice::ListedNodes | HolderChoice::SingleNode => {
             nodes::check_nodes(&keys.nodes, diagnostics)
@@ -156,17 +168,40 @@ fn check_keys(
             nodes::check_kubernetes(keys, &mut config, diagnostics)
         }
     }
+
     config.vips = vips::check_vips(keys, &config, diagnostics);
     if config.has_lease() {
-        // Each renewal of the Lease is that check.
-        let is_api_server = |(_, check): &mut (_, HealthCheck)| matches!(&check.kind, HealthCheckKind::Http { path, .. } if path == short_forms::API_SERVER_PATH);
-        let checks =
-            config.vips.iter_mut().flat_map(|vip| &mut vip.health_check).map(|it| &mut it.checks);
-        let ports = checks.flat_map(|it| it.extract_if(.., is_api_server)).map(|(_, it)| it.port);
-        config.api_server_port = ports.last().flatten();
+        // Each renewal of the Lease checks the API server, so no other check of it is needed.
+        config.api_server_port = remove_api_server_checks(&mut config.vips);
     }
+
     config.balancers = BalancerChecker { file: keys, diagnostics }.check_all();
     config
+}
+
+/// Removes the health checks `kube-apiserver` from all VIPs, and returns the port of the last one.
+fn remove_api_server_checks(vips: &mut [VipConfig]) -> Option<u16> {
+    let mut port = None;
+    for vip in vips {
+        let Some(health_check) = &mut vip.health_check else { continue };
+        let removed = health_check.checks.extract_if(.., |(_, check)| asks_api_server(check));
+        for (_, check) in removed {
+            port = check.port;
+        }
+    }
+    port
+}
+
+fn asks_api_server(check: &HealthCheck) -> bool {
+    let HealthCheckKind::Http { path, .. } = &check.kind else { return false };
+    path == short_forms::API_SERVER_PATH
+}
+
+fn describe_vip(vip: &VipConfig) -> String {
+    match vip.moves_with() {
+        Some(first) => format!("{} (moves together with {first})", vip.address),
+        None => vip.address.to_string(),
+    }
 }
 
 impl CheckedFile {
@@ -188,30 +223,20 @@ impl CheckedFile {
         let index = self
             .find_local_node(node_addresses)
             .map_err(|problem| ConfigError::new(&self.common.file, problem))?;
-        let (mut config, node) = (self.common.clone(), index.map(|n| &self.keys.nodes[n]));
-        if let Some(node) = node {
-            (config.local, config.witness) = (node.into(), node.witness);
+
+        let mut config = self.common.clone();
+        self.apply_local_node(index.map(|index| &self.keys.nodes[index]), &mut config);
+        debug_assert!(config.remotes.is_empty(), "the common settings have no remote nodes");
+        for (position, node) in self.keys.nodes.iter().enumerate() {
+            if Some(position) != index {
+                config.remotes.push(node.into());
+            }
         }
-        config.weight = node.map_or(1, |node| node.weight);
-        let interface = node.and_then(|node| node.interface.clone());
-        config.interface = interface.or(self.keys.interface.clone()).unwrap_or_default();
-        for vip in config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
-            vip.interface.clone_from(&config.interface);
-        }
-        if config.witness {
-            // A witness only needs the port for other nodes.
-            config.balancers.clear();
-        }
-        let others = self.keys.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
-        config.remotes = others.map(|(_, node)| node.into()).collect();
+
         let id = config.local.id.as_str();
-        config.state_dir = match (&self.keys.state_dir, state_directory) {
-            (Some(dir), _) => dir.clone(),
-            (None, Some(dir)) if dir.ends_with(id) => dir.to_owned(),
-            (None, Some(dir)) => dir.join(id),
-            (None, None) => Path::new(STATE_ROOT).join(id),
-        };
+        config.state_dir = self.choose_state_dir(id, state_directory);
         config.control_socket = Path::new(RUNTIME_DIR).join(format!("{id}.sock"));
+
         Ok(ResolvedConfig {
             config,
             warnings: self.warnings.clone(),
@@ -219,6 +244,39 @@ impl CheckedFile {
             places: self.places.clone(),
             local_path: item_path("nodes", index.unwrap_or_default()),
         })
+    }
+
+    /// Fills in what depends on this node's entry. `node` is `None` if the file lists no nodes.
+    fn apply_local_node(&self, node: Option<&NodeKeys>, config: &mut Config) {
+        config.weight = node.map_or(1, |node| node.weight);
+        if let Some(node) = node {
+            config.local = node.into();
+            config.witness = node.witness;
+        }
+        if config.witness {
+            // A witness only needs the port for other nodes.
+            config.balancers.clear();
+        }
+
+        // The interface of a VIP comes before the node's, and the node's before the file's.
+        let interface = node.and_then(|node| node.interface.clone());
+        config.interface = interface.or(self.keys.interface.clone()).unwrap_or_default();
+        for vip in config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
+            vip.interface.clone_from(&config.interface);
+        }
+    }
+
+    /// Returns the state directory of the node `id`. `from_systemd` is `$STATE_DIRECTORY`.
+    fn choose_state_dir(&self, id: &str, from_systemd: Option<&Path>) -> PathBuf {
+        if let Some(dir) = &self.keys.state_dir {
+            return dir.clone();
+        }
+
+        match from_systemd {
+            Some(dir) if dir.ends_with(id) => dir.to_owned(),
+            Some(dir) => dir.join(id),
+            None => Path::new(STATE_ROOT).join(id),
+        }
     }
 
     /// Returns the node addresses in `nodes`. Empty unless the nodes need them for each other.
@@ -234,14 +292,20 @@ impl CheckedFile {
         self.keys.state_dir.is_some()
     }
 
+    /// Returns the position of this machine in `nodes`, or `None` if the file lists no nodes.
     fn find_local_node(&self, node_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
         if !self.common.is_shared {
-            return Ok(self.keys.nodes.first().map(|_| 0));
+            // `localPeer`, or the only node, is the first entry.
+            return Ok(if self.keys.nodes.is_empty() { None } else { Some(0) });
         }
-        let is_local = |n: &usize| {
-            self.keys.nodes[*n].ip().is_some_and(|address| node_addresses.contains(&address))
-        };
-        let matches: Vec<usize> = (0..self.keys.nodes.len()).filter(is_local).collect();
+
+        let mut matches = Vec::new();
+        for (index, node) in self.keys.nodes.iter().enumerate() {
+            if node.ip().is_some_and(|address| node_addresses.contains(&address)) {
+                matches.push(index);
+            }
+        }
+
         let text = match matches[..] {
             [index] => return Ok(Some(index)),
             [] => {
@@ -253,7 +317,7 @@ impl CheckedFile {
             _ => {
                 format!(
                     "this machine has the addresses of several nodes: {}. Each node needs its own machine",
-                    join_all(matches.iter().map(|n| &self.keys.nodes[*n].id))
+                    join_all(matches.iter().map(|index| &self.keys.nodes[*index].id))
                 )
             }
         };
@@ -262,7 +326,7 @@ impl CheckedFile {
 
     /// Describes the configuration in one line, for `kube-vip check`.
     pub fn summarize(&self) -> String {
-        let nodes: Vec<&str> = self.keys.nodes.iter().map(|n| n.id.as_str()).collect();
+        let nodes: Vec<&str> = self.keys.nodes.iter().map(|node| node.id.as_str()).collect();
         let nodes = match self.common.holder_choice {
             HolderChoice::FoundNodes | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
             HolderChoice::SingleNode => format!("one node, {}", nodes.join(", ")),
@@ -270,14 +334,12 @@ impl CheckedFile {
                 format!("nodes {}", nodes.join(", "))
             }
         };
-        let describe = |vip: &VipConfig| match vip.moves_with() {
-            Some(first) => format!("{} (moves together with {first})", vip.address),
-            None => vip.address.to_string(),
-        };
-        let mut vips: Vec<String> = self.common.vips.iter().map(describe).collect();
+
+        let mut vips: Vec<String> = self.common.vips.iter().map(describe_vip).collect();
         if vips.is_empty() {
             vips.push("of Services only".to_owned());
         }
+
         let balancers = match self.common.balancers.len() {
             0 => String::new(),
             1 => "; 1 load balancer".to_owned(),

@@ -61,12 +61,14 @@ impl Places {
     /// Returns the line of a key, and its path as it was written. A missing key is on the line of
     /// its section. Flags and variables have no line.
     fn find(&self, path: &str) -> (Option<u64>, String) {
+        // Undo the moves of the key and of its sections, the latest first.
         let mut path = path.to_owned();
         for (from, to) in self.moves.iter().rev() {
             if ancestors(&path).any(|ancestor| ancestor == to) {
                 path.replace_range(..to.len(), from);
             }
         }
+
         let line = ancestors(&path).find_map(|ancestor| self.lines.get(ancestor));
         (line.copied(), path)
     }
@@ -79,6 +81,12 @@ impl Places {
         }
     }
 
+    /// Names an item of a list for a sentence, like [`Self::describe`].
+    pub(crate) fn describe_item(&self, list: &str, index: usize) -> String {
+        self.describe(&item_path(list, index))
+    }
+
+    /// Returns a problem of the key at `path`, with the line and the name that the user wrote.
     pub(crate) fn problem(&self, path: &str, text: impl Into<String>) -> ConfigProblem {
         let (line, key) = self.find(path);
         ConfigProblem::new(line, key, text)
@@ -87,7 +95,10 @@ impl Places {
 
 /// Returns the path itself, and those of the lists and sections that contain it.
 fn ancestors(path: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(Some(path), |path| Some(&path[..path.rfind(['.', '['])?]))
+    std::iter::successors(Some(path), |path| {
+        let end_of_parent = path.rfind(['.', '['])?;
+        Some(&path[..end_of_parent])
+    })
 }
 
 /// A problem in a configuration.
@@ -111,10 +122,17 @@ impl ConfigProblem {
     /// Formats the problem as `file:line: severity: key: text`.
     fn format_line(&self, file: &Path, severity: &str) -> String {
         let name = if file.as_os_str().is_empty() { Path::new("kube-vip") } else { file };
-        let line = self.line.map(|line| format!("{line}:")).unwrap_or_default();
-        let labels = [severity, &self.key].into_iter().filter(|label| !label.is_empty());
-        let labels: String = labels.map(|label| format!(" {label}:")).collect();
-        format!("{}:{line}{labels} {}", name.display(), self.text)
+        let mut prefix = format!("{}:", name.display());
+        if let Some(line) = self.line {
+            prefix += &format!("{line}:");
+        }
+        for label in [severity, &self.key] {
+            if !label.is_empty() {
+                prefix += &format!(" {label}:");
+            }
+        }
+
+        format!("{prefix} {}", self.text)
     }
 }
 
@@ -133,7 +151,7 @@ impl ConfigError {
 
     /// Returns true if missing privileges are the only problems.
     pub fn lacks_only_privileges(&self) -> bool {
-        self.problems.iter().all(|p| p.is_missing_privilege)
+        self.problems.iter().all(|problem| problem.is_missing_privilege)
     }
 }
 
@@ -147,7 +165,9 @@ const MAX_PROBLEMS: usize = 100;
 #[derive(Debug, Default)]
 pub struct Diagnostics {
     pub(crate) places: Places,
+    /// What prevents a start, in the order in which it was found.
     pub problems: Vec<ConfigProblem>,
+    /// What works, but probably not as the user intends.
     pub warnings: Vec<ConfigProblem>,
 }
 
@@ -156,17 +176,20 @@ impl Diagnostics {
         Self { places, ..Self::default() }
     }
 
+    /// Reports a problem of the key at `path`, unless there are too many problems already.
     pub fn add_problem(&mut self, path: &str, text: impl Into<String>) {
         if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(self.places.problem(path, text));
         }
     }
 
+    /// Reports a problem that isn't about a key: kube-vip lacks a privilege.
     pub fn add_missing_privilege(&mut self, text: String) {
         let problem = ConfigProblem::new(None, "", text);
         self.problems.push(ConfigProblem { is_missing_privilege: true, ..problem });
     }
 
+    /// Warns about the key at `path`, unless there are too many warnings already.
     pub fn add_warning(&mut self, path: &str, text: impl Into<String>) {
         if self.warnings.len() < MAX_PROBLEMS {
             self.warnings.push(self.places.problem(path, text));
@@ -178,14 +201,14 @@ impl Diagnostics {
     /// # Errors
     /// All problems.
     pub fn finish(self, file: &Path) -> Result<Vec<ConfigWarning>, ConfigError> {
-        match self.problems.is_empty() {
-            true => Ok(format_lines(&self.warnings, file, "warning")),
-            false => Err(ConfigError { file: file.to_owned(), problems: self.problems }),
+        if !self.problems.is_empty() {
+            return Err(ConfigError { file: file.to_owned(), problems: self.problems });
         }
+        Ok(format_lines(&self.warnings, file, "warning"))
     }
 }
 
-/// Formats one line for each, in the order of the file. Those that have no line come last.
+/// Formats one line for each problem, in the order of the file. Those that have no line come last.
 fn format_lines(problems: &[ConfigProblem], file: &Path, severity: &str) -> Vec<String> {
     let mut sorted: Vec<_> = problems.iter().collect();
     sorted.sort_by_key(|problem| problem.line.unwrap_or(u64::MAX));

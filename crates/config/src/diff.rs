@@ -14,21 +14,19 @@ use std::fmt::Debug;
 )]
 pub struct NeedsRestart(pub String);
 
+/// Hashes each key whose value should be equal on all nodes.
 pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest {
-    let of_nodes = |value: fn(&NodeKeys) -> u64| {
-        let values = nodes.iter().map(|node| (&node.id, value(node)));
-        hash_set(values.filter(|(_, value)| *value != 0))
-    };
-    let vips = || config.vips.iter();
+    let vips = config.vips.iter().map(|vip| (vip.address, vip.prefix_len, vip.group));
     let balancers = config.balancers.iter().cloned().map(|mut balancer| {
-        // With `addPeersAsBackends`, their order depends on `localPeer`.
-        balancer.backends.sort_by(|a, b| a.target.cmp(&b.target));
+        // With `addPeersAsBackends`, the order of backends depends on `localPeer`.
+        balancer.backends.sort_by(|left, right| left.target.cmp(&right.target));
         balancer
     });
+
     let mut keys = vec![
         ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
-        ("weight", of_nodes(|node| u64::from(node.weight).saturating_sub(1))),
-        ("vip", hash_set(vips().map(|vip| (vip.address, vip.prefix_len, vip.group)))),
+        ("weight", hash_per_node(nodes, |node| u64::from(node.weight).saturating_sub(1))),
+        ("vip", hash_set(vips)),
         ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
         ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
         ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
@@ -45,7 +43,10 @@ pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest
         ("leaseName", hash_set([&config.vip_lease.own])),
     ];
     // A file with `localPeer` doesn't say which of the other nodes are witnesses.
-    keys.extend(config.is_shared.then(|| ("witness", of_nodes(|node| node.witness.into()))));
+    if config.is_shared {
+        keys.push(("witness", hash_per_node(nodes, |node| node.witness.into())));
+    }
+
     let keys = keys.into_iter().map(|(key, hash)| (key.to_owned(), hash)).collect();
     SettingsDigest::new(keys)
 }
@@ -56,7 +57,14 @@ fn hash_set(values: impl IntoIterator<Item = impl Debug>) -> u64 {
     text_fingerprint(&format!("{texts:?}"))
 }
 
-/// Leaves out default values, so that a new address only changes the keys that it uses.
+/// Hashes a value of each node. Leaves out 0, which stands for the default.
+fn hash_per_node(nodes: &[NodeKeys], key: fn(&NodeKeys) -> u64) -> u64 {
+    let values = nodes.iter().map(|node| (&node.id, key(node)));
+    hash_set(values.filter(|(_, value)| *value != 0))
+}
+
+/// Hashes a value of each VIP.
+/// Leaves out default values, so that a new VIP only changes the keys that it uses.
 fn hash_per_vip<T: Debug + Default + PartialEq>(config: &Config, key: fn(&VipConfig) -> &T) -> u64 {
     let values = config.vips.iter().map(|vip| (vip.address, key(vip)));
     hash_set(values.filter(|(_, value)| **value != T::default()))
@@ -67,15 +75,35 @@ fn hash_per_vip<T: Debug + Default + PartialEq>(config: &Config, key: fn(&VipCon
 /// # Errors
 /// A running node can't apply some of the changes.
 pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> {
-    let pairs = || old.vips.iter().flat_map(|a| new.vips.iter().map(move |b| (a, b)));
-    let kept = || pairs().filter(|(a, b)| a.address == b.address);
-    let new_interfaces = || kept().filter(|(a, b)| a.interface != b.interface);
+    let need_restart = list_restart_changes(old, new);
+    if !need_restart.is_empty() {
+        return Err(NeedsRestart(need_restart.join(", ")));
+    }
+
+    // The digest lacks the settings that may differ from node to node.
+    let mut keys = old.digest.differences(&new.digest);
+    if !list_interface_changes(old, new).is_empty() {
+        keys.push("interface");
+    }
+    if old.status_page != new.status_page && !keys.contains(&"statusPage") {
+        keys.push("statusPage");
+    }
+    if old.secret_file != new.secret_file {
+        keys.push("secretFile");
+    }
+    Ok(keys.join(", "))
+}
+
+/// Returns the names of the changed settings that a running node can't apply.
+fn list_restart_changes(old: &Config, new: &Config) -> Vec<&'static str> {
+    // An empty name means that the interface isn't known.
+    let moves_vip = list_interface_changes(old, new)
+        .iter()
+        .any(|(from, to)| !from.is_empty() && !to.is_empty());
+
     let need_restart = [
         ("this node's own entry", old.local != new.local),
-        (
-            "interface",
-            new_interfaces().any(|(a, b)| !a.interface.is_empty() && !b.interface.is_empty()),
-        ),
+        ("interface", moves_vip),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("lease", old.has_lease() && old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
@@ -94,21 +122,20 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
             old.programs_with_user().is_empty() && !new.programs_with_user().is_empty(),
         ),
     ];
-    let keys: Vec<&str> = changed_keys(need_restart).collect();
-    if !keys.is_empty() {
-        return Err(NeedsRestart(keys.join(", ")));
-    }
-    let mut keys = old.digest.differences(&new.digest);
-    keys.extend(changed_keys([
-        ("interface", new_interfaces().next().is_some()),
-        ("statusPage", old.status_page != new.status_page && !keys.contains(&"statusPage")),
-        ("secretFile", old.secret_file != new.secret_file),
-    ]));
-    Ok(keys.join(", "))
+    need_restart.into_iter().filter(|(_, has_changed)| *has_changed).map(|(key, _)| key).collect()
 }
 
-fn changed_keys<const N: usize>(keys: [(&str, bool); N]) -> impl Iterator<Item = &str> {
-    keys.into_iter().filter_map(|(key, has_changed)| has_changed.then_some(key))
+/// Returns the old and the new interface of each VIP that has another one now.
+fn list_interface_changes<'a>(old: &'a Config, new: &'a Config) -> Vec<(&'a str, &'a str)> {
+    let mut changes = Vec::new();
+    for old_vip in &old.vips {
+        for new_vip in &new.vips {
+            if old_vip.address == new_vip.address && old_vip.interface != new_vip.interface {
+                changes.push((old_vip.interface.as_str(), new_vip.interface.as_str()));
+            }
+        }
+    }
+    changes
 }
 
 #[cfg(test)]

@@ -17,10 +17,13 @@ pub(crate) fn read(path: &Path) -> Result<String, ConfigProblem> {
     if path.as_os_str().is_empty() {
         return Ok(String::new()); // Everything comes from flags or the environment.
     }
+
+    // One byte more than the maximum shows that the file is too large.
+    let file = File::open(path).map_err(|error| read_problem(&error))?;
     let mut bytes = Vec::new();
-    let outcome =
-        File::open(path).and_then(|f| f.take(MAX_CONFIG_FILE_BYTES + 1).read_to_end(&mut bytes));
-    outcome.map_err(|e| read_problem(&e))?;
+    file.take(MAX_CONFIG_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| read_problem(&error))?;
     if bytes.len() as u64 > MAX_CONFIG_FILE_BYTES {
         return Err(file_problem(
             "is larger than 1 MiB, so it isn't a configuration. `kube-vip sample config` prints one",
@@ -37,7 +40,11 @@ pub fn text_fingerprint(text: &str) -> u64 {
 
 /// If the file belongs to another program, returns what to do instead.
 pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
-    let explain_line = |line: &str| match line.split_whitespace().next()? {
+    text.lines().find_map(explain_foreign_line)
+}
+
+fn explain_foreign_line(line: &str) -> Option<&'static str> {
+    match line.split_whitespace().next()? {
         "apiVersion:" => Some(
             "is a Kubernetes manifest, not a configuration. `kube-vip sample config` prints a configuration, `kube-vip sample manifest` a Pod that runs kube-vip",
         ),
@@ -45,16 +52,18 @@ pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
             "is a file of keepalived or HAProxy. `kube-vip import FILE > config.yaml` converts it",
         ),
         _ => None,
-    };
-    text.lines().find_map(explain_line)
+    }
 }
 
 fn decode_text(bytes: Vec<u8>) -> Result<String, ConfigProblem> {
-    let is_text = |line: &[u8]| !line.contains(&0) && str::from_utf8(line).is_ok();
-    if let Some(n) = bytes.split(|byte| *byte == b'\n').position(|line| !is_text(line)) {
-        let text = "is not text in UTF-8 here. Save the file as UTF-8";
-        return Err(ConfigProblem::new(Some(n as u64 + 1), "", text));
+    for (index, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
+        if line.contains(&0) || str::from_utf8(line).is_err() {
+            let text = "is not text in UTF-8 here. Save the file as UTF-8";
+            return Err(ConfigProblem::new(Some(index as u64 + 1), "", text));
+        }
     }
+
+    // Every line is valid, so nothing is replaced.
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -6,13 +6,13 @@ use crate::address_range::{Pool, REQUESTED_ONLY, parse_pools};
 use crate::{BUILT_WITHOUT_KUBERNETES, HAS_KUBERNETES, InvalidValue};
 use std::fmt;
 
-/// The namespace of a Lease whose name has none. This and the next three are the Go program's defaults.
+/// The namespace of a Lease whose name has none, as in the Go program.
 pub const DEFAULT_NAMESPACE: &str = "kube-system";
-/// The default of `leaseName`.
+/// The default of `leaseName`, as in the Go program.
 pub const DEFAULT_LEASE_NAME: &str = "plndr-cp-lock";
-/// The default of `servicesLeaseName`.
+/// The default of `servicesLeaseName`, as in the Go program.
 pub const DEFAULT_SERVICES_LEASE_NAME: &str = "plndr-svcs-lock";
-/// The `loadBalancerClass` with which a Service asks for kube-vip.
+/// The `loadBalancerClass` with which a Service asks for kube-vip, as in the Go program.
 pub const DEFAULT_CLASS: &str = "kube-vip.io/kube-vip-class";
 /// In `loadBalancerClass`: Services without a class.
 pub const NO_CLASS: &str = "none";
@@ -22,6 +22,7 @@ pub const LEASE_PER_SERVICE: &str = "kubevip-*";
 /// `services`: the addresses that Services can get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceRanges {
+    /// The addresses of these ranges. There is at least one.
     Listed(Vec<Pool>),
     /// Any address in a network of the node, if the Service requests it.
     AnyRequested,
@@ -43,7 +44,7 @@ impl ServiceRanges {
     }
 }
 
-/// `loadBalancerClass`: which Services get an address.
+/// `loadBalancerClass`: which Services get a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceClasses(Vec<String>);
 
@@ -87,7 +88,9 @@ impl fmt::Display for ServiceClasses {
 /// Names a Lease. Written as `NAMESPACE/NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseName {
+    /// [`DEFAULT_NAMESPACE`], unless the file names another one.
     pub namespace: String,
+    /// The Lease's `metadata.name`.
     pub name: String,
 }
 
@@ -121,6 +124,7 @@ impl fmt::Display for LeaseName {
 /// Leases with which the Go program may hold VIPs, and which this program doesn't take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GoLease {
+    /// One Lease with a fixed name.
     Named(LeaseName),
     /// With `svc_election`, each Service has the Lease `kubevip-NAME` in its own namespace.
     PerService,

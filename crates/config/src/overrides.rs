@@ -12,19 +12,23 @@ impl KeyOverride {
         Self { source, key: key.to_owned(), value: value.to_owned() }
     }
 
-    /// Returns true if this sets that key of the top level, or a part of it.
+    /// Returns true if this override sets `key` of the top level, or a part of it.
     pub fn sets(&self, key: &str) -> bool {
-        self.key.split('.').next() == Some(key)
-            || key == "nodes" && compat::NODE_KEYS.contains(&&*self.key) && self.value != "false"
+        if self.key.split('.').next() == Some(key) {
+            return true;
+        }
+
+        // The old keys for nodes become `nodes`, except `singleNode: false`.
+        key == "nodes" && compat::NODE_KEYS.contains(&self.key.as_str()) && self.value != "false"
     }
 
     /// A value in braces or brackets is YAML. Everything else is a text, so it needs no quotes.
     fn to_value(&self) -> Value {
         let is_yaml = self.value.starts_with(['{', '[']) && self.value.ends_with(['}', ']']);
-        match is_yaml.then(|| yaml::parse(&self.value)) {
-            Some(Ok((value, _))) => value,
-            _ => self.value.clone().into(),
+        if is_yaml && let Ok((value, _)) = yaml::parse(&self.value) {
+            return value;
         }
+        self.value.clone().into()
     }
 }
 
@@ -33,16 +37,17 @@ impl KeyOverride {
 pub(crate) fn apply(root: &mut Value, overrides: &[KeyOverride], diagnostics: &mut Diagnostics) {
     for item in overrides {
         let (value, path) = find_or_add(root, &item.key);
-        if let Value::String(old) = std::mem::replace(value, item.to_value())
-            && !item.source.starts_with('-')
-            && old != item.value
-        {
+        let is_variable = !item.source.starts_with('-');
+        let contradicts_file = value.as_str().is_some_and(|old| old != item.value);
+        if is_variable && contradicts_file {
             let text = format!(
                 "the environment variable {} overrides it with {}",
                 item.source, item.value
             );
             diagnostics.add_warning(&path, text);
         }
+
+        *value = item.to_value();
         diagnostics.places.record_move(&item.source, &path);
     }
 }
@@ -53,11 +58,14 @@ fn find_or_add<'a>(mut value: &'a mut Value, key: &str) -> (&'a mut Value, Strin
     let mut path = String::new();
     for name in key.split('.') {
         if value[0].is_object() {
-            (value, path) = (&mut value[0], item_path(&path, 0));
+            value = &mut value[0];
+            path = item_path(&path, 0);
         } else if !value.is_object() {
             *value = json!({});
         }
-        (value, path) = (&mut value[name], key_path(&path, name));
+
+        value = &mut value[name];
+        path = key_path(&path, name);
     }
     (value, path)
 }

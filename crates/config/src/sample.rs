@@ -21,45 +21,66 @@ pub fn render_file(overrides: &[KeyOverride]) -> String {
 /// Renders a file to edit. The given values come first, and the other keys follow with an
 /// explanation.
 pub fn render_sample(overrides: &[KeyOverride]) -> String {
-    let is_given = |paragraph: &str| {
-        let line = paragraph.lines().find(|line| !line.starts_with("# "));
-        let key = line.and_then(|line| line.trim_start_matches('#').split(':').next());
-        key.is_some_and(|key| overrides.iter().any(|item| item.sets(key)))
-    };
+    let mut paragraphs: Vec<&str> = SAMPLE.split("\n\n").collect();
+    paragraphs.retain(|paragraph| !is_given(paragraph, overrides));
+
     let given = format_keys(overrides);
-    let mut paragraphs: Vec<&str> = SAMPLE.split("\n\n").filter(|it| !is_given(it)).collect();
     if !given.is_empty() {
+        // The first paragraph is the header.
         paragraphs.insert(1, given.trim_end());
     }
     paragraphs.join("\n\n")
 }
 
-/// Each key gets a line, and each node.
+/// Returns true if `overrides` set the key that this paragraph of the sample explains.
+fn is_given(paragraph: &str, overrides: &[KeyOverride]) -> bool {
+    // An explanation has a space after its `#`, and a key that is commented out has none.
+    let Some(line) = paragraph.lines().find(|line| !line.starts_with("# ")) else { return false };
+    let key = line.trim_start_matches('#').split(':').next();
+    key.is_some_and(|key| overrides.iter().any(|item| item.sets(key)))
+}
+
+/// Formats the values as YAML, with a line for each key and for each node.
 fn format_keys(overrides: &[KeyOverride]) -> String {
     let mut root = Value::Object(Map::new());
     overrides::apply(&mut root, overrides, &mut Diagnostics::default());
-    let format_node = |node: &str| format!("- {}\n", format_value(&expand_node(node.trim())));
-    let format_key = |(key, value): (&String, &Value)| match value {
-        Value::String(nodes) if key == "nodes" => {
-            format!("nodes:\n{}", nodes.split(',').map(format_node).collect::<String>())
+    let Some(keys) = root.as_object() else { return String::new() };
+
+    let mut text = String::new();
+    for (key, value) in sorted(keys) {
+        if key == "nodes"
+            && let Value::String(nodes) = value
+        {
+            text += "nodes:\n";
+            for node in nodes.split(',') {
+                text += &format!("- {}\n", format_value(&expand_node(node.trim())));
+            }
+        } else {
+            text += &format!("{}\n", format_pair((key, value)));
         }
-        _ => format!("{}\n", format_pair((key, value))),
-    };
-    root.as_object().into_iter().flat_map(sorted).map(format_key).collect()
+    }
+    text
 }
 
 /// Returns the keys of a section, the most important ones first.
 fn sorted(keys: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
-    let is_first = |(key, _): &(&String, _)| ["nodes", "vip", "id", "listen"].contains(&&***key);
-    keys.iter().filter(is_first).chain(keys.iter().filter(move |pair| !is_first(pair)))
+    const FIRST_KEYS: [&str; 4] = ["nodes", "vip", "id", "listen"];
+
+    let first = keys.iter().filter(|(key, _)| FIRST_KEYS.contains(&key.as_str()));
+    let others = keys.iter().filter(|(key, _)| !FIRST_KEYS.contains(&key.as_str()));
+    first.chain(others)
 }
 
+/// Formats `key: value`. If the key takes a list, `a,b` is written as `[a, b]`.
 fn format_pair((key, value): (&String, &Value)) -> String {
-    let value = match value.as_str().filter(|text| text.contains(',') && LISTS.contains(&&**key)) {
-        Some(list) => &list.split(',').map(str::trim).collect(),
-        None => value,
+    let formatted = match value {
+        Value::String(text) if text.contains(',') && LISTS.contains(&key.as_str()) => {
+            let list: Value = text.split(',').map(str::trim).collect();
+            format_value(&list)
+        }
+        _ => format_value(value),
     };
-    format!("{}: {}", quote_yaml(key), format_value(value))
+    format!("{}: {formatted}", quote_yaml(key))
 }
 
 /// Formats a value on one line.
@@ -74,21 +95,31 @@ fn format_value(value: &Value) -> String {
 
 /// Formats `text` as a YAML scalar, with quotes if they might be necessary.
 pub fn quote_yaml(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
-    let (start, port) = text.rsplit_once(':').unwrap_or((text, "1"));
-    let port = SpreadPort::parse(port).is_some();
-    if !text.is_empty()
-        && start.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && start.chars().all(is_plain)
-        && port
-    {
+    if is_plain(text) {
         return text.to_owned();
     }
-    let escape = |c: char| match c {
-        '"' | '\\' => format!("\\{c}"),
-        ' '..='~' => c.to_string(),
-        _ if c.is_alphanumeric() => c.to_string(),
-        _ => format!("\\U{:08x}", c as u32),
+
+    let escaped: String = text.chars().map(escape).collect();
+    format!("\"{escaped}\"")
+}
+
+/// Returns true for a simple word, optionally with a port: `eth0` or `vip:53/udp`.
+fn is_plain(text: &str) -> bool {
+    let word = match text.rsplit_once(':') {
+        Some((word, port)) if SpreadPort::parse(port).is_some() => word,
+        Some(_) => return false,
+        None => text,
     };
-    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+    word.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && word.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/'))
+}
+
+/// Writes a character for a YAML scalar in double quotes.
+fn escape(character: char) -> String {
+    match character {
+        '"' | '\\' => format!("\\{character}"),
+        ' '..='~' => character.to_string(),
+        _ if character.is_alphanumeric() => character.to_string(),
+        _ => format!("\\U{:08x}", character as u32),
+    }
 }

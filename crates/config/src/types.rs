@@ -14,6 +14,7 @@ use std::time::Duration;
 
 /// The TCP and UDP port on which nodes talk to each other, unless the file names another one.
 pub const DEFAULT_NODE_PORT: u16 = 10000;
+pub(crate) const DNS_PORT: u16 = 53;
 /// Directory of the control sockets. Created if it is missing.
 pub const RUNTIME_DIR: &str = "/run/kube-vip";
 /// Contains the default state directory of each node, which has the node's id as its name.
@@ -27,7 +28,9 @@ pub const SECRET_MARKER: &str = "had-secret";
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigOverrides {
+    /// Never hold a VIP (`-d`).
     pub disable_vip: bool,
+    /// Applied in this order, so the last value for a key counts.
     pub values: Vec<KeyOverride>,
     /// The program runs in a Pod, so the file needs neither `nodes` nor `kubeconfig`.
     pub is_pod: bool,
@@ -38,9 +41,11 @@ pub struct ConfigOverrides {
 /// A value for a key, and the flag or variable it comes from, e.g. `--vip` or `vip_address`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyOverride {
+    /// The name of the flag, with its dashes, or of the variable.
     pub source: String,
     /// Like `vip`, or `loadBalancers.name` for a key of the first load balancer.
     pub key: String,
+    /// YAML if it is in braces or brackets, and otherwise a plain text.
     pub value: String,
 }
 
@@ -65,11 +70,11 @@ pub struct Config {
     pub remotes: Vec<ClusterNode>,
     /// The VIPs, without duplicates. There is at least one, unless `services` is set.
     pub vips: Vec<VipConfig>,
-    /// `interface` of this node or of the file, for addresses of Services. Empty if there is none.
+    /// `interface` of this node or of the file, for the VIPs of Services. Empty if there is none.
     pub interface: String,
     /// Address ranges for Kubernetes Services of type LoadBalancer.
     pub services: Option<ServiceRanges>,
-    /// Which Services get an address.
+    /// Which Services get a VIP.
     pub service_classes: ServiceClasses,
     /// The Lease for `vips`, if Kubernetes elects their holder.
     pub vip_lease: LeaseNames,
@@ -85,6 +90,7 @@ pub struct Config {
     pub balancers: Vec<BalancerConfig>,
     /// How long after a holder's last heartbeat another node may take over.
     pub lease: Duration,
+    /// Who has the third vote if there are two nodes.
     pub tiebreaker: TiebreakerChoice,
     /// The address whose entry in the router is the lock of a pair. `None`: a link-local one.
     pub lock_address: Option<IpAddr>,
@@ -94,9 +100,9 @@ pub struct Config {
     pub witness: bool,
     /// This node's share of the clients of `spread`, compared with the other nodes.
     pub weight: u8,
-    /// How long a node that stops or is cordoned waits for these clients.
+    /// How long a node that stops or is cordoned waits for its clients of `spread`.
     pub drain_timeout: Duration,
-    /// Directory for votes and the log.
+    /// Directory for votes and the Raft log.
     pub state_dir: PathBuf,
     /// The daemon's control socket, for `kube-vip status` and other commands.
     pub control_socket: PathBuf,
@@ -116,9 +122,9 @@ pub enum HolderChoice {
     #[default]
     ListedNodes,
     /// For Services, a quorum of the voters among nodes that find each other through a Kubernetes
-    /// cluster. For the addresses of the file, a Lease there.
+    /// cluster. For the VIPs of the file, a Lease there.
     FoundNodes,
-    /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
+    /// Leases in a Kubernetes cluster: one for the VIPs of the file, and one for Services.
     Lease,
     /// Nobody: the only node has no node address, or `singleNode`. It opens no port for other nodes.
     SingleNode,
@@ -132,15 +138,17 @@ pub struct VipConfig {
     /// The prefix length of its network, if the file has one. It only matters on an interface that has
     /// no other address there.
     pub prefix_len: Option<u8>,
-    /// The interface that gets it, e.g. `eth0`. Empty if the file doesn't name one, and none is in
-    /// the address's network at the moment.
+    /// The interface that gets the VIP, e.g. `eth0`. Empty if the file doesn't name one, and none is in
+    /// the VIP's network at the moment.
     pub interface: String,
-    /// The nodes that should have it, the best one first.
+    /// The nodes that should have the VIP, the best one first.
     pub prefer: PreferredNodes,
-    /// The first address of its group, which can be itself. All addresses of a group are on the
+    /// The first VIP of its group, which can be itself. All VIPs of a group are on the
     /// same node.
     pub group: Option<IpAddr>,
+    /// The VIP's own health check, else the file's, else a check of the ports in `spread`.
     pub health_check: Option<VipHealthCheck>,
+    /// The VIP's own hooks, or else the file's.
     pub hooks: Hooks,
     /// The ports that all nodes serve together, whichever has the VIP.
     pub spread: Vec<SpreadPort>,
@@ -154,11 +162,14 @@ pub enum TiebreakerChoice {
     /// The default router.
     #[default]
     On,
+    /// No host, so a pair has no failover.
     Off,
+    /// The host with this address.
     Named(IpAddr),
 }
 
 impl TiebreakerChoice {
+    /// Returns the address of the tiebreaker, if the file names one.
     pub fn named(self) -> Option<IpAddr> {
         if let Self::Named(host) = self { Some(host) } else { None }
     }
@@ -171,13 +182,16 @@ pub struct PreferredNodes(pub Vec<NodeId>);
 /// A program in the configuration, and the section that names it.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfiguredProgram<'a> {
+    /// `hooks`, `healthCheck` or `loadBalancers`.
     pub key: &'static str,
+    /// The program and its arguments.
     pub command: &'a [String],
+    /// The user that the program runs as. `None`: the daemon's user.
     pub user: Option<&'a str>,
 }
 
 impl VipConfig {
-    /// Returns the first address of its group, if that is another one.
+    /// Returns the first VIP of its group, if that is another one.
     pub fn moves_with(&self) -> Option<IpAddr> {
         self.group.filter(|first| *first != self.address)
     }
@@ -186,6 +200,15 @@ impl VipConfig {
     fn hook_programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
         let user = self.hooks.user.as_deref();
         self.hooks.commands().map(move |command| ConfiguredProgram { key: "hooks", command, user })
+    }
+
+    /// Returns the program in `command` of the health check, but not the `systemctl` that `unit` runs.
+    fn check_programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
+        self.health_check
+            .iter()
+            .flat_map(|health_check| &health_check.checks)
+            .filter(|(key, _)| *key == "command")
+            .filter_map(|(_, check)| check.program("healthCheck"))
     }
 
     /// Returns how long a move of the VIP may wait for its hooks.
@@ -202,26 +225,26 @@ impl VipConfig {
     }
 }
 
-/// Services that must work on the node with the VIP.
+/// The health checks that must succeed on the node with the VIP.
 ///
-/// Each node checks itself: the holder at the VIP, and a standby at its own.
+/// Each node checks itself: the holder at the VIP, and a standby at its node address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VipHealthCheck {
     /// The checks, each with its key in the file. All must succeed.
     pub checks: Vec<(&'static str, HealthCheck)>,
-    /// If the service works on no node: true means that no node has the VIP, false that it
+    /// If the checks succeed on no node: true means that no node has the VIP, false that it
     /// stays where it is.
     pub strict: bool,
 }
 
 impl Config {
-    /// Returns true if this node may hold addresses. Otherwise it needs no keeper, and no network
+    /// Returns true if this node may hold VIPs. Otherwise it needs no keeper, and no network
     /// privileges.
     pub fn can_hold(&self) -> bool {
         !self.disable_vip && !self.witness
     }
 
-    /// Returns how long the slowest move of an address may wait for hooks.
+    /// Returns how long the slowest move of a VIP may wait for hooks.
     pub fn max_move_time(&self) -> Duration {
         self.vips.iter().map(VipConfig::max_move_time).max().unwrap_or_default()
     }
@@ -234,7 +257,7 @@ impl Config {
         }
     }
 
-    /// Returns true if a Lease in Kubernetes decides who has the addresses of the file.
+    /// Returns true if a Lease in Kubernetes decides who has the VIPs of the file.
     pub fn has_lease(&self) -> bool {
         match self.holder_choice {
             HolderChoice::FoundNodes | HolderChoice::Lease => crate::HAS_KUBERNETES,
@@ -244,28 +267,26 @@ impl Config {
 
     /// Returns all programs of the configuration.
     pub fn programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
-        let followed =
-            self.vips.iter().flat_map(|vip| &vip.health_check).flat_map(|health_check| {
-                let own = health_check.checks.iter().filter(|(key, _)| *key == "command");
-                own.map(|(_, check)| ("healthCheck", check))
-            });
-        let backend_checks = self.balancers.iter().flat_map(|balancer| &balancer.health_checks);
-        let checks = followed.chain(backend_checks.map(|check| ("loadBalancers", check)));
-        let check_programs = checks.filter_map(|(key, check)| match &check.kind {
-            HealthCheckKind::Command { command, user } => {
-                Some(ConfiguredProgram { key, command, user: user.as_deref() })
-            }
-            _ => None,
-        });
-        self.vips.iter().flat_map(VipConfig::hook_programs).chain(check_programs)
+        let hooks = self.vips.iter().flat_map(VipConfig::hook_programs);
+        let vip_checks = self.vips.iter().flat_map(VipConfig::check_programs);
+        let backend_checks = self
+            .balancers
+            .iter()
+            .flat_map(|balancer| &balancer.health_checks)
+            .filter_map(|check| check.program("loadBalancers"));
+
+        hooks.chain(vip_checks).chain(backend_checks)
     }
 
     /// Returns the programs that run as their own user: the user and the command.
     pub fn programs_with_user(&self) -> Vec<(String, Vec<String>)> {
-        let user_and_command = |program: ConfiguredProgram<'_>| {
-            Some((program.user?.to_owned(), program.command.to_vec()))
-        };
-        self.programs().filter_map(user_and_command).collect()
+        let mut programs = Vec::new();
+        for program in self.programs() {
+            if let Some(user) = program.user {
+                programs.push((user.to_owned(), program.command.to_vec()));
+            }
+        }
+        programs
     }
 }
 
@@ -274,6 +295,7 @@ impl Config {
 pub struct ClusterNode {
     /// Unique name of the node in the cluster, 1–64 bytes.
     pub id: NodeId,
+    /// The node address, with the TCP and UDP port for other nodes.
     pub address: SocketAddr,
     /// True if the node only votes and never holds a VIP. Only known for this node, and if the
     /// file is shared.
@@ -296,10 +318,13 @@ pub struct BalancerConfig {
     pub name: String,
     /// True for UDP, false for TCP.
     pub udp: bool,
+    /// The port that clients connect to.
     pub port: u16,
+    /// The addresses that clients connect to.
     pub bind: BindAddress,
     /// At least one.
     pub backends: Vec<BackendConfig>,
+    /// How the backend of a new connection is chosen.
     pub balance: BalancePolicy,
     /// A backend works if all of these succeed. They have the same timing. Without any, only failed
     /// connections of clients show that a backend is down.
@@ -308,6 +333,7 @@ pub struct BalancerConfig {
     pub close_when_down: bool,
     /// Version of the PROXY protocol header that contains the client's address.
     pub send_proxy: Option<ProxyVersion>,
+    /// From `connectTimeout` and `idleTimeout`.
     pub timeouts: BalancerTimeouts,
 }
 
@@ -326,13 +352,17 @@ pub enum BindAddress {
 impl BindAddress {
     /// Returns true if clients of this VIP reach the load balancer.
     pub fn includes(&self, vip: IpAddr) -> bool {
-        !matches!(self, Self::Vip(other) if *other != vip)
+        match self {
+            Self::All | Self::Vips => true,
+            Self::Vip(only) => *only == vip,
+        }
     }
 }
 
 /// A backend, as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendConfig {
+    /// Where connections are forwarded to.
     pub target: BackendTarget,
     /// Its share of the connections, relative to the other backends: 0–256, by default 1. 0 means
     /// no new connections.
@@ -344,14 +374,17 @@ pub struct BackendConfig {
     pub max_connections: Option<u32>,
 }
 
+/// Where a backend listens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum BackendTarget {
+    /// A fixed IP address and port.
     Address(SocketAddr),
     /// A host name. It is looked up regularly, and all its IPv4 addresses are used, or else all
     /// its IPv6 addresses.
     Name {
         /// A name from DNS or `/etc/hosts`.
         host: String,
+        /// The port at each of the addresses.
         port: u16,
     },
 }
@@ -360,6 +393,7 @@ pub enum BackendTarget {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BalancePolicy {
+    /// Each backend in turn, according to its weight.
     #[default]
     RoundRobin,
     /// The backend with the fewest open connections, relative to its weight.
@@ -369,9 +403,10 @@ pub enum BalancePolicy {
     SourceHash,
 }
 
-/// How to check that a service works: a backend, or the service of a VIP.
+/// How to check that a server works: a backend, or a program behind a VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HealthCheck {
+    /// What to ask, and which response is healthy.
     pub kind: HealthCheckKind,
     /// The port to check. `None`: the backend's own. Programs that check a VIP have none.
     pub port: Option<u16>,
@@ -379,24 +414,38 @@ pub struct HealthCheck {
     pub interval: Duration,
     /// How long to wait for the whole response.
     pub timeout: Duration,
-    /// Successful checks in a row until a service that was down counts as up.
+    /// Successful checks in a row until a server that was down counts as up.
     pub rise: u32,
-    /// Failed checks in a row until a service counts as down.
+    /// Failed checks in a row until a server counts as down.
     pub fall: u32,
-    /// Only in `healthCheck`: the service isn't meant for clients, and is asked at 127.0.0.1 or else at the
+    /// Only for a VIP: the server isn't meant for clients, and is asked at 127.0.0.1 or else at the
     /// node's address.
     pub is_private: bool,
-    /// Only in `healthCheck`: clients arrive at the node's address, even on the holder.
+    /// Only for a VIP: clients arrive at the node's address, even on the holder.
     pub is_redirected: bool,
 }
 
+impl HealthCheck {
+    /// Returns the program that this check runs, if any. `key` is the section that has the check.
+    fn program(&self, key: &'static str) -> Option<ConfiguredProgram<'_>> {
+        let HealthCheckKind::Command { command, user } = &self.kind else { return None };
+        Some(ConfiguredProgram { key, command, user: user.as_deref() })
+    }
+}
+
+/// What a health check asks, and which response it expects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum HealthCheckKind {
     /// Connects to the port.
     #[default]
     Tcp,
-    /// Sends a text, which may be empty. The response must contain the others, in this order.
-    Text { send: String, expected: Vec<String> },
+    /// Sends a text over TCP, and reads the response.
+    Text {
+        /// May be empty, for a server that speaks first.
+        send: String,
+        /// The response must contain these texts, in this order.
+        expected: Vec<String>,
+    },
     /// Sends the beginning of a TLS handshake for this host, if there is one. The server must
     /// answer with its own.
     Tls(Option<String>),
@@ -419,6 +468,7 @@ pub enum HealthCheckKind {
     Ports(Vec<SpreadPort>),
     /// Runs a program with its arguments, which must exit with code 0.
     Command {
+        /// The program and its arguments. No shell reads them.
         command: Vec<String>,
         /// The user that it runs as. `None`: the daemon's user.
         user: Option<String>,
@@ -429,8 +479,10 @@ pub enum HealthCheckKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ProxyVersion {
+    /// A line of text.
     #[default]
     V1,
+    /// A binary header.
     V2,
 }
 
@@ -459,6 +511,7 @@ impl BalancerConfig {
         Self { name, port, bind, backends, ..Self::default() }
     }
 
+    /// Returns the settings that can't change without new sockets.
     pub const fn listen_key(&self) -> ListenKey {
         (self.port, self.bind, self.udp)
     }
@@ -466,8 +519,9 @@ impl BalancerConfig {
     /// Returns true if its clients speak DNS. Their datagrams can't show that: those of other
     /// protocols may look the same.
     pub fn is_for_dns(&self) -> bool {
-        let is_dns = |check: &HealthCheck| matches!(check.kind, HealthCheckKind::Dns(_));
-        self.port == 53 || self.health_checks.iter().any(is_dns)
+        let has_dns_check =
+            self.health_checks.iter().any(|check| matches!(check.kind, HealthCheckKind::Dns(_)));
+        self.port == DNS_PORT || has_dns_check
     }
 }
 
@@ -496,6 +550,7 @@ impl BackendTarget {
         if let BackendTarget::Name { host, .. } = self { Some(host) } else { None }
     }
 
+    /// Returns the port, which both an IP address and a host name have.
     pub const fn port(&self) -> u16 {
         match self {
             BackendTarget::Address(address) => address.port(),

@@ -25,11 +25,13 @@ pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
             document.deserialize_with_path_map()
         })
         .map_err(|error| explain(&error))?;
+
     let mut source = Source { text, paths, places: Places::default() };
     source.visit(&mut root, &PathKey::new(), "");
     Ok((root, source.places))
 }
 
+/// The text of a document, and where each value is in it.
 struct Source<'a> {
     text: &'a str,
     paths: PathMap,
@@ -38,11 +40,13 @@ struct Source<'a> {
 
 impl Source<'_> {
     /// Records the lines of everything in `value`, and restores the spelling of numbers and booleans.
+    /// `key` and `path` both name the value: for the YAML library, and for our messages.
     fn visit(&mut self, value: &mut Value, key: &PathKey, path: &str) {
         let place = self.paths.locations_exact(key);
         if let Some(start) = self.paths.key_locations_exact(key).or(place) {
             self.places.set_line(path, start.reference_location.line());
         }
+
         match value {
             Value::Object(keys) => {
                 for (name, value) in keys {
@@ -50,8 +54,8 @@ impl Source<'_> {
                 }
             }
             Value::Array(items) => {
-                for (n, item) in items.iter_mut().enumerate() {
-                    self.visit(item, &key.clone().join_index(n), &item_path(path, n));
+                for (index, item) in items.iter_mut().enumerate() {
+                    self.visit(item, &key.clone().join_index(index), &item_path(path, index));
                 }
             }
             Value::Number(_) | Value::Bool(_) => {
@@ -64,10 +68,12 @@ impl Source<'_> {
 
     fn text_at(&self, location: Location) -> Option<&str> {
         let start = location.span().byte_offset()? as usize;
-        self.text.get(start..)?.get(..location.span().byte_len()? as usize)
+        let length = location.span().byte_len()? as usize;
+        self.text.get(start..)?.get(..length)
     }
 }
 
+/// Rewrites an error of the YAML library for users.
 fn explain(error: &Error) -> ConfigProblem {
     let message = to_printable(&error.render_with_formatter(&UserMessageFormatter));
     let reason = message.split_once(" at line ").map_or(&*message, |(reason, _)| reason);
@@ -79,6 +85,7 @@ fn explain(error: &Error) -> ConfigProblem {
             "Check this line and the one before it. Indent with spaces, and put one after each colon"
         }
     };
+
     let line = error.location().map(|location| location.line());
     ConfigProblem::new(line, "", format!("is not valid YAML: {reason}. {advice}"))
 }

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// Linux itself remembers UDP flows for this time (nf_conntrack_udp_timeout_stream).
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longer names of load balancers are cut.
+const MAX_NAME_CHARS: usize = 64;
 
 /// Checks load balancers, and builds their configuration.
 pub(crate) struct BalancerChecker<'a> {
@@ -25,12 +27,14 @@ impl BalancerChecker<'_> {
     pub(crate) fn check_all(mut self) -> Vec<BalancerConfig> {
         let entries = &self.file.load_balancers;
         self.check_page_port();
+
         let mut balancers: Vec<BalancerConfig> = Vec::new();
-        for (n, entry) in entries.iter().enumerate() {
-            let path = item_path("loadBalancers", n);
-            if let Some(text) = self.find_conflict(entry.listen, &entries[..n]) {
+        for (index, entry) in entries.iter().enumerate() {
+            let path = item_path("loadBalancers", index);
+            if let Some(text) = self.find_conflict(entry.listen, &entries[..index]) {
                 self.diagnostics.add_problem(&key_path(&path, "listen"), text);
             }
+
             let mut balancer = self.build_balancer(entry, &path);
             self.assign_name(&mut balancer, &balancers, &path);
             balancers.push(balancer);
@@ -46,8 +50,9 @@ impl BalancerChecker<'_> {
         earlier: &[BalancerConfig],
         path: &str,
     ) {
-        let one_line = balancer.name.chars().map(|c| if c.is_control() { ' ' } else { c });
-        let configured: String = one_line.take(64).collect();
+        let one_line = balancer.name.replace(char::is_control, " ");
+        let configured: String = one_line.chars().take(MAX_NAME_CHARS).collect();
+
         let prefix = if balancer.udp { "udp" } else { "port" };
         balancer.name = if configured.is_empty() {
             format!("{prefix}-{}", balancer.port)
@@ -57,6 +62,7 @@ impl BalancerChecker<'_> {
         while earlier.iter().any(|other| other.name == balancer.name) {
             balancer.name = format!("{}-{}", balancer.name, balancer.port);
         }
+
         if balancer.name != configured && !configured.is_empty() {
             let text = format!(
                 "{} is the name of two load balancers. The log and `kube-vip status` call this one {}",
@@ -71,29 +77,41 @@ impl BalancerChecker<'_> {
         self.file.vip.iter().map(|vip| vip.address.addr())
     }
 
-    /// Returns the node that listens for the others on this port.
+    /// Names the node that listens for the others on this port.
     fn find_node_with(&self, port: u16) -> Option<String> {
         let mut addresses = self.file.nodes.iter().map(|node| node.address);
-        let n = addresses.position(|address| address.is_some_and(|it| it.port() == port))?;
-        Some(self.diagnostics.places.describe(&item_path("nodes", n)))
+        let index =
+            addresses.position(|address| address.is_some_and(|address| address.port() == port))?;
+        Some(self.diagnostics.places.describe_item("nodes", index))
     }
 
-    /// Returns why a load balancer can't listen there.
+    /// Names the load balancer that listens on this TCP port.
+    fn find_balancer_with(&self, port: u16) -> Option<String> {
+        let port = SpreadPort { port, is_udp: false };
+        let index = self.file.load_balancers.iter().position(|entry| entry.listen.port == port)?;
+        Some(self.diagnostics.places.describe_item("loadBalancers", index))
+    }
+
+    fn is_vip(&self, address: IpAddr) -> bool {
+        self.vips().any(|vip| vip == address)
+    }
+
+    /// Returns why a load balancer can't listen at `listen`.
     fn find_conflict(&self, listen: Listen, earlier: &[BalancerKeys]) -> Option<String> {
         let Listen { bind, port } = listen;
-        let overlaps = |other: Listen| match (bind, other.bind) {
-            (BindAddress::Vip(own), BindAddress::Vip(others)) if own != others => false,
-            _ => other.port == port,
-        };
-        if let Some(n) = earlier.iter().position(|other| overlaps(other.listen)) {
-            let other = self.diagnostics.places.describe(&item_path("loadBalancers", n));
+        if let Some(index) = earlier.iter().position(|other| overlap(listen, other.listen)) {
+            let other = self.diagnostics.places.describe_item("loadBalancers", index);
             return Some(format!("port {port} is already used by {other}. Choose another port"));
         }
+
         match bind {
-            BindAddress::All => self.find_node_with(port.port).map(|node| format!(
-                "port {port} is already used by {node} to talk to the other nodes. Choose another port, or write `listen: vip:{port}`"
-            )),
-            BindAddress::Vip(vip) if self.vips().next().is_some() && self.vips().all(|it| it != vip) => {
+            BindAddress::All => {
+                let node = self.find_node_with(port.port)?;
+                Some(format!(
+                    "port {port} is already used by {node} to talk to the other nodes. Choose another port, or write `listen: vip:{port}`"
+                ))
+            }
+            BindAddress::Vip(vip) if !self.file.vip.is_empty() && !self.is_vip(vip) => {
                 Some(format!("{vip} is not a VIP. Choose one of {}", join_all(self.vips())))
             }
             BindAddress::Vip(_) | BindAddress::Vips => None,
@@ -103,11 +121,7 @@ impl BalancerChecker<'_> {
     /// The status page needs a port that no node and no TCP balancer uses.
     fn check_page_port(&mut self) {
         let Some(port) = self.file.status_page.map(|address| address.port()) else { return };
-        let uses_it = |it: &BalancerKeys| it.listen.port == SpreadPort { port, is_udp: false };
-        let balancer = self.file.load_balancers.iter().position(uses_it);
-        let balancer =
-            balancer.map(|n| self.diagnostics.places.describe(&item_path("loadBalancers", n)));
-        if let Some(other) = self.find_node_with(port).or(balancer) {
+        if let Some(other) = self.find_node_with(port).or(self.find_balancer_with(port)) {
             let text = format!("{port} is already used by {other}. Choose another port");
             self.diagnostics.add_problem("statusPage", text);
         }
@@ -123,6 +137,7 @@ impl BalancerChecker<'_> {
             let text = "has no effect without `healthCheck`. Add that, or remove this key";
             self.diagnostics.add_problem(&key_path(path, "closeWhenDown"), text);
         }
+
         let checks = entry.health_check.as_ref().map(|keys| {
             build_backend_checks(keys, &key_path(path, "healthCheck"), self.diagnostics)
         });
@@ -147,14 +162,15 @@ impl BalancerChecker<'_> {
 
     fn build_backends(&mut self, entry: &BalancerKeys, path: &str) -> Vec<BackendConfig> {
         let mut backends = Vec::new();
-        for (n, keys) in entry.backends.iter().enumerate() {
+        for (index, keys) in entry.backends.iter().enumerate() {
             let target = keys.address.target(entry.listen.port.port);
             if self.is_itself(entry.listen, &target) {
                 let text = format!(
                     "{target} is the load balancer itself, so connections would go in circles. Write the address and port of the server behind it"
                 );
-                self.diagnostics.add_problem(&item_path(path, n), text);
+                self.diagnostics.add_problem(&item_path(path, index), text);
             }
+
             let BackendKeys { weight, backup, max_connections, .. } = *keys;
             backends.push(BackendConfig { target, weight, backup, max_connections });
         }
@@ -163,19 +179,33 @@ impl BalancerChecker<'_> {
 
     /// Returns true if the load balancer itself listens at the address of this backend.
     fn is_itself(&self, listen: Listen, target: &BackendTarget) -> bool {
-        let is_on_all = listen.bind == BindAddress::All;
-        let is_own =
-            |ip: IpAddr| ip.is_loopback() || self.file.nodes.iter().any(|it| it.ip() == Some(ip));
-        let is_shared = |ip: IpAddr| listen.bind.includes(ip) && self.vips().any(|vip| vip == ip);
-        let is_here = match target {
+        if target.port() != listen.port.port {
+            return false;
+        }
+
+        let listens_on_all = listen.bind == BindAddress::All;
+        match target {
             BackendTarget::Address(address) => {
-                is_shared(address.ip()) || is_on_all && is_own(address.ip())
+                let ip = address.ip();
+                let is_node =
+                    ip.is_loopback() || self.file.nodes.iter().any(|node| node.ip() == Some(ip));
+                let is_own_vip = self.is_vip(ip) && listen.bind.includes(ip);
+                is_own_vip || (listens_on_all && is_node)
             }
-            // Other names can't be resolved here.
             BackendTarget::Name { host, .. } => {
-                is_on_all && host.trim_end_matches('.').split('.').next_back() == Some("localhost")
+                // Only the names of localhost are known without asking DNS.
+                let last_label = host.trim_end_matches('.').split('.').next_back();
+                listens_on_all && last_label == Some("localhost")
             }
-        };
-        is_here && target.port() == listen.port.port
+        }
     }
+}
+
+/// Returns true if two load balancers need the same port on some address.
+fn overlap(first: Listen, second: Listen) -> bool {
+    let share_address = match (first.bind, second.bind) {
+        (BindAddress::Vip(first), BindAddress::Vip(second)) => first == second,
+        _ => true,
+    };
+    share_address && first.port == second.port
 }

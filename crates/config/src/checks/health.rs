@@ -2,9 +2,37 @@
 
 use crate::diagnostics::{Diagnostics, key_path};
 use crate::schema::keys::CheckKeys;
-use crate::types::{HealthCheck, HealthCheckKind, VipHealthCheck};
+use crate::types::{DNS_PORT, HealthCheck, HealthCheckKind, VipHealthCheck};
 use kube_vip_common::url::HttpUrl;
 use std::time::Duration;
+
+const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
+/// The first and the last status code that count as healthy, unless `status` is set.
+const DEFAULT_STATUS: (u16, u16) = (200, 399);
+
+/// One of the checks in a section `healthCheck`.
+struct ListedCheck {
+    /// The key that asks for the check, e.g. `dns`.
+    key: &'static str,
+    kind: HealthCheckKind,
+    /// `None` if the file names no port.
+    port: Option<u16>,
+}
+
+impl ListedCheck {
+    /// Returns the port to check for a VIP, where no backend provides a default.
+    fn port_for_vip(&self) -> Option<u16> {
+        let usual_port = match self.kind {
+            HealthCheckKind::Command { .. } => return None,
+            HealthCheckKind::Dns(_) => Some(DNS_PORT),
+            HealthCheckKind::Http { uses_tls: true, .. } => Some(HTTPS_PORT),
+            HealthCheckKind::Http { .. } => Some(HTTP_PORT),
+            _ => None,
+        };
+        self.port.or(usual_port)
+    }
+}
 
 /// Checks the `healthCheck` of a load balancer, which is at `path`.
 pub(super) fn build_backend_checks(
@@ -12,9 +40,9 @@ pub(super) fn build_backend_checks(
     path: &str,
     diagnostics: &mut Diagnostics,
 ) -> Vec<HealthCheck> {
-    for (key, is_set) in
-        [("unit", entry.unit.is_some()), ("localhost", entry.localhost), ("strict", entry.strict)]
-    {
+    let only_for_vips =
+        [("unit", entry.unit.is_some()), ("localhost", entry.localhost), ("strict", entry.strict)];
+    for (key, is_set) in only_for_vips {
         if is_set {
             diagnostics.add_problem(
                 &key_path(path, key),
@@ -23,10 +51,14 @@ pub(super) fn build_backend_checks(
         }
     }
     check_keys(entry, path, diagnostics);
-    list_checks(entry).map(|(_, kind, port)| build_check(entry, kind, port)).collect()
+
+    list_checks(entry)
+        .into_iter()
+        .map(|listed| build_check(entry, listed.kind, listed.port))
+        .collect()
 }
 
-/// Checks the `healthCheck` at `path`, of the file or of an address.
+/// Checks the `healthCheck` at `path`, of the file or of a VIP.
 pub(super) fn build_vip_check(
     entry: &CheckKeys,
     path: &str,
@@ -36,23 +68,20 @@ pub(super) fn build_vip_check(
         diagnostics.add_problem(&key_path(path, "tcp"), "needs a port here. Write e.g. {tcp: 443}");
     }
     check_keys(entry, path, diagnostics);
-    let build = |(key, kind, port): (_, _, Option<u16>)| {
-        let port = match kind {
-            HealthCheckKind::Dns(_) => port.or(Some(53)),
-            HealthCheckKind::Http { uses_tls: true, .. } => port.or(Some(443)),
-            HealthCheckKind::Http { .. } => port.or(Some(80)),
-            HealthCheckKind::Command { .. } => None,
-            _ => port,
-        };
-        let url = entry.http.as_deref().and_then(HttpUrl::parse).filter(|_| key == "http");
-        let is_private =
-            entry.localhost || url.is_some_and(|url| matches!(url.host, "localhost" | "127.0.0.1"));
-        (key, HealthCheck { is_private, ..build_check(entry, kind, port) })
-    };
-    VipHealthCheck { checks: list_checks(entry).map(build).collect(), strict: entry.strict }
+
+    let url = entry.http.as_deref().and_then(HttpUrl::parse);
+    let has_local_url = url.is_some_and(|url| matches!(url.host, "localhost" | "127.0.0.1"));
+    let mut checks = Vec::new();
+    for listed in list_checks(entry) {
+        let port = listed.port_for_vip();
+        let mut check = build_check(entry, listed.kind, port);
+        check.is_private = entry.localhost || (listed.key == "http" && has_local_url);
+        checks.push((listed.key, check));
+    }
+    VipHealthCheck { checks, strict: entry.strict }
 }
 
-/// With the defaults, a service may restart for 3 s, and one that stays down is found within 8 s.
+/// With the defaults, a server may restart for 3 s, and one that stays down is found within 8 s.
 fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
     HealthCheck {
         kind,
@@ -65,81 +94,103 @@ fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> H
     }
 }
 
-/// Returns each check of the section: its key, what it does, and its port if the file names one.
-fn list_checks(
-    entry: &CheckKeys,
-) -> impl Iterator<Item = (&'static str, HealthCheckKind, Option<u16>)> {
-    // If both types of checks could use `text`, it belongs to `send`, or else to http.
-    let (expected, text) = match entry.http.is_none() || !entry.send.is_empty() {
-        true => (entry.text.clone(), Vec::new()),
-        false => (Vec::new(), entry.text.clone()),
+/// Returns the checks that a section asks for.
+fn list_checks(entry: &CheckKeys) -> Vec<ListedCheck> {
+    let mut checks = Vec::new();
+    if let Some(name) = &entry.dns {
+        let kind = HealthCheckKind::Dns(name.clone());
+        checks.push(ListedCheck { key: "dns", kind, port: entry.port });
+    }
+    if let Some(port) = &entry.tcp {
+        checks.push(ListedCheck { key: "tcp", kind: tcp_kind(entry), port: port.0 });
+    }
+    if let Some(target) = &entry.http {
+        checks.push(http_check(entry, target));
+    }
+    if let Some(unit) = &entry.unit {
+        let command = ["systemctl", "is-active", "--", unit].map(str::to_owned).into();
+        let kind = HealthCheckKind::Command { command, user: None };
+        checks.push(ListedCheck { key: "unit", kind, port: entry.port });
+    }
+    if !entry.command.is_empty() {
+        let kind =
+            HealthCheckKind::Command { command: entry.command.clone(), user: entry.user.clone() };
+        checks.push(ListedCheck { key: "command", kind, port: entry.port });
+    }
+    checks
+}
+
+/// Both `tcp` and `http` can use the key `text`. It belongs to `http`, unless it answers `send`.
+fn is_text_for_http(entry: &CheckKeys) -> bool {
+    entry.http.is_some() && entry.send.is_empty()
+}
+
+/// Returns what the check of the key `tcp` does.
+fn tcp_kind(entry: &CheckKeys) -> HealthCheckKind {
+    if entry.tls.is_on {
+        HealthCheckKind::Tls(entry.tls.host.clone())
+    } else if entry.text.is_empty() || is_text_for_http(entry) {
+        HealthCheckKind::Tcp
+    } else {
+        HealthCheckKind::Text { send: entry.send.clone(), expected: entry.text.clone() }
+    }
+}
+
+/// Returns the check of the key `http`, whose value `target` is a URL or only a path.
+fn http_check(entry: &CheckKeys, target: &str) -> ListedCheck {
+    let url = HttpUrl::parse(target);
+    let kind = HealthCheckKind::Http {
+        path: url.map_or(target, |url| url.path).to_owned(),
+        host: url.map(|url| url.authority.to_owned()).filter(|host| !host.is_empty()),
+        uses_tls: url.is_some_and(|url| url.is_https),
+        status: entry.status.unwrap_or(DEFAULT_STATUS),
+        text: if is_text_for_http(entry) { entry.text.clone() } else { Vec::new() },
     };
-    let tcp = match expected.is_empty() {
-        _ if entry.tls.is_on => HealthCheckKind::Tls(entry.tls.host.clone()),
-        true => HealthCheckKind::Tcp,
-        false => HealthCheckKind::Text { send: entry.send.clone(), expected },
+
+    // The default port of the URL's scheme must not replace the port of a backend.
+    let written_port = match url {
+        Some(url) if url.authority.ends_with(&format!(":{}", url.port)) => Some(url.port),
+        _ => None,
     };
-    let http = |target: &str| {
-        let url = HttpUrl::parse(target);
-        let kind = HealthCheckKind::Http {
-            path: url.map_or(target, |url| url.path).to_owned(),
-            host: url.map(|url| url.authority.to_owned()).filter(|host| !host.is_empty()),
-            uses_tls: url.is_some_and(|url| url.is_https),
-            status: entry.status.unwrap_or((200, 399)),
-            text,
-        };
-        let named = url.filter(|url| url.authority.ends_with(&format!(":{}", url.port)));
-        ("http", kind, entry.port.or(named.map(|url| url.port)))
-    };
-    let program =
-        |key, command, user| (key, HealthCheckKind::Command { command, user }, entry.port);
-    let is_active = |unit: &str| ["systemctl", "is-active", "--", unit].map(str::to_owned).into();
-    let checks = [
-        entry.dns.clone().map(|name| ("dns", HealthCheckKind::Dns(name), entry.port)),
-        entry.tcp.as_ref().map(|port| ("tcp", tcp, port.0)),
-        entry.http.as_deref().map(http),
-        entry.unit.as_deref().map(|unit| program("unit", is_active(unit), None)),
-        (!entry.command.is_empty())
-            .then(|| program("command", entry.command.clone(), entry.user.clone())),
-    ];
-    checks.into_iter().flatten()
+    ListedCheck { key: "http", kind, port: entry.port.or(written_port) }
 }
 
 /// Reports keys that don't belong to any of the checks, and keys that are missing.
 fn check_keys(entry: &CheckKeys, path: &str, diagnostics: &mut Diagnostics) {
-    if list_checks(entry).next().is_none() {
+    if list_checks(entry).is_empty() {
         let text = "doesn't say what to check. Add dns, tcp, http, unit or command";
-        return diagnostics.add_problem(path, text);
+        diagnostics.add_problem(path, text);
+        return;
     }
-    let (has_http, has_command) = (entry.http.is_some(), !entry.command.is_empty());
+
+    let has_http = entry.http.is_some();
+    let has_command = !entry.command.is_empty();
+    let has_text = !entry.text.is_empty();
     let is_plain_tcp = entry.tcp.is_some() && !entry.tls.is_on;
-    // Each key, whether it is set, whether it works, and with what.
-    for (key, is_set, works, types) in [
-        (
-            "port",
-            entry.port.is_some(),
-            entry.dns.is_some() || has_http || has_command,
-            "dns, http or command",
-        ),
-        ("status", entry.status.is_some(), has_http, "http"),
-        ("tls", entry.tls.is_on, entry.tcp.is_some(), "tcp"),
-        (
-            "send",
-            !entry.send.is_empty(),
-            is_plain_tcp && !entry.text.is_empty(),
-            "tcp and `text`, and without `tls`",
-        ),
-        (
-            "text",
-            !entry.text.is_empty(),
-            is_plain_tcp || has_http,
-            "http, or with tcp and without `tls`",
-        ),
-        ("user", entry.user.is_some(), has_command, "command"),
-    ] {
-        if is_set && !works {
-            let text = format!("works only with {types}. Use that, or remove this key");
-            diagnostics.add_problem(&key_path(path, key), text);
-        }
+    let can_send = is_plain_tcp && has_text;
+
+    if entry.port.is_some() && entry.dns.is_none() && !has_http && !has_command {
+        refuse_key(path, "port", "dns, http or command", diagnostics);
     }
+    if entry.status.is_some() && !has_http {
+        refuse_key(path, "status", "http", diagnostics);
+    }
+    if entry.tls.is_on && entry.tcp.is_none() {
+        refuse_key(path, "tls", "tcp", diagnostics);
+    }
+    if !entry.send.is_empty() && !can_send {
+        refuse_key(path, "send", "tcp and `text`, and without `tls`", diagnostics);
+    }
+    if has_text && !is_plain_tcp && !has_http {
+        refuse_key(path, "text", "http, or with tcp and without `tls`", diagnostics);
+    }
+    if entry.user.is_some() && !has_command {
+        refuse_key(path, "user", "command", diagnostics);
+    }
+}
+
+/// Reports that `key` in the section at `path` only works with these `types` of checks.
+fn refuse_key(path: &str, key: &str, types: &str, diagnostics: &mut Diagnostics) {
+    let text = format!("works only with {types}. Use that, or remove this key");
+    diagnostics.add_problem(&key_path(path, key), text);
 }

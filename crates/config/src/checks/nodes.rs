@@ -14,56 +14,61 @@ pub(crate) fn check_holder_choice(
     overrides: &ConfigOverrides,
     diagnostics: &mut Diagnostics,
 ) -> HolderChoice {
-    let is_kubernetes = file.kubeconfig.is_some() || overrides.is_pod;
-    let mut spread = file.vip.iter().flat_map(|vip| &vip.spread).chain([&file.spread]);
-    let needs_nodes = file.services.is_some() || spread.any(|ports| !ports.is_empty());
-    let mut refuse_lease = |why: &str| {
-        if file.election == Election::Lease {
-            diagnostics.add_problem("election", why);
-        }
-    };
     if !file.nodes.is_empty() {
-        refuse_lease(
-            "lease can't be combined with a list of nodes, which decide by themselves who has the VIP. Remove election, or remove the nodes to let Kubernetes decide",
-        );
+        if file.election == Election::Lease {
+            let text = "lease can't be combined with a list of nodes, which decide by themselves who has the VIP. Remove election, or remove the nodes to let Kubernetes decide";
+            diagnostics.add_problem("election", text);
+        }
         return match &file.nodes[..] {
             [node] if node.address.is_none() || local_node.is_single => HolderChoice::SingleNode,
             _ => HolderChoice::ListedNodes,
         };
     }
-    if !is_kubernetes {
-        refuse_lease(
-            "lease needs a Kubernetes cluster. Add kubeconfig, or run kube-vip in a Pod. Without Kubernetes, remove election and list the nodes in `nodes`",
-        );
+
+    let is_kubernetes = file.kubeconfig.is_some() || overrides.is_pod;
+    if file.election == Election::Lease && !is_kubernetes {
+        let text = "lease needs a Kubernetes cluster. Add kubeconfig, or run kube-vip in a Pod. Without Kubernetes, remove election and list the nodes in `nodes`";
+        diagnostics.add_problem("election", text);
     }
+
     match file.election {
+        // `check_nodes` reports that the list is missing.
         Election::Nodes if !is_kubernetes => HolderChoice::ListedNodes,
-        Election::Nodes if needs_nodes => HolderChoice::FoundNodes,
+        Election::Nodes if file.services.is_some() || has_spread(file) => HolderChoice::FoundNodes,
         Election::Nodes | Election::Lease => HolderChoice::Lease,
     }
+}
+
+/// Returns true if the file or one of its VIPs has ports in `spread`.
+fn has_spread(file: &FileKeys) -> bool {
+    let mut lists_of_vips = file.vip.iter().filter_map(|vip| vip.spread.as_ref());
+    !file.spread.is_empty() || lists_of_vips.any(|ports| !ports.is_empty())
 }
 
 /// Checks all listed nodes.
 pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
     if nodes.is_empty() {
         let text = "missing; list all nodes with their id and address, e.g. `nodes: [pi1:192.168.0.1, pi2:192.168.0.2]`";
-        return diagnostics.add_problem("nodes", text);
+        diagnostics.add_problem("nodes", text);
+        return;
     }
-    for (n, node) in nodes.iter().enumerate() {
+
+    for (index, node) in nodes.iter().enumerate() {
         if nodes.len() > 1 && node.address.is_none() {
             let text = "has no `address`. Write the node's own one, e.g. `{id: server1, address: 192.168.0.1}`";
-            diagnostics.add_problem(&item_path("nodes", n), text);
+            diagnostics.add_problem(&item_path("nodes", index), text);
         }
-        check_duplicate(node, &nodes[..n], diagnostics);
+        check_duplicate(node, &nodes[..index], diagnostics);
     }
+
     if nodes.iter().all(|node| node.witness) {
         let text = "all are witnesses, so nobody would ever have the VIP. Remove `witness` from at least one";
         diagnostics.add_problem("nodes", text);
     }
-    // A pair has a tiebreaker.
-    if let count @ 3.. = nodes.len()
-        && count.is_multiple_of(2)
-    {
+
+    // An even number of nodes wastes one of them, except in a pair, which has a tiebreaker.
+    let count = nodes.len();
+    if count > 2 && count.is_multiple_of(2) {
         let text = format!(
             "the cluster has {count} nodes. {} of them may fail, the same as with {} nodes: an odd number is better",
             count / 2 - 1,
@@ -75,24 +80,31 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
 
 /// Checks that no earlier node has the same id, or the same address and port.
 fn check_duplicate(node: &NodeKeys, earlier: &[NodeKeys], diagnostics: &mut Diagnostics) {
-    let path = |key| key_path(&item_path("nodes", earlier.len()), key);
-    let find = |is_same: &dyn Fn(&NodeKeys) -> bool| {
-        let other = earlier.iter().position(is_same)?;
-        Some(diagnostics.places.describe(&item_path("nodes", other)))
-    };
-    if let Some(other) = find(&|other| other.id == node.id) {
+    let path = item_path("nodes", earlier.len());
+    if let Some(index) = earlier.iter().position(|other| other.id == node.id) {
+        let other = diagnostics.places.describe_item("nodes", index);
         let text = format!("{} is also the id of {other}. Each node needs its own", node.id);
-        return diagnostics.add_problem(&path("id"), text);
+        diagnostics.add_problem(&key_path(&path, "id"), text);
+        return;
     }
+
     let Some(ip) = node.ip() else { return };
-    if let Some(other) = find(&|other| other.address == node.address) {
+    if let Some(index) = earlier.iter().position(|other| other.address == node.address) {
+        let other = diagnostics.places.describe_item("nodes", index);
         let text = format!("{ip} is also the address of {other}. Each node needs its own");
-        diagnostics.add_problem(&path("address"), text);
-    } else if let Some(other) = find(&|other| other.ip() == Some(ip) && !ip.is_loopback()) {
+        diagnostics.add_problem(&key_path(&path, "address"), text);
+        return;
+    }
+
+    // Nodes with a loopback address are on one machine on purpose.
+    if !ip.is_loopback()
+        && let Some(index) = earlier.iter().position(|other| other.ip() == Some(ip))
+    {
+        let other = diagnostics.places.describe_item("nodes", index);
         let text = format!(
             "{ip} is also the address of {other}. If that machine fails, both nodes are lost"
         );
-        diagnostics.add_warning(&path("address"), text);
+        diagnostics.add_warning(&key_path(&path, "address"), text);
     }
 }
 
@@ -112,13 +124,16 @@ pub(crate) fn check_kubernetes(
     if !crate::HAS_KUBERNETES {
         let key = if file.kubeconfig.is_some() { "kubeconfig" } else { "nodes" };
         let text = format!("{BUILT_WITHOUT_KUBERNETES}. Or list the nodes in `nodes`");
-        return diagnostics.add_problem(key, text);
+        diagnostics.add_problem(key, text);
+        return;
     }
+
     if !file.prefer.is_empty() || file.vip.iter().any(|vip| !vip.prefer.is_empty()) {
         let text =
             "has no effect on a Lease: the first node that asks gets it. List the nodes in `nodes`";
         diagnostics.add_warning("prefer", text);
     }
+
     if file.election != Election::Lease && !config.services_lease.awaited.is_empty() {
         let text = "can only have several names with `election: lease`. Stop the Go program on all machines, and keep the first name";
         diagnostics.add_problem("servicesLeaseName", text);

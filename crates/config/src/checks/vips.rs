@@ -2,8 +2,7 @@
 
 use super::health::build_vip_check;
 use crate::diagnostics::{Diagnostics, item_path, key_path};
-use crate::schema::hosts::Listen;
-use crate::schema::keys::{AddressKeys, FileKeys};
+use crate::schema::keys::{FileKeys, VipKeys};
 use crate::types::{
     BindAddress, Config, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig, VipHealthCheck,
 };
@@ -14,9 +13,9 @@ use kube_vip_spread::{MAX_SPREAD_PORTS, MAX_SPREAD_VIPS, SpreadPort};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The keeper's table of addresses has a fixed size.
+/// The keeper's table of VIPs has a fixed size.
 pub const MAX_VIPS: usize = 256;
-/// Maximum number of ports in `redirect` of one address.
+/// Maximum number of ports in `redirect` of one VIP.
 const MAX_REDIRECT_PORTS: usize = 16;
 
 /// Checks all VIPs. The returned list is only complete if there is no problem.
@@ -35,52 +34,25 @@ pub(crate) fn check_vips(
         diagnostics.add_problem("vip", text);
         return Vec::new();
     }
+
     check_router(file, diagnostics);
-    // The settings for one address, or for all.
-    let mut check_settings = |path: &str, address, prefer: &[NodeId], spread, redirect| {
-        let prefer = prefer.iter().map(|id| ("prefer", find_prefer_problem(id, file)));
-        let ports = [
-            ("spread", find_spread_problem(spread, file, common)),
-            ("redirect", find_redirect_problem(redirect, address, file)),
-        ];
-        for (key, text) in prefer.chain(ports) {
-            text.into_iter().for_each(|text| diagnostics.add_problem(&key_path(path, key), text));
-        }
-    };
-    check_settings("", None, &file.prefer, &file.spread, &file.redirect);
-    for (n, vip) in vips.iter().enumerate() {
-        let [spread, redirect] =
-            [&vip.spread, &vip.redirect].map(|it| it.as_deref().unwrap_or_default());
-        check_settings(
-            &item_path("vip", n),
-            Some(vip.address.addr()),
-            &vip.prefer,
-            spread,
-            redirect,
-        );
+    check_prefer(&file.prefer, "", file, diagnostics);
+    check_ports_of_file(file, common, diagnostics);
+    for (index, vip) in vips.iter().enumerate() {
+        let path = item_path("vip", index);
+        check_prefer(&vip.prefer, &path, file, diagnostics);
+        check_ports_of_vip(vip, &path, file, common, diagnostics);
     }
-    let health_check =
+
+    let check_of_file =
         file.health_check.as_ref().map(|entry| build_vip_check(entry, "healthCheck", diagnostics));
     let mut checked = Vec::new();
-    for n in 0..vips.len() {
-        let mut config = check_vip(n, file, diagnostics);
-        config.health_check = config.health_check.or_else(|| health_check.clone());
-        // A node without the service must not get clients.
-        config.health_check = config.health_check.or_else(|| check_spread_ports(&config.spread));
-        for (key, check) in
-            config.health_check.iter_mut().flat_map(|health_check| &mut health_check.checks)
-        {
-            let mut translated = config.redirect.iter().chain(&config.spread);
-            check.is_redirected |=
-                translated.any(|it| (Some(it.port), it.is_udp) == (check.port, *key == "dns"));
-        }
-        // With a Lease, no node knows whether the service works on another one.
-        config
-            .health_check
-            .iter_mut()
-            .for_each(|health_check| health_check.strict |= common.has_lease());
-        checked.push(config);
+    for index in 0..vips.len() {
+        let mut vip = check_vip(index, file, diagnostics);
+        finish_health_check(&mut vip, check_of_file.as_ref(), common);
+        checked.push(vip);
     }
+
     let count = checked.iter().filter(|vip| !vip.spread.is_empty()).count();
     if count > MAX_SPREAD_VIPS {
         let text = format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_VIPS}");
@@ -89,89 +61,196 @@ pub(crate) fn check_vips(
     checked
 }
 
-/// Checks that the router and the lock of a pair have addresses of their own.
-fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
-    let router = file.tiebreaker.named();
-    for (key, address, advice) in [
-        (
-            "tiebreaker",
-            router,
-            "Name another host that is always on, or remove the key to use the default router",
-        ),
-        ("lockAddress", file.lock_address, "Choose an unused address outside the DHCP range"),
-    ] {
-        let Some(address) = address else { continue };
-        let what = if file.nodes.iter().any(|node| node.ip() == Some(address)) {
-            "one of the nodes"
-        } else if file.vip.iter().any(|vip| vip.address.addr() == address) {
-            "a virtual IP"
-        } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
-            "no address of a host in the network"
-        } else if key != "tiebreaker" && Some(address) == router {
-            "the router"
-        } else {
-            continue;
-        };
-        diagnostics.add_problem(key, format!("{address} is {what}. {advice}"));
+/// Checks `prefer` in the section at `path`.
+fn check_prefer(prefer: &[NodeId], path: &str, file: &FileKeys, diagnostics: &mut Diagnostics) {
+    for id in prefer {
+        if let Some(text) = find_prefer_problem(id, file) {
+            diagnostics.add_problem(&key_path(path, "prefer"), text);
+        }
     }
 }
 
-/// Checks the address at this position in the list.
+/// Checks `spread` and `redirect` at the top level of the file.
+fn check_ports_of_file(file: &FileKeys, common: &Config, diagnostics: &mut Diagnostics) {
+    if let Some(text) = find_spread_problem(&file.spread, file, common) {
+        diagnostics.add_problem("spread", text);
+    }
+    if let Some(text) = find_redirect_problem(&file.redirect, None, file) {
+        diagnostics.add_problem("redirect", text);
+    }
+}
+
+/// Checks `spread` and `redirect` of the VIP at `path`.
+fn check_ports_of_vip(
+    vip: &VipKeys,
+    path: &str,
+    file: &FileKeys,
+    common: &Config,
+    diagnostics: &mut Diagnostics,
+) {
+    if let Some(ports) = &vip.spread
+        && let Some(text) = find_spread_problem(ports, file, common)
+    {
+        diagnostics.add_problem(&key_path(path, "spread"), text);
+    }
+    if let Some(ports) = &vip.redirect
+        && let Some(text) = find_redirect_problem(ports, Some(vip.address.addr()), file)
+    {
+        diagnostics.add_problem(&key_path(path, "redirect"), text);
+    }
+}
+
+/// Gives a VIP without a health check the default one, and adapts the check to the other keys.
+fn finish_health_check(
+    vip: &mut VipConfig,
+    check_of_file: Option<&VipHealthCheck>,
+    common: &Config,
+) {
+    if vip.health_check.is_none() {
+        vip.health_check = check_of_file.cloned();
+    }
+    // A node on which nothing listens at the ports of `spread` must not get clients.
+    if vip.health_check.is_none() && !vip.spread.is_empty() {
+        vip.health_check = Some(build_spread_check(&vip.spread));
+    }
+    let Some(health_check) = &mut vip.health_check else { return };
+
+    for (key, check) in &mut health_check.checks {
+        let Some(port) = check.port else { continue };
+        let port = SpreadPort { port, is_udp: *key == "dns" };
+        if vip.redirect.contains(&port) || vip.spread.contains(&port) {
+            check.is_redirected = true;
+        }
+    }
+
+    // With a Lease, no node knows whether the health check succeeds on another node.
+    if common.has_lease() {
+        health_check.strict = true;
+    }
+}
+
+/// Checks that the router and the lock of a pair have addresses of their own.
+fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
+    let router = file.tiebreaker.named();
+    if let Some(address) = router
+        && let Some(what) = find_other_use(address, file)
+    {
+        let advice =
+            "Name another host that is always on, or remove the key to use the default router";
+        diagnostics.add_problem("tiebreaker", format!("{address} is {what}. {advice}"));
+    }
+
+    let Some(address) = file.lock_address else { return };
+    let what = match find_other_use(address, file) {
+        Some(what) => what,
+        None if router == Some(address) => "the router",
+        None => return,
+    };
+    let advice = "Choose an unused address outside the DHCP range";
+    diagnostics.add_problem("lockAddress", format!("{address} is {what}. {advice}"));
+}
+
+/// Says what `address` is, if it can't belong to a host outside the cluster.
+fn find_other_use(address: IpAddr, file: &FileKeys) -> Option<&'static str> {
+    if file.nodes.iter().any(|node| node.ip() == Some(address)) {
+        Some("one of the nodes")
+    } else if file.vip.iter().any(|vip| vip.address.addr() == address) {
+        Some("a virtual IP")
+    } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+        Some("no address of a host in the network")
+    } else {
+        None
+    }
+}
+
+/// Checks the VIP at `index` of the list, and joins its keys with those of the file.
 fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> VipConfig {
     let vip = &file.vip[index];
-    let (address, path) = (vip.address.addr(), |key| key_path(&item_path("vip", index), key));
+    let path = item_path("vip", index);
+    check_address(index, file, diagnostics);
+    let prefer = choose_prefer(vip, &path, file, diagnostics);
+
+    let check_path = key_path(&path, "healthCheck");
+    let health_check =
+        vip.health_check.as_ref().map(|entry| build_vip_check(entry, &check_path, diagnostics));
+    let has_network = !is_single_address(vip.address);
+    let first_of_group = group_members(vip, file).next();
+
+    VipConfig {
+        address: vip.address.addr(),
+        prefix_len: has_network.then_some(vip.address.prefix_len()),
+        interface: vip.interface.clone().unwrap_or_default(),
+        prefer,
+        group: first_of_group.map(|first| first.address.addr()),
+        health_check,
+        hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
+        spread: vip.spread.as_ref().unwrap_or(&file.spread).clone(),
+        redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
+    }
+}
+
+/// Checks the key `address` of the VIP at `index` against the nodes and the earlier VIPs.
+fn check_address(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) {
+    let vip = &file.vip[index];
+    let address = vip.address.addr();
+    let path = key_path(&item_path("vip", index), "address");
+
     let has_interface = vip.interface.is_some()
         || file.interface.is_some()
         || file.nodes.iter().any(|node| node.interface.is_some());
     if is_ipv6_link_local(address) && !has_interface {
         let text = format!("{address} is link-local, so it fits every interface. Set `interface`");
-        diagnostics.add_problem(&path("address"), text);
+        diagnostics.add_problem(&path, text);
     }
-    if let Some(n) = file.nodes.iter().position(|node| node.ip() == Some(address)) {
-        let node = diagnostics.places.describe(&item_path("nodes", n));
+
+    if let Some(position) = file.nodes.iter().position(|node| node.ip() == Some(address)) {
+        let node = diagnostics.places.describe_item("nodes", position);
         let text = format!(
             "{address} is the node address of {node}. Choose an address that no machine uses"
         );
-        diagnostics.add_problem(&path("address"), text);
+        diagnostics.add_problem(&path, text);
     }
-    if let Some(n) = file.vip[..index].iter().position(|other| other.address.addr() == address) {
-        let other = diagnostics.places.describe(&item_path("vip", n));
+
+    let earlier = &file.vip[..index];
+    if let Some(position) = earlier.iter().position(|other| other.address.addr() == address) {
+        let other = diagnostics.places.describe_item("vip", position);
         let text = format!("{address} is already in {other}. Remove one of the two");
-        diagnostics.add_problem(&path("address"), text);
+        diagnostics.add_problem(&path, text);
     }
-    let is_in_group = |other: &&AddressKeys| !vip.group.is_empty() && other.group == vip.group;
-    let group = file.vip.iter().filter(is_in_group);
-    // What one address of a group prefers counts for all.
-    let chooser = group.clone().chain([vip]).find(|other| !other.prefer.is_empty());
-    if let Some(chooser) = chooser.filter(|it| !vip.prefer.is_empty() && it.prefer != vip.prefer) {
+}
+
+/// Returns the VIPs in the group of `vip`, including itself. Empty if `vip` has no group.
+fn group_members<'a>(vip: &VipKeys, file: &'a FileKeys) -> impl Iterator<Item = &'a VipKeys> {
+    file.vip.iter().filter(|other| !other.group.is_empty() && other.group == vip.group)
+}
+
+/// Returns the `prefer` that counts for `vip`: the first in its group, else its own, else the file's.
+fn choose_prefer(
+    vip: &VipKeys,
+    path: &str,
+    file: &FileKeys,
+    diagnostics: &mut Diagnostics,
+) -> PreferredNodes {
+    let chooser = group_members(vip, file).find(|member| !member.prefer.is_empty()).unwrap_or(vip);
+    if chooser.prefer.is_empty() {
+        return PreferredNodes(file.prefer.clone());
+    }
+
+    if !vip.prefer.is_empty() && vip.prefer != chooser.prefer {
         let text = format!(
             "differs from that of {}, but both addresses are in the group {}, so they are on the same node. Remove one of the two",
             chooser.address.addr(),
             printable_value(&vip.group)
         );
-        diagnostics.add_problem(&path("prefer"), text);
+        diagnostics.add_problem(&key_path(path, "prefer"), text);
     }
-    let ports = vip.spread.as_ref().unwrap_or(&file.spread).clone();
-    VipConfig {
-        address,
-        prefix_len: (!is_single_address(vip.address)).then_some(vip.address.prefix_len()),
-        interface: vip.interface.clone().unwrap_or_default(),
-        prefer: PreferredNodes(chooser.map_or(&file.prefer, |chooser| &chooser.prefer).clone()),
-        group: group.map(|first| first.address.addr()).next(),
-        health_check: vip
-            .health_check
-            .as_ref()
-            .map(|entry| build_vip_check(entry, &path("healthCheck"), diagnostics)),
-        hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
-        spread: ports,
-        redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
-    }
+    PreferredNodes(chooser.prefer.clone())
 }
 
-/// Returns a check of all these ports, if there are any.
-fn check_spread_ports(spread: &[SpreadPort]) -> Option<VipHealthCheck> {
+/// Returns a health check of all ports in `spread`.
+fn build_spread_check(spread: &[SpreadPort]) -> VipHealthCheck {
     let kind = HealthCheckKind::Ports(spread.to_vec());
-    // It only asks the kernel, and no connection ends with its result. So it can be fast.
+    // The check only asks the kernel, and no connection ends with its result. So it can be fast.
     let interval = Duration::from_millis(500);
     let check = HealthCheck {
         kind,
@@ -180,22 +259,23 @@ fn check_spread_ports(spread: &[SpreadPort]) -> Option<VipHealthCheck> {
         is_redirected: true,
         ..HealthCheck::default()
     };
-    (!spread.is_empty()).then(|| VipHealthCheck { checks: vec![("spread", check)], strict: false })
+    VipHealthCheck { checks: vec![("spread", check)], strict: false }
 }
 
-/// Returns the first of these ports on which a load balancer listens only at the shared `address`, or at
-/// any if that is `None`.
+/// Returns one of `ports` on which a load balancer listens at `vip`, but not at all addresses.
+/// If `vip` is `None`, any VIP counts.
 fn find_bound_port(
     ports: &[SpreadPort],
-    address: Option<IpAddr>,
+    vip: Option<IpAddr>,
     file: &FileKeys,
 ) -> Option<SpreadPort> {
-    let is_bound = |Listen { bind, port }: &Listen| {
-        ports.contains(port)
-            && *bind != BindAddress::All
-            && address.is_none_or(|it| bind.includes(it))
-    };
-    file.load_balancers.iter().map(|it| it.listen).find(is_bound).map(|listen| listen.port)
+    file.load_balancers
+        .iter()
+        .map(|balancer| balancer.listen)
+        .filter(|listen| listen.bind != BindAddress::All)
+        .filter(|listen| vip.is_none_or(|vip| listen.bind.includes(vip)))
+        .map(|listen| listen.port)
+        .find(|port| ports.contains(port))
 }
 
 /// Returns why not all nodes can serve these ports.
@@ -209,21 +289,24 @@ fn find_spread_problem(ports: &[SpreadPort], file: &FileKeys, common: &Config) -
                 .into(),
         );
     }
+
     let port = find_bound_port(ports, None, file)?;
     Some(format!(
         "port {port} belongs to a load balancer that only works on the node with the VIP. Remove {port} here, or write `listen: {port}` there"
     ))
 }
 
+/// Returns why these ports can't be redirected for `vip`, or for all VIPs if `vip` is `None`.
 fn find_redirect_problem(
     ports: &[SpreadPort],
-    address: Option<IpAddr>,
+    vip: Option<IpAddr>,
     file: &FileKeys,
 ) -> Option<String> {
     if ports.len() > MAX_REDIRECT_PORTS {
         return Some(format!("has {} ports; the maximum is {MAX_REDIRECT_PORTS}", ports.len()));
     }
-    let port = find_bound_port(ports, address, file)?;
+
+    let port = find_bound_port(ports, vip, file)?;
     Some(format!(
         "port {port} belongs to a load balancer that listens on the VIP itself. Remove {port} here"
     ))
@@ -231,15 +314,24 @@ fn find_redirect_problem(
 
 /// Returns why a node in `prefer` can't have a VIP.
 fn find_prefer_problem(id: &str, file: &FileKeys) -> Option<String> {
-    let ids = || file.nodes.iter().map(|node| node.id.as_str());
+    // Without a choice of nodes, `prefer` has no effect.
+    if file.nodes.len() < 2 {
+        return None;
+    }
+
     match file.nodes.iter().find(|node| node.id == id) {
-        _ if file.nodes.len() < 2 => None,
-        Some(node) => node
-            .witness
-            .then(|| format!("{id} is a witness, which never gets a VIP. Choose another node")),
-        None => Some(match find_nearest(id, ids()) {
-            Some(nearest) => format!("there is no node {id}; did you mean {nearest}?"),
-            None => format!("there is no node {id}. The nodes are {}", join_all(ids())),
-        }),
+        Some(node) if node.witness => {
+            Some(format!("{id} is a witness, which never gets a VIP. Choose another node"))
+        }
+        Some(_) => None,
+        None => Some(explain_unknown_node(id, file)),
+    }
+}
+
+fn explain_unknown_node(id: &str, file: &FileKeys) -> String {
+    let ids = file.nodes.iter().map(|node| node.id.as_str());
+    match find_nearest(id, ids.clone()) {
+        Some(nearest) => format!("there is no node {id}; did you mean {nearest}?"),
+        None => format!("there is no node {id}. The nodes are {}", join_all(ids)),
     }
 }

@@ -22,6 +22,15 @@ pub(crate) enum ServerHost {
     Name(String),
 }
 
+impl ServerHost {
+    pub(crate) fn with_port(&self, port: u16) -> BackendTarget {
+        match self {
+            Self::Address(ip) => BackendTarget::Address(SocketAddr::new(*ip, port)),
+            Self::Name(host) => BackendTarget::Name { host: host.clone(), port },
+        }
+    }
+}
+
 /// A host, optionally with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerAddress {
@@ -31,22 +40,21 @@ pub(crate) struct ServerAddress {
 
 impl ServerAddress {
     pub(crate) fn target(&self, default_port: u16) -> BackendTarget {
-        let port = self.port.unwrap_or(default_port);
-        match &self.host {
-            ServerHost::Address(ip) => BackendTarget::Address(SocketAddr::new(*ip, port)),
-            ServerHost::Name(host) => BackendTarget::Name { host: host.clone(), port },
-        }
+        self.host.with_port(self.port.unwrap_or(default_port))
     }
 }
 
 /// The value of `listen`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listen {
+    /// The part before the colon.
     pub bind: BindAddress,
+    /// The port and the protocol.
     pub port: SpreadPort,
 }
 
 impl Listen {
+    /// Creates the value for a TCP or UDP port. `Display` writes it as in the file.
     pub const fn new(bind: BindAddress, port: u16, is_udp: bool) -> Self {
         Self { bind, port: SpreadPort { port, is_udp } }
     }
@@ -78,9 +86,10 @@ impl fmt::Display for Listen {
 /// Parses `10.0.0.7`, `web.lan:8080` or `[2001:db8::7]:80`. Port 0 is like none.
 pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, InvalidValue> {
     let (host, port) = split_port(text);
-    let host = match looks_like_name(host) {
-        true => ServerHost::Name(parse_host_name(host)?),
-        false => ServerHost::Address(parse_host_address(host)?),
+    let host = if looks_like_name(host) {
+        ServerHost::Name(parse_host_name(host)?)
+    } else {
+        ServerHost::Address(parse_host_address(host)?)
     };
     Ok(ServerAddress { host, port: port.filter(|port| *port > 0) })
 }
@@ -95,25 +104,37 @@ pub(crate) fn parse_url(text: &str) -> Result<ServerAddress, InvalidValue> {
 
 /// Parses a node's own IP address, optionally with a port.
 pub(crate) fn parse_node_address(text: &str) -> Result<SocketAddr, InvalidValue> {
+    // The last colon of an IPv6 address doesn't start a port.
+    let is_only_address = text.parse::<IpAddr>().is_ok() || text.ends_with(']');
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) if text.parse::<IpAddr>().is_err() && !text.ends_with(']') => {
-            (host, Some(port))
-        }
+        Some((host, port)) if !is_only_address => (host, Some(port)),
         _ => (text, None),
     };
+
     let address = parse_host_address(host.trim_matches(['[', ']']))?;
-    let port = port.map_or(Ok(DEFAULT_NODE_PORT), |port| limits::PORT.parse_number(port));
-    Ok(SocketAddr::new(address, port.map_err(|why| format!("has a port that {why}"))?))
+    let port = match port {
+        Some(port) => {
+            limits::PORT.parse_number(port).map_err(|why| format!("has a port that {why}"))?
+        }
+        None => DEFAULT_NODE_PORT,
+    };
+    Ok(SocketAddr::new(address, port))
 }
 
 /// Returns the host without brackets, and the port if there is a valid one.
 fn split_port(text: &str) -> (&str, Option<u16>) {
-    let split =
-        text.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
-    // Without brackets, the last colon may be a part of an IPv6 address.
-    let split = split.filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
-    let (host, port) = split.unwrap_or((text, None));
-    (host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host), port)
+    if let Some((host, port)) = text.rsplit_once(':') {
+        // Without brackets, the last colon may be a part of an IPv6 address.
+        let is_whole_host = host.ends_with(']') || !host.contains(':');
+        if is_whole_host && let Ok(port) = port.parse() {
+            return (strip_brackets(host), Some(port));
+        }
+    }
+    (strip_brackets(text), None)
+}
+
+fn strip_brackets(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Parses a port, with `/udp` if it isn't TCP.
@@ -123,16 +144,21 @@ pub(crate) fn parse_port(text: &str) -> Result<SpreadPort, InvalidValue> {
 
 /// Parses an address with a port. A port alone means all addresses of the machine.
 pub(crate) fn parse_page(text: &str) -> Result<SocketAddr, InvalidValue> {
-    let all_addresses = text.parse().map(|port: u16| (Ipv6Addr::UNSPECIFIED, port).into());
-    let address = all_addresses.or_else(|_| text.parse::<SocketAddr>()).ok();
-    let address = address.filter(|address| address.port() > 0);
-    address.ok_or("is not a port or address:port. Write e.g. 8080 or 127.0.0.1:8080".into())
+    let address = match text.parse::<u16>() {
+        Ok(port) => Some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
+        Err(_) => text.parse().ok(),
+    };
+    match address {
+        Some(address) if address.port() > 0 => Ok(address),
+        _ => Err("is not a port or address:port. Write e.g. 8080 or 127.0.0.1:8080".into()),
+    }
 }
 
 /// Parses a host name: labels of letters, digits and dashes (RFC 1123 §2.1), at most 253 bytes
 /// without a final dot. Underscores are allowed, because containers often have them.
 ///
-/// Refuses names that end in a number, because other programs read them as IP addresses.
+/// # Errors
+/// The name breaks these rules, or ends in a number, which other programs read as an IP address.
 pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
     let name = text.strip_suffix('.').unwrap_or(text);
     if name.len() > 253 {
@@ -150,36 +176,44 @@ pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
         )
         .into());
     }
+
     for label in name.split('.') {
-        match label.len() {
-            0 => {
-                return Err(
-                    "has two dots in a row, or starts with one. Write a name like web1.lan".into(),
-                );
-            }
-            1..=63 => {}
-            n => {
-                return Err(format!(
-                    "has a part of {n} bytes. Between two dots, the maximum is 63"
-                )
-                .into());
-            }
-        }
-        if label.starts_with('-') || label.ends_with('-') {
-            return Err(
-                "has a part that starts or ends with '-', which isn't allowed in host names".into(),
-            );
-        }
+        check_label(label)?;
     }
-    let last = name.rsplit('.').next().unwrap_or(name);
-    let hex = last.strip_prefix("0x").or(last.strip_prefix("0X"));
-    let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
-    if digits(last) || hex.is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit())) {
-        return Err(
-            "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10".into(),
-        );
+    if name.rsplit('.').next().is_some_and(is_number) {
+        let reason = "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10";
+        return Err(reason.into());
     }
     Ok(text.to_ascii_lowercase())
+}
+
+/// Checks the part of a host name between two dots.
+fn check_label(label: &str) -> Result<(), InvalidValue> {
+    const MAX_BYTES: usize = 63;
+
+    let length = label.len();
+    if length == 0 {
+        return Err("has two dots in a row, or starts with one. Write a name like web1.lan".into());
+    }
+    if length > MAX_BYTES {
+        let reason =
+            format!("has a part of {length} bytes. Between two dots, the maximum is {MAX_BYTES}");
+        return Err(reason.into());
+    }
+    if label.starts_with('-') || label.ends_with('-') {
+        return Err(
+            "has a part that starts or ends with '-', which isn't allowed in host names".into()
+        );
+    }
+    Ok(())
+}
+
+/// Returns true for decimal digits, or for hexadecimal ones after `0x`.
+fn is_number(label: &str) -> bool {
+    match label.strip_prefix("0x").or(label.strip_prefix("0X")) {
+        Some(digits) => digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        None => label.bytes().all(|byte| byte.is_ascii_digit()),
+    }
 }
 
 /// Returns true if `text` looks like a host name, not like an address.
@@ -189,22 +223,32 @@ fn looks_like_name(text: &str) -> bool {
 }
 
 /// Parses a VIP, with or without the prefix length of its network.
+///
+/// # Errors
+/// Other machines couldn't reach the address, or the prefix length is invalid.
 pub fn parse_vip(text: &str) -> Result<IpNet, InvalidValue> {
-    let (host, prefix) =
-        text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
+    let (host, prefix) = match text.split_once('/') {
+        Some((host, prefix)) => (host, Some(prefix)),
+        None => (text, None),
+    };
+
     let address = parse_address(host)?;
+    // Unlike other addresses, a VIP may be link-local.
     if !is_ipv6_link_local(address) {
         check_unicast(address)?;
     }
     if address.is_loopback() {
         return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".into());
     }
+
     let Some(prefix) = prefix else { return Ok(address.into()) };
     let prefix_len = prefix.parse().ok().filter(|len| *len > 0);
     let network = prefix_len.and_then(|len| IpNet::new(address, len).ok()).ok_or(format!(
         "has an invalid prefix length. Write a number from 1 to {}, or only the address",
         IpNet::from(address).prefix_len()
     ))?;
+
+    // In a /31 network, both addresses are for hosts (RFC 3021).
     let is_end = [network.network(), network.broadcast()].contains(&address);
     if address.is_ipv4() && network.prefix_len() < 31 && is_end {
         return Err("is the first or last address of its network, which no machine can have. Choose another one".into());
@@ -213,16 +257,14 @@ pub fn parse_vip(text: &str) -> Result<IpNet, InvalidValue> {
 }
 
 fn parse_address(text: &str) -> Result<IpAddr, InvalidValue> {
-    if let Ok(address) = text.parse::<IpAddr>() {
-        return match address {
-            IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => {
-                Err(format!("is an IPv4 address written as IPv6. Write {}", v6.to_canonical())
-                    .into())
-            }
-            _ => Ok(address),
-        };
+    let Ok(address) = text.parse::<IpAddr>() else { return Err(explain_bad_address(text).into()) };
+
+    if let IpAddr::V6(v6) = address
+        && let Some(v4) = v6.to_ipv4_mapped()
+    {
+        return Err(format!("is an IPv4 address written as IPv6. Write {v4}").into());
     }
-    Err(explain_bad_address(text).into())
+    Ok(address)
 }
 
 /// Guesses what was meant, and returns how to fix it.
@@ -239,7 +281,9 @@ fn explain_bad_address(text: &str) -> String {
     if text.contains('%') {
         return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local, or set `interface` for a VIP".to_owned();
     }
-    let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+
+    let digits_only =
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     if digits_only || text.contains(':') {
         return "is not an IP address. Write it like 192.168.0.10 (four numbers up to 255, without leading zeros) or 2001:db8::10"
             .to_owned();

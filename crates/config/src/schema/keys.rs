@@ -25,7 +25,7 @@ pub(crate) struct FileKeys {
     pub nodes: Vec<NodeKeys>,
     /// The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them.
     #[serde(deserialize_with = "read::non_empty")]
-    pub vip: Vec<AddressKeys>,
+    pub vip: Vec<VipKeys>,
     /// The network interface that gets the VIP. Without it, the one in the same network. If there are
     /// several, the one with the node address.
     #[serde(deserialize_with = "read::interface")]
@@ -149,7 +149,7 @@ impl NodeKeys {
 /// In `vip`. Short form: only the address.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(crate) struct AddressKeys {
+pub(crate) struct VipKeys {
     /// The VIP. If the interface has no other one in its network, add the prefix length,
     /// like 203.0.113.10/29.
     #[serde(deserialize_with = "read::vip")]

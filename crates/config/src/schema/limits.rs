@@ -8,7 +8,9 @@ use std::time::Duration;
 /// The smallest and the largest value of a key.
 #[derive(Debug)]
 pub struct Limits<T> {
+    /// The smallest value that is allowed.
     pub min: T,
+    /// The largest value that is allowed.
     pub max: T,
 }
 
@@ -23,21 +25,30 @@ const fn millis(count: u64) -> Duration {
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
+/// Any TCP or UDP port.
 pub const PORT: Limits<u16> = between(1, u16::MAX);
 pub(crate) const NODE_WEIGHT: Limits<u8> = between(1, 100);
+/// `weight` of a backend.
 pub const BACKEND_WEIGHT: Limits<u16> = between(0, 256);
+/// `maxConnections` of a backend.
 pub const CONNECTIONS: Limits<u32> = between(1, 1_000_000);
+/// `rise` and `fall` of a health check.
 pub const CHECK_COUNT: Limits<u32> = between(1, 100);
+/// `interval` of a health check.
 pub const CHECK_INTERVAL: Limits<Duration> = between(millis(100), HOUR);
+/// `timeout` of a health check.
 pub const CHECK_TIMEOUT: Limits<Duration> = between(millis(10), HOUR);
+/// `connectTimeout` of a load balancer.
 pub const CONNECT_TIMEOUT: Limits<Duration> = between(SECOND, Duration::from_secs(300));
+/// `idleTimeout` of a load balancer.
 pub const IDLE_TIMEOUT: Limits<Duration> = between(SECOND, HOUR.saturating_mul(30 * 24));
 pub(crate) const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(600));
+/// `lease`: how long a heartbeat counts.
 pub const LEASE: Limits<Duration> = between(millis(50), MAX_LEASE);
 pub(crate) const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);
 
 impl<T: Copy + Display + FromStr + Ord> Limits<T> {
-    /// Refuses `010`, which is eight in YAML 1.1 and ten elsewhere.
+    /// Parses a number within the limits. Refuses `010`, which is eight in YAML 1.1 and ten elsewhere.
     pub(crate) fn parse_number(&self, text: &str) -> Result<T, InvalidValue> {
         let Self { min, max } = self;
         match text.parse().ok().filter(|number| (min..=max).contains(&number)) {
@@ -50,22 +61,30 @@ impl<T: Copy + Display + FromStr + Ord> Limits<T> {
 
 impl Limits<Duration> {
     pub(crate) fn parse_duration(&self, text: &str) -> Result<Duration, InvalidValue> {
-        let time = Some(parse_duration(text)?).filter(|time| (self.min..=self.max).contains(time));
-        let [min, max] = [self.min, self.max].map(format_duration);
-        Ok(time.ok_or(format!("is not allowed. Write a duration from {min} to {max}"))?)
+        let time = parse_duration(text)?;
+        if (self.min..=self.max).contains(&time) {
+            return Ok(time);
+        }
+
+        let min = format_duration(self.min);
+        let max = format_duration(self.max);
+        Err(format!("is not allowed. Write a duration from {min} to {max}").into())
     }
 }
 
 fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     // humantime panics if the parts of a text add up to exactly 2⁶⁴ seconds.
     const MAX_BYTES: usize = 20;
-    match (text.len() <= MAX_BYTES).then(|| humantime::parse_duration(text)) {
-        Some(Ok(time)) => Ok(time),
-        _ if text.parse::<u32>().is_ok() => {
-            Err(format!("has no unit. Write {text}ms or {text}s").into())
-        }
-        _ => Err("is not a duration. Write a number and a unit, e.g. 50ms, 3s or 1m".into()),
+    if text.len() <= MAX_BYTES
+        && let Ok(time) = humantime::parse_duration(text)
+    {
+        return Ok(time);
     }
+
+    if text.parse::<u32>().is_ok() {
+        return Err(format!("has no unit. Write {text}ms or {text}s").into());
+    }
+    Err("is not a duration. Write a number and a unit, e.g. 50ms, 3s or 1m".into())
 }
 
 /// Formats a duration like in the configuration.

@@ -35,26 +35,37 @@ pub(crate) fn read_keys(root: &Value, places: &Places) -> Result<FileKeys, Confi
 
 /// Rewrites a message of `serde::de::Error` for users.
 fn explain(message: &str) -> String {
+    // Messages look like this: unknown field `x`, expected one of `a`, `b`, `c`
     let (found, expected) = message.rsplit_once(", expected ").unwrap_or((message, ""));
     let names: Vec<&str> = expected.split('`').skip(1).step_by(2).collect();
-    let suggest = |word| find_nearest(word, names.iter().copied());
+
     match found.trim_end_matches('`').split_once(" `") {
-        Some(("unknown field", key)) => match (advise_on_key(key), suggest(key)) {
-            (Some(advice), _) => format!("unknown key; {advice}"),
-            (None, Some(nearest)) => format!("unknown key; did you mean `{nearest}`?"),
-            (None, None) => format!("unknown key; the keys here are {}", join_all(&names)),
-        },
-        Some(("unknown variant", word)) => {
-            let guess = suggest(word)
-                .filter(|name| name.len() > 2)
-                .map(|name| format!("; did you mean {name}?"));
-            let (word, guess) = (printable_value(word), guess.unwrap_or_default());
-            format!("{word} is not one of {}{guess}", join_all(&names))
-        }
+        Some(("unknown field", key)) => explain_unknown_key(key, &names),
+        Some(("unknown variant", word)) => explain_unknown_word(word, &names),
         Some(("missing field", key)) => format!("has no `{key}`. Add that key"),
         _ if found == "invalid type: null" => "is empty. Write a value, or remove the key".into(),
         _ if found.starts_with("invalid ") => "must be a single value, not a list or keys".into(),
         _ => message.to_owned(),
+    }
+}
+
+fn explain_unknown_key(key: &str, known: &[&str]) -> String {
+    if let Some(advice) = advise_on_key(key) {
+        return format!("unknown key; {advice}");
+    }
+
+    match find_nearest(key, known.iter().copied()) {
+        Some(nearest) => format!("unknown key; did you mean `{nearest}`?"),
+        None => format!("unknown key; the keys here are {}", join_all(known)),
+    }
+}
+
+fn explain_unknown_word(word: &str, known: &[&str]) -> String {
+    let text = format!("{} is not one of {}", printable_value(word), join_all(known));
+    match find_nearest(word, known.iter().copied()) {
+        // Among words as short as `v1` and `v2`, a guess would be arbitrary.
+        Some(nearest) if nearest.len() > 2 => format!("{text}; did you mean {nearest}?"),
+        _ => text,
     }
 }
 
@@ -131,18 +142,22 @@ pub(crate) fn parse_text<T>(text: &str, parse: Parser<T>) -> Result<T, String> {
     parse(text).map_err(|reason| format!("{} {reason}", printable_value(text)))
 }
 
+/// Reads one text, and parses it.
 fn single<'de, D: Deserializer<'de>, T>(from: D, parse: Parser<T>) -> Result<T, D::Error> {
     parse_text(&String::deserialize(from)?, parse).map_err(Error::custom)
 }
 
+/// Reads one text, and returns it unchanged if `check` accepts it.
 fn checked<'de, D: Deserializer<'de>>(from: D, check: Parser<()>) -> Result<String, D::Error> {
     let text = String::deserialize(from)?;
-    parse_text(&text, check).map(|()| text).map_err(Error::custom)
+    parse_text(&text, check).map_err(Error::custom)?;
+    Ok(text)
 }
 
 /// Reads a list as one text with commas.
 fn joined<'de, D: Deserializer<'de>, T>(from: D, parse: Parser<T>) -> Result<T, D::Error> {
-    parse_text(&non_empty::<D, String>(from)?.join(","), parse).map_err(Error::custom)
+    let items: Vec<String> = non_empty(from)?;
+    parse_text(&items.join(","), parse).map_err(Error::custom)
 }
 
 fn list<'de, D: Deserializer<'de>, T>(from: D, parse: Parser<T>) -> Result<Vec<T>, D::Error> {
@@ -150,7 +165,7 @@ fn list<'de, D: Deserializer<'de>, T>(from: D, parse: Parser<T>) -> Result<Vec<T
     texts.iter().map(|text| parse_text(text, parse).map_err(Error::custom)).collect()
 }
 
-/// Leaves out values that are repeated.
+/// Reads a list, and leaves out values that are repeated.
 fn set<'de, D: Deserializer<'de>, T: PartialEq>(
     from: D,
     parse: Parser<T>,
@@ -167,6 +182,9 @@ fn set<'de, D: Deserializer<'de>, T: PartialEq>(
 pub(super) fn non_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
-    let items = Some(Vec::deserialize(from)?).filter(|items| !items.is_empty());
-    items.ok_or_else(|| Error::custom("is empty. Write at least one entry"))
+    let items = Vec::deserialize(from)?;
+    if items.is_empty() {
+        return Err(Error::custom("is empty. Write at least one entry"));
+    }
+    Ok(items)
 }

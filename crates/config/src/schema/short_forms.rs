@@ -29,7 +29,7 @@ const MAX_LIST_ITEMS: usize = 1000;
 /// Expands everything in the section at `path`.
 ///
 /// # Errors
-/// It isn't a section, or it has an invalid short form.
+/// The value isn't a section, or it has an invalid short form.
 pub(crate) fn expand(
     section: &mut Value,
     path: &str,
@@ -39,27 +39,19 @@ pub(crate) fn expand(
         let text = "must be keys with values. `kube-vip sample config` prints an example";
         return Err(diagnostics.places.problem(path, text));
     };
+
     for (key, value) in keys.iter_mut().filter(|(_, value)| !value.is_null()) {
-        let (key, path) = (key.as_str(), key_path(path, key));
+        let key = key.as_str();
+        let path = key_path(path, key);
         if LISTS.contains(&key) || COMMANDS.contains(&key) || key == "text" {
             expand_list(key, value, &path, diagnostics)?;
         }
-        let long_form: Parser<Value> = match key {
-            "nodes" | "localPeer" | "remotePeers" => |text| Ok(expand_node(text)),
-            "vip" | "backends" => |text| Ok(json!({"address": text})),
-            "healthCheck" => expand_check,
-            "hooks" => |_| {
-                Err("doesn't say when to run. Write e.g. {gained: /usr/local/bin/start-it}".into())
-            },
-            "loadBalancers" => |_| {
-                Err("is not a load balancer. Write e.g. {listen: vip:80, backends: [web1]}".into())
-            },
-            _ => continue,
-        };
+
+        let Some(long_form) = find_long_form(key) else { continue };
         match value {
             Value::Array(items) if LISTS.contains(&key) => {
-                for (n, item) in items.iter_mut().enumerate() {
-                    expand_section(item, &item_path(&path, n), long_form, diagnostics)?;
+                for (index, item) in items.iter_mut().enumerate() {
+                    expand_section(item, &item_path(&path, index), long_form, diagnostics)?;
                 }
             }
             _ => expand_section(value, &path, long_form, diagnostics)?,
@@ -68,6 +60,24 @@ pub(crate) fn expand(
     Ok(())
 }
 
+/// Returns the parser that turns a text at `key` into a section. `None`: the key takes no sections.
+fn find_long_form(key: &str) -> Option<Parser<Value>> {
+    match key {
+        "nodes" | "localPeer" | "remotePeers" => Some(|text| Ok(expand_node(text))),
+        "vip" | "backends" => Some(|text| Ok(json!({"address": text}))),
+        "healthCheck" => Some(expand_check),
+        // Hooks and load balancers have no short form, so each text is refused.
+        "hooks" => Some(|_| {
+            Err("doesn't say when to run. Write e.g. {gained: /usr/local/bin/start-it}".into())
+        }),
+        "loadBalancers" => Some(|_| {
+            Err("is not a load balancer. Write e.g. {listen: vip:80, backends: [web1]}".into())
+        }),
+        _ => None,
+    }
+}
+
+/// Makes a list of the value of `key`, unless it is one already.
 fn expand_list(
     key: &str,
     value: &mut Value,
@@ -91,10 +101,13 @@ fn expand_list(
         }
         item => vec![item],
     };
+
     if items.len() > MAX_LIST_ITEMS {
         let text = format!("has {} entries; the maximum is {MAX_LIST_ITEMS}", items.len());
         return Err(diagnostics.places.problem(path, text));
     }
+
+    // Messages shouldn't add `[0]` to a key that has only one value.
     if !is_list && items.len() == 1 {
         diagnostics.places.record_move(path, &item_path(path, 0));
     }
@@ -102,6 +115,7 @@ fn expand_list(
     Ok(())
 }
 
+/// Replaces a text by the section that it stands for, and expands the keys in the section.
 fn expand_section(
     section: &mut Value,
     path: &str,
@@ -120,13 +134,14 @@ fn expand_section(
 
 /// Expands `id`, `id:address` or `id:address:port`, with `:witness` at the end of a witness.
 pub(crate) fn expand_node(text: &str) -> Value {
-    let witness = text.strip_suffix(":witness");
-    let text = witness.unwrap_or(text);
+    let is_witness = text.ends_with(":witness");
+    let text = text.strip_suffix(":witness").unwrap_or(text);
+
     let mut node = match text.split_once(':') {
         Some((id, address)) => json!({"id": id, "address": address}),
         None => json!({"id": text}),
     };
-    if witness.is_some() {
+    if is_witness {
         node["witness"] = "true".into();
     }
     node
@@ -134,25 +149,36 @@ pub(crate) fn expand_node(text: &str) -> Value {
 
 /// What `kube-apiserver` asks for.
 pub(crate) const API_SERVER_PATH: &str = "/readyz?verbose";
+const API_SERVER_PORT: &str = "6443";
 
 /// Expands `tcp`, `http`, `dns`, `kube-apiserver` or `kube-apiserver:PORT`.
 fn expand_check(text: &str) -> Result<Value, InvalidValue> {
-    let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
-    // It fails without etcd. Other errors than 5xx are fine: k3s refuses this request, and a busy server
-    // answers 429. One that has ended refuses connections at once, and a busy one gets time.
-    let url = format!("https://kubernetes:{port}{API_SERVER_PATH}");
-    Ok(match text {
-        "tcp" => json!({"tcp": "true"}),
-        "http" => json!({"http": "/"}),
-        "dns" => json!({"dns": "localhost"}),
-        _ if name != "kube-apiserver" => {
-            Err("doesn't say what to check. Write e.g. dns, {tcp: 443} or {http: /healthz}")?
-        }
-        _ if crate::HAS_KUBERNETES => {
-            json!({"http": url, "status": "200-499", "interval": "1s", "timeout": "3s"})
-        }
+    if let Some(port) = text.strip_prefix("kube-apiserver:") {
+        return Ok(api_server_check(port));
+    }
+
+    match text {
+        "tcp" => Ok(json!({"tcp": "true"})),
+        "http" => Ok(json!({"http": "/"})),
+        "dns" => Ok(json!({"dns": "localhost"})),
+        "kube-apiserver" => Ok(api_server_check(API_SERVER_PORT)),
         _ => {
-            json!({"tcp": port, "tls": "true", "interval": "1s", "timeout": "3s"})
+            Err("doesn't say what to check. Write e.g. dns, {tcp: 443} or {http: /healthz}".into())
         }
-    })
+    }
+}
+
+/// Returns the health check of a Kubernetes API server.
+///
+/// The long timeout gives a busy server time. A server that has ended refuses connections at once.
+fn api_server_check(port: &str) -> Value {
+    if !crate::HAS_KUBERNETES {
+        // This build has no https.
+        return json!({"tcp": port, "tls": "true", "interval": "1s", "timeout": "3s"});
+    }
+
+    // Without etcd, the request fails with 5xx. Other errors are fine: k3s refuses the request, and
+    // a busy server answers 429.
+    let url = format!("https://kubernetes:{port}{API_SERVER_PATH}");
+    json!({"http": url, "status": "200-499", "interval": "1s", "timeout": "3s"})
 }

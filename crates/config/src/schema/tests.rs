@@ -10,7 +10,7 @@ use std::path::Path;
 const SECTIONS: [(&str, &str, &str); 7] = [
     ("FileKeys", "The file", ""),
     ("NodeKeys", "A node", "nodes."),
-    ("AddressKeys", "A VIP", "vip."),
+    ("VipKeys", "A VIP", "vip."),
     ("CheckKeys", "A health check", "healthCheck."),
     ("Hooks", "Hooks", "hooks."),
     ("BalancerKeys", "A load balancer", "loadBalancers."),

@@ -27,14 +27,16 @@ pub fn check_interface(text: &str) -> Result<(), InvalidValue> {
             text.len()
         ).into());
     }
-    let is_invalid = |c: char| matches!(c, '/' | ':' | '\0') || c.is_whitespace();
-    if text == "." || text == ".." || text.contains(is_invalid) {
+
+    let has_invalid_character =
+        text.contains(['/', ':', '\0']) || text.contains(char::is_whitespace);
+    if text == "." || text == ".." || has_invalid_character {
         return Err("is not an interface name. `ip link` lists the interfaces".into());
     }
     Ok(())
 }
 
-/// Also accepts the other spellings of YAML 1.1 and of Go.
+/// Parses `true` or `false`. Also accepts the other spellings of YAML 1.1 and of Go.
 pub(crate) fn parse_switch(text: &str) -> Result<bool, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "y" | "t" | "1" => Ok(true),
@@ -43,13 +45,17 @@ pub(crate) fn parse_switch(text: &str) -> Result<bool, InvalidValue> {
     }
 }
 
-/// A port, or `true` for the one that the service has anyway.
+/// A port, or `true` for the one that the backend has anyway.
 #[derive(Clone, Debug)]
 pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
 
 impl PortOrOwn {
     pub(super) fn parse(text: &str) -> Result<Self, InvalidValue> {
-        (text != "true").then(|| limits::PORT.parse_number(text)).transpose().map(Self)
+        if text == "true" {
+            return Ok(Self(None));
+        }
+        let port = limits::PORT.parse_number(text)?;
+        Ok(Self(Some(port)))
     }
 }
 
@@ -62,15 +68,16 @@ pub(crate) struct TlsChoice {
 
 impl TlsChoice {
     pub(super) fn parse(text: &str) -> Result<Self, InvalidValue> {
-        match parse_switch(text) {
-            Ok(is_on) => Ok(Self { is_on, host: None }),
-            Err(_) => {
-                hosts::parse_server(text).map(|_| Self { is_on: true, host: Some(text.into()) })
-            }
+        if let Ok(is_on) = parse_switch(text) {
+            return Ok(Self { is_on, host: None });
         }
+
+        hosts::parse_server(text)?;
+        Ok(Self { is_on: true, host: Some(text.into()) })
     }
 }
 
+/// Parses the value of `tiebreaker`.
 pub(crate) fn parse_router(text: &str) -> Result<TiebreakerChoice, InvalidValue> {
     match (parse_switch(text), text.parse()) {
         (Ok(true), _) => Ok(TiebreakerChoice::On),
@@ -86,7 +93,7 @@ pub(crate) fn parse_path(text: &str) -> Result<PathBuf, InvalidValue> {
     if text.contains('\0') || !path.is_absolute() {
         return Err("must be an absolute path, starting with /".into());
     }
-    if path.components().any(|c| c == std::path::Component::ParentDir) {
+    if path.components().any(|part| part == std::path::Component::ParentDir) {
         return Err("contains `..`. Write the path without it".into());
     }
     Ok(path.to_owned())
@@ -94,43 +101,55 @@ pub(crate) fn parse_path(text: &str) -> Result<PathBuf, InvalidValue> {
 
 /// Checks the name or number of a user or group.
 pub fn check_account(text: &str) -> Result<(), InvalidValue> {
-    let is_valid = !text.is_empty()
-        && text.len() <= 32
-        && !text.contains(|c: char| c == ':' || c == '/' || c.is_whitespace() || c.is_control());
-    if is_valid
-        && text.bytes().all(|b| b.is_ascii_digit())
-        && text.parse().unwrap_or(u32::MAX) == u32::MAX
-    {
-        // To setresuid(2), u32::MAX means "don't change": the daemon would stay root.
-        Err(format!("is not the number of a user or group. The largest one is {}", u32::MAX - 1)
-            .into())
-    } else if is_valid {
-        Ok(())
-    } else {
-        Err("is not a user or group. Write a name or a number, e.g. kube-vip or 998".into())
+    const MAX_BYTES: usize = 32;
+    // To setresuid(2), u32::MAX means "don't change": the daemon would stay root.
+    const MAX_ID: u32 = u32::MAX - 1;
+
+    let has_invalid_character =
+        text.contains(|c: char| c == ':' || c == '/' || c.is_whitespace() || c.is_control());
+    if text.is_empty() || text.len() > MAX_BYTES || has_invalid_character {
+        return Err("is not a user or group. Write a name or a number, e.g. kube-vip or 998".into());
     }
+
+    let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_valid_id = text.parse::<u32>().is_ok_and(|id| id <= MAX_ID);
+    if is_number && !is_valid_id {
+        let reason = format!("is not the number of a user or group. The largest one is {MAX_ID}");
+        return Err(reason.into());
+    }
+    Ok(())
 }
 
 /// Checks the name of a systemd unit (systemd.unit(5)).
 pub fn check_unit(text: &str) -> Result<(), InvalidValue> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
-    if text.is_empty() || text.starts_with('-') || text.len() > 255 || !text.chars().all(is_allowed)
-    {
+    const MAX_BYTES: usize = 255;
+
+    let has_valid_characters =
+        text.chars().all(|c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c));
+    if text.is_empty() || text.starts_with('-') || text.len() > MAX_BYTES || !has_valid_characters {
         return Err("is not a systemd unit. Write a name like nginx or nginx.service".into());
     }
     Ok(())
 }
 
 /// Checks a URL, whose host may be empty, or only its path and query (RFC 9112 §3.2.1).
+///
+/// # Errors
+/// The target is malformed, longer than 1 KiB, or needs https and this build has none.
 pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
-    match HttpUrl::parse(text) {
-        Some(url) if url.is_https && !crate::HAS_KUBERNETES => Err(HTTPS_ADVICE)?,
-        Some(url) if !url.authority.is_empty() => drop(hosts::parse_url(text)?),
-        None if !text.starts_with('/') => {
-            Err("is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz")?
+    if let Some(url) = HttpUrl::parse(text) {
+        if url.is_https && !crate::HAS_KUBERNETES {
+            return Err(HTTPS_ADVICE.into());
         }
-        _ => {}
+        if !url.authority.is_empty() {
+            hosts::parse_url(text)?;
+        }
+    } else if !text.starts_with('/') {
+        let reason =
+            "is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz";
+        return Err(reason.into());
     }
+
     if let Some(invalid) = text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
         return Err(format!(
             "contains {invalid:?}, which isn't allowed in a path. Write it as % and two hexadecimal digits"
@@ -146,14 +165,10 @@ pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Parses an HTTP status code, or a range of them.
+/// Parses an HTTP status code, or a range of them. Returns the first and the last code.
 pub fn parse_status_range(text: &str) -> Result<(u16, u16), InvalidValue> {
-    let code = |text: &str| {
-        let digits = text.len() == 3 && text.bytes().all(|b| b.is_ascii_digit());
-        text.parse::<u16>().ok().filter(|code| digits && (100..=599).contains(code))
-    };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    match (code(first.trim()), code(last.trim())) {
+    match (parse_status(first.trim()), parse_status(last.trim())) {
         (Some(first), Some(last)) if first <= last => Ok((first, last)),
         (Some(first), Some(last)) => {
             Err(format!("ends before it starts. Write {last}-{first}").into())
@@ -165,12 +180,23 @@ pub fn parse_status_range(text: &str) -> Result<(u16, u16), InvalidValue> {
     }
 }
 
+fn parse_status(text: &str) -> Option<u16> {
+    let has_three_digits = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_digit());
+    if !has_three_digits {
+        return None;
+    }
+    text.parse().ok().filter(|code| (100..=599).contains(code))
+}
+
 /// Checks a text that a health check sends or expects.
+///
+/// # Errors
+/// The text is empty, or longer than 1 KiB.
 pub fn check_text(text: &str) -> Result<(), InvalidValue> {
     match text.len() {
         0 => Err("is empty. Write a text, or remove the key".into()),
-        n if n > MAX_TEXT_BYTES => {
-            Err(format!("is too long ({n} bytes, the maximum is {MAX_TEXT_BYTES})").into())
+        length if length > MAX_TEXT_BYTES => {
+            Err(format!("is too long ({length} bytes, the maximum is {MAX_TEXT_BYTES})").into())
         }
         _ => Ok(()),
     }
