@@ -1,6 +1,6 @@
 //! Recognizes the program that a file belongs to, by what it contains.
 
-use crate::source::SourceFile;
+use crate::source::{BYTE_ORDER_MARK, SourceFile};
 
 /// The programs whose files can be converted.
 #[derive(Clone, Copy, PartialEq)]
@@ -23,20 +23,33 @@ const KINDS: [(Kind, &str); 3] = [
 /// Returns the kind of a file.
 ///
 /// # Errors
-/// It can't be converted. The text says what to do instead.
+/// The file can't be converted. The text says what to do instead.
 pub fn recognize(SourceFile { name, text }: &SourceFile) -> Result<Kind, String> {
-    if text.contains("{{") && text.contains("}}") || text.contains("{% ") && text.contains(" %}") {
+    let has_expression = text.contains("{{") && text.contains("}}");
+    let has_tag = text.contains("{% ") && text.contains(" %}");
+    if has_expression || has_tag {
         return Err(format!(
             "{name} is a template. Convert the finished file of a machine, e.g. /etc/keepalived/keepalived.conf"
         ));
     }
-    let find_kind = |line: &str| {
-        let first = line.split(['\u{feff}', ' ', '\t', '{', ';']).find(|word| !word.is_empty())?;
-        Some(KINDS.iter().find(|(_, words)| words.split(' ').any(|word| word == first))?.0)
-    };
+
+    if let Some(kind) = text.lines().find_map(recognize_line) {
+        return Ok(kind);
+    }
     // The main file of keepalived can have nothing but includes. nginx ends them with a semicolon.
     let has_includes = regex!(r"(?m)^\s*include [^;\n]+$").is_match(text);
-    text.lines().find_map(find_kind).or(has_includes.then_some(Kind::Keepalived)).ok_or(format!(
+    if has_includes {
+        return Ok(Kind::Keepalived);
+    }
+
+    Err(format!(
         "{name} is neither a configuration of keepalived, nor of HAProxy, nor of nginx. `kube-vip sample config` prints a file to edit"
     ))
+}
+
+/// Returns the program that the first word of a line belongs to.
+fn recognize_line(line: &str) -> Option<Kind> {
+    let first = line.split([BYTE_ORDER_MARK, ' ', '\t', '{', ';']).find(|word| !word.is_empty())?;
+    let (kind, _) = KINDS.iter().find(|(_, words)| words.split(' ').any(|word| word == first))?;
+    Some(*kind)
 }

@@ -6,6 +6,7 @@
 //!
 //! A message must be true for the file that is written. So each part is decided once, after the parts
 //! that it depends on, and only then do its statements get their messages.
+#![warn(missing_docs)]
 
 /// Returns a regular expression, which is compiled only once.
 macro_rules! regex {
@@ -47,26 +48,37 @@ pub struct Conversion {
 /// # Errors
 /// A file can't be read or converted. The text says why, and where to go next.
 pub fn convert_files(names: &[String]) -> Result<Conversion, String> {
-    convert(&names.iter().map(|name| SourceFile::read(name)).collect::<Result<Vec<_>, _>>()?)
+    let mut files = Vec::new();
+    for name in names {
+        files.push(SourceFile::read(name)?);
+    }
+    convert(&files)
 }
 
 fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
-    let kinds = files.iter().map(foreign::recognize).collect::<Result<Vec<_>, _>>()?;
-    let of_kind = |kind| -> Vec<_> {
-        let files = files.iter().zip(&kinds).filter(|(_, found)| **found == kind);
-        files.map(|(file, _)| file.clone()).collect()
-    };
+    let mut keepalived_files = Vec::new();
+    let mut haproxy_files = Vec::new();
+    let mut nginx_files = Vec::new();
+    for file in files {
+        match foreign::recognize(file)? {
+            Kind::Keepalived => keepalived_files.push(file.clone()),
+            Kind::Haproxy => haproxy_files.push(file.clone()),
+            Kind::Nginx => nginx_files.push(file.clone()),
+        }
+    }
+
     let mut config = Config::default();
-    let machines = keepalived::read_machines(&of_kind(Kind::Keepalived));
+    let machines = keepalived::read_machines(&keepalived_files);
     let instances = keepalived::read(&machines, &mut config);
-    let (sections, haproxy) = haproxy::read(&of_kind(Kind::Haproxy), &mut config);
-    let (blocks, nginx) = nginx::read(&of_kind(Kind::Nginx), &mut config);
+    let (sections, haproxy) = haproxy::read(&haproxy_files, &mut config);
+    let (blocks, nginx) = nginx::read(&nginx_files, &mut config);
     config.finish_addresses();
 
+    // Hooks and health checks come last: those for a replaced program are left out.
     let old = [haproxy, nginx];
     let replaced: Vec<_> = old.iter().filter(|old| old.is_replaced(&config)).collect();
-    keepalived::read_services(&instances, &replaced, &mut config);
-    config.finish_services();
+    keepalived::read_vip_settings(&instances, &replaced, &mut config);
+    config.finish_vip_settings();
     for old in &old {
         config.notes.extend(old.explain(&config));
     }
@@ -77,6 +89,7 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     }
     report.collect(&sections, "", haproxy::ROWS);
     report.collect(&blocks, "", nginx::ROWS);
+
     let page = config.to_yaml();
     Ok(Conversion { config: page.text, summary: report.to_text(&config, page.to_fill_in) })
 }

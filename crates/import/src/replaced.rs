@@ -1,12 +1,12 @@
 //! Programs that kube-vip replaces, completely or in part.
 
-use crate::output::{Balancer, Check, Config};
+use crate::output::{Balancer, Check, CheckKind, Config};
 use crate::sockets::parse_target;
 use crate::source::Statement;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// A load balancer that ran on the machines with the address.
+/// A load balancer that ran on the machines with the VIP.
 pub struct OldBalancer {
     /// Its systemd unit.
     pub name: &'static str,
@@ -33,31 +33,47 @@ impl OldBalancer {
 
     /// Says what to do with the program, if kube-vip takes ports from it.
     pub fn explain(&self, config: &Config) -> Option<String> {
-        let (name, ports) = (self.name, BTreeSet::from_iter(self.list_converted(config)));
-        let ports = ports.iter().map(u16::to_string).reduce(|a, b| format!("{a}, {b}"))?;
-        Some(match self.is_replaced(config) {
-            true => format!(
+        let ports = BTreeSet::from_iter(self.list_converted(config));
+        if ports.is_empty() {
+            return None;
+        }
+
+        let name = self.name;
+        let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+        if self.is_replaced(config) {
+            Some(format!(
                 "kube-vip listens where {name} did ({ports}), so only one of them can run. Make sure that no script checks or starts {name}."
-            ),
-            false => format!(
+            ))
+        } else {
+            Some(format!(
                 "Keep {name} for what isn't converted. Remove these ports from its file, or from the new one: {ports}."
-            ),
-        })
+            ))
+        }
     }
 
     /// Returns true if the check asks for this program: for its unit, for one of its ports, or with
     /// a script like `check_haproxy.sh`.
     pub fn is_checked_by(&self, check: &Check) -> bool {
-        if check.kind == "unit" {
+        if check.kind == CheckKind::Unit {
             return check.host.as_deref() == Some(self.name);
         }
+
         let line = check.command.join(" ");
-        let local_port = |word: &str| {
-            let target = parse_target(word);
-            target.port.filter(|_| matches!(&*target.host, "localhost" | "127.0.0.1"))
-        };
-        let port = check.port.or(line.split(['/', ' ']).find_map(local_port));
-        port.map_or(line.contains(self.name) && !line.contains("&&"), |p| self.ports.contains(&p))
+        let port_in_command = line.split(['/', ' ']).find_map(parse_local_port);
+        match check.port.or(port_in_command) {
+            Some(port) => self.ports.contains(&port),
+            // A command with `&&` checks something else, too.
+            None => line.contains(self.name) && !line.contains("&&"),
+        }
+    }
+}
+
+/// Returns the port of `localhost:80` or `127.0.0.1:80`.
+fn parse_local_port(word: &str) -> Option<u16> {
+    let target = parse_target(word);
+    match target.host.as_str() {
+        "localhost" | "127.0.0.1" => target.port,
+        _ => None,
     }
 }
 
@@ -71,16 +87,31 @@ impl Balancer {
         starts_tls: bool,
         accepts_proxy: Option<&Statement>,
     ) {
-        match (ssl, starts_tls) {
-            (Some(ssl), true) => ssl.changed("TLS passes through now: clients see the certificates of the servers."),
-            (Some(_), false) => self.obstacles.push(format!("TLS ended in {program}. Keep it behind the address, or write the TLS ports of the servers.")),
-            (None, true) => self.obstacles.push(format!("TLS to the servers began in {program}. Keep it behind the address, or use ports without TLS.")),
-            (None, false) => {}
+        match ssl {
+            Some(ssl) if starts_tls => {
+                ssl.changed("TLS passes through now: clients see the certificates of the servers.");
+            }
+            Some(_) => {
+                let why = format!(
+                    "TLS ended in {program}. Keep it behind the address, or write the TLS ports of the servers."
+                );
+                self.obstacles.push(why);
+            }
+            None if starts_tls => {
+                let why = format!(
+                    "TLS to the servers began in {program}. Keep it behind the address, or use ports without TLS."
+                );
+                self.obstacles.push(why);
+            }
+            None => {}
         }
+
         let Some(accepts) = accepts_proxy else { return };
-        match self.send_proxy.take() {
-            Some(_) => accepts.changed("The servers get the PROXY header that the client sends, unchanged."),
-            None => self.obstacles.push(format!("{program} removed the PROXY header of the clients. Use this only if the servers understand that header.")),
+        if self.send_proxy.is_some() {
+            self.send_proxy = None;
+            accepts.changed("The servers get the PROXY header that the client sends, unchanged.");
+        } else {
+            self.obstacles.push(format!("{program} removed the PROXY header of the clients. Use this only if the servers understand that header."));
         }
     }
 }

@@ -18,8 +18,13 @@ fn has_section(&(sections, ..): &Row, name: &str) -> bool {
 
 /// Returns the message for a statement in `section`, or `None` if it is unknown.
 pub fn find_message(rows: &[Row], section: &str, statement: &Statement) -> Option<&'static str> {
-    let row = rows.iter().find(|row| has_section(row, section) && statement.is(row.1));
-    row.map(|&(.., message)| message)
+    for row in rows {
+        let (_, patterns, message) = *row;
+        if has_section(row, section) && statement.is(patterns) {
+            return Some(message);
+        }
+    }
+    None
 }
 
 /// Messages, each with the statements that it is about.
@@ -38,7 +43,8 @@ impl<'a> Report<'a> {
             for outcome in outcomes.into_iter().filter(|(_, message)| message != QUIET) {
                 self.0.entry(outcome).or_default().push(statement);
             }
-            // What is said about other blocks includes everything in them.
+
+            // The message about a block that isn't converted covers everything in it.
             if statement.is_converted() {
                 // Parameters of a line belong to the section of that line.
                 let name = statement.name();
@@ -50,33 +56,54 @@ impl<'a> Report<'a> {
 
     /// Writes the report, the most important part first. `to_fill_in` is what the new file lacks.
     pub fn to_text(&self, config: &Config, to_fill_in: Vec<String>) -> String {
-        let mut entries: Vec<_> = self.0.iter().collect();
-        entries.sort_by_key(|(_, statements)| &statements[0].place);
-        let list = |wanted| {
-            let entries = entries.iter().filter(move |((fate, _), _)| *fate == wanted);
-            entries.map(|((_, message), statements)| format!("{}: {message}", describe(statements)))
-        };
-        let disabled = config.balancers.iter().filter_map(|balancer| balancer.explain_disabled());
+        let mut lost = self.list_messages(Fate::Lost);
+        lost.extend(config.balancers.iter().filter_map(|balancer| balancer.explain_disabled()));
+        let mut changed = self.list_messages(Fate::Changed);
+        changed.extend_from_slice(&config.notes);
+
         let parts = [
             ("Fill in, before you use the file:", to_fill_in),
-            ("Not converted:", list(Fate::Lost).chain(disabled).collect()),
-            ("Different now:", list(Fate::Changed).chain(config.notes.clone()).collect()),
+            ("Not converted:", lost),
+            ("Different now:", changed),
         ];
-        let parts = parts.iter().filter(|(_, lines)| !lines.is_empty());
-        parts.map(|(title, lines)| format!("{title}\n  {}\n", lines.join("\n  "))).collect()
+        let mut text = String::new();
+        for (title, lines) in parts {
+            if !lines.is_empty() {
+                text += &format!("{title}\n  {}\n", lines.join("\n  "));
+            }
+        }
+        text
+    }
+
+    /// Returns the messages about statements with the `wanted` fate, sorted by file and line.
+    fn list_messages(&self, wanted: Fate) -> Vec<String> {
+        let mut entries: Vec<_> = self.0.iter().collect();
+        entries.sort_by_key(|(_, statements)| &statements[0].place);
+
+        let mut lines = Vec::new();
+        for ((fate, message), statements) in entries {
+            if *fate == wanted {
+                lines.push(format!("{}: {message}", describe(statements)));
+            }
+        }
+        lines
     }
 }
 
 /// Lists the places of the statements, and quotes the first one: `a.cfg:3,4: acl … (and 1 more)`.
 fn describe(statements: &[&Statement]) -> String {
     let places: BTreeSet<_> = statements.iter().map(|statement| &statement.place).collect();
-    let (mut text, mut file) = (String::new(), None);
+    let mut text = String::new();
+    let mut previous_file = None;
     for place in places {
-        text += &match file.replace(&place.file) == Some(&place.file) {
-            true => format!(",{}", place.line),
-            false => format!(" {}:{}", place.file, place.line),
-        };
+        if previous_file == Some(&place.file) {
+            text += &format!(",{}", place.line);
+        } else {
+            text += &format!(" {}:{}", place.file, place.line);
+        }
+        previous_file = Some(&place.file);
     }
+
     // The files of other machines have the same lines.
     let different: BTreeSet<_> = statements.iter().map(|statement| statement.quote()).collect();
     let more = match different.len() - 1 {

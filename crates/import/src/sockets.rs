@@ -3,8 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
+pub const DNS_PORT: u16 = 53;
+pub const HTTP_PORT: u16 = 80;
+pub const HTTPS_PORT: u16 = 443;
+
 /// Ports of a range that get a load balancer each. Larger ranges are rarely used completely.
-const MAX_PORTS: u16 = 16;
+const MAX_PORTS: usize = 16;
 pub const CANNOT_LISTEN: &str = "A load balancer needs an IP address and a TCP or UDP port, and at most 16 ports of a range are converted. Write it by hand.";
 
 /// Where a server listens.
@@ -19,33 +23,41 @@ pub struct Target {
 pub fn parse_listen(text: &str) -> Option<(Option<IpAddr>, RangeInclusive<u16>)> {
     let (host, ports) = text.rsplit_once(':').unwrap_or(("", text));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let (first, last) = (parse_port(first)?, parse_port(last)?);
-    let address = match unwrap_host(host) {
+    let ports = parse_port(first)?..=parse_port(last)?;
+    if ports.is_empty() || ports.len() > MAX_PORTS {
+        return None;
+    }
+
+    let address = match strip_brackets(host) {
         "" | "*" => None,
         "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
-        host => Some(host.parse::<IpAddr>().ok()?).filter(|address| !address.is_unspecified()),
+        host => {
+            let address: IpAddr = host.parse().ok()?;
+            if address.is_unspecified() { None } else { Some(address) }
+        }
     };
-    (last.checked_sub(first)? < MAX_PORTS).then_some((address, first..=last))
+    Some((address, ports))
 }
 
 /// Parses the address of a server: `web1`, `web1:80`, `10.0.0.1:80`, `[2001:db8::1]:80`.
 pub fn parse_target(text: &str) -> Target {
-    let (host, port) = match text.rsplit_once(':') {
-        _ if text.ends_with(']') || text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6()) => {
-            (text, None)
+    // The last colon of an IPv6 address doesn't start a port.
+    let is_only_ipv6 = text.ends_with(']') || text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
+    if !is_only_ipv6 && let Some((host, digits)) = text.rsplit_once(':') {
+        let port = parse_port(digits);
+        if port.is_some() || digits.is_empty() {
+            return Target { host: strip_brackets(host).to_owned(), port };
         }
-        Some((host, "")) => (host, None),
-        Some((host, port)) => parse_port(port).map_or((text, None), |port| (host, Some(port))),
-        None => (text, None),
-    };
-    Target { host: unwrap_host(host).to_owned(), port }
+    }
+
+    Target { host: strip_brackets(text).to_owned(), port: None }
 }
 
 pub fn parse_port(text: &str) -> Option<u16> {
     text.parse().ok().filter(|port| *port > 0)
 }
 
-fn unwrap_host(host: &str) -> &str {
+fn strip_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// No configuration is larger.
 const MAX_FILE_BYTES: u64 = 4 << 20;
+/// Some editors write this character at the start of a file.
+pub const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// A line of a file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,11 +38,13 @@ impl SourceFile {
     /// The file can't be read, or is too large for a configuration.
     pub fn read(name: &str) -> Result<Self, String> {
         let mut bytes = Vec::new();
-        let read = fs::File::open(name)
-            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-        if read.map_err(|e| format!("can't read {name}: {e}"))? as u64 > MAX_FILE_BYTES {
+        fs::File::open(name)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+            .map_err(|error| format!("can't read {name}: {error}"))?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(format!("{name} is too large for a configuration"));
         }
+
         Ok(Self { name: name.into(), text: String::from_utf8_lossy(&bytes).into() })
     }
 }
@@ -52,8 +56,10 @@ impl SourceFile {
 pub fn find_included(file: &str, pattern: &str) -> Vec<Result<SourceFile, String>> {
     let path = Path::new(file).with_file_name("").join(pattern);
     // `**` would search all folders below.
-    let found = glob::glob(&regex!(r"\*+").replace_all(&path.to_string_lossy(), "*"));
-    let files = found.into_iter().flatten().flatten().filter(|path| path.is_file());
+    let pattern = regex!(r"\*+").replace_all(&path.to_string_lossy(), "*").into_owned();
+    let Ok(paths) = glob::glob(&pattern) else { return Vec::new() };
+
+    let files = paths.filter_map(Result::ok).filter(|path| path.is_file());
     files.map(|path| SourceFile::read(&path.to_string_lossy())).collect()
 }
 
@@ -61,12 +67,18 @@ pub fn find_included(file: &str, pattern: &str) -> Vec<Result<SourceFile, String
 /// whenever it matches.
 pub fn find_groups<'a, const N: usize>(regex: &Regex, text: &'a str) -> Option<[&'a str; N]> {
     let groups = regex.captures(text)?;
-    Vec::from_iter(groups.iter().skip(1).flatten().map(|group| group.as_str())).try_into().ok()
+    // Group 0 is the whole match. Groups in alternatives that didn't match are `None`.
+    let texts: Vec<_> = groups.iter().skip(1).flatten().map(|group| group.as_str()).collect();
+    texts.try_into().ok()
 }
 
 /// Parses a duration of HAProxy or nginx, e.g. `1h30m`. A number without a unit has `usual_unit`.
 pub fn parse_time(text: &str, usual_unit: &str) -> Option<Duration> {
-    let text = regex!(r"^(\d+\s*(us|ms|[smhdw])\s*)*\d*$").find(text)?.as_str();
+    let numbers_with_units = regex!(r"^(\d+\s*(us|ms|[smhdw])\s*)*\d*$");
+    if !numbers_with_units.is_match(text) {
+        return None;
+    }
+
     let unit = if regex!(r"\d$").is_match(text) { usual_unit } else { "" };
     let micros = humantime::parse_duration(&format!("{text}{unit}")).ok()?.as_micros();
     // The configuration has whole milliseconds.
@@ -109,7 +121,7 @@ impl Tree {
         self.open.last_mut().map_or(&mut self.top, |open| &mut open.block)
     }
 
-    /// Ends that block, and returns its statement. `None`: no block is open.
+    /// Ends the innermost open block, and returns its statement. `None`: no block is open.
     pub fn close(&mut self) -> Option<&Statement> {
         let closed = self.open.pop()?;
         self.block().push(closed);
@@ -140,7 +152,9 @@ pub fn take_all<'a>(
     patterns: &str,
 ) -> Vec<&'a Statement> {
     let found = find_all(statements, patterns);
-    found.iter().for_each(|statement| statement.used());
+    for statement in &found {
+        statement.used();
+    }
     found
 }
 
@@ -174,14 +188,17 @@ impl Statement {
         self.words.windows(2).filter(move |pair| pair[0] == name).map(|pair| &*pair[1])
     }
 
-    /// Returns true if it begins with one of `patterns`, e.g. `option httpchk, garp_*`. A final `*`
-    /// stands for any end of a word.
+    /// Returns true if the statement begins with one of `patterns`, e.g. `option httpchk, garp_*`.
+    /// A final `*` stands for any end of a word.
     pub fn is(&self, patterns: &str) -> bool {
-        let fits = |(n, part): (usize, &str)| match part.strip_suffix('*') {
-            Some(start) => self.word(n).starts_with(start),
-            None => self.word(n) == part,
-        };
-        patterns.split(", ").any(|pattern| pattern.split(' ').enumerate().all(fits))
+        patterns.split(", ").any(|pattern| self.begins_with(pattern))
+    }
+
+    fn begins_with(&self, pattern: &str) -> bool {
+        pattern.split(' ').enumerate().all(|(index, part)| match part.strip_suffix('*') {
+            Some(start) => self.word(index).starts_with(start),
+            None => self.word(index) == part,
+        })
     }
 
     /// Returns the last statement in its block that fits `patterns`, and marks all of them as used.
@@ -189,22 +206,24 @@ impl Statement {
         take_all(&self.block, patterns).pop()
     }
 
-    /// Returns the word after the name of such a statement.
+    /// Like [`Self::take`], but returns the word after the name of the statement.
     pub fn take_word(&self, patterns: &str) -> Option<&str> {
         Some(self.take(patterns)?.word(1))
     }
 
-    /// Parses the word after the name of such a statement.
+    /// Like [`Self::take`], but parses the word after the name of the statement.
     pub fn take_value<T: FromStr>(&self, patterns: &str) -> Option<T> {
         self.take(patterns)?.parse_value()
     }
 
-    /// Returns the lines in the blocks of such statements, and marks them as used.
+    /// Returns the lines in the inner blocks that fit `patterns`, and marks them as used.
     pub fn take_list(&self, patterns: &str) -> Vec<&Statement> {
-        take_all(take_all(&self.block, patterns).into_iter().flat_map(|list| &list.block), "*")
+        let lists = take_all(&self.block, patterns);
+        let lines = lists.into_iter().flat_map(|list| &list.block);
+        take_all(lines, "*")
     }
 
-    /// Returns it for a message, without what can be a password.
+    /// Returns the statement for a message, without what can be a password.
     pub fn quote(&self) -> String {
         let text = regex!(r"\s+").replace_all(self.text.trim(), " ");
         let secret = regex!(
@@ -213,9 +232,13 @@ impl Statement {
         secret.replace(&text, "$1 …").into()
     }
 
-    /// Parses the word after its name. Reports a value that can't be read.
+    /// Parses the word after the statement's name. Reports a value that can't be read.
     pub fn read_value<T>(&self, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-        let value = parse(self.word(1));
+        self.report_if_invalid(parse(self.word(1)))
+    }
+
+    /// Passes on a parsed `value` of the statement. Reports the statement if parsing has failed.
+    pub fn report_if_invalid<T>(&self, value: Option<T>) -> Option<T> {
         if value.is_none() {
             self.lost("This value can't be read. Write the right one.");
         }
@@ -226,22 +249,23 @@ impl Statement {
         self.read_value(|text| text.parse().ok())
     }
 
-    /// Parses the duration at its end; see [`parse_time`].
+    /// Parses the duration at the end of the statement; see [`parse_time`].
     pub fn read_time(&self, usual_unit: &str) -> Option<Duration> {
-        self.read_value(|_| parse_time(self.words.last()?, usual_unit))
+        let time = self.words.last().and_then(|word| parse_time(word, usual_unit));
+        self.report_if_invalid(time)
     }
 
-    /// Marks it as converted. The report then looks at the statements in its block.
+    /// Marks the statement as converted. The report then looks at the statements in its block.
     pub fn used(&self) {
         self.outcomes.borrow_mut().insert((Fate::Used, String::new()));
     }
 
-    /// Reports that it is converted, but works differently now.
+    /// Reports that the statement is converted, but works differently now.
     pub fn changed(&self, what: &str) {
         self.outcomes.borrow_mut().insert((Fate::Changed, what.to_owned()));
     }
 
-    /// Reports that it isn't converted. `why` ends with what to do instead.
+    /// Reports that the statement isn't converted. `why` ends with what to do instead.
     pub fn lost(&self, why: &str) {
         self.outcomes.borrow_mut().insert((Fate::Lost, why.to_owned()));
     }
@@ -254,8 +278,9 @@ impl Statement {
         self.outcomes.borrow().clone()
     }
 
-    /// Returns true if a reader has used it, and none has lost it.
+    /// Returns true if a reader has used the statement, and none has lost it.
     pub fn is_converted(&self) -> bool {
+        // The outcomes are sorted, with the most serious fate last.
         self.outcomes.borrow().last().is_some_and(|(fate, _)| *fate != Fate::Lost)
     }
 }

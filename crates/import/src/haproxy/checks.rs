@@ -1,7 +1,7 @@
 //! Health checks of servers.
 
 use super::proxy::{Proxy, Server};
-use crate::output::{Check, Pace};
+use crate::output::{ANY_STATUS, Check, CheckKind, Pace};
 use crate::sockets::parse_port;
 use crate::source::Statement;
 use regex_lite::Regex;
@@ -20,71 +20,117 @@ pub fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], all: &[Proxy<'_>]) -> Opt
     let Some(first) = servers.iter().find(|server| server.has("check")) else {
         return servers.iter().find_map(|server| read_tracked(server, all));
     };
+
     let method = proxy.take(METHODS);
-    let kind = method.map_or("", |method| method.word(1));
-    let report = |what| method.inspect(|method| method.changed(what));
+    let steps = list_steps(proxy, method);
+    let connect = steps.iter().find(|step| step.word(1) == "connect");
+
+    let mut check = Check::new(CheckKind::Tcp);
+    let asks_others = report_other_hosts(servers);
+    if !asks_others {
+        check = read_method(proxy, method, &steps, first);
+        let connect_port = connect.and_then(|step| step.values("port").find_map(parse_port));
+        let server_port = first.take("port").and_then(|port| port.read_value(parse_port));
+        check.port = connect_port.or(server_port);
+    }
+
+    check.pace = read_pace(proxy, first);
+    let only_connects = check.kind == CheckKind::Tcp && check.text.is_empty();
+    if only_connects {
+        check.pace.timeout = None;
+    }
+
+    compare_servers(servers, first);
+    Some(check)
+}
+
+/// Reports each server whose check asked another machine. Returns true if there is one.
+fn report_other_hosts(servers: &[Server<'_>]) -> bool {
     let mut asks_others = false;
     for server in servers {
-        if let Some(addr) = server.take("addr").filter(|addr| addr.word(1) != server.target.host) {
+        if let Some(addr) = server.take("addr")
+            && addr.word(1) != server.target.host
+        {
             addr.lost(
                 "The check only connects to the server itself. `command` can ask another machine.",
             );
             asks_others = true;
         }
     }
-    let steps = steps(proxy, method, if kind == "httpchk" { "http-check" } else { "tcp-check" });
+    asks_others
+}
+
+/// Returns what the check asks. Its kind is decided first, so that only steps that it takes are read.
+fn read_method(
+    proxy: &Proxy<'_>,
+    method: Option<&Statement>,
+    steps: &[&Statement],
+    server: &Server<'_>,
+) -> Check {
+    match method.map(|method| method.word(1)) {
+        Some("external-check") => return read_program(proxy),
+        Some("ssl-hello-chk") => return Check::new(CheckKind::Tls),
+        _ => {}
+    }
+
     let connect = steps.iter().find(|step| step.word(1) == "connect");
-    // The kind of check is decided first, so that only the steps that it takes are read.
-    let mut check = match kind {
-        _ if asks_others => Check::new("tcp"),
-        "external-check" => read_program(proxy),
-        "ssl-hello-chk" => Check::new("tls"),
-        _ if uses_tls(first) || connect.is_some_and(|step| step.has_word("ssl")) => {
-            report(ONLY_GREETING);
-            Check::new("tls")
+    if uses_tls(server) || connect.is_some_and(|step| step.has_word("ssl")) {
+        if let Some(method) = method {
+            method.changed(ONLY_GREETING);
         }
-        "httpchk" => read_http(method?, &steps),
-        "tcp-check" => read_tcp(&steps),
+        return Check::new(CheckKind::Tls);
+    }
+
+    let Some(method) = method else { return Check::new(CheckKind::Tcp) };
+    match method.word(1) {
+        "httpchk" => read_http(method, steps),
+        "tcp-check" => read_tcp(steps),
         "redis-check" => ask_and_expect(Some("PING\r\n"), "+PONG"),
         "smtpchk" => ask_and_expect(None, "220"),
         _ => {
-            report(
-                "The check only connects now, without a login. `command` can run a client of this service.",
-            );
-            Check::new("tcp")
+            method.changed("The check only connects now, without a login. `command` can run a client of this service.");
+            Check::new(CheckKind::Tcp)
         }
-    };
-    if !asks_others {
-        let connect_port = connect.and_then(|step| step.values("port").find_map(parse_port));
-        check.port =
-            connect_port.or(first.take("port").and_then(|port| port.read_value(parse_port)));
     }
+}
+
+fn read_pace(proxy: &Proxy<'_>, server: &Server<'_>) -> Pace {
+    let interval = server.take("inter").and_then(|inter| inter.read_time("ms"));
     // Without `timeout check`, HAProxy waits as long as `inter`.
-    let interval = first.take("inter").and_then(|inter| inter.read_time("ms"));
-    let timeout = proxy.take_time("timeout check").or(interval).or(Some(USUAL_INTERVAL));
-    let only_connects = check.kind == "tcp" && check.text.is_empty();
-    let [rise, fall] = ["rise", "fall"].map(|name| first.take_number(name));
-    check.pace = Pace { interval, timeout: timeout.filter(|_| !only_connects), rise, fall };
-    compare_servers(servers, first);
-    Some(check)
+    let timeout = proxy.take_time("timeout check").or(interval).unwrap_or(USUAL_INTERVAL);
+    Pace {
+        interval,
+        timeout: Some(timeout),
+        rise: server.take_number("rise"),
+        fall: server.take_number("fall"),
+    }
 }
 
 fn ask_and_expect(question: Option<&str>, answer: &str) -> Check {
-    Check { send: question.map(str::to_owned), text: vec![answer.to_owned()], ..Check::new("tcp") }
+    Check {
+        send: question.map(str::to_owned),
+        text: vec![answer.to_owned()],
+        ..Check::new(CheckKind::Tcp)
+    }
 }
 
 /// Returns the check of the server that `track` names.
 fn read_tracked(server: &Server<'_>, all: &[Proxy<'_>]) -> Option<Check> {
     let track = server.take("track")?;
     let (section, name) = track.word(1).rsplit_once('/').unwrap_or(("", track.word(1)));
+
     for proxy in all.iter().filter(|proxy| section.is_empty() || proxy.name() == section) {
-        let is_tracked = |other: &Server<'_>| other.statement.word(1) == name && other.has("check");
-        if let Some(tracked) = proxy.servers().into_iter().find(is_tracked) {
+        let tracked = proxy
+            .servers()
+            .into_iter()
+            .find(|other| other.statement.word(1) == name && other.has("check"));
+        if let Some(tracked) = tracked {
             let port = tracked.target.port;
             let check = read(proxy, &[tracked], &[])?;
             return Some(Check { port: check.port.or(port), ..check });
         }
     }
+
     track.lost("There is no such server with a check. Write a `healthCheck`.");
     None
 }
@@ -92,18 +138,41 @@ fn read_tracked(server: &Server<'_>, all: &[Proxy<'_>]) -> Option<Check> {
 /// Returns true if the server was checked with TLS. The daemon has no TLS library, so it only checks
 /// the greeting then.
 fn uses_tls(server: &Server<'_>) -> bool {
-    let inherited = server.take("ssl, no-ssl").filter(|_| server.take("port").is_none());
+    // A check with a port of its own doesn't inherit `ssl`.
+    let mut inherited = server.take("ssl, no-ssl");
+    if inherited.is_some() && server.take("port").is_some() {
+        inherited = None;
+    }
+
     let switch = server.take("check-ssl, no-check-ssl").or(inherited);
     switch.is_some_and(|switch| !switch.name().starts_with("no-"))
 }
 
+/// How HAProxy checked one server.
+#[derive(PartialEq)]
+struct CheckSettings {
+    is_checked: bool,
+    /// The words of the parameters for the port and the timing.
+    parameters: Vec<Vec<String>>,
+    uses_tls: bool,
+}
+
+impl CheckSettings {
+    fn read(server: &Server<'_>) -> Self {
+        let mut parameters = Vec::new();
+        for name in ["port", "inter", "rise", "fall"] {
+            if let Some(parameter) = server.take(name) {
+                parameters.push(parameter.words.clone());
+            }
+        }
+        Self { is_checked: server.has("check"), parameters, uses_tls: uses_tls(server) }
+    }
+}
+
 /// Reports servers that HAProxy checked in another way than the first one.
 fn compare_servers(servers: &[Server<'_>], first: &Server<'_>) {
-    let settings = |server: &Server<'_>| {
-        let value = |name| server.take(name).map(|own| own.words.clone());
-        (server.has("check"), ["port", "inter", "rise", "fall"].map(value), uses_tls(server))
-    };
-    for server in servers.iter().filter(|server| settings(server) != settings(first)) {
+    let usual = CheckSettings::read(first);
+    for server in servers.iter().filter(|server| CheckSettings::read(server) != usual) {
         server
             .statement
             .changed(&format!("It gets the same check as {} now.", first.statement.word(1)));
@@ -112,89 +181,148 @@ fn compare_servers(servers: &[Server<'_>], first: &Server<'_>) {
 
 /// Returns the steps of a check that are in force, up to a second connection. Own ones replace those of
 /// `defaults`.
-fn steps<'a>(proxy: &Proxy<'a>, method: Option<&'a Statement>, name: &str) -> Vec<&'a Statement> {
-    let mut steps = proxy.find_all(name);
+fn list_steps<'a>(proxy: &Proxy<'a>, method: Option<&'a Statement>) -> Vec<&'a Statement> {
+    let is_http = method.is_some_and(|method| method.is("option httpchk"));
+    let mut steps = proxy.find_all(if is_http { "http-check" } else { "tcp-check" });
     if steps.iter().chain(&method).any(|line| proxy.is_own(line)) {
         steps.retain(|line| proxy.is_own(line));
     }
-    if let Some(second) = (0..steps.len()).filter(|n| steps[*n].word(1) == "connect").nth(1) {
-        steps.drain(second..).for_each(|step| step.lost("Only the first connection is checked."));
+
+    let mut connects = (0..steps.len()).filter(|index| steps[*index].word(1) == "connect");
+    if let Some(second) = connects.nth(1) {
+        for step in steps.drain(second..) {
+            step.lost("Only the first connection is checked.");
+        }
     }
     steps
 }
 
-fn read_http(method: &Statement, steps: &[&Statement]) -> Check {
-    let mut check = Check::new("http");
-    let mut verb = "OPTIONS";
-    let mut headers = Vec::new();
-    match method.words_from(2) {
-        [] => {}
-        [path] => check.path = Some(path.clone()),
-        [own_verb, path, rest @ ..] => {
-            verb = own_verb;
-            check.path = Some(path.clone());
-            // Old files write headers after the version.
-            let lines = rest.first().map_or("", |version| version).split("\r\n").skip(1);
-            headers.extend(lines.filter_map(|line| {
-                let (name, value) = line.split_once(':')?;
-                Some((name, value.trim_matches([' ', '\\'])))
-            }));
-            headers.extend(rest.get(1).map(|host| ("Host", &**host)));
+/// The HTTP request of a check.
+struct Request<'a> {
+    /// The last statement that has described the request. It gets the messages.
+    source: &'a Statement,
+    verb: &'a str,
+    path: Option<&'a str>,
+    /// Names and values.
+    headers: Vec<(&'a str, &'a str)>,
+}
+
+impl<'a> Request<'a> {
+    /// Reads `option httpchk [[VERB] PATH [VERSION [HOST]]]`.
+    fn from_option(option: &'a Statement) -> Self {
+        let mut request = Self { source: option, verb: "OPTIONS", path: None, headers: Vec::new() };
+        match option.words_from(2) {
+            [] => {}
+            [path] => request.path = Some(path),
+            [verb, path, ..] => {
+                request.verb = verb;
+                request.path = Some(path);
+            }
+        }
+
+        // Old files write headers after the version.
+        let version = option.word(4);
+        for line in version.split("\r\n").skip(1) {
+            if let Some((name, value)) = line.split_once(':') {
+                request.headers.push((name, value.trim_matches([' ', '\\'])));
+            }
+        }
+        if let Some(host) = option.words.get(5) {
+            request.headers.push(("Host", host));
+        }
+        request
+    }
+
+    /// Adds what `http-check send` says.
+    fn apply_send(&mut self, send: &'a Statement) {
+        self.source = send;
+        self.verb = send.values("meth").last().unwrap_or(self.verb);
+        self.path = send.values("uri").last().or(self.path);
+        for words in send.words.windows(3) {
+            if let [keyword, name, value] = words
+                && keyword == "hdr"
+            {
+                self.headers.push((name, value));
+            }
+        }
+
+        if ["body", "body-lf", "uri-lf"].iter().any(|word| send.has_word(word)) {
+            send.changed("The check only sends a path and a host now.");
         }
     }
-    let mut last = method;
-    for statement in steps {
-        match statement.word(1) {
-            "send" => {
-                last = statement;
-                verb = statement.values("meth").last().unwrap_or(verb);
-                check.path = statement.values("uri").last().map(str::to_owned).or(check.path);
-                let pairs = statement.words.windows(3).filter(|words| words[0] == "hdr");
-                headers.extend(pairs.map(|words| (&*words[1], &*words[2])));
-                if ["body", "body-lf", "uri-lf"].iter().any(|word| statement.has_word(word)) {
-                    statement.changed("The check only sends a path and a host now.");
-                }
-            }
-            "expect" => read_expectation(statement, &mut check),
+}
+
+/// Reads `option httpchk`, and its steps `http-check`.
+fn read_http(method: &Statement, steps: &[&Statement]) -> Check {
+    let mut check = Check::new(CheckKind::Http);
+    let mut request = Request::from_option(method);
+    for step in steps {
+        match step.word(1) {
+            "send" => request.apply_send(step),
+            "expect" => read_expectation(step, &mut check),
             _ => {}
         }
     }
+
+    let Request { source, verb, path, headers } = request;
+    check.path = path.filter(|path| *path != "*").map(str::to_owned);
     if verb != "GET" {
-        last.changed(&format!("The check asks with GET instead of {verb}."));
+        source.changed(&format!("The check asks with GET instead of {verb}."));
     }
+
     for (name, value) in headers {
-        match &*name.to_ascii_lowercase() {
-            "host" => check.host = (!value.is_empty()).then(|| value.to_owned()),
-            // Their absence rarely changes the answer.
+        match name.to_ascii_lowercase().as_str() {
+            "host" if value.is_empty() => check.host = None,
+            "host" => check.host = Some(value.to_owned()),
+            // The absence of these headers rarely changes the answer.
             "user-agent" | "connection" | "accept" | "content-length" => {}
-            _ => last.changed(&format!("The check doesn't send the header {name}.")),
+            _ => source.changed(&format!("The check doesn't send the header {name}.")),
         }
     }
-    check.path.take_if(|path| path == "*");
     check
 }
 
-/// Reads the pattern of `http-check expect` or `tcp-check expect`: its kind and text, and true if
-/// it must not appear.
-fn read_pattern(statement: &Statement) -> (&str, &str, bool) {
+/// What `http-check expect` or `tcp-check expect` looks for.
+struct Pattern<'a> {
+    /// E.g. `string` or `rstatus`.
+    kind: &'a str,
+    text: &'a str,
+    /// True if the text must not appear.
+    is_negative: bool,
+}
+
+fn read_pattern(statement: &Statement) -> Pattern<'_> {
+    // Options come before the pattern, each with one value.
     let option =
         regex!("^(min-recv|comment|(ok|error|tout)-status|on-(success|error)|status-code)$");
     let mut at = 2;
     while option.is_match(statement.word(at)) {
         at += 2;
     }
+
+    // The `!` is a word of its own, or the start of the kind.
     let is_negative = statement.word(at).starts_with('!');
-    at += usize::from(statement.word(at) == "!");
-    (statement.word(at).trim_start_matches('!'), statement.word(at + 1), is_negative)
+    if statement.word(at) == "!" {
+        at += 1;
+    }
+    Pattern {
+        kind: statement.word(at).trim_start_matches('!'),
+        text: statement.word(at + 1),
+        is_negative,
+    }
 }
 
-/// Returns the text that such a statement expects, if it has no wildcards.
+/// Returns the text that a step `expect` looks for, if it has no wildcards.
 fn read_text(statement: &Statement) -> Option<String> {
-    match read_pattern(statement) {
-        (_, "", _) | (.., true) => None,
-        ("string", text, _) => Some(text.to_owned()),
-        ("rstring", text, _) if Check::is_plain_text(text) => Some(text.to_owned()),
-        ("binary", digits, _) if statement.is("tcp-check") => decode_hex(digits),
+    let Pattern { kind, text, is_negative } = read_pattern(statement);
+    if text.is_empty() || is_negative {
+        return None;
+    }
+
+    match kind {
+        "string" => Some(text.to_owned()),
+        "rstring" if Check::is_plain_text(text) => Some(text.to_owned()),
+        "binary" if statement.is("tcp-check") => decode_hex(text),
         _ => None,
     }
 }
@@ -203,7 +331,7 @@ fn read_expectation(statement: &Statement, check: &mut Check) {
     if let Some(text) = read_text(statement) {
         // The text decides alone.
         check.text = vec![text];
-        check.status.get_or_insert("100-599".to_owned());
+        check.status.get_or_insert(ANY_STATUS.to_owned());
     } else if let Some(status) = read_status(statement) {
         check.status = Some(status);
     } else {
@@ -211,32 +339,30 @@ fn read_expectation(statement: &Statement, check: &mut Check) {
     }
 }
 
+/// Returns true if a list like `200-299,404` contains the status code.
 fn is_listed(code: u16, list: &str) -> bool {
     list.split(',').any(|range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        matches!((first.trim().parse(), last.trim().parse()), (Ok(first), Ok(last)) if (first..=last).contains(&code))
+        let Ok(first) = first.trim().parse() else { return false };
+        let Ok(last) = last.trim().parse() else { return false };
+        (first..=last).contains(&code)
     })
 }
 
 /// Returns one range for all status codes that a statement accepts. If it excludes codes, that is the
 /// range with 200.
 fn read_status(statement: &Statement) -> Option<String> {
-    let (kind, pattern, is_negative) = read_pattern(statement);
-    let regex = match kind {
-        "status" => None,
-        "rstatus" => Some(Regex::new(pattern).ok()?),
-        _ => return None,
-    };
-    let accepts = |code: &u16| {
-        regex.as_ref().map_or(is_listed(*code, pattern), |regex| regex.is_match(&code.to_string()))
-            != is_negative
-    };
-    let (mut first, mut last) = ((100..600).find(accepts)?, (100..600).rfind(accepts)?);
-    let is_exact = (first..last).all(|code| accepts(&code));
-    if is_negative && !is_exact {
-        first = (100..=200).rev().take_while(accepts).last()?;
-        last = (200..600).take_while(accepts).last()?;
+    let pattern = read_pattern(statement);
+    let accepted = list_accepted_codes(&pattern)?;
+    let mut first = *accepted.first()?;
+    let mut last = *accepted.last()?;
+
+    let is_exact = accepted.len() == (first..=last).len();
+    if pattern.is_negative && !is_exact {
+        first = (first..=200).rev().take_while(|code| accepted.contains(code)).last()?;
+        last = (200..=last).take_while(|code| accepted.contains(code)).last()?;
     }
+
     let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
     if !is_exact {
         statement.changed(&format!("The check accepts the status {range} now."));
@@ -244,8 +370,27 @@ fn read_status(statement: &Statement) -> Option<String> {
     Some(range)
 }
 
+/// Returns the status codes that a pattern accepts, sorted. `None`: it is no valid pattern for codes.
+fn list_accepted_codes(pattern: &Pattern<'_>) -> Option<Vec<u16>> {
+    let codes = 100..600_u16;
+    let matching: Vec<u16> = match pattern.kind {
+        "status" => codes.clone().filter(|code| is_listed(*code, pattern.text)).collect(),
+        "rstatus" => {
+            let regex = Regex::new(pattern.text).ok()?;
+            codes.clone().filter(|code| regex.is_match(&code.to_string())).collect()
+        }
+        _ => return None,
+    };
+
+    if pattern.is_negative {
+        return Some(codes.filter(|code| !matching.contains(code)).collect());
+    }
+    Some(matching)
+}
+
+/// Reads the steps `tcp-check`. All their questions are sent at once.
 fn read_tcp(steps: &[&Statement]) -> Check {
-    let mut check = Check::new("tcp");
+    let mut check = Check::new(CheckKind::Tcp);
     let mut question = String::new();
     for statement in steps {
         match statement.word(1) {
@@ -261,26 +406,34 @@ fn read_tcp(steps: &[&Statement]) -> Check {
             _ => {}
         }
     }
-    check.send = Some(question).filter(|question| !question.is_empty());
+
+    if !question.is_empty() {
+        check.send = Some(question);
+    }
     check
 }
 
 /// Decodes hexadecimal digits. Returns `None` if they aren't text.
 fn decode_hex(digits: &str) -> Option<String> {
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
-    let text = String::from_utf8(bytes?).ok()?;
-    let is_text = |c: char| !c.is_control() || "\r\n\t".contains(c);
-    (!text.is_empty() && text.chars().all(is_text)).then_some(text)
+    let mut bytes = Vec::new();
+    for pair in digits.as_bytes().chunks(2) {
+        let pair = str::from_utf8(pair).ok()?;
+        bytes.push(u8::from_str_radix(pair, 16).ok()?);
+    }
+
+    let text = String::from_utf8(bytes).ok()?;
+    let is_printable = text.chars().all(|c| !c.is_control() || "\r\n\t".contains(c));
+    (is_printable && !text.is_empty()).then_some(text)
 }
 
 /// Returns a check that runs the program with the same arguments as HAProxy.
 fn read_program(proxy: &Proxy<'_>) -> Check {
     let Some(program) = proxy.take("external-check command") else {
-        return Check::new("tcp");
+        return Check::new(CheckKind::Tcp);
     };
     program.changed("The program still gets the server's address and port as arguments, but no HAPROXY_ variables.");
+
     let start = r#"exec "$0" NOT_USED NOT_USED "$KUBE_VIP_BACKEND" "$KUBE_VIP_BACKEND_PORT""#;
     let command = ["/bin/sh", "-c", start, program.word(2)].map(str::to_owned).to_vec();
-    Check { command, ..Check::new("command") }
+    Check { command, ..Check::new(CheckKind::Command) }
 }

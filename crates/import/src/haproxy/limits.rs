@@ -5,44 +5,64 @@ use crate::source::Statement;
 
 /// Finds a rule that refuses some clients. Without it, the servers would be open to everybody.
 pub fn find_limit<'a>(proxy: &Proxy<'a>, is_http: bool) -> Option<&'a Statement> {
-    let refuses = |line: &&Statement| {
-        let mut actions = line.words_from(1).iter().take(2).map(String::as_str);
-        match line.name() {
-            "tcp-request" => actions.any(|action| matches!(action, "reject" | "silent-drop")),
-            "http-request" => {
-                is_http
-                    && actions.any(|action| {
-                        matches!(action, "deny" | "auth" | "tarpit" | "reject" | "silent-drop")
-                    })
-            }
-            _ => is_http && line.is("block, reqdeny, reqideny, reqtarpit, reqitarpit"),
+    proxy.lines.iter().copied().find(|line| is_refusal(line, is_http) && limits_access(proxy, line))
+}
+
+/// Returns true for a rule that refuses connections or requests.
+fn is_refusal(line: &Statement, is_http: bool) -> bool {
+    // The action is the second word, or the third: `tcp-request connection reject`.
+    let actions = [line.word(1), line.word(2)];
+    if line.is("tcp-request") {
+        return actions.iter().any(|action| matches!(*action, "reject" | "silent-drop"));
+    }
+    if !is_http {
+        return false;
+    }
+
+    if line.is("http-request") {
+        let refusals = ["deny", "auth", "tarpit", "reject", "silent-drop"];
+        return actions.iter().any(|action| refusals.contains(action));
+    }
+    line.is("block, reqdeny, reqideny, reqtarpit, reqitarpit")
+}
+
+/// Returns true if a refusal keeps some clients out, instead of e.g. limiting their rate.
+fn limits_access(proxy: &Proxy<'_>, refusal: &Statement) -> bool {
+    let mut criteria = list_criteria(proxy, refusal);
+    if criteria.is_empty() {
+        // Without a condition, the rule refuses whatever the other rules haven't accepted.
+        for other in proxy.find_all(refusal.name()) {
+            criteria.extend(list_criteria(proxy, other));
         }
-    };
-    proxy.lines.iter().copied().filter(refuses).find(|line| {
-        let mut criteria = list_criteria(proxy, line);
-        if criteria.is_empty() {
-            // Others were accepted before.
-            let others = proxy.find_all(line.name()).into_iter();
-            criteria.extend(others.flat_map(|other| list_criteria(proxy, other)));
-        }
-        match line.name() {
-            "tcp-request" => criteria.iter().any(|name| is_identity(name)),
-            _ => criteria.is_empty() || !criteria.iter().all(|name| is_rate(name)),
-        }
-    })
+    }
+
+    if refusal.is("tcp-request") {
+        return criteria.iter().any(|name| is_identity(name));
+    }
+    let only_limits_rate = !criteria.is_empty() && criteria.iter().all(|name| is_rate(name));
+    !only_limits_rate
 }
 
 /// Returns what a condition looks at, e.g. `src` or `path_beg`.
 pub fn list_criteria<'a>(proxy: &Proxy<'a>, rule: &'a Statement) -> Vec<&'a str> {
     let mut criteria = Vec::new();
     let mut words = rule.words.iter().skip_while(|word| *word != "if" && *word != "unless").skip(1);
+
     while let Some(word) = words.next() {
         match word.trim_start_matches('!') {
             "{" => {
-                criteria.extend(words.next().map(String::as_str));
-                words.by_ref().take_while(|word| *word != "}").for_each(drop);
+                // `{ src 10.0.0.0/8 }`: only the first word is the criterion.
+                if let Some(criterion) = words.next() {
+                    criteria.push(criterion.as_str());
+                }
+                for word in words.by_ref() {
+                    if word == "}" {
+                        break;
+                    }
+                }
             }
             name => {
+                // `acl NAME CRITERION …` defines the condition.
                 let named = proxy.find_all("acl").into_iter().filter(|line| line.word(1) == name);
                 criteria.extend(named.map(|line| line.word(2)));
             }

@@ -4,7 +4,7 @@
 
 use super::rows::{ROWS, SECTIONS};
 use crate::report::find_message;
-use crate::source::{Place, SourceFile, Statement, find_groups};
+use crate::source::{BYTE_ORDER_MARK, Place, SourceFile, Statement, find_groups};
 use std::collections::BTreeMap;
 
 /// Parameters of `bind` and `server` without a value.
@@ -18,29 +18,25 @@ pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
     let mut sections: Vec<Statement> = Vec::new();
     // For each open `.if`: true while its lines count.
     let mut conditions: Vec<bool> = Vec::new();
-    for (n, line) in file.text.trim_start_matches('\u{feff}').lines().enumerate() {
+    for (index, line) in file.text.trim_start_matches(BYTE_ORDER_MARK).lines().enumerate() {
         let (words, text) = split_words(line, variables);
         let Some(first) = words.first() else { continue };
-        let is_used = conditions.iter().all(|is_used| *is_used);
-        match &**first {
-            ".if" => conditions.push(true),
-            ".elif" | ".else" if conditions.pop().is_some() => conditions.push(false),
-            ".endif" => drop(conditions.pop()),
-            _ => {}
-        }
+        let is_used = first.starts_with('.') || conditions.iter().all(|counts| *counts);
+        apply_condition(first, &mut conditions);
         if let [_, name, value] = &words[..]
-            && matches!(&**first, "setenv" | "presetenv")
+            && matches!(first.as_str(), "setenv" | "presetenv")
         {
             variables.insert(name.clone(), value.clone());
         }
-        let place = Place { file: file.name.clone(), line: n + 1 };
-        let is_used = is_used || first.starts_with('.');
-        // Without words, no reader finds it.
+
+        let place = Place { file: file.name.clone(), line: index + 1 };
+        // Without words, no reader finds the statement.
         let mut statement = Statement::new(&place, if is_used { words } else { Vec::new() }, text);
         statement.block = split_parameters(&statement);
         if !is_used {
             statement.lost("It follows `.elif` or `.else`. Add it by hand if it applies.");
         }
+
         match sections.last_mut() {
             Some(section) if section.is(SECTIONS) && !statement.is(SECTIONS) => {
                 section.block.push(statement)
@@ -51,21 +47,40 @@ pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
     sections
 }
 
+/// Follows `.if`, `.elif`, `.else` and `.endif`. Conditions aren't evaluated: the first branch counts.
+fn apply_condition(word: &str, conditions: &mut Vec<bool>) {
+    match word {
+        ".if" => conditions.push(true),
+        ".elif" | ".else" => {
+            if let Some(counts) = conditions.last_mut() {
+                *counts = false;
+            }
+        }
+        ".endif" => {
+            conditions.pop();
+        }
+        _ => {}
+    }
+}
+
 /// Makes a statement of each parameter of `bind` and `server`.
 fn split_parameters(line: &Statement) -> Vec<Statement> {
-    let (skipped, name) = match line.name() {
+    let (first_parameter, name) = match line.name() {
         "bind" => (2, line.word(1)),
         "server" => (3, line.word(1)),
         "server-template" => (4, line.word(1)),
         "default-server" => (1, ""),
         _ => return Vec::new(),
     };
+
     let mut parameters = Vec::new();
-    let mut words = line.words_from(skipped).iter().cloned();
+    let mut words = line.words_from(first_parameter).iter().cloned();
     while let Some(first) = words.next() {
         let mut parameter = Statement::new(&line.place, vec![first], "");
-        if !parameter.is(FLAGS) && find_message(ROWS, line.name(), &parameter).is_some() {
-            parameter.words.extend(words.next());
+        let is_known = find_message(ROWS, line.name(), &parameter).is_some();
+        let has_value = is_known && !parameter.is(FLAGS);
+        if has_value && let Some(value) = words.next() {
+            parameter.words.push(value);
         }
         parameter.text = format!("{} {name} {}", line.name(), parameter.words.join(" "));
         parameters.push(parameter);
@@ -80,29 +95,35 @@ fn split_words<'a>(line: &'a str, variables: &Variables) -> (Vec<String>, &'a st
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut rest = line;
-    while let Some(c) = rest.chars().next() {
-        let mut length = c.len_utf8();
-        match (c, quote) {
+    while let Some(character) = rest.chars().next() {
+        let mut length = character.len_utf8();
+        match (character, quote) {
             ('#', None) => break,
             ('\'' | '"', None) => {
-                quote = Some(c);
+                quote = Some(character);
+                // Empty quotes are a word, too.
                 word.get_or_insert_default();
             }
-            _ if quote == Some(c) => quote = None,
-            (_, None) if c.is_whitespace() => words.extend(word.take()),
+            _ if quote == Some(character) => quote = None,
+            (_, None) if character.is_whitespace() => words.extend(word.take()),
             _ => {
-                let special = match (c, quote) {
+                let special = match (character, quote) {
                     ('\\', None | Some('"')) => unescape(rest),
                     ('$', None | Some('"')) => expand(rest, variables),
                     _ => None,
                 };
-                let text;
-                (text, length) = special.unwrap_or((c.into(), length));
-                word.get_or_insert_default().push_str(&text);
+                let word = word.get_or_insert_default();
+                if let Some((text, replaced_bytes)) = special {
+                    word.push_str(&text);
+                    length = replaced_bytes;
+                } else {
+                    word.push(character);
+                }
             }
         }
         rest = &rest[length..];
     }
+
     words.extend(word);
     (words, &line[..line.len() - rest.len()])
 }
@@ -123,9 +144,11 @@ fn unescape(text: &str) -> Option<(String, usize)> {
 /// Returns the value of `$NAME`, `${NAME}` or `${NAME-default}` at the start of `text`, and how many
 /// bytes it replaces. An unknown variable stays as it is, so that messages show its name.
 fn expand(text: &str, variables: &Variables) -> Option<(String, usize)> {
+    // Group 1 is a name without braces, group 2 a name in braces, and group 3 the default.
     let found = regex!(r"^\$(?:(\w+)|\{(\w+)(?:-([^}]*)|[^}]*)\}?)").captures(text)?;
     let name = found.get(1).or(found.get(2))?.as_str();
     let default = found.get(3).map_or(&found[0], |default| default.as_str());
+
     let value = variables.get(name).cloned().or(std::env::var(name).ok());
     Some((value.unwrap_or(default.to_owned()), found[0].len()))
 }

@@ -17,33 +17,45 @@ pub struct Listener<'a> {
 impl<'a> Listener<'a> {
     /// Returns a parameter of its `bind`.
     pub fn parameter(&self, name: &str) -> Option<&'a Statement> {
-        self.line.block.iter().find(|parameter| self.line.is("bind") && parameter.is(name))
+        if !self.line.is("bind") {
+            return None;
+        }
+        self.line.block.iter().find(|parameter| parameter.is(name))
     }
 }
 
 /// Returns each address and port once.
 pub fn list_listeners<'a>(front: &Proxy<'a>) -> Vec<Listener<'a>> {
-    let beside_name = (front.section, front.section.word(2));
-    let beside_name = Some(beside_name).filter(|(_, text)| *text != "from");
-    let binds = take_all(&front.section.block, "bind").into_iter().map(|bind| (bind, bind.word(1)));
+    let mut listeners = Vec::new();
+    let beside_name = front.section.word(2);
+    if beside_name != "from" {
+        listeners.extend(read_listeners(front.section, beside_name));
+    }
+    for bind in take_all(&front.section.block, "bind") {
+        listeners.extend(read_listeners(bind, bind.word(1)));
+    }
+
+    // One load balancer hears IPv4 and IPv6. If it listens on all addresses, it includes the others.
+    let wildcards = listeners.iter().filter(|listener| listener.address.is_none());
+    let wildcard_ports: Vec<_> = wildcards.map(|listener| listener.port).collect();
+    listeners
+        .retain(|listener| listener.address.is_none() || !wildcard_ports.contains(&listener.port));
+
+    let mut seen = BTreeSet::new();
+    listeners.retain(|listener| seen.insert((listener.address, listener.port)));
+    listeners
+}
+
+/// Reads a `list` like `:80,10.0.0.1:8000-8003`, which is a word of `line`.
+fn read_listeners<'a>(line: &'a Statement, list: &str) -> Vec<Listener<'a>> {
     let tcp_prefix = regex!("^(ip|ipv[46]|(mp)?tcp[46]?)@");
     let mut listeners = Vec::new();
-    for (line, text) in beside_name.into_iter().chain(binds) {
-        for text in text.split(',').filter(|text| !text.is_empty()) {
-            match parse_listen(&tcp_prefix.replace(text, "")) {
-                Some((address, ports)) => {
-                    listeners.extend(ports.map(|port| Listener { line, address, port }))
-                }
-                None => line.lost(CANNOT_LISTEN),
-            }
-        }
+    for text in list.split(',').filter(|text| !text.is_empty()) {
+        let Some((address, ports)) = parse_listen(&tcp_prefix.replace(text, "")) else {
+            line.lost(CANNOT_LISTEN);
+            continue;
+        };
+        listeners.extend(ports.map(|port| Listener { line, address, port }));
     }
-    // One load balancer hears IPv4 and IPv6. If it listens on all addresses, it includes the others.
-    let everywhere: Vec<_> =
-        listeners.iter().filter(|one| one.address.is_none()).map(|one| one.port).collect();
-    let mut seen = BTreeSet::new();
-    listeners.retain(|&Listener { address, port, .. }| {
-        (address.is_none() || !everywhere.contains(&port)) && seen.insert((address, port))
-    });
     listeners
 }

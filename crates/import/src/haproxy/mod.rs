@@ -25,19 +25,28 @@ use std::net::IpAddr;
 /// Reads all files together, as HAProxy does, and adds what they mean to `config`.
 pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let mut variables = lines::Variables::default();
-    let parse = |file| lines::parse(file, &mut variables);
-    let sections: Vec<Statement> = files.iter().flat_map(parse).collect();
+    let mut sections = Vec::new();
+    for file in files {
+        sections.extend(lines::parse(file, &mut variables));
+    }
+
     let proxies = proxy::list(&sections);
     let fronts = proxies.iter().filter(|proxy| !proxy.section.is("backend"));
     let balancers: Vec<_> = fronts.flat_map(|front| balancers::read(front, &proxies)).collect();
     let listeners = proxies.iter().flat_map(listeners::list_listeners);
     let ports = listeners.map(|listener| listener.port).collect();
     let has_other_work = proxies.iter().any(|front| balancers::loses_rules(front, &proxies));
+
     let balancers = config.add_balancers(balancers);
-    // HAProxy's peers are the machines that share the address.
-    for peer in
-        take_all(&sections, "peers").iter().flat_map(|peers| find_all(&peers.block, "peer, server"))
-    {
+    add_peers(&sections, config);
+    (sections, OldBalancer { name: "haproxy", ports, balancers, has_other_work })
+}
+
+/// Adds HAProxy's peers as nodes: they are the machines that share the VIP.
+fn add_peers(sections: &[Statement], config: &mut Config) {
+    let lines = take_all(sections, "peers").into_iter().flat_map(|section| &section.block);
+    for peer in find_all(lines, "peer, server") {
+        // `peer NAME ADDRESS:PORT`
         if let Ok(address) = parse_target(peer.word(2)).host.parse::<IpAddr>()
             && !address.is_loopback()
             && !address.is_unspecified()
@@ -45,5 +54,4 @@ pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBa
             config.add_node(address, Some(peer.word(1).to_owned()));
         }
     }
-    (sections, OldBalancer { name: "haproxy", ports, balancers, has_other_work })
 }

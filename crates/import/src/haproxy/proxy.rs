@@ -26,10 +26,14 @@ pub fn list(sections: &[Statement]) -> Vec<Proxy<'_>> {
     let mut proxies = Vec::new();
     let mut defaults: Vec<Proxy<'_>> = Vec::new();
     for section in find_all(sections, "defaults, frontend, listen, backend") {
-        let origin = section.values("from").next();
-        let origin = defaults.iter().rfind(|other| Some(other.name()) == origin);
+        // A section inherits the `defaults` that `from` names. Otherwise, a proxy inherits the latest.
         let is_defaults = section.is("defaults");
-        let origin = origin.or(defaults.last().filter(|_| !is_defaults));
+        let named = section.values("from").next();
+        let mut origin = defaults.iter().rfind(|other| Some(other.name()) == named);
+        if origin.is_none() && !is_defaults {
+            origin = defaults.last();
+        }
+
         let mut lines = origin.map_or(Vec::new(), |origin| origin.lines.clone());
         lines.extend(&section.block);
         if is_defaults {
@@ -48,6 +52,7 @@ impl<'a> Proxy<'a> {
         self.section.word(1)
     }
 
+    /// Returns true if the statement is in this section, and isn't inherited.
     pub fn is_own(&self, statement: &Statement) -> bool {
         self.section.block.iter().any(|own| std::ptr::eq(own, statement))
     }
@@ -77,6 +82,7 @@ impl<'a> Proxy<'a> {
         self.take("disabled, enabled").is_some_and(|switch| switch.is("disabled"))
     }
 
+    /// Returns the servers that can be converted, and reports the others.
     pub fn servers(&self) -> Vec<Server<'a>> {
         let mut usual: Vec<&Statement> = Vec::new();
         let mut servers = Vec::new();
@@ -92,10 +98,11 @@ impl<'a> Proxy<'a> {
                 "dispatch" => line.word(1),
                 _ => continue,
             };
-            // Others can't have servers.
+            // Servers aren't inherited from `defaults`.
             if !self.is_own(line) {
                 continue;
             }
+
             line.used();
             let Some((target, port_offset)) = read_server_address(address) else {
                 line.lost(
@@ -112,15 +119,22 @@ impl<'a> Proxy<'a> {
 
 /// Reads the address of a server, and what it adds to the client's port.
 fn read_server_address(text: &str) -> Option<(Target, i32)> {
+    // E.g. `ipv4@10.0.0.7:80` or `web1:+1000`.
     let (family, address) = text.rsplit_once('@').unwrap_or(("", text));
     let relative = address.rsplit_once(':').filter(|(_, port)| port.starts_with(['+', '-']));
     let (host, offset) = relative.unwrap_or((address, "0"));
     let target = sockets::parse_target(host);
+
     let is_tcp = matches!(family, "" | "ip" | "ipv4" | "ipv6" | "tcp" | "tcp4" | "tcp6")
         && !address.starts_with('/');
-    // These stand for the address that the client used.
+    // These hosts stand for the address that the client used.
     let is_any = matches!(&*target.host, "" | "*" | "0.0.0.0" | "::");
-    (is_tcp && !is_any).then(|| (target, offset.parse::<i16>().unwrap_or(0).into()))
+    if !is_tcp || is_any {
+        return None;
+    }
+
+    let offset: i16 = offset.parse().unwrap_or(0);
+    Some((target, offset.into()))
 }
 
 impl<'a> Server<'a> {

@@ -4,9 +4,10 @@
 
 use super::parse_seconds;
 use super::programs::base_name;
-use crate::output::{Check, Pace};
-use crate::sockets::{Target, parse_target};
+use crate::output::{ANY_STATUS, Check, CheckKind};
+use crate::sockets::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Target, parse_target};
 use kube_vip_config::values;
+use std::time::Duration;
 
 /// Programs, and their options that we understand. Those with `=` have a value.
 const CLIENTS: [(&str, &str); 6] = [
@@ -38,14 +39,26 @@ struct Call<'a> {
 
 /// Returns the options of a client.
 fn find_options(program: &str) -> Option<&'static str> {
-    let has_it = |(names, _): &(&str, _)| names.split(' ').any(|name| name == base_name(program));
-    Some(CLIENTS.into_iter().find(has_it)?.1)
+    let program = base_name(program);
+    let (_, options) =
+        CLIENTS.into_iter().find(|(names, _)| names.split(' ').any(|name| name == program))?;
+    Some(options)
+}
+
+/// Returns the longest of the `known` options that is `sign` followed by the start of `text`.
+fn match_option(known: &'static str, sign: &str, text: &str) -> Option<&'static str> {
+    known
+        .split(' ')
+        .filter(|option| option.starts_with(sign))
+        .filter(|option| text.starts_with(option[sign.len()..].trim_end_matches('=')))
+        .max_by_key(|option| option.len())
 }
 
 /// Returns true if the words only call a client, and name no file: that needs no privileges.
 pub fn is_harmless(words: &[String]) -> bool {
-    let is_file = |word: &String| word.starts_with('/') && word != "/dev/null";
-    matches!(words, [program, rest @ ..] if find_options(program).is_some() && !rest.iter().any(is_file))
+    let [program, arguments @ ..] = words else { return false };
+    let names_file = arguments.iter().any(|word| word.starts_with('/') && word != "/dev/null");
+    find_options(program).is_some() && !names_file
 }
 
 /// Translates a call, or a call whose output goes to grep. It must ask one of `hosts`.
@@ -58,23 +71,14 @@ pub fn translate(pipeline: &[Vec<String>], hosts: &[&str]) -> Option<Check> {
         }
         _ => return None,
     };
-    let (host, check) = match (call.program, &call.operands[..], text) {
-        ("curl" | "wget", [url], _) => call.read_request(url, text)?,
-        (
-            "dig" | "kdig" | "drill" | "nslookup" | "host",
-            _,
-            None | Some("." | "NOERROR" | "status: NOERROR"),
-        ) => call.read_query()?,
-        (_, [host, port], None) if call.find("-z").is_some() => {
-            ((*host).to_owned(), Check { port: Some(port.parse().ok()?), ..Check::new("tcp") })
-        }
-        _ => return None,
-    };
-    let limit = call.find("-m --max-time -T --timeout +time +timeout -timeout -W -w");
-    let tries: u8 = call.find("+tries --tries").and_then(|tries| tries.parse().ok()).unwrap_or(1);
-    let timeout = limit.and_then(parse_seconds).map(|limit| limit * tries.max(1).into());
-    let is_valid = hosts.contains(&&*host) && check.port != Some(0);
-    is_valid.then(|| Check { pace: Pace { timeout, ..Pace::default() }, ..check })
+
+    let (host, mut check) = call.read_check(text)?;
+    if !hosts.contains(&host.as_str()) || check.port == Some(0) {
+        return None;
+    }
+
+    check.pace.timeout = call.read_timeout();
+    Some(check)
 }
 
 impl<'a> Call<'a> {
@@ -82,25 +86,30 @@ impl<'a> Call<'a> {
     fn parse(words: &'a [String]) -> Option<Self> {
         let mut words = words.iter().map(String::as_str);
         let mut call = Self { program: base_name(words.next()?), ..Self::default() };
-        let known = find_options(call.program)?.split(' ');
+        let known = find_options(call.program)?;
+
         while let Some(word) = words.next() {
             let Some(mut rest) = word.strip_prefix(['-', '+']) else {
                 call.operands.push(word);
                 continue;
             };
+            let sign = &word[..1];
+
             // Several options can share a word, and a value can follow them: `-sfm2`.
             while !rest.is_empty() {
-                let fits = |option: &&str| rest.starts_with(option[1..].trim_end_matches('='));
-                let same_sign = known.clone().filter(|option| option[..1] == word[..1]);
-                let option = same_sign.filter(fits).max_by_key(|option| option.len())?;
+                let option = match_option(known, sign, rest)?;
                 let name = option.trim_end_matches('=');
-                rest = &rest[name.len() - 1..];
-                let value = match rest {
-                    _ if name == option => "",
-                    "" => words.next()?,
-                    _ => std::mem::take(&mut rest).trim_start_matches('='),
-                };
+                rest = &rest[name.len() - sign.len()..];
+
+                let has_value = option.ends_with('=');
+                if !has_value {
+                    call.options.push((name, ""));
+                    continue;
+                }
+                let value =
+                    if rest.is_empty() { words.next()? } else { rest.trim_start_matches('=') };
                 call.options.push((name, value));
+                break;
             }
         }
         Some(call)
@@ -108,12 +117,40 @@ impl<'a> Call<'a> {
 
     /// Returns the values of the options with these names.
     fn values(&self, names: &str) -> impl Iterator<Item = &'a str> {
-        let is_wanted = |(name, _): &&(&str, _)| names.split(' ').any(|wanted| wanted == *name);
-        self.options.iter().filter(is_wanted).map(|(_, value)| *value)
+        self.options
+            .iter()
+            .filter(|(name, _)| names.split(' ').any(|wanted| wanted == *name))
+            .map(|(_, value)| *value)
     }
 
     fn find(&self, names: &str) -> Option<&'a str> {
         self.values(names).next()
+    }
+
+    /// Returns how long the client waits in all its tries, if it has a limit.
+    fn read_timeout(&self) -> Option<Duration> {
+        let limit = self.find("-m --max-time -T --timeout +time +timeout -timeout -W -w")?;
+        let tries: u8 =
+            self.find("+tries --tries").and_then(|tries| tries.parse().ok()).unwrap_or(1);
+        Some(parse_seconds(limit)? * u32::from(tries.max(1)))
+    }
+
+    /// Returns the host that the client asks, and the check. `text` is what grep looks for.
+    fn read_check(&self, text: Option<&str>) -> Option<(String, Check)> {
+        let accepts_any_answer = matches!(text, None | Some("." | "NOERROR" | "status: NOERROR"));
+        let only_connects = text.is_none() && self.find("-z").is_some();
+
+        match (self.program, &self.operands[..]) {
+            ("curl" | "wget", [url]) => self.read_request(url, text),
+            ("dig" | "kdig" | "drill" | "nslookup" | "host", _) if accepts_any_answer => {
+                self.read_query()
+            }
+            (_, [host, port]) if only_connects => {
+                let check = Check { port: Some(port.parse().ok()?), ..Check::new(CheckKind::Tcp) };
+                Some((host.to_string(), check))
+            }
+            _ => None,
+        }
     }
 
     /// Returns the host that curl or wget asks, and the check. `text` is what grep looks for.
@@ -121,23 +158,33 @@ impl<'a> Call<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let Target { host, port } = parse_target(authority);
-        let mut check = Check { host: Some(host.clone()), ..Check::new("http") };
-        check.port = port.or(Some(80));
-        check.path = Some(path.to_owned()).filter(|path| !path.is_empty());
+
+        let mut check = Check { host: Some(host.clone()), ..Check::new(CheckKind::Http) };
+        check.port = port.or(Some(HTTP_PORT));
+        if !path.is_empty() {
+            check.path = Some(path.to_owned());
+        }
         for header in self.values("-H --header") {
             check.host = Some(parse_target(header.strip_prefix("Host:")?.trim()).host);
         }
+
         // Without `--fail`, curl accepts every status.
-        let fails = self.program == "wget" || self.find("-f --fail --fail-with-body").is_some();
-        check.status = (!fails).then(|| "100-599".to_owned());
+        let checks_status =
+            self.program == "wget" || self.find("-f --fail --fail-with-body").is_some();
+        if !checks_status {
+            check.status = Some(ANY_STATUS.to_owned());
+        }
         match text {
-            // It only prints the status, or the head of the response.
+            // The client only prints the status, or the head of the response.
             Some(text) if self.find("-w --write-out -I --head").is_some() => {
                 check.status = Some(text.trim_end_matches(" OK").to_owned());
             }
+            // A check can't look for a regular expression.
             Some(text) if text.contains(['\\', '.', '*', '[', '^', '$']) => return None,
-            _ => check.text.extend(text.map(str::to_owned)),
+            Some(text) => check.text.push(text.to_owned()),
+            None => {}
         }
+
         let only_reads =
             self.values("-X --request").all(|verb| matches!(verb, "GET" | "HEAD" | "OPTIONS"));
         let mut refused = Vec::new();
@@ -145,8 +192,8 @@ impl<'a> Call<'a> {
         match scheme {
             "http" if only_reads && refused.is_empty() => {}
             // The daemon has no TLS library, so it can't ask for a status or a text.
-            "https" if !fails && text.is_none() => {
-                check = Check { port: port.or(Some(443)), ..Check::new("tls") };
+            "https" if !checks_status && text.is_none() => {
+                check = Check { port: port.or(Some(HTTPS_PORT)), ..Check::new(CheckKind::Tls) };
             }
             _ => return None,
         }
@@ -163,8 +210,15 @@ impl<'a> Call<'a> {
             [server, name] | [name, server] if server.starts_with('@') => (name, &server[1..]),
             _ => return None,
         };
-        let port = self.find("-p -port").unwrap_or("53").parse().ok()?;
+
+        let port = match self.find("-p -port") {
+            Some(port) => port.parse().ok()?,
+            None => DNS_PORT,
+        };
         let name = values::parse_host_name(name).ok()?;
-        Some((server.to_owned(), Check { host: Some(name), port: Some(port), ..Check::new("dns") }))
+        Some((
+            server.to_owned(),
+            Check { host: Some(name), port: Some(port), ..Check::new(CheckKind::Dns) },
+        ))
     }
 }

@@ -1,11 +1,11 @@
-//! Reads `notify_*`: programs that run when an address moves.
+//! Reads `notify_*`: programs that run when a VIP moves.
 //!
 //! First the hooks are decided, from the files of all machines. Then each statement is compared with
 //! them, and gets a message.
 
-use super::addresses::Instance;
 use super::default_user;
 use super::programs::{self, base_name, to_program};
+use super::vips::Instance;
 use crate::output::Hooks;
 use crate::replaced::OldBalancer;
 use crate::source::{Statement, take_all};
@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// Programs got the priority as their last argument. It is the same for all machines now.
 const PRIORITY: &str = "100";
+/// The `timeout` of all hooks. keepalived had no limit.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Statements, their hooks, and the state that keepalived added to the arguments.
 const EVENTS: [(&str, &str, Option<&str>); 7] = [
@@ -27,25 +29,34 @@ const EVENTS: [(&str, &str, Option<&str>); 7] = [
     ("notify", "unable", Some("FAULT")),
 ];
 
+/// When a program ran. Of several programs for one event, the first is used.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Event {
+    /// `INSTANCE` or `GROUP`.
+    kind: &'static str,
+    hook: &'static str,
+    /// True for `notify`, whose program gets the new state as an argument.
+    gets_state: bool,
+}
+
 /// A program that one machine ran.
 struct Program<'a> {
     instance: &'a Instance<'a>,
     statement: &'a Statement,
-    /// `INSTANCE` or `GROUP`, the hook, and true for `notify`. Of the programs for one event, the first
-    /// is used.
-    event: (&'static str, &'static str, bool),
-    /// The command as the statement has it, and with the arguments that keepalived added.
+    event: Event,
+    /// The command as the statement has it.
     line: String,
+    /// The command with the arguments that keepalived added.
     command: Vec<String>,
     user: Option<String>,
 }
 
 impl Program<'_> {
     fn hook(&self) -> &'static str {
-        self.event.1
+        self.event.hook
     }
 
-    /// Returns the unit, if this does one of `verbs` with it.
+    /// Returns the unit, if this program does one of `verbs` with it.
     fn controlled_unit(&self, verbs: &[&str]) -> Option<&str> {
         let [program, first, second] = &self.command[..] else { return None };
         let (verb, unit) = match base_name(program) {
@@ -53,47 +64,41 @@ impl Program<'_> {
             "service" => (second, first),
             _ => return None,
         };
+
         let is_unit = check_unit(unit).is_ok();
-        (is_unit && verbs.contains(&&**verb)).then(|| unit.trim_end_matches(".service"))
+        (is_unit && verbs.contains(&verb.as_str())).then(|| unit.trim_end_matches(".service"))
     }
 }
 
 /// Returns the hooks of a VIP. `instances` are its own on all machines.
 pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
-    let mut all: Vec<_> = instances.iter().flat_map(|instance| list_programs(instance)).collect();
-    // `notify_backup` of any machine comes before `notify_stop`.
-    all.sort_by_key(|program| program.statement.is("notify_stop"));
-    all.retain(|program| {
+    let mut all = Vec::new();
+    for program in instances.iter().flat_map(|instance| list_programs(instance)) {
         let unit = program.controlled_unit(&["start", "restart", "reload", "stop"]);
-        let Some(old) = replaced.iter().find(|old| Some(old.name) == unit) else { return true };
-        program.statement.changed(&format!("It was left out: kube-vip replaces {}.", old.name));
-        false
-    });
-
-    let mut events = BTreeSet::new();
-    let used: Vec<_> = all.iter().filter(|program| events.insert(program.event)).collect();
-    let commands = |hook| -> Vec<_> {
-        used.iter().filter(|program| program.hook() == hook).map(|one| &one.command).collect()
-    };
-    let [gained, lost, unable] =
-        ["gained", "lost", "unable"].map(|hook| programs::join(commands(hook), "; "));
-    let user = programs::common_user(used.iter().map(|program| &program.user));
-    for program @ Program { statement, command, instance, .. } in &all {
-        let hook = program.hook();
-        if !used.iter().any(|other| other.hook() == hook && other.line == program.line) {
-            statement
-                .lost(&format!("`{hook}` has another program for this event. Call it from there."));
-            continue;
-        }
-        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
-        programs::report_user(statement, &program.user, &user);
-        if instance.own.is_some_and(|own| programs::list_addresses(command).contains(&own)) {
-            statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
+        if let Some(old) = replaced.iter().find(|old| Some(old.name) == unit) {
+            program.statement.changed(&format!("It was left out: kube-vip replaces {}.", old.name));
+        } else {
+            all.push(program);
         }
     }
-    // keepalived had no limit.
-    let timeout = (!used.is_empty()).then_some(Duration::from_secs(60));
-    let mut hooks = Hooks { gained, lost, unable, user, timeout, ..Hooks::default() };
+
+    // Keep the first program for each event. `notify_backup` of any machine comes before `notify_stop`.
+    all.sort_by_key(|program| program.statement.is("notify_stop"));
+    let mut events = BTreeSet::new();
+    let mut used: Vec<_> = all.iter().collect();
+    used.retain(|program| events.insert(program.event));
+
+    let mut hooks = Hooks {
+        gained: join_commands(&used, "gained"),
+        lost: join_commands(&used, "lost"),
+        unable: join_commands(&used, "unable"),
+        user: programs::common_user(used.iter().map(|program| &program.user)),
+        timeout: if used.is_empty() { None } else { Some(TIMEOUT) },
+        ..Hooks::default()
+    };
+    for program in &all {
+        report(program, &used, &hooks);
+    }
 
     // With `losing`, the unit has stopped before a handover lets the next holder start its own.
     if let Some(stop) = used.iter().find(|program| stops_started_unit(program, &used)) {
@@ -101,6 +106,32 @@ pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
         hooks.unit = stop.controlled_unit(&["stop"]).map(str::to_owned);
     }
     hooks
+}
+
+/// Returns one command that runs all programs of this hook.
+fn join_commands(used: &[&Program<'_>], hook: &str) -> Vec<String> {
+    let of_hook = used.iter().filter(|program| program.hook() == hook);
+    programs::join(of_hook.map(|program| &program.command).collect(), "; ")
+}
+
+/// Says what has become of a program. `used` are the programs in `hooks`.
+fn report(program: &Program<'_>, used: &[&Program<'_>], hooks: &Hooks) {
+    let statement = program.statement;
+    let hook = program.hook();
+    let is_used = used.iter().any(|other| other.hook() == hook && other.line == program.line);
+    if !is_used {
+        statement
+            .lost(&format!("`{hook}` has another program for this event. Call it from there."));
+        return;
+    }
+
+    statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
+    programs::report_user(statement, &program.user, &hooks.user);
+    if let Some(own) = program.instance.own
+        && programs::list_addresses(&program.command).contains(&own)
+    {
+        statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
+    }
 }
 
 /// Returns true if `program` stops a unit without the VIP, which one of `all` starts with the VIP.
@@ -113,25 +144,41 @@ fn stops_started_unit(program: &Program<'_>, all: &[&Program<'_>]) -> bool {
 
 /// Reads the programs of an instance, and those of its `vrrp_sync_group` if it is the first member.
 fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
-    let group = instance.sync_group.filter(|_| instance.is_first_member);
+    let mut list = read_programs(instance, instance.statement, "INSTANCE");
+    if instance.is_first_member
+        && let Some(group) = instance.sync_group
+    {
+        list.extend(read_programs(instance, group, "GROUP"));
+    }
+    list
+}
+
+/// Reads the programs in the block `source`, whose `kind` is `INSTANCE` or `GROUP`.
+fn read_programs<'a>(
+    instance: &'a Instance<'a>,
+    source: &'a Statement,
+    kind: &'static str,
+) -> Vec<Program<'a>> {
     let mut list = Vec::new();
-    for (source, kind) in [(Some(instance.statement), "INSTANCE"), (group, "GROUP")] {
-        let Some(source) = source else { continue };
-        for (name, hook, state) in EVENTS {
-            for statement in take_all(&source.block, name) {
-                let (line, user) = read_line(statement);
-                if line.trim().is_empty() {
-                    statement.lost("It names no program.");
-                    continue;
-                }
-                let arguments =
-                    state.map(|state| [kind, source.word(1), state, PRIORITY].map(str::to_owned));
-                let arguments = programs::to_shell(arguments.as_slice().as_flattened());
-                let command = to_program(format!("{line} {arguments}").trim_end());
-                let user = user.or(default_user(instance.file)).map(str::to_owned);
-                let event = (kind, hook, state.is_some());
-                list.push(Program { instance, statement, event, line, command, user });
+    for (name, hook, state) in EVENTS {
+        let event = Event { kind, hook, gets_state: state.is_some() };
+        let arguments = match state {
+            Some(state) => {
+                programs::to_shell(&[kind, source.word(1), state, PRIORITY].map(str::to_owned))
             }
+            None => String::new(),
+        };
+
+        for statement in take_all(&source.block, name) {
+            let (line, user) = read_line(statement);
+            if line.trim().is_empty() {
+                statement.lost("It names no program.");
+                continue;
+            }
+
+            let command = to_program(format!("{line} {arguments}").trim_end());
+            let user = user.or(default_user(instance.file)).map(str::to_owned);
+            list.push(Program { instance, statement, event, line, command, user });
         }
     }
     list
@@ -139,16 +186,16 @@ fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
 
 /// Reads `notify_master "/path/program arguments" user group`, and returns the command and the user.
 fn read_line(statement: &Statement) -> (String, Option<&str>) {
-    let user = statement.words.get(2).filter(|word| {
-        regex!("^([a-z0-9_][a-z0-9_-]*)?$").is_match(word)
-            && !matches!(
-                word.as_str(),
-                "master" | "backup" | "fault" | "start" | "restart" | "stop"
-            )
-    });
+    let user = statement.words.get(2).filter(|word| looks_like_user(word));
     match user {
         Some(user) => (statement.word(1).to_owned(), Some(user)),
         // Without quotes, keepalived takes arguments for a user, and refuses the program.
         None => (statement.words_from(1).join(" "), None),
     }
+}
+
+fn looks_like_user(word: &str) -> bool {
+    let is_usual_argument =
+        matches!(word, "master" | "backup" | "fault" | "start" | "restart" | "stop");
+    regex!("^([a-z0-9_][a-z0-9_-]*)?$").is_match(word) && !is_usual_argument
 }

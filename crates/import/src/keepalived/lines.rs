@@ -3,8 +3,9 @@
 //! The rules are those of keepalived's own parser (lib/parser.c and keepalived.conf(5)).
 
 use super::statements::{make, refuse};
-use crate::source::{Place, SourceFile, Statement, find_groups, find_included};
+use crate::source::{BYTE_ORDER_MARK, Place, SourceFile, Statement, find_groups, find_included};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// How much text lists and variables may produce. keepalived.conf itself is rarely larger than 50 KB.
@@ -24,7 +25,7 @@ const INCLUDE: &str = r"^include[rmwba]?[ \t]\s*(\S.*)";
 pub struct LineReader<'a> {
     /// The name of the machine for which `@name` lines count.
     host: Option<&'a str>,
-    /// Each is still one statement, whatever braces it has.
+    /// Each line is still one statement, whatever braces it has.
     pub lines: Vec<Statement>,
     /// All names in conditions.
     pub hosts: BTreeSet<String>,
@@ -34,6 +35,7 @@ pub struct LineReader<'a> {
     /// A variable whose value continues on the next line.
     open_variable: Option<(String, String)>,
     open_files: Vec<PathBuf>,
+    /// What remains of [`MAX_TEXT`], in bytes.
     text_left: usize,
 }
 
@@ -47,13 +49,14 @@ impl<'a> LineReader<'a> {
 
     fn read_file(&mut self, file: &SourceFile) {
         self.open_files.push(real_path(&file.name));
-        for (n, line) in file.text.lines().enumerate() {
-            let place = Place { file: file.name.clone(), line: n + 1 };
-            let line = remove_comment(line.trim_start_matches('\u{feff}'));
-            if line.is_empty() {
-                self.variables.extend(self.open_variable.take());
-            } else {
+        for (index, line) in file.text.lines().enumerate() {
+            let place = Place { file: file.name.clone(), line: index + 1 };
+            let line = remove_comment(line.trim_start_matches(BYTE_ORDER_MARK));
+            if !line.is_empty() {
                 self.read_line(&place, line);
+            } else if let Some((name, value)) = self.open_variable.take() {
+                // An empty line ends the value of a variable.
+                self.variables.insert(name, value);
             }
         }
         self.open_files.pop();
@@ -61,10 +64,11 @@ impl<'a> LineReader<'a> {
 
     /// Applies variables and lists to a line until nothing is left to replace.
     fn read_line(&mut self, place: &Place, line: String) {
-        // The last one is next.
+        // A stack: its last line is read next.
         let mut waiting = vec![line];
-        while let Some(mut line) = waiting.pop() {
+        while let Some(line) = waiting.pop() {
             let Some(left) = self.text_left.checked_sub(line.len() + 1) else {
+                // Only the first line that doesn't fit gets a message.
                 if self.text_left > 0 {
                     self.text_left = 0;
                     let why = "Its lists and variables make the file too long. Everything after it is missing.";
@@ -73,35 +77,59 @@ impl<'a> LineReader<'a> {
                 return;
             };
             self.text_left = left;
-            if let Some((name, value)) = self.open_variable.take() {
-                self.continue_variable(name, value, &line);
-            } else if let Some([not, host, rest]) = find_groups(regex!(CONDITION), &line) {
-                self.hosts.insert(host.to_owned());
-                if (self.host == Some(host)) == not.is_empty() && !rest.is_empty() {
-                    waiting.push(rest.to_owned());
-                }
-            } else if let Some([name, value]) = find_groups(regex!(DEFINITION), &line) {
-                self.continue_variable(name.to_owned(), String::new(), value);
-            } else if line.starts_with('~') {
-                // Each line costs something, so that a long list of long lines can't fill the memory.
-                let fits =
-                    |lines: &Vec<_>| lines.iter().map(String::len).sum::<usize>() <= self.text_left;
-                let why = "The list is too long, or can't be read. Write out what it stands for.";
-                match expand_list(&line).filter(fits) {
-                    Some(lines) => waiting.extend(lines.into_iter().rev()),
-                    None => self.lines.push(refuse(place, &line, why)),
-                }
-            } else if let Some(rest) = self.replace_variables(&mut line) {
-                // A variable can contain itself.
-                self.text_left = self.text_left.saturating_sub(REPLACEMENT_COST);
-                waiting.extend(rest.into_iter().rev());
-                waiting.push(line);
-            } else if let Some([pattern]) = find_groups(regex!(INCLUDE), &line) {
-                self.include(place, &line, pattern);
-            } else {
-                self.lines.push(make(place, &line));
+
+            let replacements = self.expand_line(place, line);
+            waiting.extend(replacements.into_iter().rev());
+        }
+    }
+
+    /// Applies the first rule that fits a line. Returns the lines that must be read in its place.
+    fn expand_line(&mut self, place: &Place, line: String) -> Vec<String> {
+        if let Some((name, value)) = self.open_variable.take() {
+            self.continue_variable(name, value, &line);
+            return Vec::new();
+        }
+
+        if let Some([negation, host, rest]) = find_groups(regex!(CONDITION), &line) {
+            self.hosts.insert(host.to_owned());
+            let is_this_host = self.host == Some(host);
+            let applies = if negation.is_empty() { is_this_host } else { !is_this_host };
+            return if applies && !rest.is_empty() { vec![rest.to_owned()] } else { Vec::new() };
+        }
+
+        if let Some([name, value]) = find_groups(regex!(DEFINITION), &line) {
+            self.continue_variable(name.to_owned(), String::new(), value);
+            return Vec::new();
+        }
+        if line.starts_with('~') {
+            return self.read_list(place, &line);
+        }
+
+        if let Some(lines) = self.replace_variable(&line) {
+            // A variable can contain itself, so each replacement must cost something.
+            self.text_left = self.text_left.saturating_sub(REPLACEMENT_COST);
+            return lines;
+        }
+
+        match find_groups(regex!(INCLUDE), &line) {
+            Some([pattern]) => self.include(place, &line, pattern),
+            None => self.lines.push(make(place, &line)),
+        }
+        Vec::new()
+    }
+
+    /// Returns the lines that a list stands for. Refuses a list that exceeds `text_left`.
+    fn read_list(&mut self, place: &Place, line: &str) -> Vec<String> {
+        if let Some(lines) = expand_list(line) {
+            let bytes: usize = lines.iter().map(String::len).sum();
+            if bytes <= self.text_left {
+                return lines;
             }
         }
+
+        let why = "The list is too long, or can't be read. Write out what it stands for.";
+        self.lines.push(refuse(place, line, why));
+        Vec::new()
     }
 
     /// Adds a line to the value of a variable, and stores it after its last line.
@@ -111,32 +139,50 @@ impl<'a> LineReader<'a> {
             value.push('\n');
         }
         value += part.unwrap_or(line);
-        if part.is_some() {
+
+        let continues = part.is_some();
+        if continues {
             self.open_variable = Some((name, value));
         } else {
             self.variables.insert(name, value);
         }
     }
 
-    /// Replaces the first variable in a line. If its value has several lines, returns the others.
-    fn replace_variables(&mut self, line: &mut String) -> Option<Vec<String>> {
+    /// Returns `line` with its first known variable replaced. Further lines of the value follow.
+    ///
+    /// `None`: there is no such variable, or the line would be too long.
+    fn replace_variable(&self, line: &str) -> Option<Vec<String>> {
+        let (range, value) = self.find_first_variable(line)?;
+        let mut lines: Vec<_> = value.split('\n').map(str::to_owned).collect();
+        let first = lines.first_mut()?;
+        if line.len() + first.len() > MAX_LINE {
+            return None;
+        }
+
+        *first = format!("{}{first}{}", &line[..range.start], &line[range.end..]);
+        Some(lines)
+    }
+
+    /// Returns where the first known variable is in `line`, and its value.
+    fn find_first_variable(&self, line: &str) -> Option<(Range<usize>, String)> {
         // `${name}`, or `$name` before a separator.
         let variable = regex!(r"^\$(?:\{([^}]*)\}|(\w*)(?:$|[ \t,)]))");
-        let (range, value) = line.match_indices('$').find_map(|(at, _)| {
-            let [name] = find_groups(variable, &line[at..])?;
-            let signs = if line[at..].starts_with("${") { "${}" } else { "$" };
-            Some((at..at + signs.len() + name.len(), self.find_variable(name)?))
-        })?;
-        let mut lines = value.split('\n');
-        let first = lines.next().filter(|first| line.len() + first.len() <= MAX_LINE)?;
-        line.replace_range(range, first);
-        Some(lines.map(str::to_owned).collect())
+        for (start, _) in line.match_indices('$') {
+            let Some([name]) = find_groups(variable, &line[start..]) else { continue };
+            let Some(value) = self.find_variable(name) else { continue };
+
+            let signs = if line[start..].starts_with("${") { "${}" } else { "$" };
+            return Some((start..start + signs.len() + name.len(), value));
+        }
+        None
     }
 
     fn find_variable(&self, name: &str) -> Option<String> {
         if let Some(value) = self.variables.get(name) {
             return Some(value.clone());
         }
+
+        // keepalived's predefined variables.
         match name.split([' ', '\t']).next()? {
             "_PWD" => Some(self.open_files.last()?.parent()?.display().to_string()),
             "_INSTANCE" => self.host.map(str::to_owned),
@@ -150,8 +196,11 @@ impl<'a> LineReader<'a> {
         let pattern = pattern.trim_matches(['"', '\'']);
         let files = find_included(&place.file, pattern);
         if files.is_empty() {
-            return self.lines.push(refuse(place, line, "No such file is here, so its content is missing. Run this on the machine that has it, or name that file, too."));
+            let why = "No such file is here, so its content is missing. Run this on the machine that has it, or name that file, too.";
+            self.lines.push(refuse(place, line, why));
+            return;
         }
+
         for file in files {
             match file {
                 Ok(file) if self.open_files.contains(&real_path(&file.name)) => {
@@ -184,40 +233,64 @@ fn remove_comment(line: &str) -> String {
 fn expand_list(text: &str) -> Option<Vec<String>> {
     let [kind, list, rest] =
         find_groups(regex!(r"^~\s*(SEQ[^(]*?|LST)\s*\(([^)]*)\)\s*(.*?)\s*$"), text)?;
+    match kind.strip_prefix("SEQ") {
+        Some(format) => expand_sequence(list, format, rest),
+        None => expand_values(list, rest),
+    }
+}
+
+/// Expands `name, first, step, last` of `~SEQ`. The `format` is `x` for hexadecimal numbers.
+fn expand_sequence(list: &str, format: &str, rest: &str) -> Option<Vec<String>> {
+    const MAX_STEPS: i64 = 10_000;
+
+    let (name, numbers) = list.split_once(',')?;
+    let numbers: Vec<i64> = numbers.split(',').map(parse_number).collect::<Option<_>>()?;
+    let (first, step, last) = match numbers[..] {
+        [last] => (last.signum(), last.signum(), last),
+        [first, last] => (first, if last < first { -1 } else { 1 }, last),
+        [first, step, last] => (first, step, last),
+        _ => return None,
+    };
+    let steps = (last - first).checked_div(step)?;
+    if !(0..MAX_STEPS).contains(&steps) {
+        return None;
+    }
+
     let mut lines = Vec::new();
-    if let Some(format) = kind.strip_prefix("SEQ") {
-        let (name, numbers) = list.split_once(',')?;
-        let numbers: Vec<i64> = numbers.split(',').map(parse_number).collect::<Option<_>>()?;
-        let (first, step, last) = match numbers[..] {
-            [last] => (last.signum(), last.signum(), last),
-            [first, last] => (first, if last < first { -1 } else { 1 }, last),
-            [first, step, last] => (first, step, last),
-            _ => return None,
-        };
-        let count = (last - first).checked_div(step).filter(|count| (0..10_000).contains(count))?;
-        for value in (0..=count).map(|n| first + n * step) {
-            let value = if format == "x" { format!("{value:x}") } else { value.to_string() };
-            lines.extend([format!("${}={value}", name.trim()), rest.to_owned()]);
-        }
-    } else {
-        // `{A, B}, {1, 2}, {3, 4}` sets several variables at once.
-        let groups: Vec<_> = match list.trim().strip_prefix('{') {
-            Some(groups) => groups.split('{').filter_map(|group| group.split('}').next()).collect(),
-            None => list.split(',').collect(),
-        };
-        let (names, values) = groups.split_first()?;
-        for values in values {
-            let pairs = names.split(',').zip(values.split(','));
-            lines.extend(pairs.map(|(name, value)| format!("${}={}", name.trim(), value.trim())));
-            lines.push(rest.to_owned());
-        }
+    for index in 0..=steps {
+        let value = first + index * step;
+        let value = if format == "x" { format!("{value:x}") } else { value.to_string() };
+        lines.extend([format!("${}={value}", name.trim()), rest.to_owned()]);
+    }
+    Some(lines)
+}
+
+/// Expands `name, value, value` of `~LST`.
+fn expand_values(list: &str, rest: &str) -> Option<Vec<String>> {
+    // `{A, B}, {1, 2}, {3, 4}` sets several variables at once.
+    let groups: Vec<_> = match list.trim().strip_prefix('{') {
+        Some(groups) => groups.split('{').filter_map(|group| group.split('}').next()).collect(),
+        None => list.split(',').collect(),
+    };
+    let (names, rows) = groups.split_first()?;
+
+    let mut lines = Vec::new();
+    for values in rows {
+        let pairs = names.split(',').zip(values.split(','));
+        lines.extend(pairs.map(|(name, value)| format!("${}={}", name.trim(), value.trim())));
+        lines.push(rest.to_owned());
     }
     Some(lines)
 }
 
 fn parse_number(text: &str) -> Option<i64> {
+    // Small enough that no calculation with a sequence overflows.
+    const LIMIT: u64 = 1 << 40;
+
     let text = text.trim();
-    let number =
-        text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| i64::from_str_radix(hex, 16));
-    number.ok().filter(|number| number.unsigned_abs() < 1 << 40)
+    let number = match text.strip_prefix("0x") {
+        Some(hex) => i64::from_str_radix(hex, 16).ok()?,
+        None => text.parse().ok()?,
+    };
+    (number.unsigned_abs() < LIMIT).then_some(number)
 }

@@ -1,19 +1,60 @@
-//! Which machines belong to the group, and which of them had an address first.
+//! Which machines belong to the group, and which of them had a VIP first.
 
-use super::addresses::Instance;
+use super::vips::Instance;
 use crate::output::{Config, Node};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+/// keepalived's default of `priority`.
+const USUAL_PRIORITY: u8 = 100;
+
 const STAYS: &str =
     "The address doesn't return to a machine that comes back. If it should, write `prefer: NODE`.";
 
-/// Own addresses of a machine and of its neighbours, from one `vrrp_instance`.
+/// The node addresses of a machine and of its peers, from one `vrrp_instance` or several.
 pub struct Neighbours {
     pub machine: usize,
     pub own: Option<IpAddr>,
     pub peers: Vec<IpAddr>,
+}
+
+impl Neighbours {
+    /// Adds what one more instance of the machine says. The family of the first known address counts.
+    fn merge(&mut self, instance: &Neighbours) {
+        let first_known = self.own.or(self.peers.first().copied());
+        let is_same_network =
+            self.own.is_none() || instance.own.is_none() || self.own == instance.own;
+        if !is_same_network {
+            return;
+        }
+
+        if self.own.is_none() {
+            self.own = instance.own.filter(|own| has_family_of(*own, first_known));
+        }
+        for &peer in &instance.peers {
+            let is_new = Some(peer) != self.own && !self.peers.contains(&peer);
+            if is_new && has_family_of(peer, first_known) {
+                self.peers.push(peer);
+            }
+        }
+    }
+
+    /// Guesses this machine's address: the only peer in `all` files that is neither a peer of this
+    /// machine nor known as the address of another one.
+    fn guess_own(&self, all: &[Neighbours]) -> Option<IpAddr> {
+        let candidates: BTreeSet<IpAddr> = all
+            .iter()
+            .flat_map(|other| other.peers.iter().copied())
+            .filter(|peer| !self.peers.contains(peer))
+            .filter(|peer| all.iter().all(|other| other.own != Some(*peer)))
+            .collect();
+        if candidates.len() == 1 { candidates.first().copied() } else { None }
+    }
+}
+
+fn has_family_of(address: IpAddr, other: Option<IpAddr>) -> bool {
+    other.is_none_or(|other| other.is_ipv4() == address.is_ipv4())
 }
 
 /// Lists the nodes, each with one address, and returns the node address of each machine.
@@ -24,50 +65,52 @@ pub fn list_nodes(
     names: &[Option<&str>],
     config: &mut Config,
 ) -> Vec<Option<IpAddr>> {
-    let mut own: Vec<Option<IpAddr>> = vec![None; names.len()];
-    let mut peers: Vec<Vec<IpAddr>> = vec![Vec::new(); names.len()];
-    for neighbours in all {
-        let (own, peers) = (&mut own[neighbours.machine], &mut peers[neighbours.machine]);
-        let is_ipv4 = own.iter().chain(&*peers).next().map(IpAddr::is_ipv4);
-        let fits = |address: &IpAddr| is_ipv4.is_none_or(|is_ipv4| address.is_ipv4() == is_ipv4);
-        let is_same_network = own.is_none() || neighbours.own.is_none() || *own == neighbours.own;
-        *own = own.or(neighbours.own.filter(fits));
-        for peer in neighbours.peers.iter().filter(|peer| is_same_network && fits(peer)) {
-            if Some(*peer) != *own && !peers.contains(peer) {
-                peers.push(*peer);
-            }
-        }
+    let mut machines: Vec<_> = (0..names.len())
+        .map(|machine| Neighbours { machine, own: None, peers: Vec::new() })
+        .collect();
+    for instance in all {
+        machines[instance.machine].merge(instance);
     }
+
     // If a machine's file doesn't contain its node address, the files of the others may do.
-    for n in 0..names.len() {
-        let named_by_others =
-            (0..names.len()).filter(|other| *other != n).flat_map(|other| &peers[other]);
-        let missing: BTreeSet<_> = named_by_others
-            .filter(|peer| !peers[n].contains(peer) && !own.contains(&Some(**peer)))
-            .collect();
-        if let (None, Some(address), 1) = (own[n], missing.first(), missing.len()) {
-            own[n] = Some(**address);
+    for index in 0..machines.len() {
+        if machines[index].own.is_none() {
+            machines[index].own = machines[index].guess_own(&machines);
         }
     }
-    for (address, name) in own.iter().zip(names) {
-        address.inspect(|address| config.add_node(*address, name.map(str::to_owned)));
+
+    for (machine, name) in machines.iter().zip(names) {
+        if let Some(address) = machine.own {
+            config.add_node(address, name.map(str::to_owned));
+        }
     }
-    peers.iter().flatten().for_each(|address| config.add_node(*address, None));
+    for address in machines.iter().flat_map(|machine| &machine.peers) {
+        config.add_node(*address, None);
+    }
+
+    // If all known nodes are peers of one machine, that machine is missing.
+    let own: Vec<_> = machines.iter().map(|machine| machine.own).collect();
     let known = config.nodes.len();
-    config.node_address_unknown =
-        known > 0 && own.contains(&None) && known <= peers.iter().map(Vec::len).max().unwrap_or(0);
+    let are_all_peers = machines.iter().any(|machine| machine.peers.len() >= known);
+    config.node_address_unknown = known > 0 && own.contains(&None) && are_all_peers;
     own
 }
 
-/// Returns the priority of an instance, and true if it starts as the master.
-fn read_rank(Instance { statement, .. }: &Instance<'_>) -> (u8, bool) {
-    (
-        statement.take_value("priority").unwrap_or(100),
-        statement.take_word("state") == Some("MASTER"),
-    )
+/// Orders the instances of a VIP. The first field that differs decides, and the greater one wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: u8,
+    starts_as_master: bool,
 }
 
-/// Returns the nodes to which the addresses of a group returned, the best one first. `members` are its
+fn read_rank(instance: &Instance<'_>) -> Rank {
+    Rank {
+        priority: instance.statement.take_value("priority").unwrap_or(USUAL_PRIORITY),
+        starts_as_master: instance.statement.take_word("state") == Some("MASTER"),
+    }
+}
+
+/// Returns the nodes to which the VIPs of a group returned, the best one first. `members` are its
 /// instances among `all`.
 pub fn read_preferred(
     members: &[&Instance<'_>],
@@ -79,30 +122,55 @@ pub fn read_preferred(
     sorted.dedup_by_key(|instance| instance.machine);
     sorted.sort_by_key(|instance| Reverse(read_rank(instance)));
     let Some(best) = sorted.first() else { return Vec::new() };
-    let (priority, is_master) = read_rank(best);
-    // On the others, `nopreempt` has no effect: they don't take the address from a better one anyway.
-    let stays = members
+    let rank = read_rank(best);
+
+    // A machine that gives another VIP a higher priority seems to be the backup for this one.
+    let has_better_vip = all
         .iter()
-        .any(|one| one.machine == best.machine && one.statement.take("nopreempt").is_some());
-    // Then this address belongs elsewhere.
-    let has_better =
-        all.iter().any(|other| other.machine == best.machine && read_rank(other).0 > priority);
-    let known: Vec<_> = sorted.iter().filter_map(|instance| instance.own).collect();
-    match (&sorted[..], &known[..], nodes) {
-        // keepalived ignores it with `state MASTER`.
-        _ if stays && is_master => best.statement.changed(STAYS),
-        _ if stays => {}
-        ([_, second, ..], ..) if read_rank(best) == read_rank(second) => {
-            best.statement.changed(STAYS)
+        .any(|other| other.machine == best.machine && read_rank(other).priority > rank.priority);
+    let seems_backup = rank.priority <= USUAL_PRIORITY || has_better_vip;
+
+    // `nopreempt` only matters on the best machine: the others don't take the VIP from a better one.
+    let has_nopreempt = members.iter().any(|member| {
+        member.machine == best.machine && member.statement.take("nopreempt").is_some()
+    });
+    if has_nopreempt {
+        // keepalived ignores `nopreempt` with `state MASTER`, so the VIP did return.
+        if rank.starts_as_master {
+            best.statement.changed(STAYS);
         }
-        ([_, _, ..], [better @ .., _], _) if known.len() == sorted.len() => return better.to_vec(),
-        ([_], [_], _) if is_master => return known,
-        // Of two machines, the one that isn't the master by name or priority is the backup.
-        ([_], [own], [a, b]) if priority <= 100 || has_better => {
-            best.statement.changed("This machine seems to be the backup, so `prefer` names the other one. Convert both files together to be sure.");
-            return vec![if *own == a.address { b.address } else { a.address }];
-        }
-        _ => best.statement.changed(STAYS),
+        return Vec::new();
     }
-    Vec::new()
+
+    let preferred = match sorted[..] {
+        [only] if rank.starts_as_master => only.own.map(|own| vec![own]),
+        [only] if seems_backup => prefer_partner(only, nodes),
+        [_, second, ..] if read_rank(second) != rank => list_all_but_last(&sorted),
+        _ => None,
+    };
+    let Some(preferred) = preferred else {
+        best.statement.changed(STAYS);
+        return Vec::new();
+    };
+    preferred
+}
+
+/// Returns the other one of two nodes, if only the file of the `backup` is known.
+fn prefer_partner(backup: &Instance<'_>, nodes: &[Node]) -> Option<Vec<IpAddr>> {
+    let own = backup.own?;
+    let [first, second] = nodes else { return None };
+
+    backup.statement.changed("This machine seems to be the backup, so `prefer` names the other one. Convert both files together to be sure.");
+    let partner = if first.address == own { second } else { first };
+    Some(vec![partner.address])
+}
+
+/// Returns the node addresses for `prefer`, which needn't name the worst node. `None` if any is unknown.
+fn list_all_but_last(sorted: &[&Instance<'_>]) -> Option<Vec<IpAddr>> {
+    let mut addresses = Vec::new();
+    for instance in sorted {
+        addresses.push(instance.own?);
+    }
+    addresses.pop();
+    Some(addresses)
 }

@@ -7,7 +7,8 @@
 
 use super::clients;
 use super::statements::split_command;
-use crate::output::Check;
+use crate::output::{Check, CheckKind};
+use crate::sockets::parse_port;
 use crate::source::{SourceFile, Statement, find_groups};
 use kube_vip_config::values::check_unit;
 use regex_lite::Regex;
@@ -32,18 +33,22 @@ const SHORTER_FORMS: [(&str, &str); 9] = [
     (r#"^(test|\[+) "?\$\((curl .*)\)"? (==?|-eq) "?(\d{3})"?( \]+)?$"#, "$2 | grep $4"),
 ];
 
-/// Commands that ask systemd or its predecessors whether a service is alive, and its name.
+/// Commands that ask systemd or its predecessors whether a unit is alive, and its name.
 const ASKS_FOR_UNIT: &str = r"^(?:\S*systemctl (?:-\S+ )*(?:is-active|status) (?:-\S+ )*([\w.@:-]+?)(?:\.service)?(?: -\S+)*|\S*service ([\w.@-]+) status|\S*/init\.d/([\w.@-]+) status)$";
 /// Commands that ask whether a process is alive, and its name or that of its PID file.
 const ASKS_FOR_PROCESS: &str = r#"^(?:\S*(?:pidof|pgrep|(?:killall|pkill) (?:-\S+ )*(?:-0|-s ?0|--signal[ =]0)|ps -C) (?:-\S+ )*['"]?([\w./@-]+)(?::[\w ]*)?['"]?(?: -\S+)*|\S*kill -0 [$(`]+cat (\S+)\.pid[)`])$"#;
 /// A connection by bash, and its host and port.
 const CONNECTS: &str = r"^(?:echo|exec|true|:)? ?\d?[<>]+ ?/dev/tcp/([^/]+)/(\d+)$";
 
+/// Removes what doesn't change the result of a command; see [`SHORTER_FORMS`].
 fn shorten(command: &str) -> String {
-    let replace = |text: String, (long, short): (_, &str)| {
-        Regex::new(long).map_or(text.clone(), |regex| regex.replace_all(&text, short).into())
-    };
-    SHORTER_FORMS.into_iter().fold(command.trim().to_owned(), replace)
+    let mut text = command.trim().to_owned();
+    for (long, short) in SHORTER_FORMS {
+        if let Ok(regex) = Regex::new(long) {
+            text = regex.replace_all(&text, short).into_owned();
+        }
+    }
+    text
 }
 
 pub fn base_name(program: &str) -> &str {
@@ -52,12 +57,12 @@ pub fn base_name(program: &str) -> &str {
 
 fn unit_check(unit: &str) -> Check {
     let command = ["systemctl", "is-active", unit].map(str::to_owned).into();
-    Check { host: Some(unit.to_owned()), command, ..Check::new("unit") }
+    Check { host: Some(unit.to_owned()), command, ..Check::new(CheckKind::Unit) }
 }
 
 fn port_check(port: u16) -> Check {
     let command = shell(format!("</dev/tcp/127.0.0.1/{port}"));
-    Check { port: Some(port), command, ..Check::new("tcp") }
+    Check { port: Some(port), command, ..Check::new(CheckKind::Tcp) }
 }
 
 /// Returns what must work if this process has to be alive, unless its name doesn't tell that.
@@ -65,7 +70,7 @@ pub fn check_process(process: &str) -> Option<Check> {
     // Arguments can follow.
     let name = base_name(process.split([' ', ':']).next()?);
     Some(match name {
-        // Their unit differs between distributions, or they run in a container.
+        // The unit of these programs differs between distributions, or they run in a container.
         "redis-server" => port_check(6379),
         "kube-apiserver" => port_check(6443),
         "mysqld" | "mariadbd" => port_check(3306),
@@ -73,10 +78,11 @@ pub fn check_process(process: &str) -> Option<Check> {
         "sshd" => port_check(22),
         "beam.smp" => port_check(5672),
         "dockerd" => unit_check("docker"),
-        // They run other programs.
+        // Interpreters run other programs.
         "java" | "node" | "python" | "python2" | "python3" | "perl" | "ruby" | "sh" | "bash"
         | "env" => return None,
-        _ => check_unit(name).ok().map(|_| unit_check(name))?,
+        _ if check_unit(name).is_ok() => unit_check(name),
+        _ => return None,
     })
 }
 
@@ -86,27 +92,39 @@ pub fn check_process(process: &str) -> Option<Check> {
 /// `hosts` are the names of the machine that is checked. Programs that may need `user` get it.
 pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
     let short = shorten(command);
-    // A shell or a script is only replaced if no program remains.
     let words = split_command(&short);
     let inner = match &words[..] {
         [script] => read_script(script),
         [shell, script] if is_shell(shell) => read_script(script),
         _ => shell_line(&words).cloned(),
     };
-    let is_built_in = |check: &Option<Check>| check.as_ref().is_some_and(|c| c.kind != "command");
-    let inner = inner.map(|line| check_line(&line, hosts, user));
-    inner
-        .filter(|all| all.iter().all(is_built_in))
-        .unwrap_or_else(|| check_line(command, hosts, user))
+
+    // A shell or a script is only replaced if no program remains.
+    if let Some(line) = inner {
+        let checks = check_line(&line, hosts, user);
+        if checks.iter().all(is_built_in) {
+            return checks;
+        }
+    }
+    check_line(command, hosts, user)
 }
 
+fn is_built_in(check: &Option<Check>) -> bool {
+    check.as_ref().is_some_and(|check| check.kind != CheckKind::Command)
+}
+
+fn is_program(check: &Option<Check>) -> bool {
+    check.as_ref().is_some_and(|check| check.kind == CheckKind::Command)
+}
+
+/// Returns a check for each part of `a && b`. The line stays whole if all its parts are programs.
 fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
     let short = shorten(line);
     let is_list =
         short.contains("&&") && !short.contains(['"', '\'', '(', ';']) && !short.contains("||");
     let parts: Vec<_> =
         short.split("&&").map(|part| check_part(part.trim(), hosts, user)).collect();
-    let is_program = |check: &Option<Check>| check.as_ref().is_some_and(|c| c.kind == "command");
+
     if is_list && !parts.iter().all(is_program) {
         parts
     } else {
@@ -114,33 +132,44 @@ fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Chec
     }
 }
 
+/// Translates one command or pipeline. `None`: it looks for a process in a way that can't be translated.
 fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
     let short = shorten(line);
     if let Some([unit]) = find_groups(regex!(ASKS_FOR_UNIT), &short) {
         return Some(unit_check(unit));
-    } else if let Some([process]) = find_groups(regex!(ASKS_FOR_PROCESS), &short) {
+    }
+    if let Some([process]) = find_groups(regex!(ASKS_FOR_PROCESS), &short) {
         return check_process(process);
-    } else if let Some([host, port]) = find_groups(regex!(CONNECTS), &short)
-        && let (true, Ok(port @ 1..)) = (hosts.contains(&host), port.parse())
+    }
+    if let Some([host, port]) = find_groups(regex!(CONNECTS), &short)
+        && hosts.contains(&host)
+        && let Some(port) = parse_port(port)
     {
         return Some(port_check(port));
-    } else if looks_for_processes(line) {
+    }
+    if looks_for_processes(line) {
         return None;
     }
-    let split = |part| if needs_shell(part) { Vec::new() } else { split_command(part) };
-    let pipeline: Vec<_> = short.split('|').map(split).collect();
+
+    // A part that needs a shell gets no words, so it is neither harmless nor translated.
+    let pipeline: Vec<_> = short
+        .split('|')
+        .map(|part| if needs_shell(part) { Vec::new() } else { split_command(part) })
+        .collect();
     let is_harmless = pipeline.iter().all(|words| clients::is_harmless(words));
-    let check = clients::translate(&pipeline, hosts).unwrap_or(Check::new("command"));
-    let user = user.filter(|_| !is_harmless).map(str::to_owned);
-    // sudo doesn't work under the unit.
+    let check = clients::translate(&pipeline, hosts).unwrap_or(Check::new(CheckKind::Command));
+    let user = if is_harmless { None } else { user.map(str::to_owned) };
+
+    // sudo doesn't work in kube-vip's systemd unit.
     Some(Check { command: to_program(line.trim_start_matches("sudo ")), user, ..check })
 }
 
 /// Returns the commands of a script on this machine as one line, without comments and plain output.
 fn read_script(path: &str) -> Option<String> {
     let file = SourceFile::read(path).ok().filter(|file| file.text.starts_with("#!"))?;
-    let is_command = |line: &&str| !regex!(r"^(#|$|set -\w+$|echo [^|>;&]*$)").is_match(line);
-    let lines: Vec<_> = file.text.lines().map(str::trim).filter(is_command).collect();
+    let needless = regex!(r"^(#|$|set -\w+$|echo [^|>;&]*$)");
+    let lines: Vec<_> =
+        file.text.lines().map(str::trim).filter(|line| !needless.is_match(line)).collect();
     Some(lines.join("; ").replace("then; ", "then ").replace("else; ", "else "))
 }
 
@@ -156,7 +185,7 @@ fn is_shell(program: &str) -> bool {
 
 /// Returns true if the text contains a command that looks for processes.
 fn looks_for_processes(text: &str) -> bool {
-    // These list containers.
+    // `docker ps` and the like list containers, not processes.
     let text = regex!("(docker|podman|compose) ps").replace_all(text, "");
     regex!(r#"(^|[\s/`(;|&'"])(pidof|pgrep|pkill|killall|ps)\s|kill -0|/proc/[$`]"#).is_match(&text)
 }
@@ -175,8 +204,9 @@ pub fn to_program(command: &str) -> Vec<String> {
     if needs_shell(command) { shell(command.to_owned()) } else { split_command(command) }
 }
 
+/// Returns the command that runs `line` in a shell.
 pub fn shell(line: String) -> Vec<String> {
-    // Only bash knows these.
+    // Only bash knows `/dev/tcp`, `[[` and `&>`.
     let is_bash = regex!(r"/dev/tcp/|\[\[|&>").is_match(&line);
     vec![if is_bash { "/bin/bash" } else { "/bin/sh" }.to_owned(), "-c".to_owned(), line]
 }
@@ -186,11 +216,14 @@ pub fn to_shell(program: &[String]) -> String {
     if let Some(line) = shell_line(program) {
         return format!("( {line} )");
     }
-    let quote = |word: &String| match regex!(r"^[\w/.+=:,@%-]+$").is_match(word) {
-        true => word.clone(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    };
-    program.iter().map(quote).collect::<Vec<_>>().join(" ")
+    program.iter().map(|word| quote_for_shell(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn quote_for_shell(word: &str) -> String {
+    if regex!(r"^[\w/.+=:,@%-]+$").is_match(word) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Joins programs to one that runs all of them: `&&` stops at the first that fails, `;` doesn't.
@@ -198,13 +231,18 @@ pub fn join(programs: Vec<&Vec<String>>, separator: &str) -> Vec<String> {
     match programs[..] {
         [] => Vec::new(),
         [only] => only.clone(),
-        _ => shell(programs.iter().map(|one| to_shell(one)).collect::<Vec<_>>().join(separator)),
+        _ => {
+            let lines: Vec<_> = programs.iter().map(|program| to_shell(program)).collect();
+            shell(lines.join(separator))
+        }
     }
 }
 
-/// Returns the one user for programs that had these: root, if one of them had that.
+/// Returns one user for programs that had several: root if it is among `users`, or else the first.
 pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Option<String> {
-    users.flatten().min_by_key(|user| *user != "root").cloned()
+    let users: Vec<&String> = users.flatten().collect();
+    let root = users.iter().find(|user| user.as_str() == "root");
+    root.or(users.first()).map(|user| user.to_string())
 }
 
 /// Reports if a program of the new file, which had the user `old`, has another one now.

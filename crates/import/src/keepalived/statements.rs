@@ -9,36 +9,31 @@ const MAX_DEPTH: usize = 16;
 /// Parses all lines. Brackets that don't fit are reported as statements that can't be used.
 pub fn parse(lines: Vec<Statement>) -> Vec<Statement> {
     let mut tree = Tree::default();
+    // The number of open blocks beyond `MAX_DEPTH`, whose braces are ignored.
     let mut too_deep = 0;
     // Braces count unless they are in double quotes, or belong to a variable without a value.
     let brace_or_text = regex!(r#"[{}]|(?:"[^"]*"?|\$\{[^}]*\}|[^{}])+"#);
+
     for line in lines {
+        // The line has been refused already.
         if line.has_outcome() {
             tree.block().push(line);
             continue;
         }
+
         let Statement { place, text, .. } = line;
         for part in brace_or_text.find_iter(&text) {
             match part.as_str().trim() {
                 "" => {}
                 "{" if tree.open.len() == MAX_DEPTH => too_deep += 1,
-                "{" => {
-                    // The brace can be on the line after its statement.
-                    let last =
-                        tree.block().pop_if(|last| last.block.is_empty() && !last.has_outcome());
-                    tree.open.push(last.unwrap_or(make(&place, "")));
-                }
+                "{" => open_block(&mut tree, &place),
                 "}" if too_deep > 0 => too_deep -= 1,
-                "}" if tree.close().is_some() => {}
-                "}" => tree.block().push(refuse(
-                    &place,
-                    "}",
-                    "It closes a block that isn't open. Check what belongs to which block.",
-                )),
+                "}" => close_block(&mut tree, &place),
                 text => tree.block().push(make(&place, text)),
             }
         }
     }
+
     while let Some(head) = tree.close() {
         let note = refuse(
             &head.place,
@@ -48,6 +43,21 @@ pub fn parse(lines: Vec<Statement>) -> Vec<Statement> {
         tree.block().push(note);
     }
     tree.top
+}
+
+/// Starts the block of the latest statement, which can be on the line before the brace.
+fn open_block(tree: &mut Tree, place: &Place) {
+    let head = tree.block().pop_if(|last| last.block.is_empty() && !last.has_outcome());
+    tree.open.push(head.unwrap_or(make(place, "")));
+}
+
+fn close_block(tree: &mut Tree, place: &Place) {
+    if tree.open.is_empty() {
+        let why = "It closes a block that isn't open. Check what belongs to which block.";
+        tree.block().push(refuse(place, "}", why));
+        return;
+    }
+    tree.close();
 }
 
 pub fn make(place: &Place, text: &str) -> Statement {
@@ -79,21 +89,29 @@ pub fn split_command(text: &str) -> Vec<String> {
 
 /// Replaces `\x41`, `\101`, `\n` …
 fn unescape(escape: &Captures<'_>) -> String {
-    let byte = |digits, radix| char::from(u16::from_str_radix(digits, radix).unwrap_or(0) as u8);
-    let c = match (escape.get(1), escape.get(2)) {
-        (Some(hex), _) => byte(hex.as_str(), 16),
-        (_, Some(octal)) => byte(octal.as_str(), 8),
-        _ => match &escape[3] {
-            "a" => '\u{7}',
-            "b" => '\u{8}',
-            "E" => '\u{1b}',
-            "f" => '\u{c}',
-            "n" => '\n',
-            "r" => '\r',
-            "t" => '\t',
-            "v" => '\u{b}',
-            other => return other.to_owned(),
-        },
+    if let Some(hex) = escape.get(1) {
+        return parse_byte(hex.as_str(), 16).into();
+    }
+    if let Some(octal) = escape.get(2) {
+        return parse_byte(octal.as_str(), 8).into();
+    }
+
+    let character = match &escape[3] {
+        "a" => '\u{7}',
+        "b" => '\u{8}',
+        "E" => '\u{1b}',
+        "f" => '\u{c}',
+        "n" => '\n',
+        "r" => '\r',
+        "t" => '\t',
+        "v" => '\u{b}',
+        other => return other.to_owned(),
     };
-    c.into()
+    character.into()
+}
+
+/// Returns the lowest byte of a number as a character. No digits at all mean 0.
+fn parse_byte(digits: &str, radix: u32) -> char {
+    let number = u16::from_str_radix(digits, radix).unwrap_or(0);
+    char::from(number as u8)
 }

@@ -1,6 +1,6 @@
 //! Splits a configuration of nginx into statements and blocks.
 
-use crate::source::{Place, SourceFile, Statement, Tree, find_included};
+use crate::source::{BYTE_ORDER_MARK, Place, SourceFile, Statement, Tree, find_included};
 
 /// Real files have four levels. Deeper blocks are read as if they ended at once.
 const MAX_DEPTH: usize = 12;
@@ -26,6 +26,7 @@ struct Reader {
 pub fn parse(file: &SourceFile) -> Vec<Statement> {
     let mut reader = Reader::default();
     reader.read_file(file);
+    // Close the blocks whose `}` is missing.
     while reader.tree.close().is_some() {}
     reader.tree.top
 }
@@ -35,7 +36,7 @@ impl Reader {
         self.files += 1;
         let mut words = Vec::new();
         let mut place = Place { file: file.name.clone(), line: 1 };
-        for token in regex!(TOKEN).find_iter(file.text.trim_start_matches('\u{feff}')) {
+        for token in regex!(TOKEN).find_iter(file.text.trim_start_matches(BYTE_ORDER_MARK)) {
             let token = token.as_str();
             match token {
                 "{" => self.tree.open.push(make(&place, std::mem::take(&mut words))),
@@ -43,6 +44,7 @@ impl Reader {
                 _ if token.starts_with(['#', '\n']) => {}
                 _ => words.push(unquote(token)),
             }
+
             if token == "}" || self.tree.open.len() > MAX_DEPTH {
                 self.tree.close();
             }
@@ -55,22 +57,33 @@ impl Reader {
         if words.is_empty() {
             return;
         }
+
         let mut statement = make(place, words);
         let is_upstream = self.tree.open.last().is_some_and(|open| open.is("upstream"));
-        if statement.is("listen") || statement.is("server") && is_upstream {
+        if statement.is("listen") || (statement.is("server") && is_upstream) {
             statement.block = split_parameters(&statement);
         }
-        // Other parts of the file aren't converted.
-        if !statement.is("include") || self.tree.open.iter().any(|open| open.is("http")) {
-            return self.tree.block().push(statement);
+
+        // The block `http` isn't converted, so its includes aren't needed.
+        let is_in_http = self.tree.open.iter().any(|open| open.is("http"));
+        if statement.is("include") && !is_in_http {
+            self.include(&statement);
         }
+        self.tree.block().push(statement);
+    }
+
+    /// Reads the files that an `include` names into the open block.
+    fn include(&mut self, statement: &Statement) {
         let pattern = statement.word(1);
         let found = find_included(&statement.place.file, pattern);
         statement.used();
+
         // At the top, wildcards are for modules, which may be missing.
-        if found.is_empty() && !(self.tree.open.is_empty() && pattern.contains('*')) {
+        let may_be_missing = self.tree.open.is_empty() && pattern.contains('*');
+        if found.is_empty() && !may_be_missing {
             statement.lost("No such file is here, so its content is missing. Run this on the machine that has it.");
         }
+
         for file in found {
             match file {
                 _ if self.files >= MAX_FILES => {
@@ -80,7 +93,6 @@ impl Reader {
                 Err(why) => statement.lost(&why),
             }
         }
-        self.tree.block().push(statement);
     }
 }
 
@@ -90,17 +102,20 @@ fn make(place: &Place, words: Vec<String>) -> Statement {
 
 /// Removes the quotes and backslashes of a word.
 fn unquote(word: &str) -> String {
-    let word = regex!(r#"(?s)^(?:"((?:\\.|[^"])*)"?|'((?:\\.|[^'])*)'?)"#).replace(word, "$1$2");
+    let quoted_start = regex!(r#"(?s)^(?:"((?:\\.|[^"])*)"?|'((?:\\.|[^'])*)'?)"#);
+    let word = quoted_start.replace(word, "$1$2");
     regex!(r"(?s)\\(.)").replace_all(&word, "$1").into()
 }
 
 /// Makes a statement of each parameter, e.g. `weight=2`.
 fn split_parameters(line: &Statement) -> Vec<Statement> {
-    let split = |word: &String| {
+    let mut parameters = Vec::new();
+    for word in line.words_from(2) {
+        let name_and_value = word.splitn(2, '=').map(str::to_owned).collect();
         let text = format!("{} {} {word}", line.name(), line.word(1));
-        Statement::new(&line.place, word.splitn(2, '=').map(str::to_owned).collect(), &text)
-    };
-    line.words_from(2).iter().map(split).collect()
+        parameters.push(Statement::new(&line.place, name_and_value, &text));
+    }
+    parameters
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@ mod tests;
 
 pub use rows::ROWS;
 
-use crate::output::{Backend, Balancer, Check, Config, Pace};
+use crate::output::{Backend, Balancer, Check, CheckKind, Config, Pace};
 use crate::replaced::OldBalancer;
 use crate::sockets;
 use crate::source::{SourceFile, Statement, find_all, find_named, parse_time, take_all};
 use rows::KEEP_NGINX;
 use std::collections::BTreeSet;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// nginx closes quiet connections after this time, if the file sets no other.
@@ -31,8 +32,9 @@ pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBa
     for stream in take_all(&statements, "stream") {
         read_stream(&stream.block, &mut balancers);
     }
-    // A file that `stream` includes.
+    // A file that `stream` includes has its servers at the top level.
     read_stream(&statements, &mut balancers);
+
     let ports = balancers.iter().map(|balancer| balancer.port).collect();
     let has_other_work = !find_all(&statements, "http").is_empty();
     let balancers = config.add_balancers(balancers);
@@ -41,11 +43,14 @@ pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBa
 
 fn read_stream(stream: &[Statement], balancers: &mut Vec<Balancer>) {
     for own in take_all(stream, "server").into_iter().filter(|own| !own.block.is_empty()) {
+        // Only a server for HTTP has locations.
         if own.take("location").is_some() {
             own.lost(KEEP_NGINX);
             continue;
         }
-        for mut balancer in (StreamServer { own, stream }).read() {
+
+        let server = StreamServer { own, stream };
+        for mut balancer in server.read() {
             if balancers.iter().any(|other| other.name == balancer.name) {
                 balancer.name += &format!("-{}", balancer.port);
             }
@@ -68,8 +73,8 @@ impl<'a> StreamServer<'a> {
         self.take(name)?.read_time("s").filter(|time| !time.is_zero())
     }
 
-    /// Returns a load balancer for each port.
-    fn read(&self) -> Vec<Balancer> {
+    /// Returns the settings that are the same for all ports.
+    fn read_settings(&self) -> Balancer {
         let mut model = Balancer {
             connect_timeout: self.take_time("proxy_connect_timeout"),
             idle_timeout: Some(self.take_time("proxy_timeout").unwrap_or(USUAL_TIMEOUT)),
@@ -77,24 +82,34 @@ impl<'a> StreamServer<'a> {
             check: self.read_check(),
             ..Balancer::default()
         };
+
         // Own rules replace all those of `stream`.
         let rules =
             if self.own.take("allow, deny").is_some() { &self.own.block } else { self.stream };
-        let limit = rules.iter().find(|rule| rule.is("deny"));
-        model.obstacles.extend(
-            limit.map(|rule| {
-                format!("It would accept the clients that `{}` refused.", rule.quote())
-            }),
-        );
+        if let Some(rule) = rules.iter().find(|rule| rule.is("deny")) {
+            model
+                .obstacles
+                .push(format!("It would accept the clients that `{}` refused.", rule.quote()));
+        }
+
         self.read_servers(&mut model);
+        model
+    }
+
+    /// Returns a load balancer for each port.
+    fn read(&self) -> Vec<Balancer> {
+        let model = self.read_settings();
         let starts_tls = self.is_on("proxy_ssl");
-        let (mut balancers, mut seen) = (Vec::new(), BTreeSet::new());
+
+        let mut balancers = Vec::new();
+        let mut seen = BTreeSet::new();
         for listen in take_all(&self.own.block, "listen") {
             let udp = listen.take("udp").is_some();
             let Some((address, ports)) = sockets::parse_listen(listen.word(1)) else {
                 listen.lost(sockets::CANNOT_LISTEN);
                 continue;
             };
+
             for port in ports {
                 // One load balancer hears IPv4 and IPv6.
                 if !seen.insert((address, port, udp)) {
@@ -118,53 +133,37 @@ impl<'a> StreamServer<'a> {
     /// Reads the check of the commercial version.
     fn read_check(&self) -> Option<Check> {
         let statement = self.take("health_check")?;
-        let value = |name: &str| {
-            statement.words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
-        };
-        if value("match").is_some() || statement.has_word("udp") {
+        if find_parameter(statement, "match").is_some() || statement.has_word("udp") {
             statement.changed(
                 "The check only connects by TCP now. It can also have `send` and `text`, or `dns`.",
             );
         }
-        let number = |name: &str| value(name).and_then(|value| value.parse().ok());
+
         // nginx checks every 5 s, and one result is enough.
         let pace = Pace {
-            interval: value("interval")
+            interval: find_parameter(statement, "interval")
                 .and_then(|time| parse_time(time, "s"))
                 .or(Some(Duration::from_secs(5))),
             timeout: self.take_time("health_check_timeout"),
-            rise: number("passes").or(Some(1)),
-            fall: number("fails").or(Some(1)),
+            rise: parse_parameter(statement, "passes").or(Some(1)),
+            fall: parse_parameter(statement, "fails").or(Some(1)),
         };
-        let port = value("port").and_then(|port| port.parse().ok());
-        Some(Check { port, pace, ..Check::new("tcp") })
+        let port = parse_parameter(statement, "port");
+        Some(Check { port, pace, ..Check::new(CheckKind::Tcp) })
     }
 
     /// Finds the servers that `proxy_pass` names.
     fn read_servers(&self, model: &mut Balancer) {
         let Some(pass) = self.own.take("proxy_pass") else { return };
-        let mut name = pass.word(1);
-        let variable = name.split(':').next().unwrap_or(name);
-        if variable.starts_with('$') {
-            let map = self.stream.iter().find(|map| map.is("map") && map.word(2) == variable);
-            let default = map.and_then(|map| map.block.iter().find(|line| line.is("default")));
-            let Some(default) = default else {
-                pass.lost(KEEP_NGINX);
-                return;
-            };
-            pass.changed(&format!(
-                "All clients get the servers of {} now, whatever they ask for.",
-                default.word(1)
-            ));
-            name = default.word(1);
-        }
-        let upstream = find_named(self.stream, "upstream", name);
-        let Some(upstream) = upstream else {
+        let Some(name) = self.resolve_variable(pass) else { return };
+
+        let Some(upstream) = find_named(self.stream, "upstream", name) else {
             let name = name.strip_suffix(":$server_port").unwrap_or(name);
             let sockets::Target { host, port } = sockets::parse_target(name);
             model.backends = vec![Backend { host, port, ..Backend::default() }];
             return;
         };
+
         upstream.used();
         model.name = name.to_owned();
         model.backends = take_all(&upstream.block, "server").into_iter().map(read_server).collect();
@@ -177,15 +176,48 @@ impl<'a> StreamServer<'a> {
             upstream.changed("Clients wait now while the other servers are full. A backup only gets them if those fail.");
         }
 
-        let Some(method) = upstream.take("least_conn, least_time, random, hash, ip_hash") else {
-            return;
-        };
-        model.balance =
-            Some(if method.is("hash, ip_hash") { "sourceHash" } else { "leastConnections" });
-        if method.is("hash") && !method.word(1).contains("remote_addr") {
-            method.changed("Only the client's address chooses its server now.");
-        }
+        model.balance = read_balance(upstream);
     }
+
+    /// Returns the target of `proxy_pass`. A variable stands for the default of its `map`.
+    fn resolve_variable(&self, pass: &'a Statement) -> Option<&'a str> {
+        let target = pass.word(1);
+        if !target.starts_with('$') {
+            return Some(target);
+        }
+
+        let variable = target.split(':').next().unwrap_or(target);
+        let map = self.stream.iter().find(|map| map.is("map") && map.word(2) == variable);
+        let default = map.and_then(|map| map.block.iter().find(|line| line.is("default")));
+        let Some(default) = default else {
+            pass.lost(KEEP_NGINX);
+            return None;
+        };
+
+        pass.changed(&format!(
+            "All clients get the servers of {} now, whatever they ask for.",
+            default.word(1)
+        ));
+        Some(default.word(1))
+    }
+}
+
+/// Returns the value of the word `name=value` in a statement.
+fn find_parameter<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
+    statement.words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+}
+
+fn parse_parameter<T: FromStr>(statement: &Statement, name: &str) -> Option<T> {
+    find_parameter(statement, name)?.parse().ok()
+}
+
+/// Reads how a server is chosen. `None`: each in turn.
+fn read_balance(upstream: &Statement) -> Option<&'static str> {
+    let method = upstream.take("least_conn, least_time, random, hash, ip_hash")?;
+    if method.is("hash") && !method.word(1).contains("remote_addr") {
+        method.changed("Only the client's address chooses its server now.");
+    }
+    Some(if method.is("hash, ip_hash") { "sourceHash" } else { "leastConnections" })
 }
 
 fn read_server(server: &Statement) -> Backend {

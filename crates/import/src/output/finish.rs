@@ -1,16 +1,18 @@
 //! Corrects what the daemon would refuse, and connects the parts that came from different files.
 
 use super::limits::{Notes, check_interface, fit, is_valid, remove_invalid};
-use super::{Backend, Balancer, Check, Config, Node, UNKNOWN_ADDRESS, Vip};
+use super::{Backend, Balancer, Check, CheckKind, Config, Node, UNKNOWN_VIP, Vip};
+use crate::sockets::DNS_PORT;
 use kube_vip_config::values::{self, limits};
-use kube_vip_config::{DEFAULT_NODE_PORT, MAX_VIPS, parse_node_id};
+use kube_vip_config::{DEFAULT_NODE_PORT, InvalidValue, MAX_VIPS, parse_node_id};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-const DNS_PORT: u16 = 53;
+/// The daemon cuts longer names of load balancers.
+const MAX_NAME_CHARS: usize = 64;
 
 impl Config {
-    /// Corrects the addresses, nodes and load balancers. None of them changes afterwards.
+    /// Corrects the VIPs, nodes and load balancers. None of them changes afterwards.
     pub fn finish_addresses(&mut self) {
         if self.vips.is_empty() {
             self.guess_vips();
@@ -19,18 +21,20 @@ impl Config {
         self.finish_nodes();
         self.finish_balancers();
         if self.vips.is_empty() {
-            self.vips.push(Vip::new(UNKNOWN_ADDRESS));
+            self.vips.push(Vip::new(UNKNOWN_VIP));
         }
     }
 
-    /// Corrects what the addresses run and follow.
-    pub fn finish_services(&mut self) {
-        let has_dns_balancer = self.balancers.iter().any(|one| one.udp && one.port == DNS_PORT);
+    /// Corrects the hooks and health checks of the VIPs.
+    pub fn finish_vip_settings(&mut self) {
+        let has_dns_balancer =
+            self.balancers.iter().any(|balancer| balancer.udp && balancer.port == DNS_PORT);
         for vip in &mut self.vips {
             remove_invalid(&mut vip.hooks.user, "user", values::check_account, &mut self.notes);
             let Some(health_check) = &mut vip.health_check else { continue };
             remove_invalid(&mut health_check.user, "user", values::check_account, &mut self.notes);
-            // A DNS server on the machines may answer from their node addresses, which clients ignore.
+
+            // A DNS server on the machines may answer from its node address, which clients ignore.
             if !has_dns_balancer && health_check.checks.iter().any(is_dns) {
                 vip.redirect = vec![format!("{DNS_PORT}/udp")];
                 self.notes.push(format!("`redirect` makes the DNS server answer from {}, and opens its port in firewalld. Pi-hole, dnsmasq and BIND don't need it.", vip.address));
@@ -40,19 +44,19 @@ impl Config {
 
     /// Returns true if a program has a user of its own. Then root starts the daemon, which needs one, too.
     pub(super) fn needs_root(&self) -> bool {
-        let has_user = |vip: &Vip| {
-            vip.hooks.user.is_some()
-                || vip.health_check.iter().any(|health_check| health_check.user.is_some())
-        };
-        let used = self.balancers.iter().filter(|balancer| balancer.is_enabled());
-        let mut checks = used.flat_map(|balancer| &balancer.check);
-        self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some())
+        let mut vip_checks = self.vips.iter().flat_map(|vip| &vip.health_check);
+        let balancers = self.balancers.iter().filter(|balancer| balancer.is_enabled());
+        let mut backend_checks = balancers.flat_map(|balancer| &balancer.check);
+
+        self.vips.iter().any(|vip| vip.hooks.user.is_some())
+            || vip_checks.any(|check| check.user.is_some())
+            || backend_checks.any(|check| check.user.is_some())
     }
 
     /// If no file names VIPs, they are those on which load balancers listened.
     fn guess_vips(&mut self) {
         let bound = self.balancers.iter().filter_map(|balancer| balancer.address);
-        let addresses: BTreeSet<_> = bound.filter(|ip| can_be_shared(*ip)).collect();
+        let addresses: BTreeSet<_> = bound.filter(|ip| can_be_vip(*ip)).collect();
         for address in addresses.into_iter().take(MAX_VIPS) {
             self.vips.push(Vip::new(address));
             self.notes.push(format!("{address} is under `vip`, because a load balancer listened on it. Replace it if it is a machine's address."));
@@ -62,11 +66,13 @@ impl Config {
     fn finish_vips(&mut self) {
         for vip in &mut self.vips {
             remove_invalid(&mut vip.interface, "interface", check_interface, &mut self.notes);
+
             let address = vip.address;
-            let is_own = self.nodes.iter().any(|node| node.address == address);
-            if is_own || address != UNKNOWN_ADDRESS && !can_be_shared(address) {
+            let is_node_address = self.nodes.iter().any(|node| node.address == address);
+            let is_invalid = address != UNKNOWN_VIP && !can_be_vip(address);
+            if is_node_address || is_invalid {
                 self.notes.push(format!("{address} can't be shared. Choose an unused address of your network, which is no machine's own."));
-                vip.address = UNKNOWN_ADDRESS;
+                vip.address = UNKNOWN_VIP;
             }
         }
     }
@@ -78,90 +84,121 @@ impl Config {
             is_valid(&node.address.to_string(), "node", values::parse_host_address, notes)
         });
         self.nodes.sort_unstable_by_key(|node| node.address);
+
         // The same machine gets the same name wherever its file is converted.
-        let short =
-            |node: &Node| regex!("^.*[.:]").replace(&node.address.to_string(), "node").into_owned();
-        let long = |node: &Node| format!("node-{}", node.address).replace([':', '.'], "-");
-        let is_unique = BTreeSet::from_iter(self.nodes.iter().map(short)).len() == self.nodes.len();
+        let short_ids: BTreeSet<_> = self.nodes.iter().map(short_id).collect();
+        let are_short_ids_unique = short_ids.len() == self.nodes.len();
         let mut ids = BTreeSet::new();
         for node in &mut self.nodes {
             remove_invalid(&mut node.id, "id", |id| Ok(parse_node_id(id)?), notes);
             remove_invalid(&mut node.interface, "interface", check_interface, notes);
-            let id = node.id.take().or(is_unique.then(|| short(node)));
-            node.id = id.filter(|id| !ids.contains(id)).or(Some(long(node)));
-            ids.extend(node.id.clone());
+
+            if node.id.is_none() && are_short_ids_unique {
+                node.id = Some(short_id(node));
+            }
+            let id = match &node.id {
+                Some(id) if !ids.contains(id) => id.clone(),
+                _ => long_id(node),
+            };
+            ids.insert(id.clone());
+            node.id = Some(id);
         }
     }
 
     fn finish_balancers(&mut self) {
-        for n in 0..self.balancers.len() {
-            let (earlier, rest) = self.balancers.split_at_mut(n);
+        for index in 0..self.balancers.len() {
+            let (earlier, rest) = self.balancers.split_at_mut(index);
             let balancer = &mut rest[0];
-            balancer.name = balancer.name.replace(char::is_control, " ").chars().take(64).collect();
+            balancer.name =
+                balancer.name.replace(char::is_control, " ").chars().take(MAX_NAME_CHARS).collect();
+
             let mut notes = Notes::new();
             balancer.finish_keys(&mut notes);
             balancer.avoid_circles(&self.nodes, &self.vips, &mut notes);
             self.notes.extend(notes.iter().map(|note| format!("{}: {note}", balancer.name)));
-            balancer.obstacles.extend(balancer.find_obstacle(earlier, &self.vips));
+
+            if let Some(obstacle) = balancer.find_obstacle(earlier, &self.vips) {
+                balancer.obstacles.push(obstacle);
+            }
         }
     }
 }
 
-/// Returns true if the followed service seems to be a DNS server, but not Pi-hole.
+/// Returns true if the checked program seems to be a DNS server, but not Pi-hole.
 fn is_dns(check: &Check) -> bool {
     // dnsmasq, Pi-hole and BIND are missing, because they answer from the right address.
     let words = regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
     match check.kind {
-        "dns" => check.port == Some(DNS_PORT) && check.host.as_deref() != Some("pi.hole"),
-        "unit" | "command" => words.is_match(&check.command.join(" ")),
+        CheckKind::Dns => check.port == Some(DNS_PORT) && check.host.as_deref() != Some("pi.hole"),
+        CheckKind::Unit | CheckKind::Command => words.is_match(&check.command.join(" ")),
         _ => check.port == Some(DNS_PORT),
     }
 }
 
-fn can_be_shared(address: IpAddr) -> bool {
+/// Returns `node7` for the address 10.0.0.7.
+fn short_id(node: &Node) -> String {
+    regex!("^.*[.:]").replace(&node.address.to_string(), "node").into_owned()
+}
+
+/// Returns `node-10-0-0-7` for the address 10.0.0.7.
+fn long_id(node: &Node) -> String {
+    format!("node-{}", node.address).replace([':', '.'], "-")
+}
+
+fn check_host(host: &str) -> Result<(), InvalidValue> {
+    if host.parse::<IpAddr>().is_ok() {
+        values::parse_host_address(host)?;
+    } else {
+        values::parse_host_name(host)?;
+    }
+    Ok(())
+}
+
+fn can_be_vip(address: IpAddr) -> bool {
     values::parse_vip(&address.to_string()).is_ok()
 }
 
 impl Balancer {
     /// Returns why the load balancer can't work, if so.
     fn find_obstacle(&self, earlier: &[Balancer], vips: &[Vip]) -> Option<String> {
-        let uses_same_port = |other: &&Balancer| {
-            let are_apart = self.address.zip(other.address).is_some_and(|(a, b)| a != b);
-            other.is_enabled() && other.port == self.port && other.udp == self.udp && !are_apart
-        };
-        match self.address {
-            Some(ip) if !vips.iter().any(|vip| vip.address == ip) => Some(format!(
+        if let Some(ip) = self.address
+            && !vips.iter().any(|vip| vip.address == ip)
+        {
+            return Some(format!(
                 "{ip} isn't under `vip`. To accept clients on all addresses, write only the port in `listen`."
-            )),
-            _ if self.backends.is_empty() => Some("It has no servers that can be used.".to_owned()),
-            _ => Some(format!(
-                "{} already uses its port.",
-                earlier.iter().find(uses_same_port)?.name
-            )),
+            ));
         }
+        if self.backends.is_empty() {
+            return Some("It has no servers that can be used.".to_owned());
+        }
+
+        let rival =
+            earlier.iter().find(|other| other.is_enabled() && self.shares_port_with(other))?;
+        Some(format!("{} already uses its port.", rival.name))
+    }
+
+    fn shares_port_with(&self, other: &Balancer) -> bool {
+        let shares_address =
+            self.address.is_none() || other.address.is_none() || self.address == other.address;
+        shares_address && self.port == other.port && self.udp == other.udp
     }
 
     /// Corrects all values that the daemon would refuse.
     fn finish_keys(&mut self, notes: &mut Notes) {
         fit(&mut self.connect_timeout, &limits::CONNECT_TIMEOUT, "connectTimeout", notes);
         fit(&mut self.idle_timeout, &limits::IDLE_TIMEOUT, "idleTimeout", notes);
-        if self.udp && self.send_proxy.take().is_some() {
+        if self.udp && self.send_proxy.is_some() {
+            self.send_proxy = None;
             notes.push("Left out `sendProxy`: it works with TCP only.".to_owned());
         }
-        self.backends.retain_mut(|backend| {
-            fit(&mut backend.weight, &limits::BACKEND_WEIGHT, "weight", notes);
-            fit(&mut backend.max_connections, &limits::CONNECTIONS, "maxConnections", notes);
-            let check_host = |host: &str| match host.parse::<IpAddr>() {
-                Ok(_) => values::parse_host_address(host).map(drop),
-                Err(_) => values::parse_host_name(host).map(drop),
-            };
-            // Names in `.local` are those of mDNS (RFC 6762), except those of Kubernetes.
-            let host = &backend.host;
-            if regex!(r"(?i)\.local\.?$").is_match(host) && !host.contains(".cluster.local") {
-                notes.push(format!("{host} won't resolve by mDNS (Avahi). Unless DNS or /etc/hosts has it, write the IP address."));
+
+        for mut backend in std::mem::take(&mut self.backends) {
+            backend.finish_keys(notes);
+            if is_valid(&backend.host, "server", check_host, notes) {
+                self.backends.push(backend);
             }
-            is_valid(host, "server", check_host, notes)
-        });
+        }
+
         if let Some(check) = &mut self.check {
             check.remove_invalid(notes);
             check.pace.fit(notes);
@@ -171,33 +208,59 @@ impl Balancer {
     /// If the servers run on the nodes, on the same port, the load balancer must leave their addresses to
     /// them.
     fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
-        let (port, own) = (self.port, self.address);
-        let is_same_port = |backend: &Backend| backend.port.is_none_or(|other| other == port);
-        let has_address = |backend: &Backend, ip: IpAddr| backend.host.parse() == Ok(ip);
-        self.backends.retain(|backend| {
-            let listens_on = |vip: &&Vip| own.is_none_or(|own| own == vip.address);
-            let is_self = is_same_port(backend)
-                && vips.iter().filter(listens_on).any(|vip| has_address(backend, vip.address));
-            if is_self {
+        let port = self.port;
+        let own_vips: Vec<_> =
+            vips.iter().filter(|vip| self.address.is_none_or(|own| own == vip.address)).collect();
+        for backend in std::mem::take(&mut self.backends) {
+            let is_at_own_vip = own_vips.iter().any(|vip| backend.has_address(vip.address));
+            if is_at_own_vip && backend.keeps_port(port) {
                 notes.push(format!(
                     "Left out the server {}: it is the load balancer itself.",
                     backend.host
                 ));
+            } else {
+                self.backends.push(backend);
             }
-            !is_self
-        });
-        let is_on_node = |backend: &Backend| {
-            regex!(r"(^|\.)localhost\.*$").is_match(&backend.host)
-                || backend.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-                || nodes.iter().any(|node| has_address(backend, node.address))
-        };
-        let has_own_server =
-            self.backends.iter().any(|backend| is_same_port(backend) && is_on_node(backend));
-        self.only_vips = own.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
+        }
+
+        let has_own_server = self
+            .backends
+            .iter()
+            .any(|backend| backend.keeps_port(port) && backend.is_on_node(nodes));
+        self.only_vips = self.address.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
         if has_own_server {
             notes.push(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's address only, not on all addresses."));
         } else if self.only_vips {
             notes.push(format!("It listens only on the addresses in `vip`, because the nodes use port {port} themselves."));
         }
+    }
+}
+
+impl Backend {
+    /// Corrects the numbers that the daemon would refuse, and warns of a name that it can't resolve.
+    fn finish_keys(&mut self, notes: &mut Notes) {
+        fit(&mut self.weight, &limits::BACKEND_WEIGHT, "weight", notes);
+        fit(&mut self.max_connections, &limits::CONNECTIONS, "maxConnections", notes);
+
+        // Names in `.local` are those of mDNS (RFC 6762), except those of Kubernetes.
+        let host = &self.host;
+        if regex!(r"(?i)\.local\.?$").is_match(host) && !host.contains(".cluster.local") {
+            notes.push(format!("{host} won't resolve by mDNS (Avahi). Unless DNS or /etc/hosts has it, write the IP address."));
+        }
+    }
+
+    /// Returns true if the backend has the same port as its load balancer.
+    fn keeps_port(&self, balancer_port: u16) -> bool {
+        self.port.is_none_or(|port| port == balancer_port)
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.host.parse() == Ok(address)
+    }
+
+    fn is_on_node(&self, nodes: &[Node]) -> bool {
+        regex!(r"(^|\.)localhost\.*$").is_match(&self.host)
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+            || nodes.iter().any(|node| self.has_address(node.address))
     }
 }

@@ -1,7 +1,7 @@
 //! What happens to single values that the daemon would refuse.
 
 use super::yaml::{ToValue, format_value};
-use super::{Check, Pace};
+use super::{Check, CheckKind, Pace};
 use kube_vip_config::InvalidValue;
 use kube_vip_config::values;
 use kube_vip_config::values::limits::{self, Limits};
@@ -16,27 +16,28 @@ pub fn fit<T: Ord + Copy + ToValue, L: Copy + Into<T>>(
     key: &str,
     notes: &mut Notes,
 ) {
-    let old = *value;
-    *value = old.map(|old| old.clamp(limits.min.into(), limits.max.into()));
-    if *value != old {
+    let Some(old) = *value else { return };
+    let new = old.clamp(limits.min.into(), limits.max.into());
+    if new != old {
+        *value = Some(new);
         notes.push(format!(
             "{key} can't be {}, so it is {}.",
             format_value(&old),
-            format_value(value)
+            format_value(&new)
         ));
     }
 }
 
-/// Returns true if the daemon accepts a text.
+/// Returns true if the daemon accepts a text. Otherwise, notes that it is left out.
 pub fn is_valid<T>(
     text: &str,
     key: &str,
     check: impl Fn(&str) -> Result<T, InvalidValue>,
     notes: &mut Notes,
 ) -> bool {
-    check(text)
-        .map_err(|reason| notes.push(format!("Left out the {key} {text:?}: it {reason}.")))
-        .is_ok()
+    let Err(reason) = check(text) else { return true };
+    notes.push(format!("Left out the {key} {text:?}: it {reason}."));
+    false
 }
 
 /// Removes a text that the daemon would refuse.
@@ -46,10 +47,14 @@ pub fn remove_invalid<T>(
     check: impl Fn(&str) -> Result<T, InvalidValue>,
     notes: &mut Notes,
 ) {
-    value.take_if(|text| !is_valid(text, key, check, notes));
+    if let Some(text) = value
+        && !is_valid(text, key, check, notes)
+    {
+        *value = None;
+    }
 }
 
-/// Also refuses placeholders, which the kernel would accept.
+/// Checks the name of an interface. Also refuses placeholders, which the kernel would accept.
 pub fn check_interface(name: &str) -> Result<(), InvalidValue> {
     if name.contains(['{', '$', '<']) {
         return Err("is a placeholder. Write the name of the interface".into());
@@ -70,21 +75,30 @@ impl Pace {
 impl Check {
     /// Removes what the daemon would refuse.
     pub fn remove_invalid(&mut self, notes: &mut Notes) {
-        let check_path = |path: &str| match path.starts_with('/') {
-            true => values::check_http_target(path),
-            false => Err("doesn't start with /".into()),
-        };
-        let check_host = |host: &str| match self.kind {
-            "http" => values::check_http_target(&format!("http://{host}/")),
-            _ => values::parse_host_name(host).map(drop),
-        };
         remove_invalid(&mut self.path, "path", check_path, notes);
-        remove_invalid(&mut self.host, "host", check_host, notes);
+        remove_invalid(&mut self.host, "host", |host| check_host(host, self.kind), notes);
         remove_invalid(&mut self.status, "status", values::parse_status_range, notes);
         remove_invalid(&mut self.user, "user", values::check_account, notes);
         remove_invalid(&mut self.send, "text to send", values::check_text, notes);
         self.text.retain(|text| is_valid(text, "text", values::check_text, notes));
+
         // Without an answer to wait for, a connection is enough.
-        self.send.take_if(|_| self.text.is_empty());
+        if self.text.is_empty() {
+            self.send = None;
+        }
+    }
+}
+
+fn check_path(path: &str) -> Result<(), InvalidValue> {
+    if !path.starts_with('/') {
+        return Err("doesn't start with /".into());
+    }
+    values::check_http_target(path)
+}
+
+fn check_host(host: &str, kind: CheckKind) -> Result<(), InvalidValue> {
+    match kind {
+        CheckKind::Http => values::check_http_target(&format!("http://{host}/")),
+        _ => values::parse_host_name(host).map(drop),
     }
 }

@@ -9,11 +9,14 @@ mod yaml; // writes it
 
 pub use yaml::format_value;
 
+use crate::sockets::DNS_PORT;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
 pub const SECOND: Duration = Duration::from_secs(1);
+/// The `status` of a health check that accepts every HTTP response.
+pub const ANY_STATUS: &str = "100-599";
 
 /// A configuration of kube-vip. All files that are converted together add to the same one.
 #[derive(Default)]
@@ -33,20 +36,20 @@ pub struct Node {
     pub address: IpAddr,
     /// Default: made from the address, so that all machines of a group get the same names.
     pub id: Option<String>,
-    /// If its name differs from that on other nodes.
+    /// The interface for VIPs, if the other nodes have another name for it.
     pub interface: Option<String>,
 }
 
 /// A VIP.
 pub struct Vip {
     pub address: IpAddr,
-    /// That of its network, if the interface may have no other address there.
+    /// The prefix length of its network, if the interface may have no other address there.
     pub prefix_len: Option<u8>,
 
     pub interface: Option<String>,
     /// Addresses of nodes, the best one first.
     pub prefer: Vec<IpAddr>,
-    /// Addresses with the same group are always on the same node.
+    /// VIPs with the same group are always on the same node.
     pub group: String,
     pub health_check: Option<Tracking>,
     pub hooks: Hooks,
@@ -55,14 +58,13 @@ pub struct Vip {
 }
 
 /// A VIP that the user has to fill in.
-pub const UNKNOWN_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
+pub const UNKNOWN_VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 impl Vip {
     pub fn new(address: IpAddr) -> Self {
         Self {
             address,
             prefix_len: None,
-
             interface: None,
             prefer: Vec::new(),
             group: address.to_string(),
@@ -73,7 +75,7 @@ impl Vip {
     }
 }
 
-/// What must work on the node with the address.
+/// What must work on the node with the VIP.
 #[derive(Clone)]
 pub struct Tracking {
     /// None of them excludes another. Their own users and paces don't count.
@@ -107,7 +109,7 @@ pub struct Hooks {
 /// A load balancer.
 #[derive(Clone, Default, PartialEq)]
 pub struct Balancer {
-    /// Why it can't be used as it is, in sentences. It is written as a comment then.
+    /// Why the load balancer can't be used as it is, in sentences. It is written as a comment then.
     pub obstacles: Vec<String>,
     pub name: String,
     pub udp: bool,
@@ -132,11 +134,14 @@ impl Balancer {
         self.obstacles.is_empty()
     }
 
-    /// Says why it is only a comment, if it is one.
+    /// Says why the load balancer is only a comment, if it is one.
     pub fn explain_disabled(&self) -> Option<String> {
+        if self.is_enabled() {
+            return None;
+        }
+
         let why = self.obstacles.join(" ");
-        (!self.is_enabled())
-            .then(|| format!("The load balancer {} is only a comment. {why}", self.name))
+        Some(format!("The load balancer {} is only a comment. {why}", self.name))
     }
 }
 
@@ -152,11 +157,23 @@ pub struct Backend {
     pub max_connections: Option<u64>,
 }
 
-/// A check of backends, or of a service that an address follows.
+/// What a [`Check`] asks.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub enum CheckKind {
+    #[default]
+    Tcp,
+    Tls,
+    Http,
+    Dns,
+    Unit,
+    Command,
+}
+
+/// A health check of backends or of a VIP.
 #[derive(Clone, Default, PartialEq)]
 pub struct Check {
-    /// `tcp`, `http`, `tls`, `dns`, `unit` or `command`. The other keys need the right one.
-    pub kind: &'static str,
+    /// Decides which of the other fields count.
+    pub kind: CheckKind,
     pub port: Option<u16>,
     /// With http.
     pub path: Option<String>,
@@ -176,7 +193,7 @@ pub struct Check {
 }
 
 impl Check {
-    pub fn new(kind: &'static str) -> Self {
+    pub fn new(kind: CheckKind) -> Self {
         Self { kind, ..Self::default() }
     }
 
@@ -187,13 +204,20 @@ impl Check {
 
     /// Returns true if one `healthCheck` can't have both, because they need the same key.
     pub fn excludes(&self, other: &Self) -> bool {
-        let needs = |check: &Self| match check.kind {
-            "tls" => ["tcp"; 2],
-            // `port` would also apply to the URL.
-            "dns" if check.port != Some(53) => ["dns", "http"],
-            kind => [kind; 2],
-        };
-        needs(self).iter().any(|key| needs(other).contains(key))
+        self.needed_keys().iter().any(|key| other.needed_keys().contains(key))
+    }
+
+    /// Returns the keys of `healthCheck` that no other check can use beside this one.
+    fn needed_keys(&self) -> &'static [&'static str] {
+        match self.kind {
+            CheckKind::Tcp | CheckKind::Tls => &["tcp"],
+            CheckKind::Http => &["http"],
+            CheckKind::Dns if self.port == Some(DNS_PORT) => &["dns"],
+            // Another port needs the key `port`, which would also apply to `http`.
+            CheckKind::Dns => &["dns", "http"],
+            CheckKind::Unit => &["unit"],
+            CheckKind::Command => &["command"],
+        }
     }
 }
 
@@ -208,7 +232,8 @@ impl Config {
     /// Adds a node, unless it is there already.
     pub fn add_node(&mut self, address: IpAddr, id: Option<String>) {
         match self.nodes.iter_mut().find(|node| node.address == address) {
-            Some(node) => node.id = node.id.take().or(id),
+            Some(node) if node.id.is_none() => node.id = id,
+            Some(_) => {}
             None => self.nodes.push(Node { address, id, interface: None }),
         }
     }

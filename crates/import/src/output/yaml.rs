@@ -1,6 +1,7 @@
 //! Writes the configuration as YAML.
 
-use super::{Backend, Balancer, Check, Config, Hooks, Pace, Tracking, UNKNOWN_ADDRESS, Vip};
+use super::{Backend, Balancer, Check, CheckKind, Config, Hooks, Pace, Tracking, UNKNOWN_VIP, Vip};
+use crate::sockets::{DNS_PORT, HTTP_PORT};
 use kube_vip_config::BindAddress;
 use kube_vip_config::values::{Listen, format_duration};
 use std::net::IpAddr;
@@ -103,46 +104,56 @@ impl Pace {
 impl Check {
     /// Returns the keys that say what is asked.
     fn keys(&self) -> Map {
-        let (host, path) = (self.host.as_deref(), self.path.as_deref().unwrap_or("/"));
+        let host = self.host.as_deref();
+        let path = self.path.as_deref().unwrap_or("/");
         let tcp = self.port.map_or("true".to_owned(), |port| port.to_string());
         let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
         let text = one_or_list(&self.text);
+
         match self.kind {
-            "tcp" => map(&[("tcp", &tcp), ("send", &self.send), ("text", &text)]),
-            "tls" => map(&[("tcp", &tcp), ("tls", &true)]),
-            "http" => map(&[
+            CheckKind::Tcp => map(&[("tcp", &tcp), ("send", &self.send), ("text", &text)]),
+            CheckKind::Tls => map(&[("tcp", &tcp), ("tls", &true)]),
+            CheckKind::Http => map(&[
                 ("http", &url),
                 ("port", &self.port),
                 ("status", &self.status),
                 ("text", &text),
             ]),
-            "dns" => map(&[("dns", &host.or(Some("localhost"))), ("port", &self.port)]),
-            "unit" => map(&[("unit", &host)]),
-            _ => map(&[("command", &self.command), ("port", &self.port)]),
+            CheckKind::Dns => map(&[("dns", &host.or(Some("localhost"))), ("port", &self.port)]),
+            CheckKind::Unit => map(&[("unit", &host)]),
+            CheckKind::Command => map(&[("command", &self.command), ("port", &self.port)]),
         }
     }
 
-    /// Returns these keys for `healthCheck`, where each protocol has its usual port, and `port` would apply
-    /// to all checks.
-    fn follow_keys(&self) -> Map {
+    /// Returns the keys for a VIP's `healthCheck`, where each protocol has its usual port,
+    /// and `port` would apply to all checks.
+    fn keys_for_vip(&self) -> Map {
         let mut check = self.clone();
-        check.port.take_if(|port| matches!((self.kind, *port), ("dns", 53) | ("http", 80)));
-        if self.kind == "http" {
-            let port = check.port.take().map_or(String::new(), |port| format!(":{port}"));
-            check.host = Some(format!("{}{port}", self.host.as_deref().unwrap_or("localhost")));
+        match self.kind {
+            CheckKind::Dns if self.port == Some(DNS_PORT) => check.port = None,
+            CheckKind::Http => {
+                // The port moves into the URL.
+                let host = self.host.as_deref().unwrap_or("localhost");
+                check.host = match self.port {
+                    None | Some(HTTP_PORT) => Some(host.to_owned()),
+                    Some(port) => Some(format!("{host}:{port}")),
+                };
+                check.port = None;
+            }
+            _ => {}
         }
         check.keys()
     }
 
     /// Writes what the check asks in `healthCheck`, on one line.
     pub fn describe(&self) -> String {
-        format_value(&self.follow_keys())
+        format_value(&self.keys_for_vip())
     }
 }
 
 impl ToValue for Tracking {
     fn value(&self) -> Option<Value> {
-        let checks = self.checks.iter().flat_map(Check::follow_keys).collect();
+        let checks = self.checks.iter().flat_map(Check::keys_for_vip).collect();
         [checks, map(&[("user", &self.user)]), self.pace.keys()].concat().value()
     }
 }
@@ -172,6 +183,8 @@ impl ToValue for Backend {
             ("backup", &self.backup),
             ("maxConnections", &self.max_connections),
         ]);
+
+        // An address alone has a short form.
         if keys.len() == 1 { address.value() } else { keys.value() }
     }
 }
@@ -185,8 +198,8 @@ impl Balancer {
 
 impl ToValue for Check {
     fn value(&self) -> Option<Value> {
-        if *self == Check::new("tcp") {
-            return self.kind.value();
+        if *self == Check::new(CheckKind::Tcp) {
+            return "tcp".value();
         }
         [self.keys(), map(&[("user", &self.user)]), self.pace.keys()].concat().value()
     }
@@ -205,7 +218,8 @@ fn flow(value: &Value) -> String {
             format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", "))
         }
         Value::Map(keys) => {
-            let keys: Vec<_> = keys.iter().map(|(key, v)| format!("{key}: {}", flow(v))).collect();
+            let keys: Vec<_> =
+                keys.iter().map(|(key, value)| format!("{key}: {}", flow(value))).collect();
             format!("{{{}}}", keys.join(", "))
         }
     }
@@ -213,22 +227,26 @@ fn flow(value: &Value) -> String {
 
 /// Writes a text so that every reader of YAML gets the same one back.
 fn quote(text: &str) -> String {
-    if regex!(r"^-?[[:alnum:]/][\w./-]*$").is_match(text)
-        && !regex!("(?i)^(null|yes|no|on|off|y|n)$").is_match(text)
-    {
+    let is_plain = regex!(r"^-?[[:alnum:]/][\w./-]*$").is_match(text);
+    let is_keyword = regex!("(?i)^(null|yes|no|on|off|y|n)$").is_match(text);
+    if is_plain && !is_keyword {
         return text.to_owned();
     }
+
     let mut quoted = String::from("\"");
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => quoted.extend(['\\', c]),
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => quoted.extend(['\\', character]),
             '\n' => quoted += "\\n",
             '\r' => quoted += "\\r",
             '\t' => quoted += "\\t",
-            c if c.is_control() || !c.is_alphanumeric() && !c.is_ascii() => {
-                quoted += &format!("\\U{:08X}", u32::from(c));
+            character
+                if character.is_control()
+                    || (!character.is_alphanumeric() && !character.is_ascii()) =>
+            {
+                quoted += &format!("\\U{:08X}", u32::from(character));
             }
-            c => quoted.push(c),
+            character => quoted.push(character),
         }
     }
     quoted + "\""
@@ -249,7 +267,8 @@ impl Page {
 
     /// Adds a comment, on as many lines of up to 100 characters as it needs.
     fn comment(&mut self, text: &str) {
-        for line in regex!(r"\S.{0,96}( |$)|\S+").find_iter(&text.replace(char::is_control, " ")) {
+        let line_or_long_word = regex!(r"\S.{0,96}( |$)|\S+");
+        for line in line_or_long_word.find_iter(&text.replace(char::is_control, " ")) {
             self.line(&format!("# {}", line.as_str().trim_end()));
         }
     }
@@ -259,16 +278,22 @@ impl Page {
         self.to_fill_in.push(what.trim_end_matches(':').to_owned());
     }
 
+    fn example_node(&mut self, number: u8) {
+        self.line(&format!("#- {{id: node{number}, address: 192.168.0.{number}}}"));
+    }
+
     /// Adds each key on its own line. `start` is what comes before the first one, e.g. `- `.
     fn keys(&mut self, start: &str, keys: &Map) {
         let indent = start.replace('-', " ");
-        for (n, (key, value)) in keys.iter().enumerate() {
-            let head = format!("{}{key}:", if n == 0 { start } else { &indent });
+        for (index, (key, value)) in keys.iter().enumerate() {
+            let head = format!("{}{key}:", if index == 0 { start } else { &indent });
             let line = format!("{head} {}", flow(value));
             match value {
                 Value::List(items) if *key == "backends" => {
                     self.line(&head);
-                    items.iter().for_each(|item| self.line(&format!("{indent}- {}", flow(item))));
+                    for item in items {
+                        self.line(&format!("{indent}- {}", flow(item)));
+                    }
                 }
                 Value::Map(inner) if line.len() > WIDTH => {
                     self.line(&head);
@@ -289,13 +314,14 @@ impl Config {
         );
         self.write_nodes(&mut page);
         self.write_vips(&mut page);
-        page.keys("", &map(&[("user", &self.needs_root().then_some("kube-vip"))]));
+        if self.needs_root() {
+            page.line("user: kube-vip");
+        }
         self.write_balancers(&mut page);
         page
     }
 
     fn write_nodes(&self, page: &mut Page) {
-        // One node alone isn't a group, and the others can't be guessed.
         page.line(if self.nodes.is_empty() { "\n#nodes:" } else { "\nnodes:" });
         for node in &self.nodes {
             let keys = map(&[
@@ -305,23 +331,24 @@ impl Config {
             ]);
             page.line(&format!("- {}", format_value(&keys)));
         }
-        let known = self.nodes.len();
-        let (what, examples) = match known {
-            0 => ("the node address of each machine:", 1..3),
-            _ if self.node_address_unknown => {
-                ("this machine's address, with its last number in the name:", 1..2)
-            }
-            _ => (
+
+        // One node alone isn't a cluster, and the others can't be guessed.
+        if self.nodes.is_empty() {
+            page.fill_in("the node address of each machine:");
+            page.example_node(1);
+            page.example_node(2);
+        } else if self.node_address_unknown {
+            page.fill_in("this machine's address, with its last number in the name:");
+            page.example_node(1);
+        } else if self.nodes.len() == 1 {
+            page.fill_in(
                 "the node addresses of the other machines, with the last number in the name:",
-                2..3,
-            ),
-        };
-        if known < 2 || self.node_address_unknown {
-            page.fill_in(what);
-            examples
-                .for_each(|n| page.line(&format!("#- {{id: node{n}, address: 192.168.0.{n}}}")));
+            );
+            page.example_node(2);
         }
-        if known + usize::from(self.node_address_unknown) != 2 {
+
+        let is_pair = self.nodes.len() + usize::from(self.node_address_unknown) == 2;
+        if !is_pair {
             return;
         }
         page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `tiebreaker: ADDRESS`");
@@ -329,47 +356,69 @@ impl Config {
     }
 
     fn write_vips(&self, page: &mut Page) {
-        let id =
-            |address: &IpAddr| self.nodes.iter().find(|node| node.address == *address)?.id.clone();
-        let settings = |vip: &Vip| {
-            let prefer: Vec<_> = vip.prefer.iter().filter_map(id).collect();
-            map(&[
-                ("interface", &vip.interface),
-                ("prefer", &one_or_list(&prefer)),
-                ("healthCheck", &vip.health_check),
-                ("hooks", &vip.hooks),
-                ("redirect", &vip.redirect),
-            ])
-        };
-        // What is the same for all addresses is written once, for the file.
-        let mut usual = self.vips.first().map_or(Vec::new(), settings);
-        usual.retain(|key| self.vips.iter().all(|vip| settings(vip).contains(key)));
+        // What is the same for all VIPs is written once, for the file.
+        let settings: Vec<Map> = self.vips.iter().map(|vip| self.settings_of(vip)).collect();
+        let mut common = settings.first().cloned().unwrap_or_default();
+        common.retain(|key| settings.iter().all(|keys| keys.contains(key)));
+
         page.line(if self.vips.len() > 1 { "\nvip:" } else { "" });
-        for vip in &self.vips {
-            let (mut start, mut address) = ("", vip.address.to_string());
-            address.extend(vip.prefix_len.map(|len| format!("/{len}")));
-            if vip.address == UNKNOWN_ADDRESS {
-                page.fill_in("the VIP:");
-                (start, address) = ("#", "192.168.0.100".to_owned());
-            }
-            if self.vips.len() < 2 {
-                page.keys(start, &map(&[("vip", &address)]));
-                continue;
-            }
-            // An address alone is no group.
-            let has_group = self.vips.iter().filter(|other| other.group == vip.group).count() > 1;
-            let mut keys =
-                map(&[("address", &address), ("group", &has_group.then_some(&*vip.group))]);
-            keys.extend(settings(vip).into_iter().filter(|key| !usual.contains(key)));
-            page.keys(&format!("{start}- "), &keys);
+        for (vip, mut own) in self.vips.iter().zip(settings) {
+            own.retain(|key| !common.contains(key));
+            self.write_vip(vip, own, page);
         }
-        page.keys("", &usual);
+        page.keys("", &common);
+    }
+
+    /// Returns the keys of a VIP that can also be written for the whole file.
+    fn settings_of(&self, vip: &Vip) -> Map {
+        let prefer: Vec<_> = vip
+            .prefer
+            .iter()
+            .filter_map(|address| self.nodes.iter().find(|node| node.address == *address))
+            .filter_map(|node| node.id.clone())
+            .collect();
+
+        map(&[
+            ("interface", &vip.interface),
+            ("prefer", &one_or_list(&prefer)),
+            ("healthCheck", &vip.health_check),
+            ("hooks", &vip.hooks),
+            ("redirect", &vip.redirect),
+        ])
+    }
+
+    /// Writes one VIP. If its address is unknown, writes an example as a comment.
+    fn write_vip(&self, vip: &Vip, own_settings: Map, page: &mut Page) {
+        let mut start = "";
+        let mut address = match vip.prefix_len {
+            Some(length) => format!("{}/{length}", vip.address),
+            None => vip.address.to_string(),
+        };
+        if vip.address == UNKNOWN_VIP {
+            page.fill_in("the VIP:");
+            start = "#";
+            address = "192.168.0.100".to_owned();
+        }
+
+        if self.vips.len() == 1 {
+            debug_assert!(own_settings.is_empty(), "the settings of the only VIP are the file's");
+            page.keys(start, &map(&[("vip", &address)]));
+            return;
+        }
+
+        // One VIP alone is no group.
+        let has_group = self.vips.iter().filter(|other| other.group == vip.group).count() > 1;
+        let group = has_group.then_some(vip.group.as_str());
+        let mut keys = map(&[("address", &address), ("group", &group)]);
+        keys.extend(own_settings);
+        page.keys(&format!("{start}- "), &keys);
     }
 
     fn write_balancers(&self, page: &mut Page) {
         if self.balancers.is_empty() {
             return;
         }
+
         let is_used = self.balancers.iter().any(Balancer::is_enabled);
         page.line(if is_used { "\nloadBalancers:" } else { "\n#loadBalancers:" });
         for balancer in &self.balancers {
@@ -385,7 +434,10 @@ impl Config {
                 ("closeWhenDown", &balancer.close_when_down),
                 ("backends", &Value::List(backends)),
             ]);
-            balancer.explain_disabled().inspect(|why| page.comment(why));
+
+            if let Some(why) = balancer.explain_disabled() {
+                page.comment(&why);
+            }
             page.keys(if balancer.is_enabled() { "- " } else { "#- " }, &keys);
         }
     }

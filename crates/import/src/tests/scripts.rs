@@ -83,7 +83,9 @@ fn usual_questions_need_no_program() {
         ),
         ("dns: a.example, port: 5335", &["dig -p 5335 @127.0.0.1 a.example"]),
     ] {
-        commands.iter().for_each(|command| assert_eq!(checks(command), wanted, "{command}"));
+        for command in commands {
+            assert_eq!(checks(command), wanted, "{command}");
+        }
     }
 }
 

@@ -1,0 +1,224 @@
+//! Reads `vrrp_instance` and `vrrp_sync_group`: VIPs, and which of them move together.
+
+use super::nodes::{self, Neighbours};
+use super::{Machine, global_setting, parse_address};
+use crate::output::{Config, UNKNOWN_VIP, Vip};
+use crate::source::{Statement, find_all, take_all};
+use kube_vip_config::{MAX_VIPS, values};
+use std::net::IpAddr;
+
+/// A `vrrp_instance` of one machine.
+pub struct Instance<'a> {
+    /// Position of the machine among all machines.
+    pub machine: usize,
+    /// The machine's node address, if it is known.
+    pub own: Option<IpAddr>,
+    /// All statements of the machine.
+    pub file: &'a [Statement],
+    pub statement: &'a Statement,
+    pub sync_group: Option<&'a Statement>,
+    /// False if an earlier instance is in the same `sync_group`.
+    pub is_first_member: bool,
+    /// Position of its first VIP in [`Config::vips`].
+    pub vip: usize,
+}
+
+/// A VIP that one machine had on another interface than the first machine.
+struct OtherInterface {
+    vip: IpAddr,
+    node: Option<IpAddr>,
+    interface: String,
+}
+
+/// Collects the instances of all machines, and adds their VIPs to the configuration.
+struct InstanceReader<'a, 'c> {
+    config: &'c mut Config,
+    instances: Vec<Instance<'a>>,
+    other_interfaces: Vec<OtherInterface>,
+}
+
+/// Adds the VIPs and the nodes of all machines.
+pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
+    let mut neighbours = Vec::new();
+    for (index, machine) in machines.iter().enumerate() {
+        for statement in take_all(&machine.statements, "vrrp_instance") {
+            neighbours.push(read_neighbours(statement, index));
+        }
+    }
+    let names: Vec<_> = machines.iter().map(|machine| machine.name.as_deref()).collect();
+    let node_addresses = nodes::list_nodes(&neighbours, &names, config);
+    debug_assert_eq!(node_addresses.len(), machines.len());
+
+    let mut reader = InstanceReader { config, instances: Vec::new(), other_interfaces: Vec::new() };
+    for (index, machine) in machines.iter().enumerate() {
+        for statement in find_all(&machine.statements, "vrrp_instance") {
+            reader.add_instance(statement, &machine.statements, index, node_addresses[index]);
+        }
+    }
+
+    apply_other_interfaces(reader.other_interfaces, reader.config);
+    reader.instances
+}
+
+impl<'a> InstanceReader<'a, '_> {
+    /// Adds a `vrrp_instance` in the `file` of the machine whose node address is `own`.
+    fn add_instance(
+        &mut self,
+        statement: &'a Statement,
+        file: &'a [Statement],
+        machine: usize,
+        own: Option<IpAddr>,
+    ) {
+        let interface = statement.take("interface").or(global_setting(file, "default_interface"));
+        let vips = read_vips(statement, interface.map(|line| line.word(1)));
+        let new_count = vips.iter().filter(|vip| self.position_of(vip).is_none()).count();
+        if self.config.vips.len() + new_count > MAX_VIPS {
+            statement.lost(&format!("There can only be {MAX_VIPS} VIPs."));
+            return;
+        }
+
+        // A VIP that is known already decides the group, or else an earlier member of the sync group.
+        let sync_group = find_sync_group(file, statement.word(1));
+        let known_vip = vips.iter().filter_map(|vip| self.position_of(vip)).min();
+        let member_vip = sync_group.and_then(|group| self.first_vip_of(group));
+        let group = match known_vip.or(member_vip) {
+            Some(position) => self.config.vips[position].group.clone(),
+            None => name_group(sync_group.unwrap_or(statement).word(1), &self.config.vips),
+        };
+        if member_vip.is_some_and(|position| self.config.vips[position].group != group) {
+            statement
+                .changed("It isn't in the `group` of the others, because the first file had none.");
+        }
+        if let Some(sync_group) = sync_group {
+            sync_group.used();
+        }
+
+        self.instances.push(Instance {
+            machine,
+            own,
+            file,
+            statement,
+            sync_group,
+            is_first_member: member_vip.is_none(),
+            vip: known_vip.unwrap_or(self.config.vips.len()),
+        });
+        for vip in vips {
+            self.add_vip(Vip { group: group.clone(), ..vip }, own);
+        }
+    }
+
+    /// Adds a VIP of the machine at `node`. The same address in several files is one VIP.
+    fn add_vip(&mut self, vip: Vip, node: Option<IpAddr>) {
+        let Some(position) = self.position_of(&vip) else {
+            self.config.vips.push(vip);
+            return;
+        };
+
+        if vip.interface != self.config.vips[position].interface
+            && let Some(interface) = vip.interface
+        {
+            self.other_interfaces.push(OtherInterface { vip: vip.address, node, interface });
+        }
+    }
+
+    /// Returns the position in [`Config::vips`], if a VIP with this address is there already.
+    fn position_of(&self, vip: &Vip) -> Option<usize> {
+        if vip.address == UNKNOWN_VIP {
+            return None;
+        }
+        self.config.vips.iter().position(|other| other.address == vip.address)
+    }
+
+    /// Returns the position of the first VIP of a `vrrp_sync_group`, if a member has been added.
+    fn first_vip_of(&self, sync_group: &Statement) -> Option<usize> {
+        let member = self.instances.iter().find(|instance| {
+            instance.sync_group.is_some_and(|group| std::ptr::eq(group, sync_group))
+        })?;
+        Some(member.vip)
+    }
+}
+
+/// Gives nodes their own `interface`. A node can have only one, so all VIPs must share theirs.
+fn apply_other_interfaces(others: Vec<OtherInterface>, config: &mut Config) {
+    let has_one_interface = config.vips.iter().all(|vip| vip.interface == config.vips[0].interface);
+    for OtherInterface { vip, node, interface } in others {
+        let node = config.nodes.iter_mut().find(|known| Some(known.address) == node);
+        if has_one_interface && let Some(node) = node {
+            node.interface = Some(interface);
+        } else {
+            config.notes.push(format!("On one of the machines, {vip} was on {interface}. Give the interfaces the same name on all machines."));
+        }
+    }
+}
+
+/// Returns a name that no other group has.
+fn name_group(name: &str, vips: &[Vip]) -> String {
+    let is_used = name.is_empty() || vips.iter().any(|vip| vip.group == name);
+    if is_used { format!("{name}{}", vips.len() + 1) } else { name.to_owned() }
+}
+
+/// Finds the `vrrp_sync_group` of the instance with this name.
+fn find_sync_group<'a>(file: &'a [Statement], name: &str) -> Option<&'a Statement> {
+    find_all(file, "vrrp_sync_group").into_iter().find(|group| {
+        let members = group.take_list("group");
+        members.iter().any(|line| line.has_word(name))
+    })
+}
+
+/// Reads the VIPs of an instance. If none can be read, returns one that has to be filled in.
+fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
+    let own = read_node_address(instance);
+    let mut entries = instance.take_list("virtual_ipaddress");
+    entries.extend(instance.take_list("virtual_ipaddress_excluded"));
+
+    let mut vips = Vec::new();
+    for entry in entries {
+        match read_vip(entry, interface, own) {
+            Some(vip) => vips.push(vip),
+            None => entry.lost("This isn't an IP address. Write the VIP under `vip`."),
+        }
+    }
+    if vips.is_empty() {
+        vips.push(Vip { interface: interface.map(str::to_owned), ..Vip::new(UNKNOWN_VIP) });
+    }
+    vips
+}
+
+/// Reads a line like `10.0.0.9/24 dev eth0`. `interface` and the node address `own` are the instance's.
+fn read_vip(entry: &Statement, interface: Option<&str>, own: Option<IpAddr>) -> Option<Vip> {
+    let address = parse_address(entry.name())?;
+    let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
+    let mut vip = Vip::new(address);
+
+    // On `lo`, nobody could be told that the VIP has moved. `eth0:1` is only a label on `eth0`.
+    let label = device.filter(|name| *name != "lo").or(interface);
+    vip.interface = label.and_then(|label| label.split(':').next()).map(str::to_owned);
+
+    // The prefix length is only needed if the interface may have no other address in that network.
+    if entry.name().contains('/')
+        && let Ok(network) = values::parse_vip(entry.name())
+    {
+        let is_on_other_device = device.is_some() && device != interface;
+        let is_in_other_network =
+            own.is_some_and(|own| own.is_ipv4() == address.is_ipv4() && !network.contains(&own));
+        if is_on_other_device || is_in_other_network {
+            vip.prefix_len = Some(network.prefix_len());
+        }
+    }
+    Some(vip)
+}
+
+fn read_node_address(instance: &Statement) -> Option<IpAddr> {
+    let source = instance.take("unicast_src_ip").or(instance.take("mcast_src_ip"))?;
+    source.read_value(parse_address)
+}
+
+fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours {
+    let mut peers = Vec::new();
+    for entry in instance.take_list("unicast_peer") {
+        if let Some(peer) = entry.report_if_invalid(parse_address(entry.name())) {
+            peers.push(peer);
+        }
+    }
+    Neighbours { machine, own: read_node_address(instance), peers }
+}
