@@ -27,6 +27,6 @@ fn main() {
 fn has_new_musl() -> bool {
     let rustc = std::env::var("RUSTC").unwrap_or_default();
     let output = std::process::Command::new(rustc).arg("--version").output();
-    let version = output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+    let version = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     version.ok().and_then(|text| text.split('.').nth(1)?.parse().ok()) >= Some(95)
 }
