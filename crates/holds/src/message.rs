@@ -20,9 +20,9 @@ pub enum CandidateMessage {
         bids: Vec<(IpAddr, Bid)>,
     },
     /// Makes, changes or withdraws a bid.
-    Bid { address: IpAddr, bid: Option<Bid> },
+    Bid { vip: IpAddr, bid: Option<Bid> },
     /// Ends a grant. The VIP is not on the sender's machine.
-    Return { address: IpAddr, session: SessionId },
+    Return { vip: IpAddr, session: SessionId },
 }
 
 /// A message from a voter, over the connection from a candidate.
@@ -42,7 +42,7 @@ pub enum VoterMessage {
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.
     Recall {
-        address: IpAddr,
+        vip: IpAddr,
         recall: Option<Recall>,
     },
 }
@@ -50,7 +50,7 @@ pub enum VoterMessage {
 /// No other session gets this VIP until it is returned, or until this session expires.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
-    pub address: IpAddr,
+    pub vip: IpAddr,
     pub previous: Option<Departure>,
 }
 

@@ -76,7 +76,7 @@ pub fn id(name: &str) -> NodeId {
 /// A message that needs the connection.
 pub fn note(number: u64) -> PeerMessage {
     let (address, session) = ([10, 0, 0, 100].into(), SessionId(number));
-    PeerMessage::Candidate(CandidateMessage::Return { address, session })
+    PeerMessage::Candidate(CandidateMessage::Return { vip: address, session })
 }
 
 /// A message that may be a datagram.

@@ -417,7 +417,7 @@ impl Candidate {
             VoterMessage::Members(members) => self.record_list(voter, members),
             VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
             // If the grant is missing, this message has crossed its return.
-            VoterMessage::Recall { address, recall } => {
+            VoterMessage::Recall { vip: address, recall } => {
                 self.address_mut(address).grants.entry(voter).and_modify(|it| it.recall = recall);
             }
         }
@@ -443,7 +443,7 @@ impl Candidate {
 
     fn record_grant(&mut self, voter: NodeId, grant: Grant, recall: Option<Recall>, now: Instant) {
         let granted = Granted { recall, previous: grant.previous, arrived_at: now };
-        self.address_mut(grant.address).grants.insert(voter, granted);
+        self.address_mut(grant.vip).grants.insert(voter, granted);
     }
 
     /// After a session has expired, its voter no longer believes that a VIP is here.
@@ -571,7 +571,7 @@ impl Candidate {
         if bid != address.sent_bid {
             address.sent_bid = bid;
             for (voter, _) in self.links.iter().filter(|(_, link)| link.has_bids()) {
-                let message = CandidateMessage::Bid { address: id, bid };
+                let message = CandidateMessage::Bid { vip: id, bid };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
             }
         }
@@ -585,7 +585,7 @@ impl Candidate {
         address.grants.retain(|voter, grant| {
             let keeps = !is_useless && grant.recall.is_none();
             if !keeps && let Some(session) = self.links.get(voter).and_then(Link::session) {
-                let message = CandidateMessage::Return { address: id, session };
+                let message = CandidateMessage::Return { vip: id, session };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
             }
             keeps

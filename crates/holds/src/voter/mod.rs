@@ -216,12 +216,12 @@ impl Voter {
                 by_address.extend(bids.into_iter().take(MAX_ADDRESSES));
                 self.open_session(from, run, by_address, now);
             }
-            CandidateMessage::Bid { address, bid } => {
+            CandidateMessage::Bid { vip: address, bid } => {
                 let Some((run, session)) = self.connected_session(&from) else { return };
                 session.set_bid(address, bid);
                 self.review_address(address, Some(run), now);
             }
-            CandidateMessage::Return { address, session: id } => {
+            CandidateMessage::Return { vip: address, session: id } => {
                 let Some((run, session)) = self.connected_session(&from) else { return };
                 if session.id == id && self.grants.get(&address).is_some_and(|it| it.to == run) {
                     self.grants.remove(&address);
@@ -382,7 +382,7 @@ impl Voter {
         if recall != granted.recall {
             granted.recall.clone_from(&recall);
             let to = granted.to;
-            self.send_message(to, VoterMessage::Recall { address, recall });
+            self.send_message(to, VoterMessage::Recall { vip: address, recall });
         }
     }
 
@@ -397,7 +397,7 @@ impl Voter {
     }
 
     fn make_grant(&self, address: IpAddr, now: Instant) -> Grant {
-        Grant { address, previous: self.holders.departure(address, now) }
+        Grant { vip: address, previous: self.holders.departure(address, now) }
     }
 
     /// Without a connection the message is dropped, because the next `Welcome` repeats all grants.

@@ -100,7 +100,7 @@ impl Forger {
 
     fn grant(&mut self) -> Grant {
         let previous = Departure { node: self.node(), reason: self.reason(), ago: self.duration() };
-        Grant { address: self.address(), previous: Some(previous) }
+        Grant { vip: self.address(), previous: Some(previous) }
     }
 
     fn recall(&mut self) -> Option<Recall> {
@@ -130,9 +130,9 @@ impl Forger {
                     bids,
                 }
             }
-            12..14 => CandidateMessage::Return { address, session: self.session() },
-            14 => CandidateMessage::Bid { address, bid: None },
-            _ => CandidateMessage::Bid { address, bid: Some(self.bid()) },
+            12..14 => CandidateMessage::Return { vip: address, session: self.session() },
+            14 => CandidateMessage::Bid { vip: address, bid: None },
+            _ => CandidateMessage::Bid { vip: address, bid: Some(self.bid()) },
         };
         VoterInput::Message(from, message)
     }
@@ -186,7 +186,7 @@ impl Forger {
                     has_expired: self.random.percent(50),
                 }
             }
-            66..75 => VoterMessage::Recall { address, recall: self.recall() },
+            66..75 => VoterMessage::Recall { vip: address, recall: self.recall() },
             _ => VoterMessage::Grant(self.grant()),
         };
         CandidateInput::Message(from, message)
@@ -312,7 +312,7 @@ impl Target {
     fn bid(&mut self, number: u32, bid: Option<Bid>) {
         self.handle(VoterInput::Message(
             name(0),
-            CandidateMessage::Bid { address: address(number), bid },
+            CandidateMessage::Bid { vip: address(number), bid },
         ));
     }
 
@@ -378,9 +378,12 @@ fn a_candidate_forgets_what_it_has_not_asked_for() {
     for address in (0..100).map(address) {
         handle(CandidateInput::Message(
             name(1),
-            VoterMessage::Grant(Grant { address, previous: None }),
+            VoterMessage::Grant(Grant { vip: address, previous: None }),
         ));
-        handle(CandidateInput::Message(name(1), VoterMessage::Recall { address, recall: None }));
+        handle(CandidateInput::Message(
+            name(1),
+            VoterMessage::Recall { vip: address, recall: None },
+        ));
         let anchor = Some(kube_vip_holds_simulator::address(1000));
         handle(CandidateInput::Hold(HoldInput::Offer(address, Some(Offer { anchor, ..FIT }))));
         assert_eq!(handle(CandidateInput::Hold(HoldInput::Offer(address, None))), size, "grows");

@@ -32,12 +32,12 @@ fn tell_of_candidate(candidate: &NodeId, voter: &NodeId, message: &CandidateMess
                 tell_bid(*vip, candidate, bid);
             }
         }
-        CandidateMessage::Bid { address, bid: Some(bid) } => tell_bid(*address, candidate, bid),
-        CandidateMessage::Bid { address, bid: None } => {
-            debug!("{address}: {candidate} withdraws its bid")
+        CandidateMessage::Bid { vip, bid: Some(bid) } => tell_bid(*vip, candidate, bid),
+        CandidateMessage::Bid { vip, bid: None } => {
+            debug!("{vip}: {candidate} withdraws its bid")
         }
-        CandidateMessage::Return { address, .. } => {
-            debug!("{address}: {candidate} returns the grant of {voter}")
+        CandidateMessage::Return { vip, .. } => {
+            debug!("{vip}: {candidate} returns the grant of {voter}")
         }
     }
 }
@@ -50,15 +50,15 @@ fn tell_of_voter(voter: &NodeId, candidate: &NodeId, message: &VoterMessage) {
             }
         }
         VoterMessage::Grant(grant) => tell_grant(voter, candidate, grant),
-        VoterMessage::Recall { address, recall: None } => {
-            debug!("{address}: {voter} withdraws its recall from {candidate}")
+        VoterMessage::Recall { vip, recall: None } => {
+            debug!("{vip}: {voter} withdraws its recall from {candidate}")
         }
-        VoterMessage::Recall { address, recall: Some(Recall::Unused) } => {
-            debug!("{address}: {voter} recalls its grant from {candidate}, which doesn't use it")
+        VoterMessage::Recall { vip, recall: Some(Recall::Unused) } => {
+            debug!("{vip}: {voter} recalls its grant from {candidate}, which doesn't use it")
         }
-        VoterMessage::Recall { address, recall: Some(Recall::Move { to, reason }) } => {
+        VoterMessage::Recall { vip, recall: Some(Recall::Move { to, reason }) } => {
             debug!(
-                "{address}: {voter} recalls its grant from {candidate}, for {to} ({})",
+                "{vip}: {voter} recalls its grant from {candidate}, for {to} ({})",
                 reason.code()
             )
         }
@@ -103,15 +103,15 @@ fn describe_fitness(fitness: Fitness) -> &'static str {
     }
 }
 
-fn tell_grant(voter: &NodeId, candidate: &NodeId, Grant { address, previous }: &Grant) {
+fn tell_grant(voter: &NodeId, candidate: &NodeId, Grant { vip, previous }: &Grant) {
     match previous {
         Some(last) => debug!(
-            "{address}: {voter} grants it to {candidate}, the best bidder; {} had it until {:.1?} ago ({})",
+            "{vip}: {voter} grants it to {candidate}, the best bidder; {} had it until {:.1?} ago ({})",
             last.node,
             last.ago,
             last.reason.code()
         ),
-        None => debug!("{address}: {voter} grants it to {candidate}, the best bidder"),
+        None => debug!("{vip}: {voter} grants it to {candidate}, the best bidder"),
     }
 }
 

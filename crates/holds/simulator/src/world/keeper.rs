@@ -173,7 +173,7 @@ impl World {
         let (from, bids) = match input {
             _ if self.now <= due + LONGEST_DELAY => return,
             VoterInput::Message(from, Hello { bids, .. }) => (from, bids.clone()),
-            VoterInput::Message(from, Bid { address, bid: Some(bid) }) => {
+            VoterInput::Message(from, Bid { vip: address, bid: Some(bid) }) => {
                 (from, vec![(*address, *bid)])
             }
             _ => return,
