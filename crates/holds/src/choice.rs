@@ -20,14 +20,16 @@ pub enum Fitness {
     Unable,
     /// Doesn't take the VIP, but keeps it until another node is ready.
     Cordoned,
-    /// Takes the VIP only if no fit node does: the service behind it fails here.
+    /// Takes the VIP only if no fit node does: a health check fails here, for example.
     Poor,
+    /// Nothing speaks against this node.
     Fit,
 }
 
 /// A candidate's application for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Bid {
+    /// How well the candidate could serve the VIP. This counts before all else.
     pub fitness: Fitness,
     /// The first VIP of the group, according to this candidate's configuration.
     pub anchor: IpAddr,
@@ -38,6 +40,7 @@ pub struct Bid {
     /// Greater for nodes that come earlier in `prefer`, and 0 for others. It only displaces a holder
     /// if this candidate is fit.
     pub preference: u8,
+    /// Whether the candidate has the VIP, or waits for it.
     pub stance: Stance,
 }
 
@@ -46,11 +49,13 @@ pub struct Bid {
 pub enum Stance {
     /// Became ready only recently, so its preference doesn't count against a holder.
     Probation,
-    /// The same, but it held the VIP until it lost its quorum. It goes first among equals.
+    /// On probation, but held the VIP until it lost its quorum. Goes first among equals.
     Returning,
+    /// Has passed its probation, so its preference counts against a holder.
     Standby,
     /// Holds the VIP, but hasn't added it to its interface yet.
     Acquiring,
+    /// Has the VIP on its interface.
     Holding,
     /// Holds the VIP until it has removed it. For lack of a quorum, this lasts while it may resume.
     Leaving(Reason),
@@ -63,29 +68,66 @@ pub enum Reason {
     Lost,
     /// The holder reaches no quorum, and its deadline is near or has passed.
     NoQuorum,
+    /// The holder was asked to stop.
     Stopped,
+    /// The holder can't serve the VIP any more, for example because its link is down.
     Unable,
     /// The VIP has left the holder's configuration.
     Removed,
+    /// The holder is cordoned, and another node is ready.
     Cordoned,
-    /// Another node can serve it better.
+    /// Another node can serve the VIP better.
     Fitter,
-    /// Another node has the anchor of its group.
+    /// Another node has the anchor of the VIP's group.
     Together,
+    /// A handover names another node.
     Handover,
+    /// Another node comes earlier in `prefer`.
     Preferred,
 }
 
 /// A process with its bid.
 #[derive(Clone, Copy, Debug)]
 pub struct Bidder<'a> {
+    /// The candidate's node.
     pub node: &'a NodeId,
+    /// The candidate's process. After a restart, a voter may know several of one node.
     pub run: RunId,
+    /// The newest bid of the process.
     pub bid: Bid,
 }
 
+/// Orders the bidders for a VIP. The first field that differs decides, and the greater one wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Priority {
+    fitness: Fitness,
+    /// Keeps a `group` together.
+    has_anchor: bool,
+    /// The newest `kube-vip handover` wins.
+    handover: u64,
+    /// From `prefer`; 0 while the bidder may not displace the holder.
+    preference: u8,
+    /// Among equals, the VIP stays where it is.
+    is_holder: bool,
+    /// Without a holder, the VIP returns to where it was.
+    is_incumbent: bool,
+    /// Distributes VIPs evenly.
+    hash: u64,
+    /// Decides between two processes of one node.
+    run: RunId,
+}
+
+/// What all bids for a VIP together say about it.
+#[derive(Clone, Copy)]
+struct Occupancy {
+    /// Some bidder holds the VIP.
+    is_held: bool,
+    /// Some bidder has the VIP on its interface.
+    is_added: bool,
+}
+
 impl Reason {
-    /// Returns its fixed name in the log, in JSON and in `KUBE_VIP_REASON`.
+    /// Returns the reason's fixed name in log lines, in JSON and in `KUBE_VIP_REASON`.
     pub fn code(self) -> &'static str {
         match self {
             Self::Lost => "lease-expired",
@@ -108,6 +150,7 @@ impl Reason {
 }
 
 impl Bid {
+    /// Returns true if the VIP may be on the candidate's machine.
     pub fn is_holding(&self) -> bool {
         matches!(self.stance, Stance::Acquiring | Stance::Holding | Stance::Leaving(_))
     }
@@ -125,12 +168,16 @@ impl Bid {
 
     /// Returns why this bid beats that of the holder.
     pub(crate) fn reason_against(&self, holder: &Self) -> Reason {
-        match holder.fitness {
-            Fitness::Cordoned => Reason::Cordoned,
-            fitness if fitness < self.fitness => Reason::Fitter,
-            _ if holder.handover < self.handover => Reason::Handover,
-            _ if self.has_anchor => Reason::Together,
-            _ => Reason::Preferred,
+        if holder.fitness == Fitness::Cordoned {
+            Reason::Cordoned
+        } else if holder.fitness < self.fitness {
+            Reason::Fitter
+        } else if holder.handover < self.handover {
+            Reason::Handover
+        } else if self.has_anchor {
+            Reason::Together
+        } else {
+            Reason::Preferred
         }
     }
 }
@@ -138,26 +185,42 @@ impl Bid {
 impl<'a> Bidder<'a> {
     /// Returns the bidder that should hold a VIP.
     pub fn choose(bidders: &[Self]) -> Option<Self> {
-        let is_held = bidders.iter().any(|bidder| bidder.bid.has_tenure());
-        // A bid from an expired session may still say `Acquiring`.
-        let is_added = bidders.iter().any(|bidder| bidder.bid.stance == Stance::Holding);
-        bidders.iter().copied().max_by_key(|&Bidder { node, run, bid }| {
-            let has_tenure = bid.has_tenure() && !(is_added && bid.stance == Stance::Acquiring);
-            let may_displace = bid.stance == Stance::Standby && bid.fitness == Fitness::Fit;
-            let has_to_wait = is_held && !has_tenure && !may_displace;
-            let preference = if has_to_wait { 0 } else { bid.preference };
-            let tenure = (has_tenure, bid.is_incumbent());
-            let weight = rendezvous(bid.anchor, node);
-            (bid.fitness, bid.has_anchor, bid.handover, preference, tenure, weight, run)
-        })
+        let occupancy = Occupancy {
+            is_held: bidders.iter().any(|bidder| bidder.bid.has_tenure()),
+            is_added: bidders.iter().any(|bidder| bidder.bid.stance == Stance::Holding),
+        };
+        bidders.iter().copied().max_by_key(|bidder| bidder.priority(occupancy))
+    }
+
+    fn priority(&self, occupancy: Occupancy) -> Priority {
+        let bid = self.bid;
+
+        // A bid from an expired session may still say `Acquiring` when another node has the VIP.
+        let is_outdated = occupancy.is_added && bid.stance == Stance::Acquiring;
+        let is_holder = bid.has_tenure() && !is_outdated;
+
+        // `prefer` only takes a VIP from its holder for a fit node that has passed its probation.
+        let may_displace = bid.stance == Stance::Standby && bid.fitness == Fitness::Fit;
+        let has_to_wait = occupancy.is_held && !is_holder && !may_displace;
+
+        Priority {
+            fitness: bid.fitness,
+            has_anchor: bid.has_anchor,
+            handover: bid.handover,
+            preference: if has_to_wait { 0 } else { bid.preference },
+            is_holder,
+            is_incumbent: bid.is_incumbent(),
+            hash: rendezvous(bid.anchor, self.node),
+            run: self.run,
+        }
     }
 }
 
 /// Returns the weight for rendezvous hashing, which spreads VIPs evenly over equal nodes.
 ///
 /// All versions of the program have to use the same function.
-fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
-    let octets = match address {
+fn rendezvous(vip: IpAddr, node: &NodeId) -> u64 {
+    let octets = match vip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };

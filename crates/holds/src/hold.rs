@@ -23,7 +23,8 @@ pub enum HoldInput {
 /// A decision of a source of holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum HoldEvent {
-    /// Replaces the last one, and may be earlier. It has to be in force before any later `Acquire`.
+    /// Replaces the last deadline, and may be earlier. It has to be in force before any later
+    /// `Acquire`.
     Deadline(Deadline),
     /// This node may have the VIP until the deadline. With its last holder, if that is known.
     Acquire(IpAddr, Option<Departure>),
@@ -34,6 +35,7 @@ pub enum HoldEvent {
 /// When all VIPs from one source have to go. The source allows for the time to remove them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Deadline {
+    /// When the removal has to begin, on this machine's clock.
     pub until: Instant,
     /// The next holder waits only one lease, so the kernel fence has to end the VIPs in time.
     pub is_fenced: bool,
@@ -42,8 +44,9 @@ pub struct Deadline {
 /// What this node's own checks and its copy of the configuration say about a VIP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Offer {
+    /// How well this node could serve the VIP.
     pub fitness: Fitness,
-    /// The first VIP of its group.
+    /// The first VIP of the group, if this VIP is in one.
     pub anchor: Option<IpAddr>,
     /// See [`Bid::handover`](crate::Bid::handover). It counts until this node fails.
     pub handover: u64,
@@ -51,15 +54,16 @@ pub struct Offer {
     pub preference: u8,
     /// How long this node must be ready before its preference displaces a holder.
     pub probation: Duration,
-    /// In a pair, the router's vote isn't enough to take it.
+    /// In a pair, the router's vote isn't enough to take the VIP.
     pub needs_partner: bool,
 }
 
 /// Why a holder has to remove a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Release {
+    /// Why the hold ends.
     pub reason: Reason,
-    /// The node that is expected to get it.
+    /// The node that is expected to get the VIP.
     pub to: Option<NodeId>,
 }
 
@@ -69,9 +73,11 @@ pub struct Release {
 /// know an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Departure {
+    /// The last holder.
     pub node: NodeId,
+    /// Why the hold ended.
     pub reason: Reason,
-    /// How long ago that node last had the VIP. It may be too small by one lease, and by the
+    /// How long ago the holder last had the VIP. This may be too small by one lease, and by the
     /// delay of two messages.
     pub ago: Duration,
 }

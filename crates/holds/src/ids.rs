@@ -26,10 +26,13 @@ pub struct SessionId(pub u64);
 /// What is wrong with a name. Its text is the rest of a sentence that begins with the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeIdError {
+    /// The name has no characters.
     Empty,
-    /// It has this many bytes.
+    /// The name has this many bytes, which is more than 64.
     TooLong(usize),
+    /// The name contains this forbidden character.
     Contains(char),
+    /// The name starts with a dot or a dash.
     WrongStart,
 }
 
@@ -40,15 +43,14 @@ impl NodeId {
     /// Checks a name.
     ///
     /// # Errors
-    /// It can't be part of file names and log lines.
+    /// The name can't be part of file names and log lines.
     pub fn new(name: &str) -> Result<Self, NodeIdError> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         if name.is_empty() {
             Err(NodeIdError::Empty)
         } else if name.len() > Self::MAX_ID_BYTES {
             Err(NodeIdError::TooLong(name.len()))
-        } else if let Some(c) = name.chars().find(|c| !is_allowed(*c)) {
-            Err(NodeIdError::Contains(c))
+        } else if let Some(character) = name.chars().find(|character| !is_allowed(*character)) {
+            Err(NodeIdError::Contains(character))
         } else if name.starts_with(['.', '-']) {
             Err(NodeIdError::WrongStart)
         } else {
@@ -61,23 +63,35 @@ impl NodeId {
         fingerprint(self.0.bytes())
     }
 
+    /// Returns the name as configured.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
+impl SessionId {
+    pub(crate) fn next(self) -> Self {
+        Self(self.0.wrapping_add(1))
+    }
+}
+
+fn is_allowed(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '.' | '_' | '-')
+}
+
 /// SplitMix64's output function: each bit of the input changes half of the output's bits.
-pub const fn mix_bits(mut x: u64) -> u64 {
-    x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ x >> 31
+pub const fn mix_bits(mut bits: u64) -> u64 {
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
 /// Returns a 64-bit hash (FNV-1a) that detects mistakes, but not forgery.
 pub fn fingerprint(bytes: impl Iterator<Item = u8>) -> u64 {
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    })
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+
+    bytes.fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
 }
 
 /// Simulators name nodes by number.
@@ -138,9 +152,9 @@ impl fmt::Display for NodeIdError {
             Self::TooLong(bytes) => {
                 write!(f, "has {bytes} bytes; an id has at most {}", NodeId::MAX_ID_BYTES)
             }
-            Self::Contains(c) => write!(
+            Self::Contains(character) => write!(
                 f,
-                "contains {c:?}; an id consists of letters A-Z a-z, digits, '.', '_' and '-'"
+                "contains {character:?}; an id consists of letters A-Z a-z, digits, '.', '_' and '-'"
             ),
             Self::WrongStart => {
                 f.write_str("starts with a dot or dash; an id starts with a letter, a digit or '_'")

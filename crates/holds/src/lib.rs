@@ -32,7 +32,7 @@
 //!    members. And a candidate acquires nothing while a voter reports a list whose quorums needn't
 //!    overlap with its own.
 //!
-//! Two nodes have a tiebreaker, which `tiebreaker.rs` and `candidate/lock.rs` explain.
+//! Two nodes have a tiebreaker, which `tiebreaker.rs` and `candidate/lock/mod.rs` explain.
 //!
 //! Which node *should* hold a VIP is a separate question, and `choice.rs` answers it. A wrong
 //! answer there can cause an outage, but never split brain.
@@ -53,7 +53,78 @@
 //! - [`VoterInput::Exited`] is only reported when all VIPs of that process are gone.
 //! - The [`Members`] change as described there.
 //! - A router gets a node's frames in order. A stray write of the lock doesn't come together with
-//!   lost frames of the holder: see `candidate/lock.rs`.
+//!   lost frames of the holder: see `candidate/lock/mod.rs`.
+//!
+//! # Example
+//!
+//! The only node of a cluster connects its candidate to its own voter, and acquires a VIP.
+//!
+//! ```
+//! use kube_vip_holds::*;
+//! use std::time::Duration;
+//!
+//! let node = NodeId::new("server1")?;
+//! let vip = "192.0.2.10".parse()?;
+//! let run = RunId([1, 2]); // random in a real process
+//! let members = Members { voter_sets: vec![[node.clone()].into()], ..Members::default() };
+//! let timing = Timing {
+//!     heartbeat: Duration::from_millis(200),
+//!     lease: Duration::from_secs(1),
+//!     removal_time: Duration::from_millis(10),
+//!     is_fenced: true,
+//! };
+//! let mut now = Instant::from_nanos(0);
+//!
+//! let mut voter = Voter::new(run, timing.lease, now);
+//! voter.handle(VoterInput::Members(members.clone()), now);
+//!
+//! let mut candidate = Candidate::new(node.clone(), run, timing);
+//! let offer = Offer { fitness: Fitness::Fit, ..Offer::default() };
+//! candidate.handle(CandidateInput::Members(members), now);
+//! candidate.handle(CandidateInput::Hold(HoldInput::Offer(vip, Some(offer))), now);
+//! candidate.handle(CandidateInput::Connected(node.clone()), now);
+//!
+//! // A real caller sleeps until something arrives, or until `next_deadline`.
+//! let mut events = Vec::new();
+//! for _ in 0..10 {
+//!     now += Duration::from_millis(1);
+//!     candidate.handle(CandidateInput::Timeout, now);
+//!     voter.handle(VoterInput::Timeout, now);
+//!
+//!     while let Some(output) = candidate.poll_output() {
+//!         match output {
+//!             CandidateOutput::Message(_, message) => {
+//!                 voter.handle(VoterInput::Message(node.clone(), message), now);
+//!             }
+//!             CandidateOutput::Heartbeat { heartbeat, .. } => {
+//!                 voter.handle(VoterInput::Heartbeat(node.clone(), heartbeat), now);
+//!             }
+//!             CandidateOutput::Hold(event) => events.push(event),
+//!             CandidateOutput::ToRouter(..) => unreachable!("only a pair asks a router"),
+//!         }
+//!     }
+//!
+//!     while let Some(output) = voter.poll_output() {
+//!         match output {
+//!             VoterOutput::Message(_, message) => {
+//!                 candidate.handle(CandidateInput::Message(node.clone(), message), now);
+//!             }
+//!             VoterOutput::Ack(_, ack) => {
+//!                 candidate.handle(CandidateInput::Ack(node.clone(), ack), now);
+//!             }
+//!             // A real caller writes the lease to disk first.
+//!             VoterOutput::Save(_) => voter.handle(VoterInput::Saved, now),
+//!             VoterOutput::Holder(..) => {}
+//!         }
+//!     }
+//! }
+//!
+//! // The deadline is set before the VIP is added, and comes before the session expires.
+//! let HoldEvent::Deadline(deadline) = events[0] else { panic!("no deadline") };
+//! assert!(deadline.until < now + usable_part(timing.lease));
+//! assert_eq!(events[1], HoldEvent::Acquire(vip, None));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 #![warn(missing_docs, unreachable_pub)]
 #![forbid(unsafe_code)]
 

@@ -1,15 +1,17 @@
 //! The nodes of a cluster, and what a quorum of them is.
 
-use crate::NodeId;
+use crate::{Instant, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Identifies an entry of the Raft log. Later entries are greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EntryId {
+    /// The Raft term in which the entry was written.
     pub term: u64,
     /// The node that wrote the entry. Two nodes can lead in one term, one after the other.
     pub leader: NodeId,
+    /// The position in the Raft log.
     pub index: u64,
 }
 
@@ -30,6 +32,7 @@ pub struct Members {
 }
 
 impl Members {
+    /// Returns true for the default list, which a node has until it knows the members.
     pub fn is_empty(&self) -> bool {
         self.voter_sets.is_empty()
     }
@@ -45,21 +48,29 @@ impl Members {
             return false;
         }
 
-        let always_overlap = |ours: &BTreeSet<NodeId>, theirs: &BTreeSet<NodeId>| {
-            self.votes_needed(ours) + other.votes_needed(theirs) > ours.union(theirs).count()
-        };
-        let shares_a_voter = self
-            .voter_sets
-            .iter()
-            .any(|ours| other.voter_sets.iter().any(|theirs| always_overlap(ours, theirs)));
-        !shares_a_voter
+        !self.quorums_overlap(other)
+    }
+
+    /// Returns true if each quorum of this list certainly shares a voter with each of the `other`.
+    fn quorums_overlap(&self, other: &Self) -> bool {
+        for ours in &self.voter_sets {
+            for theirs in &other.voter_sets {
+                // If two quorums need more votes than there are voters, one voter is in both.
+                let votes = self.votes_needed(ours) + other.votes_needed(theirs);
+                if votes > ours.union(theirs).count() {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Returns how many of these voters a holder needs at least. A pair may have a tiebreaker.
     fn votes_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
-        if self.is_pair() { 1 } else { voters.len() / 2 + 1 }
+        if self.is_pair() { 1 } else { majority(voters) }
     }
 
+    /// Returns true if the node is in any set of voters.
     pub fn has_vote(&self, node: &NodeId) -> bool {
         self.voter_sets.iter().any(|set| set.contains(node))
     }
@@ -69,6 +80,7 @@ impl Members {
         matches!(&self.voter_sets[..], [voters] if voters.len() == 2) && self.others.is_empty()
     }
 
+    /// Returns the voters of all sets.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let mut voters = BTreeSet::new();
         voters.extend(self.voter_sets.iter().flatten().cloned());
@@ -77,10 +89,14 @@ impl Members {
 
     /// Returns true if `agrees` is true for a quorum of the voters.
     pub fn has_quorum(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
-        let is_quorum = |set: &BTreeSet<NodeId>| {
-            set.iter().filter(|voter| agrees(voter)).count() > set.len() / 2
-        };
-        !self.is_empty() && self.voter_sets.iter().all(is_quorum)
+        if self.is_empty() {
+            return false;
+        }
+
+        self.voter_sets.iter().all(|set| {
+            let votes = set.iter().filter(|voter| agrees(voter)).count();
+            votes >= majority(set)
+        })
     }
 
     /// Returns true if `agrees` is true for every node, with or without a vote.
@@ -88,14 +104,26 @@ impl Members {
         !self.is_empty() && self.voter_sets.iter().flatten().chain(&self.others).all(agrees)
     }
 
-    /// Returns the greatest value that a quorum of the voters has reached.
-    pub(crate) fn quorum_value<T: Ord>(&self, value: impl Fn(&NodeId) -> Option<T>) -> Option<T> {
-        let of_set = |set: &BTreeSet<NodeId>| {
-            let mut values: Vec<T> = set.iter().filter_map(&value).collect();
-            values.sort_unstable();
-            values.into_iter().nth_back(set.len() / 2)
-        };
-        self.voter_sets.iter().map(of_set).min().flatten()
+    /// Returns the latest time that a quorum of the voters has reached, or `None` if too few of
+    /// them have a time.
+    pub(crate) fn quorum_time(
+        &self,
+        time_of: impl Fn(&NodeId) -> Option<Instant>,
+    ) -> Option<Instant> {
+        if self.is_empty() {
+            return None;
+        }
+
+        let mut reached_in_all_sets = Instant::NEVER;
+        for set in &self.voter_sets {
+            let mut times: Vec<Instant> = set.iter().filter_map(&time_of).collect();
+            times.sort_unstable();
+
+            // Of the majority with the latest times, the earliest one counts.
+            let first_of_majority = times.len().checked_sub(majority(set))?;
+            reached_in_all_sets = reached_in_all_sets.min(times[first_of_majority]);
+        }
+        Some(reached_in_all_sets)
     }
 
     /// Returns a list whose quorums are also quorums of the voters other than `node`.
@@ -110,4 +138,10 @@ impl Members {
         }
         members
     }
+}
+
+/// Returns the smallest number that is more than half of the voters. So any two majorities have a
+/// voter in common (docs/safety.md, "The idea", point 1).
+fn majority(voters: &BTreeSet<NodeId>) -> usize {
+    voters.len() / 2 + 1
 }

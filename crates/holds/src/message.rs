@@ -13,16 +13,28 @@ use std::time::Duration;
 pub enum CandidateMessage {
     /// The first message of each connection. Replaces all earlier bids.
     Hello {
+        /// The sender's process. If it still has a session, that is resumed.
         run: RunId,
         /// This process has never had a session with the voter's node, and its list of members is
         /// the first one.
         is_newcomer: bool,
+        /// All current bids, by VIP.
         bids: Vec<(IpAddr, Bid)>,
     },
     /// Makes, changes or withdraws a bid.
-    Bid { vip: IpAddr, bid: Option<Bid> },
+    Bid {
+        /// The VIP that the bid is for.
+        vip: IpAddr,
+        /// `None` withdraws the bid.
+        bid: Option<Bid>,
+    },
     /// Ends a grant. The VIP is not on the sender's machine.
-    Return { vip: IpAddr, session: SessionId },
+    Return {
+        /// The VIP that the voter may grant again.
+        vip: IpAddr,
+        /// The session that got the grant. The voter ignores a return from an earlier one.
+        session: SessionId,
+    },
 }
 
 /// A message from a voter, over the connection from a candidate.
@@ -30,7 +42,9 @@ pub enum CandidateMessage {
 pub enum VoterMessage {
     /// The reply to `Hello`, also sent when a session has expired. Replaces all earlier grants.
     Welcome {
+        /// The session that heartbeats and returns have to name from now on.
         session: SessionId,
+        /// All grants of the session, each with its recall.
         grants: Vec<(Grant, Option<Recall>)>,
         /// No earlier acknowledgement binds the voter any more.
         has_expired: bool,
@@ -39,10 +53,13 @@ pub enum VoterMessage {
     },
     /// The voter's list of members has changed.
     Members(Members),
+    /// Adds a grant to the current session.
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.
     Recall {
+        /// The VIP of the grant.
         vip: IpAddr,
+        /// `None` withdraws the request.
         recall: Option<Recall>,
     },
 }
@@ -50,7 +67,9 @@ pub enum VoterMessage {
 /// No other session gets this VIP until it is returned, or until this session expires.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
+    /// The VIP that is granted.
     pub vip: IpAddr,
+    /// How the VIP's last hold ended, if the voter knows.
     pub previous: Option<Departure>,
 }
 
@@ -60,15 +79,22 @@ pub enum Recall {
     /// As far as the voter knows, the candidate doesn't hold the VIP. A holder ignores this.
     Unused,
     /// The candidate holds the VIP, but a better one is ready.
-    Move { to: NodeId, reason: Reason },
+    Move {
+        /// The better candidate.
+        to: NodeId,
+        /// Why that candidate is better.
+        reason: Reason,
+    },
 }
 
 /// A datagram that renews a session, and with it all its grants.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Heartbeat {
+    /// The session from the voter's last `Welcome`.
     pub session: SessionId,
     /// The time on the candidate's clock.
     pub sent_at: Instant,
+    /// How long the session should last after this heartbeat has arrived.
     pub lease: Duration,
     /// Version of the list that the candidate uses to count a quorum.
     pub members_version: Option<EntryId>,
@@ -81,6 +107,7 @@ pub struct Heartbeat {
 /// The datagram that acknowledges a [`Heartbeat`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ack {
+    /// The session that was renewed.
     pub session: SessionId,
     /// Copied from the heartbeat.
     pub sent_at: Instant,

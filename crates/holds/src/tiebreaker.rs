@@ -2,7 +2,7 @@
 //!
 //! Together with a node's own vote, the tiebreaker is a quorum:
 //!
-//! | in force | a node keeps an address without its partner | it takes one |
+//! | in force | a node keeps a VIP without its partner | it takes one |
 //! |---|---|---|
 //! | a router | while the router answers its reads | after it has had the lock for a lease |
 //! | no router | always | never |
@@ -19,9 +19,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// What a pair has agreed to use as its third vote.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Tiebreaker {
+    /// A node keeps its VIPs without its partner, but takes none.
     NoRouter,
+    /// The node that has the lock in this router has the third vote.
     Router(Router),
 }
 
@@ -30,8 +33,9 @@ pub enum Tiebreaker {
 pub struct Router {
     /// The address in the configuration, or in the default route.
     pub host: IpAddr,
+    /// The entry that both nodes write and read.
     pub entry: RouterEntry,
-    /// Where each node reaches it. On another link, it would have another entry.
+    /// Where each node reaches the router. On another link, the router would have another entry.
     pub interfaces: BTreeMap<NodeId, String>,
     /// How long an answered read counts. A router can't say that, so both nodes use the same.
     pub lease: Duration,
@@ -44,22 +48,26 @@ pub struct RouterEntry {
     pub lock: IpAddr,
     /// The router's address in the same family.
     pub router: IpAddr,
+    /// The router's MAC address. Only replies from there count.
     pub mac: [u8; 6],
 }
 
 /// One choice of a tiebreaker. Later ones are greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch {
+    /// Counts the choices, from 1.
     pub number: u64,
     /// The [`Members::version`](crate::Members::version) of the pair. A router doesn't learn of
     /// another list, so it has no vote there.
     pub members: Option<EntryId>,
+    /// What was chosen.
     pub tiebreaker: Tiebreaker,
 }
 
 /// What a node keeps on its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Agreement {
+    /// The greatest epoch that this node has heard of.
     pub epoch: Epoch,
     /// The partner has confirmed the epoch, so this node may use it.
     pub is_in_force: bool,
@@ -70,10 +78,12 @@ pub struct Agreement {
 pub struct Statement {
     /// The version of the sender's list of members.
     pub members: Option<EntryId>,
+    /// What the sender has on its disk.
     pub agreement: Option<Agreement>,
     /// None of the sender's holds rests on an older epoch.
     pub confirms: bool,
-    /// The partner saves this first. Only one node should make proposals, or the epochs never end.
+    /// A tiebreaker for the next epoch, which the receiver saves first. Only one node should make
+    /// proposals, or the epochs never end.
     pub proposal: Option<Tiebreaker>,
 }
 
@@ -91,32 +101,43 @@ pub struct Negotiator {
 /// Why a router doesn't vote. Each text continues a sentence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RouterProblem {
+    /// The administrator wants no tiebreaker.
     #[error("the configuration has `tiebreaker: false`")]
     Off,
+    /// The nodes would use different routers or locks.
     #[error("the files of the nodes differ in `tiebreaker` or `lockAddress`")]
     OtherSettings,
+    /// Only one node can hold VIPs.
     #[error("one of the nodes is a witness")]
     Witness,
+    /// A node couldn't silence its VIPs within the router's lease.
     #[error(
         "one of the nodes has no kernel fence, which needs nf_tables. Try `sudo modprobe nf_tables` there, or another kernel"
     )]
     NoFence,
+    /// No router is known.
     #[error(
         "there is no default router. `tiebreaker: ADDRESS` names any other host that is always on"
     )]
     Missing,
+    /// This router has answered no read of a trial.
     #[error("the router {0} doesn't answer pings")]
     Silent(IpAddr),
+    /// The router, how many reads of a trial it has answered, and how many were sent.
     #[error(
         "the router {0} answers only {1} of {2} pings. Raise its limit, or name another host with `tiebreaker: ADDRESS`"
     )]
     Slow(IpAddr, u32, u32),
+    /// This router may be two machines, each with an entry of its own.
     #[error("the router {0} has a virtual MAC address, so it may be two machines")]
     Virtual(IpAddr),
+    /// This router has replied to a node that hasn't written the lock.
     #[error("the router {0} doesn't send its replies where its ARP or NDP entry should point")]
     Misdirects(IpAddr),
+    /// The lock's address, and the router whose network doesn't contain it.
     #[error("`lockAddress` {0} is not in the network of the router {1}")]
     LockElsewhere(IpAddr, IpAddr),
+    /// The host with this address would write the lock, too.
     #[error("a host answers for the lock's address {0}, which has to be unused")]
     LockInUse(IpAddr),
 }
@@ -132,7 +153,9 @@ impl RouterProblem {
 /// [`Router::test_reads`] reads. This is how many replies have arrived where.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Trial {
+    /// The replies that have followed the entry, as they should.
     pub at_writer: u32,
+    /// The replies that have ignored the entry. One is enough to fail the test.
     pub at_reader: u32,
 }
 
@@ -144,6 +167,8 @@ impl Router {
     const MIN_LEASE: Duration = Duration::from_millis(10);
     /// Routers that limit pings allow a burst first. Two trials outlast that.
     const TRIAL_TIME: Duration = Duration::from_secs(3);
+    /// A router has to answer this share of the reads in each trial.
+    const MIN_ANSWERED_PERCENT: u32 = 80;
 
     /// Returns false if the lease is out of range. Another node may have sent it.
     pub fn is_valid(&self) -> bool {
@@ -171,21 +196,32 @@ impl Router {
     /// # Errors
     /// A reply has reached the reader, or more than a fifth are missing.
     pub fn judge(&self, trials: [Trial; 2]) -> Result<(), RouterProblem> {
-        let (answered, sent) = (trials.map(|it| it.at_writer), self.test_reads());
-        match answered[0].min(answered[1]) {
-            _ if trials.iter().any(|it| it.at_reader > 0) => {
-                Err(RouterProblem::Misdirects(self.host))
-            }
-            0 => Err(RouterProblem::Silent(self.host)),
-            least if least < sent * 4 / 5 => Err(RouterProblem::Slow(self.host, least, sent)),
-            _ => Ok(()),
+        if trials.iter().any(|trial| trial.at_reader > 0) {
+            return Err(RouterProblem::Misdirects(self.host));
         }
+
+        let [first, second] = trials;
+        let answered = first.at_writer.min(second.at_writer);
+        if answered == 0 {
+            return Err(RouterProblem::Silent(self.host));
+        }
+
+        let sent = self.test_reads();
+        if answered < sent * Self::MIN_ANSWERED_PERCENT / 100 {
+            return Err(RouterProblem::Slow(self.host, answered, sent));
+        }
+        Ok(())
     }
 }
 
 impl Tiebreaker {
+    /// Returns the router, if one votes.
     pub fn router(&self) -> Option<&Router> {
         if let Self::Router(router) = self { Some(router) } else { None }
+    }
+
+    fn is_valid(&self) -> bool {
+        self.router().is_none_or(Router::is_valid)
     }
 
     /// Returns what to propose after a test, if there has been one.
@@ -206,48 +242,81 @@ impl Tiebreaker {
     }
 }
 
+impl Statement {
+    /// Returns the epoch on the sender's disk, unless its lease is out of range.
+    fn valid_epoch(&self) -> Option<&Epoch> {
+        let epoch = &self.agreement.as_ref()?.epoch;
+        epoch.tiebreaker.is_valid().then_some(epoch)
+    }
+
+    /// Returns the epoch after `newest`, if the sender proposes a valid change.
+    fn proposed_epoch(&self, newest: Option<&Epoch>) -> Option<Epoch> {
+        let proposal = self.proposal.as_ref()?;
+        let is_unchanged = newest
+            .is_some_and(|epoch| epoch.members == self.members && epoch.tiebreaker == *proposal);
+        if is_unchanged || !proposal.is_valid() {
+            return None;
+        }
+
+        let number = match newest {
+            Some(epoch) => epoch.number.checked_add(1)?,
+            None => 1,
+        };
+        Some(Epoch { number, members: self.members.clone(), tiebreaker: proposal.clone() })
+    }
+}
+
 impl Negotiator {
+    /// Returns what was last passed to [`Self::use_saved`].
     pub fn saved(&self) -> Option<&Agreement> {
         self.saved.as_ref()
     }
 
+    /// Returns the saved epoch, if the partner has confirmed it.
     pub fn in_force(&self) -> Option<&Epoch> {
-        self.saved().filter(|it| it.is_in_force).map(|it| &it.epoch)
+        let saved = self.saved()?;
+        saved.is_in_force.then_some(&saved.epoch)
+    }
+
+    fn saved_epoch(&self) -> Option<&Epoch> {
+        self.saved().map(|saved| &saved.epoch)
     }
 
     /// Returns what should be on the disk after a statement of the partner. `members` is the version of
     /// this node's list.
     pub fn revise(&self, theirs: &Statement, members: &Option<EntryId>) -> Option<Agreement> {
+        // A partner with a newer list may have gone on alone, so no agreement holds any more.
         if theirs.members > *members {
-            return None; // it may have gone on alone
-        } else if theirs.members < *members {
+            return None;
+        }
+        if theirs.members < *members {
             return self.saved.clone();
         }
-        let is_valid = |it: &Epoch| it.tiebreaker.router().is_none_or(Router::is_valid);
-        let their_epoch = theirs.agreement.as_ref().map(|it| &it.epoch).filter(|it| is_valid(it));
-        let newest = self.saved().map(|it| &it.epoch).max(their_epoch);
-        let is_new = |proposal: &Tiebreaker| {
-            newest.is_none_or(|it| (&it.members, &it.tiebreaker) != (members, proposal))
+
+        let their_epoch = theirs.valid_epoch();
+        let newest = self.saved_epoch().max(their_epoch);
+        let epoch = match theirs.proposed_epoch(newest) {
+            Some(proposed) => proposed,
+            None => newest?.clone(),
         };
-        let proposed = theirs.proposal.clone().filter(is_new).and_then(|tiebreaker| {
-            let number = newest.map_or(0, |it| it.number).checked_add(1)?;
-            Some(Epoch { number, members: members.clone(), tiebreaker })
-        });
-        let epoch = proposed.filter(is_valid).or(newest.cloned())?;
-        let is_in_force =
-            self.in_force() == Some(&epoch) || theirs.confirms && their_epoch == Some(&epoch);
+
+        let is_confirmed = theirs.confirms && their_epoch == Some(&epoch);
+        let is_in_force = self.in_force() == Some(&epoch) || is_confirmed;
         Some(Agreement { epoch, is_in_force })
     }
 
     /// Uses what is on the disk now. `lease` is the longest one that this node's voter allows: no hold
     /// outlasts this node's own vote.
     pub fn use_saved(&mut self, saved: Option<Agreement>, lease: Duration, now: Instant) {
-        if self.saved().map(|it| &it.epoch) != saved.as_ref().map(|it| &it.epoch) {
+        let new_epoch = saved.as_ref().map(|saved| &saved.epoch);
+        if new_epoch != self.saved_epoch() {
+            // Holds that rest on the old epoch end within a lease.
             self.confirm_at = self.confirm_at.max(now + lease);
         }
         self.saved = saved;
     }
 
+    /// Returns what to tell the partner. `members` is the version of this node's list.
     pub fn statement(
         &self,
         members: Option<EntryId>,

@@ -42,6 +42,9 @@ pub struct Timing {
 }
 
 impl Instant {
+    /// The start of the clock. A deadline at this time has always passed.
+    pub(crate) const LONG_AGO: Self = Self(0);
+
     /// Later than any time that a clock shows.
     pub const NEVER: Self = Self(u64::MAX);
 
@@ -50,6 +53,7 @@ impl Instant {
         self.0
     }
 
+    /// Returns the time this many nanoseconds after the clock started.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }

@@ -1,20 +1,24 @@
 //! A candidate's connection and session with one voter.
 
-use crate::{Ack, Instant, MAX_LEASE, SessionId};
+use crate::{Ack, Instant, MAX_LEASE, SessionId, time_to_outlast, usable_part};
 use std::time::Duration;
 
 /// No lease, however short, leads to more frequent heartbeats.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A lease is renewed at least this often before it would end.
+const RENEWALS_PER_LEASE: u32 = 4;
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(super) struct Link {
     pub state: LinkState,
     /// This process has had a session with the voter's node.
     pub was_welcomed: bool,
-    /// The voter grants this node's addresses to no other before then, even if it restarts.
+    /// The voter grants this node's VIPs to no other node before then, even if it restarts.
     pub valid_until: Instant,
-    /// When the newest heartbeat was sent, and the newest acknowledged one.
+    /// When the newest heartbeat was sent.
     pub sent_at: Instant,
+    /// When the newest acknowledged heartbeat was sent.
     pub acked_at: Instant,
     /// The lease in the newest acknowledgement.
     lease: Option<Duration>,
@@ -44,22 +48,35 @@ impl Link {
         matches!(self.state, LinkState::Opening | LinkState::Open(_))
     }
 
-    /// Returns how often the acknowledged lease has to be renewed. If it is too short to hold an
-    /// VIP with, the session is only kept alive.
+    /// Returns how often the acknowledged lease has to be renewed, if the link is open.
     pub(crate) fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
-        let lease = self.session().and(self.lease)?;
-        let to_hold = lease.saturating_sub(removal_time * 5 / 4) / 4;
-        Some(if to_hold >= MIN_INTERVAL { to_hold } else { MIN_INTERVAL.max(lease / 4) })
+        let LinkState::Open(_) = self.state else { return None };
+        let lease = self.lease?;
+
+        let time_to_hold = lease.saturating_sub(time_to_outlast(removal_time));
+        let interval = time_to_hold / RENEWALS_PER_LEASE;
+        if interval >= MIN_INTERVAL {
+            return Some(interval);
+        }
+
+        // The lease is too short to hold a VIP with, so the session is only kept alive.
+        Some(MIN_INTERVAL.max(lease / RENEWALS_PER_LEASE))
     }
 
-    /// The session counts from when the heartbeat was sent. A fifth of the lease allows for clocks
-    /// that run 10 % fast or slow.
+    /// Extends the time for which this node may rely on the voter's grants.
+    ///
+    /// docs/safety.md: "The holder stops first".
     pub(crate) fn handle_ack(&mut self, ack: &Ack) {
-        if self.session() == Some(ack.session) && ack.sent_at >= self.acked_at {
-            let lease = ack.lease.min(MAX_LEASE);
-            self.valid_until = self.valid_until.max(ack.sent_at + lease * 4 / 5);
-            self.acked_at = ack.sent_at;
-            self.lease = Some(lease);
+        let is_for_this_session = self.session() == Some(ack.session);
+        if !is_for_this_session || ack.sent_at < self.acked_at {
+            return;
         }
+
+        // The voter counts the whole lease from when the heartbeat arrived. This node counts only
+        // a part of it, from when the heartbeat was sent.
+        let lease = ack.lease.min(MAX_LEASE);
+        self.valid_until = self.valid_until.max(ack.sent_at + usable_part(lease));
+        self.acked_at = ack.sent_at;
+        self.lease = Some(lease);
     }
 }

@@ -1,18 +1,17 @@
 //! A candidate bids for VIPs, and holds those that a quorum of the voters grant to it.
 
-mod address;
 mod fence;
 mod link;
 mod lock;
 mod sweep;
 mod ties;
+mod vip;
 
 use crate::{
     Ack, CandidateMessage, Deadline, Epoch, Grant, Heartbeat, HoldEvent, HoldInput, Instant,
     Members, NodeId, Offer, Reason, Recall, Router, RunId, Timing, VoterMessage, time_to_outlast,
     usable_part,
 };
-use address::{Address, AddressState, Granted, Lapse, Quorum};
 use fence::Fence;
 use link::{Link, LinkState};
 use lock::Lock;
@@ -21,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 use sweep::Sweep;
+use vip::{Granted, Lapse, Quorum, Vip, VipState};
 
 /// While heartbeats aren't answered, this many are sent in the time of one.
 const REPEATS_PER_HEARTBEAT: u32 = 8;
@@ -35,11 +35,17 @@ pub enum CandidateInput {
     Connected(NodeId),
     /// The connection has ended. The caller has to end one that stalls, even while it is idle.
     Disconnected(NodeId),
+    /// A message has arrived over the current connection to this voter.
     Message(NodeId, VoterMessage),
+    /// This voter has acknowledged a heartbeat.
     Ack(NodeId, Ack),
+    /// News about a VIP on this machine.
     Hold(HoldInput),
+    /// The newest list that this node has stored.
     Members(Members),
+    /// A copy of this machine is suspected, or no longer.
     OwnVote(OwnVote),
+    /// Replaces the timing. The voters learn a new lease with the next heartbeat.
     Timing(Timing),
     /// The epoch that is in force in a pair.
     Epoch(Option<Epoch>),
@@ -53,20 +59,27 @@ pub enum CandidateInput {
     TestWrite,
     /// An interface of this machine has got its link back.
     LinkUp,
+    /// The time of [`Candidate::next_deadline`] has come.
     Timeout,
 }
 
 /// An action for the caller of a [`Candidate`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CandidateOutput {
+    /// Send the message over the connection to this voter.
     Message(NodeId, CandidateMessage),
+    /// Send a heartbeat. It may get lost.
     Heartbeat {
+        /// The voter's node.
         to: NodeId,
+        /// The content of the datagram.
         heartbeat: Heartbeat,
-        /// The last one wasn't answered. If there is another way to the voter, use that too.
+        /// The last heartbeat wasn't answered. If there is another way to the voter, use that too.
         is_repeat: bool,
     },
+    /// Add or remove a VIP, or move the deadline.
     Hold(HoldEvent),
+    /// Send the frame to the router, in order with earlier frames.
     ToRouter(Router, RouterFrame),
 }
 
@@ -77,10 +90,11 @@ pub enum CandidateOutput {
 /// apart. It doesn't help two other nodes, of which each gets the vote of another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OwnVote {
+    /// There is no sign of a copy.
     Counts,
     /// There may be a copy. The vote helps to keep VIPs, but not to acquire one.
     OnlyKeeps,
-    /// The copy seems to have one of this node's addresses.
+    /// The copy seems to have one of this node's VIPs. The vote doesn't count at all.
     Void,
 }
 
@@ -91,12 +105,13 @@ pub struct Candidate {
     run: RunId,
     members: Members,
     own_vote: OwnVote,
-    /// The voters that count for keeping a VIP, and for acquiring one.
+    /// The voters that count for keeping a VIP.
     keeping: Members,
+    /// The voters that count for acquiring a VIP.
     acquiring: Members,
     timing: Timing,
     links: BTreeMap<NodeId, Link>,
-    addresses: BTreeMap<IpAddr, Address>,
+    vips: BTreeMap<IpAddr, Vip>,
     /// The other VIPs of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The list that each voter has last reported. It still counts after the connection has ended.
@@ -115,9 +130,10 @@ pub struct Candidate {
     view: QuorumView,
     last_heartbeat: Instant,
     pace: Pace,
-    /// VIPs to review now, and later.
+    /// The VIPs to review before the current input is done.
     changed: BTreeSet<IpAddr>,
     sweep: Sweep,
+    /// When to review the VIPs whose bids change with time.
     timers: BTreeSet<(Instant, IpAddr)>,
     outputs: VecDeque<CandidateOutput>,
 }
@@ -128,7 +144,8 @@ struct QuorumView {
     /// The voters whose grants last for at least one more heartbeat.
     fresh: BTreeSet<NodeId>,
     /// The tiebreaker lasts for at least one more heartbeat.
-    has_tie: bool,
+    has_tiebreaker: bool,
+    /// The fresh voters are enough to keep a VIP.
     has_quorum: bool,
     urgency: Urgency,
 }
@@ -165,18 +182,18 @@ impl Candidate {
             acquiring: Members::default(),
             timing,
             links: BTreeMap::new(),
-            addresses: BTreeMap::new(),
+            vips: BTreeMap::new(),
             groups: BTreeMap::new(),
             lists_of_voters: BTreeMap::new(),
             superseded_by: None,
             epoch: None,
             lock: None,
-            lease_until: Instant::default(),
+            lease_until: Instant::LONG_AGO,
             wanted: BTreeSet::new(),
             fence: Fence::default(),
-            may_resume_until: Instant::default(),
+            may_resume_until: Instant::LONG_AGO,
             view: QuorumView::default(),
-            last_heartbeat: Instant::default(),
+            last_heartbeat: Instant::LONG_AGO,
             pace: Pace::Regular,
             changed: BTreeSet::new(),
             sweep: Sweep::default(),
@@ -190,17 +207,23 @@ impl Candidate {
     ///
     /// It can't fail: without a quorum the deadline isn't extended, and the holds end by themselves.
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
-        let could_acquire = (self.can_acquire(), self.could_take_alone());
+        let could_acquire = self.can_acquire();
+        let could_take_alone = self.could_take_alone();
+
         self.record_input(input, now);
         self.update_view(now);
-        self.changed.extend(self.sweep.take_some(&self.addresses));
-        while let Some(address) = self.changed.pop_first() {
-            self.review_address(address, now);
+
+        self.changed.extend(self.sweep.next_batch(&self.vips));
+        while let Some(ip) = self.changed.pop_first() {
+            self.review_vip(ip, now);
         }
+
         self.greet_voters();
         self.use_lock(now);
         self.extend_deadline();
-        if (self.can_acquire(), self.could_take_alone()) != could_acquire {
+
+        // The voters only count this node's bids while its heartbeats say that it can acquire.
+        if self.can_acquire() != could_acquire || self.could_take_alone() != could_take_alone {
             self.pace = Pace::AtOnce;
         }
         if now >= self.next_heartbeat() {
@@ -219,19 +242,36 @@ impl Candidate {
         let is_view_outdated =
             self.fence.deadline().is_none() && self.view.urgency != Urgency::Calm;
         if self.sweep.is_running() || is_view_outdated {
-            return Instant::default();
+            return Instant::LONG_AGO;
         }
+
+        let mut next = self.next_heartbeat().min(self.next_view_change());
+        if let Some(&(review_at, _)) = self.timers.first() {
+            next = next.min(review_at);
+        }
+        if let Some(frame_at) = self.next_frame() {
+            next = next.min(frame_at);
+        }
+        next
+    }
+
+    /// Returns when the [`QuorumView`] changes if nothing arrives.
+    fn next_view_change(&self) -> Instant {
         let interval = self.heartbeat_interval();
-        let fence = self.fence.deadline().and_then(|deadline| match self.view.urgency {
-            Urgency::Calm => Some(deadline.until - interval),
-            Urgency::Near => Some(deadline.until),
-            Urgency::Expired => None,
-        });
-        let voters = self.view.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
-        let timer = self.timers.first().map(|(at, _)| *at);
-        let tie = self.view.has_tie.then(|| self.tie_limit() - interval);
-        let others = [fence, timer, tie, self.next_frame()].into_iter().flatten();
-        voters.chain(others).fold(self.next_heartbeat(), Instant::min)
+        let mut next = match (self.fence.deadline(), self.view.urgency) {
+            (Some(deadline), Urgency::Calm) => deadline.until - interval,
+            (Some(deadline), Urgency::Near) => deadline.until,
+            (Some(_), Urgency::Expired) | (None, _) => Instant::NEVER,
+        };
+
+        // A vote stops counting one heartbeat before its end.
+        for voter in &self.view.fresh {
+            next = next.min(self.grant_limit(voter) - interval);
+        }
+        if self.view.has_tiebreaker {
+            next = next.min(self.tiebreaker_limit() - interval);
+        }
+        next
     }
 
     /// Returns true if this node reaches a quorum of the voters, and could use their grants now.
@@ -260,60 +300,89 @@ impl Candidate {
         self.superseded_by.as_ref()
     }
 
+    /// Stores what an input says, and marks the VIPs that it concerns for review.
     fn record_input(&mut self, input: CandidateInput, now: Instant) {
         match input {
             CandidateInput::Connected(node) => {
                 self.links.entry(node).or_default().state = LinkState::Unused;
             }
-            CandidateInput::Disconnected(node) => {
-                self.links.entry(node).and_modify(|link| link.state = LinkState::Closed);
-                self.links.retain(|_, link| link.was_welcomed || link.state != LinkState::Closed);
-            }
+            CandidateInput::Disconnected(node) => self.record_disconnect(&node),
             CandidateInput::Message(voter, message) => self.record_message(voter, message, now),
             CandidateInput::Ack(voter, ack) => {
                 let Some(link) = self.links.get_mut(&voter) else { return };
+                // A time in the future would extend the deadline without limit.
                 if ack.sent_at <= self.last_heartbeat {
                     link.handle_ack(&ack);
                 }
             }
-            CandidateInput::Hold(HoldInput::Offer(id, offer)) => self.record_offer(id, offer),
-            CandidateInput::Hold(HoldInput::Added(id)) => {
-                let address = self.address_mut(id);
-                if address.state == AddressState::Acquired {
-                    address.state = AddressState::Added;
-                }
+            CandidateInput::Hold(HoldInput::Offer(ip, offer)) => self.record_offer(ip, offer),
+            CandidateInput::Hold(HoldInput::Added(ip)) => self.vip_mut(ip).finish_adding(),
+            CandidateInput::Hold(HoldInput::Removed(ip)) => self.record_removal(ip, now),
+            CandidateInput::Members(members) => {
+                self.members = members;
+                self.update_quorums();
             }
-            CandidateInput::Hold(HoldInput::Removed(id)) => self.record_removal(id, now),
-            CandidateInput::Members(members) => self.count_by(members, self.own_vote),
-            CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
-            CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
+            CandidateInput::OwnVote(own_vote) => {
+                self.own_vote = own_vote;
+                self.update_quorums();
+            }
+            CandidateInput::Timing(timing) => {
+                self.timing = timing;
+                self.pace = Pace::AtOnce;
+            }
             CandidateInput::Epoch(epoch) => self.record_epoch(epoch, now),
             CandidateInput::Lease(until) => self.lease_until = until,
             CandidateInput::Echo(echo) => {
-                self.lock.iter_mut().for_each(|lock| lock.handle_echo(echo, now));
+                if let Some(lock) = &mut self.lock {
+                    lock.handle_echo(echo, now);
+                }
                 self.changed.extend(&self.wanted);
             }
-            CandidateInput::TestWrite => self.lock.iter_mut().for_each(Lock::reset),
+            CandidateInput::TestWrite => self.reset_lock(),
             CandidateInput::LinkUp => {
                 self.pace = Pace::AtOnce;
                 if let Some(lock) = &mut self.lock {
                     lock.end_pause();
                 }
             }
-            CandidateInput::Timeout => {
-                while self.timers.first().is_some_and(|(at, _)| *at <= now) {
-                    self.changed.extend(self.timers.pop_first().map(|(_, address)| address));
-                }
-            }
+            CandidateInput::Timeout => self.fire_timers(now),
         }
     }
 
-    fn count_by(&mut self, members: Members, own_vote: OwnVote) {
-        let list = |counts| if counts { members.clone() } else { members.doubting(&self.node) };
-        self.keeping = list(own_vote != OwnVote::Void);
-        self.acquiring = list(own_vote == OwnVote::Counts);
-        (self.members, self.own_vote) = (members, own_vote);
-        self.changed.extend(self.addresses.keys());
+    fn record_disconnect(&mut self, node: &NodeId) {
+        if let Some(link) = self.links.get_mut(node) {
+            link.state = LinkState::Closed;
+        }
+
+        // A link that has had a session stays: its grants still count, and this node is no newcomer.
+        self.links.retain(|_, link| link.was_welcomed || link.state != LinkState::Closed);
+    }
+
+    /// Marks the VIPs whose timers are due for review.
+    fn fire_timers(&mut self, now: Instant) {
+        while let Some(&(due_at, ip)) = self.timers.first()
+            && due_at <= now
+        {
+            self.timers.pop_first();
+            self.changed.insert(ip);
+        }
+    }
+
+    /// Decides whose votes count, after a change of the members or of [`OwnVote`].
+    ///
+    /// docs/safety.md: "If another machine claims its node address, a node needs a quorum of the
+    /// *other* voters".
+    fn update_quorums(&mut self) {
+        self.keeping = match self.own_vote {
+            OwnVote::Counts | OwnVote::OnlyKeeps => self.members.clone(),
+            OwnVote::Void => self.members.doubting(&self.node),
+        };
+        self.acquiring = match self.own_vote {
+            OwnVote::Counts => self.members.clone(),
+            OwnVote::OnlyKeeps | OwnVote::Void => self.members.doubting(&self.node),
+        };
+
+        self.changed.extend(self.vips.keys());
         self.pace = Pace::AtOnce;
         self.compare_lists();
     }
@@ -323,6 +392,10 @@ impl Candidate {
         self.compare_lists();
     }
 
+    /// Looks for a voter that has gone on with other members.
+    ///
+    /// docs/safety.md: "A node takes no VIP while a voter has a list of members whose quorums
+    /// needn't overlap with its own".
     fn compare_lists(&mut self) {
         let superseding = self.lists_of_voters.iter().find(|(voter, list)| {
             self.members.has_vote(voter) && self.members.is_superseded_by(list)
@@ -331,7 +404,7 @@ impl Candidate {
 
         if superseded_by != self.superseded_by {
             self.superseded_by = superseded_by;
-            self.changed.extend(self.addresses.keys());
+            self.changed.extend(self.vips.keys());
         }
     }
 
@@ -339,52 +412,74 @@ impl Candidate {
     /// back a grant that the voter has given to another node.
     fn greet_voters(&mut self) {
         for (voter, link) in &mut self.links {
-            if link.state == LinkState::Unused && self.members.has_vote(voter) {
-                link.state = LinkState::Opening;
-                let bids = self.addresses.iter().filter_map(|(id, it)| Some((*id, it.sent_bid?)));
-                let is_newcomer = !link.was_welcomed && self.members.version.is_none();
-                let hello =
-                    CandidateMessage::Hello { run: self.run, is_newcomer, bids: bids.collect() };
-                self.outputs.push_back(CandidateOutput::Message(voter.clone(), hello));
+            if link.state != LinkState::Unused || !self.members.has_vote(voter) {
+                continue;
             }
+            link.state = LinkState::Opening;
+
+            let bids =
+                self.vips.iter().filter_map(|(ip, vip)| Some((*ip, vip.sent_bid?))).collect();
+            let is_newcomer = !link.was_welcomed && self.members.version.is_none();
+            let hello = CandidateMessage::Hello { run: self.run, is_newcomer, bids };
+            self.outputs.push_back(CandidateOutput::Message(voter.clone(), hello));
         }
     }
 
-    fn record_offer(&mut self, id: IpAddr, offer: Option<Offer>) {
-        if let Some(old) = self.address_mut(id).anchor() {
-            let group = self.groups.entry(old).or_default();
-            group.remove(&id);
+    /// Replaces the offer for a VIP, which may move it to another group.
+    fn record_offer(&mut self, ip: IpAddr, offer: Option<Offer>) {
+        let vip = self.vip_mut(ip);
+        let old_anchor = vip.anchor();
+        vip.set_offer(offer);
+        let new_anchor = vip.anchor();
+
+        if let Some(anchor) = old_anchor
+            && let Some(group) = self.groups.get_mut(&anchor)
+        {
+            group.remove(&ip);
             if group.is_empty() {
-                self.groups.remove(&old);
+                self.groups.remove(&anchor);
             }
         }
-        if let Some(anchor) = offer.and_then(|offer| offer.anchor).filter(|anchor| *anchor != id) {
-            self.groups.entry(anchor).or_default().insert(id);
-        }
-        self.address_mut(id).set_offer(offer);
-    }
 
-    /// If the VIP wasn't released, the deadline has come first. The voters learn that reason.
-    fn record_removal(&mut self, id: IpAddr, now: Instant) {
-        if let Some(mut address) = self.addresses.remove(&id) {
-            if address.is_held() {
-                self.start_release(&mut address, Reason::NoQuorum, now);
-                self.send_bid(id, &mut address, now);
-                self.changed.extend(self.groups.get(&id).into_iter().flatten());
-            }
-            address.finish_release();
-            *self.address_mut(id) = address;
+        if let Some(anchor) = new_anchor
+            && anchor != ip
+        {
+            self.groups.entry(anchor).or_default().insert(ip);
         }
     }
 
-    fn start_release(&mut self, address: &mut Address, reason: Reason, now: Instant) {
-        if address.state == AddressState::Added
+    /// Records that a VIP is gone from this machine.
+    fn record_removal(&mut self, ip: IpAddr, now: Instant) {
+        let Some(mut vip) = self.vips.remove(&ip) else { return };
+
+        // If the VIP wasn't released, the deadline has come first. The voters learn that reason.
+        if vip.is_held() {
+            self.start_release(&mut vip, Reason::NoQuorum, now);
+            self.send_bid(ip, &mut vip, now);
+            self.mark_group_for_review(ip);
+        }
+
+        vip.finish_release();
+        self.vips.insert(ip, vip);
+        self.changed.insert(ip);
+    }
+
+    /// Marks the VIPs that follow an anchor, because their bids say whether this node holds it.
+    fn mark_group_for_review(&mut self, anchor: IpAddr) {
+        if let Some(group) = self.groups.get(&anchor) {
+            self.changed.extend(group);
+        }
+    }
+
+    /// Begins to release a VIP. If the deadline has only just passed, this node may still resume.
+    fn start_release(&mut self, vip: &mut Vip, reason: Reason, now: Instant) {
+        if vip.state == VipState::Added
             && let Some(lapse) = self.current_lapse(now)
         {
-            address.lapse = Some(lapse);
+            vip.lapse = Some(lapse);
             self.may_resume_until = lapse.until;
         }
-        address.start_release(reason);
+        vip.start_release(reason);
     }
 
     /// Returns `None` unless the deadline has passed, and this node's sessions may still be valid.
@@ -396,19 +491,28 @@ impl Candidate {
     }
 
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
-        let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
+        let Some(link) = self.links.get_mut(&voter) else { return };
+        if !link.has_bids() {
+            return;
+        }
+
         match message {
             VoterMessage::Welcome { session, grants, has_expired, members } => {
                 let was_open = link.session().is_some();
-                (link.state, link.was_welcomed) = (LinkState::Open(session), true);
+                link.state = LinkState::Open(session);
+                link.was_welcomed = true;
+
                 if has_expired && now < link.valid_until {
                     self.on_clock_stopped(now);
                 }
+                // A second `Welcome` on one connection means that the session has expired.
                 if was_open {
                     self.repeat_holding_bids();
                 }
                 self.pace = Pace::AtOnce;
                 self.record_list(voter.clone(), members);
+
+                // Heartbeats of this session must not renew the grants of an earlier one.
                 self.forget_grants(&voter);
                 for (grant, recall) in grants {
                     self.record_grant(voter.clone(), grant, recall, now);
@@ -417,23 +521,28 @@ impl Candidate {
             VoterMessage::Members(members) => self.record_list(voter, members),
             VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
             // If the grant is missing, this message has crossed its return.
-            VoterMessage::Recall { vip: address, recall } => {
-                self.address_mut(address).grants.entry(voter).and_modify(|it| it.recall = recall);
+            VoterMessage::Recall { vip, recall } => {
+                if let Some(grant) = self.vip_mut(vip).grants.get_mut(&voter) {
+                    grant.recall = recall;
+                }
             }
         }
     }
 
-    /// A voter has expired a session that is still valid by this machine's clock. So the machine was
-    /// paused together with its clock, as a VM can be. No
-    /// deadline can be trusted, and another node may have the VIPs.
+    /// Ends all holds, because a voter has expired a session that is still valid by this clock.
+    ///
+    /// So the machine was paused together with its clock, as a VM can be, and another node may have
+    /// the VIPs. docs/safety.md: "A holder that learns that its clock has stopped doesn't resume".
     fn on_clock_stopped(&mut self, now: Instant) {
-        self.links.values_mut().for_each(|link| link.valid_until = now);
+        for link in self.links.values_mut() {
+            link.valid_until = now;
+        }
 
         // An acknowledgement from before the pause may still arrive. This node must not resume with it.
-        for address in self.addresses.values_mut() {
-            address.give_up_grants();
+        for vip in self.vips.values_mut() {
+            vip.give_up_grants();
         }
-        self.changed.extend(self.addresses.keys());
+        self.changed.extend(self.vips.keys());
 
         if let Some(deadline) = self.fence.deadline() {
             let deadline = self.fence.tighten_to(Deadline { until: now, ..deadline });
@@ -443,42 +552,57 @@ impl Candidate {
 
     fn record_grant(&mut self, voter: NodeId, grant: Grant, recall: Option<Recall>, now: Instant) {
         let granted = Granted { recall, previous: grant.previous, arrived_at: now };
-        self.address_mut(grant.vip).grants.insert(voter, granted);
+        self.vip_mut(grant.vip).grants.insert(voter, granted);
     }
 
-    /// After a session has expired, its voter no longer believes that a VIP is here.
+    /// Has the bids for all added VIPs sent again. After a session has expired, its voter no longer
+    /// believes that they are here.
     fn repeat_holding_bids(&mut self) {
-        for (id, address) in &mut self.addresses {
-            if address.state == AddressState::Added {
-                address.sent_bid = None;
-                self.changed.insert(*id);
+        for (ip, vip) in &mut self.vips {
+            if vip.state == VipState::Added {
+                vip.sent_bid = None;
+                self.changed.insert(*ip);
             }
         }
     }
 
     fn forget_grants(&mut self, voter: &NodeId) {
-        for (id, address) in &mut self.addresses {
-            if address.grants.remove(voter).is_some() {
-                self.changed.insert(*id);
+        for (ip, vip) in &mut self.vips {
+            if vip.grants.remove(voter).is_some() {
+                self.changed.insert(*ip);
             }
         }
     }
 
     /// Returns a VIP, and marks it for review.
-    fn address_mut(&mut self, id: IpAddr) -> &mut Address {
-        self.changed.insert(id);
-        self.addresses.entry(id).or_default()
+    fn vip_mut(&mut self, ip: IpAddr) -> &mut Vip {
+        self.changed.insert(ip);
+        self.vips.entry(ip).or_default()
     }
 
-    /// Returns the time between heartbeats. A voter with a full disk may need more of them, and
-    /// the lock may have a shorter lease.
+    /// Returns the time between heartbeats: the configured one, unless a shorter lease is in use.
     fn heartbeat_interval(&self) -> Duration {
-        let Timing { heartbeat, removal_time, .. } = self.timing;
-        let links = self.members.voter_sets.iter().flatten().filter_map(|it| self.links.get(it));
-        let needed = links.filter_map(|link| link.needed_interval(removal_time));
-        needed
-            .chain(self.lock().map(Lock::longest_heartbeat_interval))
-            .fold(heartbeat, Duration::min)
+        let mut interval = self.timing.heartbeat;
+
+        // A voter with a full disk may acknowledge a shorter lease than this node asks for.
+        for voter in self.members.voter_sets.iter().flatten() {
+            if let Some(link) = self.links.get(voter)
+                && let Some(needed) = link.needed_interval(self.timing.removal_time)
+            {
+                interval = interval.min(needed);
+            }
+        }
+
+        if let Some(lock) = self.lock() {
+            interval = interval.min(lock.longest_heartbeat_interval());
+        }
+        interval
+    }
+
+    /// Returns the age of a voter's last acknowledged heartbeat at which the next acknowledgement
+    /// is half an interval late.
+    fn ack_timeout(&self) -> Duration {
+        self.heartbeat_interval() * 3 / 2
     }
 
     fn next_heartbeat(&self) -> Instant {
@@ -492,30 +616,46 @@ impl Candidate {
 
     /// Returns until when this node may rely on the grants of a voter.
     fn grant_limit(&self, voter: &NodeId) -> Instant {
-        let valid_until = self.links.get(voter).map(|link| link.valid_until);
-        valid_until.unwrap_or_default() - self.timing.removal_time
+        match self.links.get(voter) {
+            Some(link) => link.valid_until - self.timing.removal_time,
+            None => Instant::LONG_AGO,
+        }
     }
 
     /// Returns until when this node may hold a VIP that these voters grant.
+    ///
+    /// docs/safety.md: "The holder stops first".
     fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
-        let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
-        let with_tie = Some(self.tie_limit()).min(limit(&self.node));
-        let until = self.keeping.quorum_value(limit).max(with_tie).unwrap_or_default();
+        let by_quorum = self
+            .keeping
+            .quorum_time(|voter| voters.contains(voter).then(|| self.grant_limit(voter)));
+        let mut until = by_quorum.unwrap_or(Instant::LONG_AGO);
+
+        // The tiebreaker is only one vote, so it counts no longer than this node's own grant.
+        if voters.contains(&self.node) {
+            let by_tiebreaker = self.tiebreaker_limit().min(self.grant_limit(&self.node));
+            until = until.max(by_tiebreaker);
+        }
+
         Deadline { until, is_fenced: self.timing.is_fenced }
     }
 
+    /// Recomputes the [`QuorumView`]. If it has changed, all VIPs get a review.
     fn update_view(&mut self, now: Instant) {
         let soon = now + self.heartbeat_interval();
         let mut fresh = self.members.voters();
         fresh.retain(|voter| self.grant_limit(voter) > soon);
         let has_quorum = self.keeping.has_quorum(|voter| fresh.contains(voter));
+        let has_tiebreaker = self.tiebreaker_limit() > soon;
+
         let urgency = match self.fence.deadline() {
             Some(deadline) if deadline.until <= now => Urgency::Expired,
             Some(deadline) if deadline.until <= soon => Urgency::Near,
             Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
-        let view = QuorumView { fresh, has_tie: self.tie_limit() > soon, has_quorum, urgency };
+
+        let view = QuorumView { fresh, has_tiebreaker, has_quorum, urgency };
         if view != self.view {
             self.view = view;
             self.sweep.restart();
@@ -523,83 +663,139 @@ impl Candidate {
     }
 
     /// Acquires or releases a VIP, and sends what the voters need to know about it.
-    fn review_address(&mut self, id: IpAddr, now: Instant) {
-        let Some(mut address) = self.addresses.remove(&id) else { return };
-        address.update_lapse(now);
+    fn review_vip(&mut self, ip: IpAddr, now: Instant) {
+        // The VIP is out of the map meanwhile, so that both it and `self` can change.
+        let Some(mut vip) = self.vips.remove(&ip) else { return };
+        vip.update_lapse(now);
 
-        let was_held = address.is_held();
-        let cohort: Vec<NodeId> = address.grants.keys().cloned().collect();
-        let tie_broken_by = self.view.has_tie.then_some(&self.node);
-        let keeping = Quorum { members: &self.keeping, tie_broken_by };
-        let tie_broken_by = self.may_take_alone(&address, now).then_some(&self.node);
-        let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
-        let is_left_behind = self.superseded_by.is_some();
-        if let Some(release) = address.find_release(keeping, &self.view) {
-            self.start_release(&mut address, release.reason, now);
-            self.emit(HoldEvent::Release(id, release));
-        } else if address.should_acquire(acquiring, &self.view) && !is_left_behind {
-            address.state = AddressState::Acquired;
-            let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
-            self.emit_deadline(deadline);
-            self.emit(HoldEvent::Acquire(id, address.previous(&self.node, &self.view, now)));
-            address.lapse = None;
+        let was_held = vip.is_held();
+        let cohort: Vec<NodeId> = vip.grants.keys().cloned().collect();
+        if let Some(release) = vip.find_release(self.quorum_to_keep(), &self.view) {
+            self.start_release(&mut vip, release.reason, now);
+            self.emit(HoldEvent::Release(ip, release));
+        } else if self.should_acquire(&vip, now) {
+            self.acquire(ip, &mut vip, &cohort, now);
         }
-        if was_held != address.is_held() {
-            self.changed.extend(self.groups.get(&id).into_iter().flatten());
+        if was_held != vip.is_held() {
+            self.mark_group_for_review(ip);
         }
-        address.update_readiness(&self.view, now);
-        self.send_bid(id, &mut address, now);
-        self.wanted.remove(&id);
-        if address.state == AddressState::Idle {
-            self.return_grants(id, &mut address);
-            self.want_if_only_own_grant(id, &address);
+
+        vip.update_probation(&self.view, now);
+        vip.update_handover(now);
+        self.send_bid(ip, &mut vip, now);
+
+        self.wanted.remove(&ip);
+        if vip.state == VipState::Idle {
+            self.return_grants(ip, &mut vip);
+            self.want_if_only_own_grant(ip, &vip);
+            self.fence.forget_vip(ip);
+        } else {
+            self.fence.track_vip(ip, cohort);
         }
-        self.fence.track_address(id, (address.state != AddressState::Idle).then_some(cohort));
-        if let Some(at) = address.timer {
-            self.timers.remove(&(at, id));
-        }
-        address.timer = address.next_change(now);
-        self.timers.extend(address.timer.map(|at| (at, id)));
-        if address.offer.is_some() || address.state != AddressState::Idle {
-            self.addresses.insert(id, address);
+        self.update_timer(ip, &mut vip, now);
+
+        let is_obsolete = vip.offer.is_none() && vip.state == VipState::Idle;
+        if !is_obsolete {
+            self.vips.insert(ip, vip);
         }
     }
 
-    fn send_bid(&mut self, id: IpAddr, address: &mut Address, now: Instant) {
-        let anchor = address.anchor().and_then(|anchor| self.addresses.get(&anchor));
-        let bid = address.current_bid(id, anchor.is_some_and(Address::is_held), now);
-        if bid != address.sent_bid {
-            address.sent_bid = bid;
-            for (voter, _) in self.links.iter().filter(|(_, link)| link.has_bids()) {
-                let message = CandidateMessage::Bid { vip: id, bid };
-                self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
-            }
-        }
+    /// Returns whose grants are enough to keep a VIP.
+    fn quorum_to_keep(&self) -> Quorum<'_> {
+        let tie_broken_by = self.view.has_tiebreaker.then_some(&self.node);
+        Quorum { members: &self.keeping, tie_broken_by }
     }
 
-    /// Returns the grants that are recalled or useless.
+    /// Returns true if this node may become the holder of a VIP now.
     ///
-    /// Without an open link, a grant is only forgotten. The next `Welcome` brings it back.
-    fn return_grants(&mut self, id: IpAddr, address: &mut Address) {
-        let is_useless = address.sent_bid.is_none();
-        address.grants.retain(|voter, grant| {
-            let keeps = !is_useless && grant.recall.is_none();
-            if !keeps && let Some(session) = self.links.get(voter).and_then(Link::session) {
-                let message = CandidateMessage::Return { vip: id, session };
+    /// docs/safety.md: "A quorum of grants makes a node the holder".
+    fn should_acquire(&self, vip: &Vip, now: Instant) -> bool {
+        // A quorum of a superseded list proves nothing.
+        if self.superseded_by.is_some() {
+            return false;
+        }
+
+        let tie_broken_by = self.may_take_alone(vip, now).then_some(&self.node);
+        let quorum = Quorum { members: &self.acquiring, tie_broken_by };
+        vip.should_acquire(quorum, &self.view)
+    }
+
+    /// Makes this node the holder of a VIP that these voters grant.
+    fn acquire(&mut self, ip: IpAddr, vip: &mut Vip, voters: &[NodeId], now: Instant) {
+        let limit = self.hold_limit(voters);
+        debug_assert!(now < limit.until, "only unexpired grants count towards a quorum");
+
+        // The deadline comes first: the keeper must have it before it adds the VIP.
+        let deadline = self.fence.tighten_to(limit);
+        self.emit_deadline(deadline);
+
+        let previous = vip.last_departure(&self.node, &self.view, now);
+        vip.state = VipState::Acquired;
+        vip.lapse = None;
+        self.emit(HoldEvent::Acquire(ip, previous));
+    }
+
+    /// Schedules the next review of a VIP for when its bid changes by itself.
+    fn update_timer(&mut self, ip: IpAddr, vip: &mut Vip, now: Instant) {
+        if let Some(old_time) = vip.timer {
+            self.timers.remove(&(old_time, ip));
+        }
+
+        vip.timer = vip.next_change(now);
+        if let Some(new_time) = vip.timer {
+            self.timers.insert((new_time, ip));
+        }
+    }
+
+    /// Sends the bid for a VIP to the voters, if it has changed.
+    fn send_bid(&mut self, ip: IpAddr, vip: &mut Vip, now: Instant) {
+        debug_assert!(!self.vips.contains_key(&ip), "a VIP must not find itself as its anchor");
+        let anchor = vip.anchor().and_then(|anchor| self.vips.get(&anchor));
+        let has_anchor = anchor.is_some_and(Vip::is_held);
+        let bid = vip.current_bid(ip, has_anchor, now);
+        if bid == vip.sent_bid {
+            return;
+        }
+
+        vip.sent_bid = bid;
+        for (voter, link) in &self.links {
+            if link.has_bids() {
+                let message = CandidateMessage::Bid { vip: ip, bid };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
             }
-            keeps
+        }
+    }
+
+    /// Gives back the recalled grants of a VIP, or all of them if this node doesn't bid for it.
+    fn return_grants(&mut self, ip: IpAddr, vip: &mut Vip) {
+        debug_assert_eq!(vip.state, VipState::Idle, "grants are kept until the VIP is gone");
+
+        let is_bidding = vip.sent_bid.is_some();
+        vip.grants.retain(|voter, grant| {
+            if is_bidding && grant.recall.is_none() {
+                return true;
+            }
+
+            // Without an open link, the grant is only forgotten. The next `Welcome` brings it back.
+            if let Some(session) = self.links.get(voter).and_then(Link::session) {
+                let message = CandidateMessage::Return { vip: ip, session };
+                self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
+            }
+            false
         });
     }
 
-    /// A deadline that has passed stays as it is, until all VIPs are removed.
+    /// Moves the deadline as far as the grants of every VIP on this machine allow.
     fn extend_deadline(&mut self) {
-        if self.view.urgency != Urgency::Expired {
-            let limits = self.fence.cohorts().map(|cohort| self.hold_limit(cohort));
-            let limit = limits.min_by_key(|limit| limit.until);
-            let deadline = limit.and_then(|limit| self.fence.extend_to(limit));
-            self.emit_deadline(deadline);
+        // A deadline that has passed stays as it is, until all VIPs are removed.
+        if self.view.urgency == Urgency::Expired {
+            return;
         }
+
+        let limits = self.fence.cohorts().map(|cohort| self.hold_limit(cohort));
+        let Some(earliest) = limits.min_by_key(|limit| limit.until) else { return };
+        let deadline = self.fence.extend_to(earliest);
+        self.emit_deadline(deadline);
     }
 
     fn emit_deadline(&mut self, changed: Option<Deadline>) {
@@ -612,32 +808,51 @@ impl Candidate {
         self.outputs.push_back(CandidateOutput::Hold(event));
     }
 
-    /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
+    /// Sends a heartbeat to each voter, and decides how soon the next ones follow.
     fn send_heartbeats(&mut self, now: Instant) {
-        let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
+        let overdue = now - self.ack_timeout();
+        let can_acquire = self.can_acquire();
         // With a tiebreaker, this node's own grant is enough.
         let own_is_enough = self.view.urgency != Urgency::Expired && self.could_take_alone();
         let is_standby = self.fence.deadline().is_none() && self.may_resume_until <= now;
-        let is_asked = |node: &NodeId| self.members.has_vote(node);
-        for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
+
+        for (voter, link) in &mut self.links {
+            // Only open links get heartbeats, or a grant that can't be returned would never end.
             let Some(session) = link.session() else { continue };
+            if !self.members.has_vote(voter) {
+                continue;
+            }
+
             let heartbeat = Heartbeat {
                 session,
                 sent_at: now,
                 lease: self.timing.lease,
                 members_version: self.members.version.clone(),
-                can_acquire: can_acquire || own_is_enough && *voter == self.node,
+                can_acquire: can_acquire || (own_is_enough && *voter == self.node),
                 is_standby,
             };
-            let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
+            let is_unanswered = link.acked_at < link.sent_at;
+            let is_repeat = is_unanswered && link.acked_at <= overdue;
             link.sent_at = now;
-            let to = voter.clone();
-            self.outputs.push_back(CandidateOutput::Heartbeat { to, heartbeat, is_repeat });
+            self.outputs.push_back(CandidateOutput::Heartbeat {
+                to: voter.clone(),
+                heartbeat,
+                is_repeat,
+            });
         }
-        let open = |voter: &NodeId| self.links.get(voter).filter(|link| link.session().is_some());
-        let acked_at = self.keeping.quorum_value(|voter| Some(open(voter)?.acked_at));
-        let is_late = acked_at.is_some_and(|at| at <= overdue);
+
+        let is_late = self.quorum_acked_at().is_some_and(|acked_at| acked_at <= overdue);
         self.pace = if is_late { Pace::Repeating } else { Pace::Regular };
         self.last_heartbeat = now;
+    }
+
+    /// Returns when the newest heartbeat was sent that a quorum has acknowledged, or `None` if the
+    /// open links are no quorum.
+    fn quorum_acked_at(&self) -> Option<Instant> {
+        self.keeping.quorum_time(|voter| {
+            let link = self.links.get(voter)?;
+            let is_open = link.session().is_some();
+            is_open.then_some(link.acked_at)
+        })
     }
 }

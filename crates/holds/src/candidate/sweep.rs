@@ -20,7 +20,8 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    /// A pass that has begun ends first, so that the last VIPs get their turn, too.
+    /// Asks for one more full pass. A pass that has begun ends first, so that the last VIPs get
+    /// their turn, too.
     pub(crate) fn restart(&mut self) {
         self.passes = if self.position.is_some() { 2 } else { 1 };
     }
@@ -30,15 +31,23 @@ impl Sweep {
     }
 
     /// Returns the next VIPs to review.
-    pub(crate) fn take_some<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
+    pub(crate) fn next_batch<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
         if !self.is_running() {
             return Vec::new();
         }
-        let mut rest = all.range((self.position.map_or(Unbounded, Excluded), Unbounded));
-        let some: Vec<IpAddr> = rest.by_ref().take(REVIEWS_PER_INPUT).map(|(id, _)| *id).collect();
-        self.position = rest.next().and(some.last().copied());
-        self.passes -= u8::from(self.position.is_none());
-        some
+
+        let start = self.position.map_or(Unbounded, Excluded);
+        let mut rest = all.range((start, Unbounded)).map(|(ip, _)| *ip);
+        let batch: Vec<IpAddr> = rest.by_ref().take(REVIEWS_PER_INPUT).collect();
+
+        let is_pass_complete = rest.next().is_none();
+        if is_pass_complete {
+            self.position = None;
+            self.passes -= 1;
+        } else {
+            self.position = batch.last().copied();
+        }
+        batch
     }
 }
 
@@ -47,18 +56,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_address_is_reviewed_after_the_last_change_and_none_waits_for_that() {
+    fn each_vip_is_reviewed_after_the_last_change_and_none_waits_for_that() {
         let all: BTreeMap<IpAddr, ()> = (0..200).map(|n| ([10, 0, 0, n].into(), ())).collect();
         let (mut sweep, mut during, mut after) = (Sweep::default(), Vec::new(), Vec::new());
         for _ in 0..5 {
             sweep.restart();
-            during.extend(sweep.take_some(&all));
+            during.extend(sweep.next_batch(&all));
         }
         assert_eq!(during.len(), all.len() + REVIEWS_PER_INPUT);
         sweep.restart();
         while sweep.is_running() {
-            after.extend(sweep.take_some(&all));
+            after.extend(sweep.next_batch(&all));
         }
-        assert!(all.keys().all(|id| during.contains(id) && after.contains(id)));
+        assert!(all.keys().all(|ip| during.contains(ip) && after.contains(ip)));
     }
 }

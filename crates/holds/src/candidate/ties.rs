@@ -1,32 +1,41 @@
 //! How a candidate uses the [tiebreaker](crate::tiebreaker) of a pair.
 
-use super::address::Address;
 use super::lock::{Lock, Rank};
+use super::vip::Vip;
 use super::{Candidate, CandidateOutput, OwnVote};
 use crate::{Epoch, Fitness, Instant, NodeId, Tiebreaker};
 use std::net::IpAddr;
 
 impl Candidate {
+    /// Switches to another epoch. Nothing that a router has answered before counts in it.
     pub(super) fn record_epoch(&mut self, epoch: Option<Epoch>, now: Instant) {
-        if epoch != self.epoch {
-            let router = epoch.as_ref().and_then(|it| it.tiebreaker.router()).cloned();
-            self.lock = router.map(|router| Lock::new(router, self.run.0[0] ^ self.run.0[1], now));
-            self.epoch = epoch;
+        if epoch == self.epoch {
+            return;
         }
+
+        let asker = self.run.0[0] ^ self.run.0[1];
+        let router = epoch.as_ref().and_then(|epoch| epoch.tiebreaker.router());
+        self.lock = router.map(|router| Lock::new(router.clone(), asker, now));
+        self.epoch = epoch;
     }
 
     fn may_break_ties(&self) -> bool {
         self.members.is_pair() && self.own_vote != OwnVote::Void
     }
 
+    /// Returns the tiebreaker of the epoch in force, if this node may use it.
     fn tiebreaker(&self) -> Option<&Tiebreaker> {
-        let epoch = self.epoch.as_ref().filter(|it| it.members == self.members.version)?;
-        self.may_break_ties().then_some(&epoch.tiebreaker)
+        let epoch = self.epoch.as_ref()?;
+        let is_for_this_list = epoch.members == self.members.version;
+        (is_for_this_list && self.may_break_ties()).then_some(&epoch.tiebreaker)
     }
 
     /// Returns the lock, if the router votes.
     pub(super) fn lock(&self) -> Option<&Lock> {
-        self.tiebreaker().and(self.lock.as_ref())
+        match self.tiebreaker()? {
+            Tiebreaker::Router(_) => self.lock.as_ref(),
+            Tiebreaker::NoRouter => None,
+        }
     }
 
     /// Returns true if the router would vote for this node, should its partner fail.
@@ -40,38 +49,59 @@ impl Candidate {
     }
 
     /// Returns until when this node's own vote is enough to keep a VIP.
-    pub(super) fn tie_limit(&self) -> Instant {
-        match (self.lock(), self.tiebreaker()) {
-            (Some(lock), _) => lock.keep_until - self.timing.removal_time,
-            (None, Some(_)) => Instant::NEVER,
-            (None, None) if self.may_break_ties() => self.lease_until,
-            (None, None) => Instant::default(),
+    pub(super) fn tiebreaker_limit(&self) -> Instant {
+        if let Some(lock) = self.lock() {
+            return lock.keep_until - self.timing.removal_time;
         }
+
+        // In an epoch without a router, the partner never takes a VIP alone.
+        if self.tiebreaker().is_some() {
+            return Instant::NEVER;
+        }
+
+        // Without an epoch, only a Kubernetes Lease can break the tie.
+        if self.may_break_ties() { self.lease_until } else { Instant::LONG_AGO }
     }
 
     /// Returns true if this node's own vote is enough to take VIPs, or may soon be.
     pub(super) fn could_take_alone(&self) -> bool {
-        self.lock().is_some() || self.tiebreaker().is_none() && self.view.has_tie
+        // An epoch without a router lets a node keep VIPs, but never take one.
+        let has_kubernetes_lease = self.tiebreaker().is_none() && self.view.has_tiebreaker;
+        self.lock().is_some() || has_kubernetes_lease
     }
 
     /// Returns true if this node's own vote is enough to take this VIP now.
-    pub(super) fn may_take_alone(&self, address: &Address, now: Instant) -> bool {
-        let has_won = |lock: &Lock| {
-            let (won_at, grant) = (lock.won_at?, address.grants.get(&self.node)?);
-            let limit = won_at + lock.hold_time() - self.timing.removal_time;
-            Some(grant.arrived_at <= won_at && now < limit && !address.needs_partner())
-        };
+    ///
+    /// docs/safety.md: "For two nodes, the router counts as a third".
+    pub(super) fn may_take_alone(&self, vip: &Vip, now: Instant) -> bool {
         // A copy of this machine would have the tiebreaker, too.
-        self.own_vote == OwnVote::Counts
-            && self.could_take_alone()
-            && self.view.has_tie
-            && self.lock().is_none_or(|lock| has_won(lock) == Some(true))
+        if self.own_vote != OwnVote::Counts {
+            return false;
+        }
+        if !self.view.has_tiebreaker || !self.could_take_alone() {
+            return false;
+        }
+
+        let Some(lock) = self.lock() else {
+            // The tiebreaker is a Kubernetes Lease, which only one node has at a time.
+            return true;
+        };
+        if vip.needs_partner() {
+            return false;
+        }
+
+        // Rule "Take" in lock/mod.rs: the router has named this node for a whole lease, and this
+        // node's vote was no longer its partner's when the last read was sent.
+        let Some(won_at) = lock.won_at else { return false };
+        let Some(own_grant) = vip.grants.get(&self.node) else { return false };
+        let expires_at = won_at + lock.hold_time() - self.timing.removal_time;
+        own_grant.arrived_at <= won_at && now < expires_at
     }
 
     /// Notes an idle VIP for which this node needs the tiebreaker.
-    pub(super) fn want_if_only_own_grant(&mut self, id: IpAddr, address: &Address) {
-        let Some(own_grant) = address.grants.get(&self.node) else { return };
-        if address.grants.len() > 1 {
+    pub(super) fn want_if_only_own_grant(&mut self, ip: IpAddr, vip: &Vip) {
+        let Some(own_grant) = vip.grants.get(&self.node) else { return };
+        if vip.grants.len() > 1 {
             return;
         }
 
@@ -81,22 +111,26 @@ impl Candidate {
         {
             lock.own_vote_since = lock.own_vote_since.max(own_grant.arrived_at);
         }
-        self.wanted.insert(id);
+        self.wanted.insert(ip);
     }
 
-    /// Returns when the partner's vote is half a heartbeat late. A partner that has restarted
-    /// acknowledges heartbeats before it grants anything.
+    /// Returns from when on the partner's vote counts as missing, so that this node asks the router.
     fn alone_at(&self) -> Instant {
-        let is_granting = |partner: &NodeId| {
-            self.wanted.is_empty() && self.fence.cohorts().all(|voters| voters.contains(partner))
-        };
-        let mut voters = self.links.iter().filter(|(node, _)| self.members.has_vote(node));
-        match voters.find(|(node, _)| **node != self.node) {
-            Some((partner, link)) if link.session().is_some() && is_granting(partner) => {
-                link.acked_at + self.heartbeat_interval() * 3 / 2
-            }
-            _ => Instant::default(),
+        let partner =
+            self.links.iter().find(|(node, _)| **node != self.node && self.members.has_vote(node));
+        let Some((partner, link)) = partner else { return Instant::LONG_AGO };
+
+        // A partner that has restarted acknowledges heartbeats before it grants anything.
+        if link.session().is_some() && self.is_granting(partner) {
+            link.acked_at + self.ack_timeout()
+        } else {
+            Instant::LONG_AGO
         }
+    }
+
+    /// Returns true if the partner grants every VIP that this node has or wants.
+    fn is_granting(&self, partner: &NodeId) -> bool {
+        self.wanted.is_empty() && self.fence.cohorts().all(|voters| voters.contains(partner))
     }
 
     /// Returns when the next frame for the router is due.
@@ -104,27 +138,51 @@ impl Candidate {
         Some(self.lock()?.next_deadline().max(self.alone_at()))
     }
 
+    /// Sends the frames that are due to the router, while the partner's vote is missing.
     pub(super) fn use_lock(&mut self, now: Instant) {
         if self.lock().is_none() || now < self.alone_at() {
-            self.lock.iter_mut().for_each(Lock::reset);
-        } else if self.next_frame().is_some_and(|at| at <= now) {
-            let rank = self.rank();
-            let Some(lock) = &mut self.lock else { return };
-            for frame in lock.act(rank, now) {
-                self.outputs.push_back(CandidateOutput::ToRouter(lock.router.clone(), frame));
-            }
+            self.reset_lock();
+            return;
+        }
+
+        let is_due = self.next_frame().is_some_and(|due_at| due_at <= now);
+        if !is_due {
+            return;
+        }
+
+        let rank = self.rank();
+        let Some(lock) = &mut self.lock else { return };
+        for frame in lock.act(rank, now) {
+            self.outputs.push_back(CandidateOutput::ToRouter(lock.router.clone(), frame));
         }
     }
 
+    /// Ends the current attempt to get the lock.
+    pub(super) fn reset_lock(&mut self) {
+        if let Some(lock) = &mut self.lock {
+            lock.reset();
+        }
+    }
+
+    /// Returns how much this node deserves the lock, should its partner want it too.
     fn rank(&self) -> Rank {
-        let weight = |address: &Address| match address.fitness() {
-            _ if address.needs_partner() && !address.is_held() => 0,
-            Fitness::Fit => 2,
-            Fitness::Poor => 1,
-            _ => 0,
-        };
-        let holds_any = self.addresses.values().any(Address::is_held);
+        let fitness = self.vips.values().map(weight_in_rank).sum();
+        let holds_any = self.vips.values().any(Vip::is_held);
         let tenure = if holds_any { Rank::HOLDER } else { self.node.fingerprint() };
-        Rank { fitness: self.addresses.values().map(weight).sum(), tenure }
+        Rank { fitness, tenure }
+    }
+}
+
+/// Returns what a VIP adds to [`Rank::fitness`].
+fn weight_in_rank(vip: &Vip) -> u32 {
+    // The lock wouldn't let this node take such a VIP.
+    if vip.needs_partner() && !vip.is_held() {
+        return 0;
+    }
+
+    match vip.fitness() {
+        Fitness::Fit => 2,
+        Fitness::Poor => 1,
+        Fitness::Cordoned | Fitness::Unable | Fitness::Stopping => 0,
     }
 }

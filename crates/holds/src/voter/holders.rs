@@ -2,84 +2,122 @@
 //!
 //! This is for people, and for the next holder. Safety doesn't depend on it.
 
-use super::MAX_ADDRESSES;
+use super::MAX_VIPS;
 use crate::{Bidder, Departure, Instant, NodeId, Reason, RunId, Stance};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Holders(BTreeMap<IpAddr, Tenure>);
+pub(super) struct Holders {
+    tenures: BTreeMap<IpAddr, Tenure>,
+}
 
+/// The current or last hold of a VIP.
 #[derive(Clone, Debug, Hash)]
 struct Tenure {
     node: NodeId,
     run: RunId,
-    /// Why it ends, as far as is known.
+    /// Why the hold ends. [`Reason::Lost`] unless the holder has said otherwise.
     reason: Reason,
     ended_at: Option<Instant>,
 }
 
+impl Tenure {
+    fn has_ended(&self) -> bool {
+        self.ended_at.is_some()
+    }
+}
+
 impl Holders {
-    pub(crate) fn holder(&self, address: IpAddr) -> Option<&NodeId> {
-        self.0.get(&address).filter(|tenure| tenure.ended_at.is_none()).map(|tenure| &tenure.node)
+    pub(crate) fn holder(&self, vip: IpAddr) -> Option<&NodeId> {
+        self.current(vip).map(|tenure| &tenure.node)
+    }
+
+    fn current(&self, vip: IpAddr) -> Option<&Tenure> {
+        self.tenures.get(&vip).filter(|tenure| !tenure.has_ended())
     }
 
     /// Returns how the last hold has ended. If it seems to go on, another voter will know better.
-    pub(crate) fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
-        let Tenure { node, reason, ended_at, .. } = self.0.get(&address)?;
-        Some(Departure { node: node.clone(), reason: *reason, ago: now - (*ended_at)? })
+    pub(crate) fn departure(&self, vip: IpAddr, now: Instant) -> Option<Departure> {
+        let tenure = self.tenures.get(&vip)?;
+        let ended_at = tenure.ended_at?;
+        Some(Departure { node: tenure.node.clone(), reason: tenure.reason, ago: now - ended_at })
     }
 
     /// Returns true if the last hold has ended, although nobody wanted that.
-    pub(crate) fn was_cut_off(&self, address: IpAddr) -> bool {
-        let ended = self.0.get(&address).filter(|tenure| tenure.ended_at.is_some());
-        ended.is_some_and(|tenure| matches!(tenure.reason, Reason::Lost | Reason::NoQuorum))
+    pub(crate) fn was_cut_off(&self, vip: IpAddr) -> bool {
+        let Some(tenure) = self.tenures.get(&vip) else { return false };
+        tenure.has_ended() && matches!(tenure.reason, Reason::Lost | Reason::NoQuorum)
     }
 
     /// Follows the bids for a VIP. If two contradict, the node that was heard last is right.
     pub(crate) fn update(
         &mut self,
-        address: IpAddr,
+        vip: IpAddr,
         bidders: &[Bidder],
-        heard_at: impl Fn(RunId) -> Option<Instant>,
+        heard_at: impl Fn(RunId) -> Instant,
         now: Instant,
     ) {
-        let has_room = self.0.len() < MAX_ADDRESSES || self.0.contains_key(&address);
-        let current = self.0.get_mut(&address).filter(|tenure| tenure.ended_at.is_none());
-        let has_address = |bidder: &&Bidder| match bidder.bid.stance {
-            Stance::Holding => has_room,
-            Stance::Leaving(_) => current.as_ref().is_some_and(|tenure| tenure.run == bidder.run),
-            _ => false,
+        let claimants = bidders.iter().filter(|bidder| self.accepts_claim(vip, bidder));
+        let Some(holder) = claimants.max_by_key(|bidder| heard_at(bidder.run)) else {
+            self.end_hold(vip, now);
+            return;
         };
-        let newest = bidders.iter().filter(has_address).max_by_key(|bidder| heard_at(bidder.run));
-        match (newest.map(|it| (*it, it.bid.stance)), current) {
-            (Some((Bidder { node, run, .. }, Stance::Holding)), _) => {
-                let tenure =
-                    Tenure { node: node.clone(), run, reason: Reason::Lost, ended_at: None };
-                self.0.insert(address, tenure);
+
+        let mut tenure = Tenure {
+            node: holder.node.clone(),
+            run: holder.run,
+            reason: Reason::Lost,
+            ended_at: None,
+        };
+        if let Stance::Leaving(reason) = holder.bid.stance {
+            tenure.reason = reason;
+            // The VIP stops answering at the deadline, however long its removal takes.
+            if reason == Reason::NoQuorum {
+                tenure.ended_at = Some(now);
             }
-            (Some((_, Stance::Leaving(reason))), Some(tenure)) => {
-                tenure.reason = reason;
-                // It stops answering at the deadline, however long the removal takes.
-                tenure.ended_at = (reason == Reason::NoQuorum).then_some(now);
-            }
-            (_, Some(Tenure { reason: Reason::Removed, .. })) => _ = self.0.remove(&address),
-            (_, Some(tenure)) => tenure.ended_at = Some(now),
-            (_, None) => {}
+        }
+        self.tenures.insert(vip, tenure);
+    }
+
+    /// Returns true if a bid shows that its node has the VIP, and there is room to record that.
+    fn accepts_claim(&self, vip: IpAddr, bidder: &Bidder) -> bool {
+        match bidder.bid.stance {
+            Stance::Holding => self.tenures.len() < MAX_VIPS || self.tenures.contains_key(&vip),
+            // A node can also leave a VIP that it has never added.
+            Stance::Leaving(_) => self.current(vip).is_some_and(|tenure| tenure.run == bidder.run),
+            _ => false,
         }
     }
 
-    /// Ends the holds of a process that was last known to run at `at`. Returns their VIPs.
-    pub(crate) fn end_run(&mut self, run: RunId, at: Instant) -> Vec<IpAddr> {
-        let own = self.0.iter_mut().filter(|(_, it)| it.run == run && it.ended_at.is_none());
-        let end = |(address, tenure): (&IpAddr, &mut Tenure)| {
-            tenure.ended_at = Some(at);
-            *address
-        };
-        own.map(end).collect()
+    /// Records that no node has a VIP. One that has left the configuration is forgotten.
+    fn end_hold(&mut self, vip: IpAddr, now: Instant) {
+        let Some(tenure) = self.tenures.get_mut(&vip) else { return };
+        if tenure.has_ended() {
+            return;
+        }
+
+        if tenure.reason == Reason::Removed {
+            self.tenures.remove(&vip);
+        } else {
+            tenure.ended_at = Some(now);
+        }
     }
 
-    pub(crate) fn keep_only(&mut self, is_known: impl Fn(&IpAddr) -> bool) {
-        self.0.retain(|address, tenure| tenure.ended_at.is_none() || is_known(address));
+    /// Ends the holds of a process, and returns their VIPs.
+    pub(crate) fn end_run(&mut self, run: RunId, last_seen: Instant) -> Vec<IpAddr> {
+        let mut vips = Vec::new();
+        for (vip, tenure) in &mut self.tenures {
+            if tenure.run == run && !tenure.has_ended() {
+                tenure.ended_at = Some(last_seen);
+                vips.push(*vip);
+            }
+        }
+        vips
+    }
+
+    /// Forgets the past holders of the VIPs without bids.
+    pub(crate) fn retain_departures(&mut self, has_bids: impl Fn(&IpAddr) -> bool) {
+        self.tenures.retain(|vip, tenure| !tenure.has_ended() || has_bids(vip));
     }
 }

@@ -14,10 +14,11 @@ use crate::{
 use holders::Holders;
 use ledger::Ledger;
 use session::Session;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
 use std::net::IpAddr;
 use std::time::Duration;
-use std::{iter, mem};
 use windows::Windows;
 
 /// After this many VIPs, the caller gets a turn. So heartbeats never wait behind a failover.
@@ -25,11 +26,12 @@ const REVIEWS_PER_INPUT: u32 = 16;
 
 /// A bidding window lasts one lease, but no longer than this.
 const MAX_WINDOW: Duration = Duration::from_secs(1);
-/// The same if the last holder was cut off. After a switch has rebooted, its ports return one by one.
+/// Replaces [`MAX_WINDOW`] if the last holder was cut off. After a switch has rebooted, its ports
+/// return one by one.
 const MAX_WINDOW_AFTER_OUTAGE: Duration = Duration::from_secs(3);
 
 /// No table has more VIPs. This leaves room to replace the largest configuration at once.
-const MAX_ADDRESSES: usize = 65_536;
+const MAX_VIPS: usize = 65_536;
 
 /// A node with more sessions gets no answer until one has expired. Each restart leaves one behind.
 const MAX_SESSIONS_PER_NODE: usize = 8;
@@ -37,7 +39,9 @@ const MAX_SESSIONS_PER_NODE: usize = 8;
 /// An event for a [`Voter`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum VoterInput {
+    /// A message has arrived over the current connection from this node.
     Message(NodeId, CandidateMessage),
+    /// A heartbeat has arrived from this node, as a datagram or over the connection.
     Heartbeat(NodeId, Heartbeat),
     /// The connection has ended. This must come before any message of the node's next connection.
     Disconnected(NodeId),
@@ -47,15 +51,18 @@ pub enum VoterInput {
     Members(Members),
     /// The lease of the last [`VoterOutput::Save`] is on disk.
     Saved,
-    /// It couldn't be written, and the disk certainly has the earlier one.
+    /// Writing the lease has failed, and the disk certainly has the previous one.
     NotSaved,
+    /// The time of [`Voter::next_deadline`] has come.
     Timeout,
 }
 
 /// An action for the caller of a [`Voter`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum VoterOutput {
+    /// Send the message over the connection from this node.
     Message(NodeId, VoterMessage),
+    /// Send the acknowledgement to this node. It may get lost.
     Ack(NodeId, Ack),
     /// Write this lease to disk, and retry until it works. Other outputs don't wait for it.
     Save(Duration),
@@ -74,6 +81,7 @@ pub struct Voter {
     ledger: Ledger,
     last_session: SessionId,
     sessions: BTreeMap<RunId, Session>,
+    /// The process at the other end of each node's connection.
     connections: BTreeMap<NodeId, RunId>,
     grants: BTreeMap<IpAddr, Granted>,
     windows: Windows,
@@ -83,9 +91,11 @@ pub struct Voter {
     outputs: VecDeque<VoterOutput>,
 }
 
+/// A grant that has neither been returned nor expired.
 #[derive(Clone, Debug, Hash)]
 struct Granted {
     to: RunId,
+    /// The recall that the candidate was last sent.
     recall: Option<Recall>,
 }
 
@@ -116,6 +126,7 @@ impl Voter {
     /// It can't fail: a message from an unknown or outdated session is ignored.
     pub fn handle(&mut self, input: VoterInput, now: Instant) {
         self.handle_time(now);
+
         match input {
             VoterInput::Message(from, message) => self.handle_message(from, message, now),
             VoterInput::Heartbeat(from, heartbeat) => self.handle_heartbeat(from, &heartbeat, now),
@@ -126,10 +137,11 @@ impl Voter {
             VoterInput::NotSaved => self.ledger.cancel_saving(),
             VoterInput::Timeout => {}
         }
+
         self.update_quiet_start(now);
         for _ in 0..REVIEWS_PER_INPUT {
-            let Some(address) = self.changed.pop_first() else { break };
-            self.review_address(address, None, now);
+            let Some(vip) = self.changed.pop_first() else { break };
+            self.review_vip(vip, None, now);
         }
     }
 
@@ -140,9 +152,12 @@ impl Voter {
 
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let expiries = self.sessions.values().filter_map(|session| Some(session.validity?.until));
-        let at_once = self.changed.first().map(|_| Instant::default());
-        expiries.chain(self.quiet_until).chain(self.windows.next_end()).chain(at_once).min()
+        if !self.changed.is_empty() {
+            return Some(Instant::LONG_AGO);
+        }
+
+        let expiries = self.sessions.values().filter_map(Session::expires_at);
+        expiries.chain(self.quiet_until).chain(self.windows.next_end()).min()
     }
 
     /// Returns true while this voter can't grant yet. A rolling restart has to wait for that.
@@ -157,20 +172,24 @@ impl Voter {
 
     /// Returns the node that has the VIP on its interface, according to its bid. Only a node
     /// with a vote gets bids.
-    pub fn holder(&self, address: IpAddr) -> Option<&NodeId> {
-        self.holders.holder(address)
+    pub fn holder(&self, vip: IpAddr) -> Option<&NodeId> {
+        self.holders.holder(vip)
     }
 
     /// Returns the processes that hold the VIP, or could get it now.
-    pub fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
-        list_bidders(&self.sessions, address)
+    pub fn bidders(&self, vip: IpAddr) -> Vec<Bidder<'_>> {
+        list_bidders(&self.sessions, vip)
     }
 
+    /// Closes the bidding windows and ends the sessions whose time is over.
     fn handle_time(&mut self, now: Instant) {
-        self.changed.extend(iter::from_fn(|| self.windows.close_next(now)));
-        let has_expired =
-            |session: &Session| session.validity.is_some_and(|validity| validity.until <= now);
-        while let Some((&run, session)) = self.sessions.iter().find(|(_, it)| has_expired(it)) {
+        while let Some(vip) = self.windows.close_next(now) {
+            self.changed.insert(vip);
+        }
+
+        while let Some((&run, session)) =
+            self.sessions.iter().find(|(_, session)| session.has_expired(now))
+        {
             log::debug!(
                 "the session of {} has expired here, with all its grants: no heartbeat for {:.1?}",
                 session.node,
@@ -192,79 +211,140 @@ impl Voter {
         self.members = members;
     }
 
-    /// The quiet start ends early if no node can be using a grant of an earlier process.
+    /// Lets this voter begin to grant, once no node can be using a grant of an earlier process.
+    ///
+    /// docs/safety.md: "A restarted voter has forgotten its grants".
     fn update_quiet_start(&mut self, now: Instant) {
-        let is_over = |until: &mut Instant| {
-            *until <= now
-                || self.members.version.is_none()
-                    && self.members.is_unanimous(|node| self.newcomers.contains(node))
-        };
-        if self.quiet_until.take_if(is_over).is_some() {
-            self.changed.extend(self.sessions.values().flat_map(|session| session.bids.keys()));
+        let Some(quiet_until) = self.quiet_until else { return };
+        if now < quiet_until && !self.are_all_newcomers() {
+            return;
         }
+
+        self.quiet_until = None;
+        for session in self.sessions.values() {
+            self.changed.extend(session.bids.keys());
+        }
+    }
+
+    /// Returns true if no running candidate has had a session with an earlier process of this node.
+    fn are_all_newcomers(&self) -> bool {
+        // A later list may lack a node that still holds a VIP.
+        let is_first_list = self.members.version.is_none();
+        is_first_list && self.members.is_unanimous(|node| self.newcomers.contains(node))
     }
 
     fn handle_message(&mut self, from: NodeId, message: CandidateMessage, now: Instant) {
         match message {
             CandidateMessage::Hello { run, is_newcomer, bids } => {
-                self.handle_disconnect(&from);
-                if self.sessions.get(&run).is_some_and(|session| session.node != from) {
-                    return;
-                }
-                self.newcomers.extend((is_newcomer && self.is_quiet()).then(|| from.clone()));
-                let mut by_address = BTreeMap::new();
-                by_address.extend(bids.into_iter().take(MAX_ADDRESSES));
-                self.open_session(from, run, by_address, now);
+                self.handle_hello(from, run, is_newcomer, bids, now);
             }
-            CandidateMessage::Bid { vip: address, bid } => {
+            CandidateMessage::Bid { vip, bid } => {
                 let Some((run, session)) = self.connected_session(&from) else { return };
-                session.set_bid(address, bid);
-                self.review_address(address, Some(run), now);
+                session.set_bid(vip, bid);
+                self.review_vip(vip, Some(run), now);
             }
-            CandidateMessage::Return { vip: address, session: id } => {
-                let Some((run, session)) = self.connected_session(&from) else { return };
-                if session.id == id && self.grants.get(&address).is_some_and(|it| it.to == run) {
-                    self.grants.remove(&address);
-                    self.review_address(address, None, now);
-                }
+            CandidateMessage::Return { vip, session } => {
+                self.handle_return(&from, vip, session, now)
             }
         }
     }
 
-    fn handle_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat, now: Instant) {
-        let Some(&run) = self.connections.get(&from) else { return };
-        let sessions = self.sessions.values().filter(|session| session.node == from).count();
-        let Some(session) = self.sessions.get_mut(&run) else { return };
-        if heartbeat.session != session.id
-            || sessions > MAX_SESSIONS_PER_NODE
-            || self.members.is_empty()
-            || heartbeat.members_version < self.members.version
-            || heartbeat.sent_at <= session.newest_heartbeat
-        {
+    fn handle_hello(
+        &mut self,
+        from: NodeId,
+        run: RunId,
+        is_newcomer: bool,
+        bids: Vec<(IpAddr, Bid)>,
+        now: Instant,
+    ) {
+        // A node has only one connection at a time.
+        self.handle_disconnect(&from);
+
+        let is_run_of_other_node =
+            self.sessions.get(&run).is_some_and(|session| session.node != from);
+        if is_run_of_other_node {
             return;
         }
-        // The first heartbeat, and the bids, may have waited while this process was frozen.
-        if session.validity.is_none() && now > session.heard_at + heartbeat.lease {
-            return self.end_session(run, now, now);
+
+        if is_newcomer && self.is_quiet() {
+            self.newcomers.insert(from.clone());
         }
-        let lease = self.ledger.admit(heartbeat.lease);
+
+        let mut bids_by_vip = BTreeMap::new();
+        bids_by_vip.extend(bids.into_iter().take(MAX_VIPS));
+        self.open_session(from, run, bids_by_vip, now);
+    }
+
+    /// Frees a VIP whose grant the candidate has returned.
+    fn handle_return(&mut self, from: &NodeId, vip: IpAddr, session_id: SessionId, now: Instant) {
+        let Some((run, session)) = self.connected_session(from) else { return };
+        // A late return must not end a grant of the next session.
+        if session.id != session_id {
+            return;
+        }
+
+        if self.grants.get(&vip).is_some_and(|granted| granted.to == run) {
+            self.grants.remove(&vip);
+            self.review_vip(vip, None, now);
+        }
+    }
+
+    /// Renews a session, and with it all its grants.
+    fn handle_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat, now: Instant) {
+        let Some(&run) = self.connections.get(&from) else { return };
+        if !self.accepts_list_of(heartbeat) || self.has_too_many_sessions(&from) {
+            return;
+        }
+
+        let Some(session) = self.sessions.get_mut(&run) else { return };
+        if heartbeat.session != session.id || heartbeat.sent_at <= session.newest_heartbeat {
+            return;
+        }
+
+        // The first heartbeat, and the bids, may have waited while this process was frozen.
+        let is_first = session.validity.is_none();
+        if is_first && now > session.heard_at + heartbeat.lease {
+            self.end_session(run, now, now);
+            return;
+        }
+
         // A standby without a quorum may be unable to receive, and would never return its grants.
-        // Its session isn't renewed, so they expire.
+        // Its session gets no more time and no acknowledgement, so they expire.
         let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);
-        if session.renew(heartbeat, if is_blocking { Duration::ZERO } else { lease }, now) {
+        let lease = if is_blocking { Duration::ZERO } else { self.ledger.admit(heartbeat.lease) };
+        debug_assert!(lease <= self.ledger.lease(), "the next quiet start outlasts every lease");
+
+        // Both facts decide which bids of the session are valid.
+        if is_first || session.can_acquire != heartbeat.can_acquire {
             self.changed.extend(session.bids.keys());
         }
+        session.renew(heartbeat, lease, now);
         if is_blocking {
             return;
         }
+
         let ack = Ack { session: session.id, sent_at: heartbeat.sent_at, lease };
         self.outputs.push_back(VoterOutput::Ack(from, ack));
-        for address in mem::take(&mut session.successions) {
-            self.review_address(address, Some(run), now);
+
+        for vip in mem::take(&mut session.pending_moves) {
+            self.review_vip(vip, Some(run), now);
         }
         self.save_longest_lease();
+    }
+
+    /// Returns true if the sender counts its quorum by this voter's list of members, or a newer one.
+    ///
+    /// docs/safety.md: "Voters ignore a node that counts by an older list".
+    fn accepts_list_of(&self, heartbeat: &Heartbeat) -> bool {
+        // Without a list, this voter can't tell.
+        !self.members.is_empty() && heartbeat.members_version >= self.members.version
+    }
+
+    fn has_too_many_sessions(&self, node: &NodeId) -> bool {
+        let sessions = self.sessions.values().filter(|session| session.node == *node).count();
+        sessions > MAX_SESSIONS_PER_NODE
     }
 
     fn connected_session(&mut self, node: &NodeId) -> Option<(RunId, &mut Session)> {
@@ -281,28 +361,48 @@ impl Voter {
         now: Instant,
     ) {
         self.connections.insert(node.clone(), run);
+
+        // During the quiet start, what an earlier process has acknowledged still binds this voter.
         let has_expired = !self.sessions.contains_key(&run) && !self.is_quiet();
-        let session = self.sessions.entry(run).or_insert_with(|| {
-            self.last_session.0 = self.last_session.0.wrapping_add(1);
-            Session::new(self.last_session, node.clone(), now)
-        });
-        let old_bids = mem::replace(&mut session.bids, bids);
-        self.changed.extend(old_bids.keys().chain(session.bids.keys()));
-        let session = session.id;
-        let own = self.grants.iter().filter(|(_, granted)| granted.to == run);
-        let grants = own.map(|(address, it)| (self.make_grant(*address, now), it.recall.clone()));
-        let grants = grants.collect();
-        let members = self.members.clone();
-        let welcome = VoterMessage::Welcome { session, grants, has_expired, members };
+        let session = match self.sessions.entry(run) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                self.last_session = self.last_session.next();
+                entry.insert(Session::new(self.last_session, node.clone(), now))
+            }
+        };
+
+        self.changed.extend(session.bids.keys().chain(bids.keys()));
+        session.bids = bids;
+
+        let welcome = VoterMessage::Welcome {
+            session: session.id,
+            grants: self.grants_to(run, now),
+            has_expired,
+            members: self.members.clone(),
+        };
         self.outputs.push_back(VoterOutput::Message(node, welcome));
-        let sessions = self.sessions.values();
-        self.holders.keep_only(|address| sessions.clone().any(|it| it.bids.contains_key(address)));
+
+        self.holders.retain_departures(|vip| {
+            self.sessions.values().any(|session| session.bids.contains_key(vip))
+        });
     }
 
-    /// The session keeps its grants until it expires, but gets no new ones.
+    /// Returns all grants of a process, each with its recall.
+    fn grants_to(&self, run: RunId, now: Instant) -> Vec<(Grant, Option<Recall>)> {
+        self.grants
+            .iter()
+            .filter(|(_, granted)| granted.to == run)
+            .map(|(vip, granted)| (self.make_grant(*vip, now), granted.recall.clone()))
+            .collect()
+    }
+
+    /// Forgets a node's connection. Its session keeps its grants until it expires, but gets no new ones.
     fn handle_disconnect(&mut self, node: &NodeId) {
         let Some((run, session)) = self.connected_session(node) else { return };
         session.can_acquire = false;
+
+        // Before its first heartbeat, a session has no grants, and would never expire.
         if session.validity.is_none() {
             self.sessions.remove(&run);
         } else {
@@ -315,14 +415,22 @@ impl Voter {
     fn end_session(&mut self, run: RunId, last_seen: Instant, now: Instant) {
         let Some(Session { node, mut bids, .. }) = self.sessions.remove(&run) else { return };
         self.changed.extend(bids.keys());
-        self.grants.retain(|address, granted| {
-            self.changed.extend((granted.to == run).then_some(address));
-            granted.to != run
-        });
-        let left = self.holders.end_run(run, last_seen);
-        self.outputs.extend(left.into_iter().map(|address| VoterOutput::Holder(address, None)));
+
+        for (vip, granted) in &self.grants {
+            if granted.to == run {
+                self.changed.insert(*vip);
+            }
+        }
+        self.grants.retain(|_, granted| granted.to != run);
+
+        let lost_vips = self.holders.end_run(run, last_seen);
+        for vip in lost_vips {
+            self.outputs.push_back(VoterOutput::Holder(vip, None));
+        }
+
         if self.connections.get(&node) == Some(&run) {
-            // The VIP may be long gone when the process is heard again. If not, it says so.
+            // Its VIPs may be long gone when the process is heard again. If it still has them, it
+            // repeats its bids.
             for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
                 bid.stance = Stance::Acquiring;
                 bid.handover = 0;
@@ -334,95 +442,144 @@ impl Voter {
     /// Grants a free VIP to the best bidder, or recalls it from another one.
     ///
     /// `alive` is the process from which something has just arrived.
-    fn review_address(&mut self, address: IpAddr, alive: Option<RunId>, now: Instant) {
-        self.update_holder(address, now);
-        let bidders = list_bidders(&self.sessions, address);
+    fn review_vip(&mut self, vip: IpAddr, alive: Option<RunId>, now: Instant) {
+        self.update_holder(vip, now);
+
+        let bidders = list_bidders(&self.sessions, vip);
         let best = Bidder::choose(&bidders);
-        let may_get_better = match best {
-            Some(best) => {
-                let lease =
-                    self.sessions[&best.run].validity.map_or(MAX_WINDOW, |validity| validity.lease);
-                let has_bid = |node: &NodeId| bidders.iter().any(|bidder| bidder.node == node);
-                let longest = if self.holders.was_cut_off(address) {
-                    MAX_WINDOW_AFTER_OUTAGE
-                } else {
-                    MAX_WINDOW
-                };
-                self.windows.open(address, now + lease.min(longest))
-                    && !best.bid.is_incumbent()
-                    && !self.members.is_unanimous(has_bid)
-            }
-            None => {
-                self.windows.forget(address);
-                false
-            }
-        };
-        let Some(granted) = self.grants.get_mut(&address) else {
-            let may_grant =
-                !may_get_better && !self.is_quiet() && self.grants.len() < MAX_ADDRESSES;
-            if let Some(to) = best.map(|it| it.run).filter(|_| may_grant) {
-                self.grants.insert(address, Granted { to, recall: None });
-                self.send_message(to, VoterMessage::Grant(self.make_grant(address, now)));
+        match best {
+            Some(best) => self.windows.open(vip, now + self.window_length(vip, best.run)),
+            None => self.windows.forget(vip),
+        }
+
+        // Only a free VIP is granted (docs/safety.md, "The idea", point 1).
+        let Some(granted) = self.grants.get(&vip) else {
+            if let Some(best) = best
+                && self.may_grant()
+                && !self.awaits_more_bids(vip, &best, &bidders)
+            {
+                self.grant(vip, best.run, now);
             }
             return;
         };
-        let holder = bidders.iter().find(|it| it.run == granted.to && it.bid.is_holding());
+
+        let holder =
+            bidders.iter().find(|bidder| bidder.run == granted.to && bidder.bid.is_holding());
         let recall = match (best, holder) {
             (Some(best), _) if best.run == granted.to => None,
             (Some(best), Some(holder)) if alive == Some(best.run) => Some(Recall::Move {
                 to: best.node.clone(),
                 reason: best.bid.reason_against(&holder.bid),
             }),
-            (Some(Bidder { run, .. }), Some(_)) => {
-                self.sessions.entry(run).and_modify(|it| _ = it.successions.insert(address));
-                return;
-            }
+            // The better bidder may have died, and then a recall would cause an outage.
+            (Some(best), Some(_)) => return self.postpone_move(vip, best.run),
             _ => Some(Recall::Unused),
         };
-        if recall != granted.recall {
-            granted.recall.clone_from(&recall);
-            let to = granted.to;
-            self.send_message(to, VoterMessage::Recall { vip: address, recall });
+        self.set_recall(vip, recall);
+    }
+
+    /// Returns how long other candidates get to bid for a VIP against the process `best`.
+    fn window_length(&self, vip: IpAddr, best: RunId) -> Duration {
+        let lease = self.sessions[&best].requested_lease().unwrap_or(MAX_WINDOW);
+        if self.holders.was_cut_off(vip) {
+            lease.min(MAX_WINDOW_AFTER_OUTAGE)
+        } else {
+            lease.min(MAX_WINDOW)
         }
     }
 
-    fn update_holder(&mut self, address: IpAddr, now: Instant) {
-        let heard_at = |run| Some(self.sessions.get(&run)?.heard_at);
-        let before = self.holders.holder(address).cloned();
-        self.holders.update(address, &list_bidders(&self.sessions, address), heard_at, now);
-        let holder = self.holders.holder(address);
+    /// Returns true if a free VIP should wait, because a better bid than `best` may still come.
+    fn awaits_more_bids(&self, vip: IpAddr, best: &Bidder, bidders: &[Bidder]) -> bool {
+        if !self.windows.is_open(vip) || best.bid.is_incumbent() {
+            return false;
+        }
+
+        let have_all_bid =
+            self.members.is_unanimous(|node| bidders.iter().any(|bidder| bidder.node == node));
+        !have_all_bid
+    }
+
+    fn may_grant(&self) -> bool {
+        !self.is_quiet() && self.grants.len() < MAX_VIPS
+    }
+
+    fn grant(&mut self, vip: IpAddr, to: RunId, now: Instant) {
+        debug_assert!(!self.grants.contains_key(&vip), "a VIP is granted to one session at a time");
+        debug_assert!(self.sessions[&to].expires_at().is_some(), "every grant can expire");
+
+        self.grants.insert(vip, Granted { to, recall: None });
+        self.send_message(to, VoterMessage::Grant(self.make_grant(vip, now)));
+    }
+
+    /// Has a VIP reviewed again when the next heartbeat shows that its `successor` is alive.
+    fn postpone_move(&mut self, vip: IpAddr, successor: RunId) {
+        if let Some(session) = self.sessions.get_mut(&successor) {
+            session.pending_moves.insert(vip);
+        }
+    }
+
+    /// Makes, changes or withdraws the recall of a grant.
+    fn set_recall(&mut self, vip: IpAddr, recall: Option<Recall>) {
+        let Some(granted) = self.grants.get_mut(&vip) else { return };
+        if recall == granted.recall {
+            return;
+        }
+
+        granted.recall.clone_from(&recall);
+        let to = granted.to;
+        self.send_message(to, VoterMessage::Recall { vip, recall });
+    }
+
+    /// Learns from the bids which node has a VIP, and reports a change.
+    fn update_holder(&mut self, vip: IpAddr, now: Instant) {
+        let before = self.holders.holder(vip).cloned();
+
+        let bidders = list_bidders(&self.sessions, vip);
+        self.holders.update(vip, &bidders, |run| self.sessions[&run].heard_at, now);
+
+        let holder = self.holders.holder(vip);
         if holder != before.as_ref() {
-            self.outputs.push_back(VoterOutput::Holder(address, holder.cloned()));
+            self.outputs.push_back(VoterOutput::Holder(vip, holder.cloned()));
         }
     }
 
-    fn make_grant(&self, address: IpAddr, now: Instant) -> Grant {
-        Grant { vip: address, previous: self.holders.departure(address, now) }
+    fn make_grant(&self, vip: IpAddr, now: Instant) -> Grant {
+        Grant { vip, previous: self.holders.departure(vip, now) }
     }
 
     /// Without a connection the message is dropped, because the next `Welcome` repeats all grants.
     fn send_message(&mut self, run: RunId, message: VoterMessage) {
-        if let Some((node, _)) = self.connections.iter().find(|(_, it)| **it == run) {
+        if let Some((node, _)) = self.connections.iter().find(|(_, connected)| **connected == run) {
             self.outputs.push_back(VoterOutput::Message(node.clone(), message));
         }
     }
 
+    /// Has the longest lease that a session asks for written to disk, for the next quiet start.
     fn save_longest_lease(&mut self) {
-        let leases = self.sessions.values().filter_map(|session| Some(session.validity?.lease));
-        if let Some(longest) = leases.max().filter(|_| !self.is_quiet()) {
-            // Don't shorten the saved lease without a quorum: the absent nodes may need the longer one,
-            // and the disk may be full when they return.
-            let is_there = |node: &NodeId| self.connections.contains_key(node);
-            let is_alone = !self.members.has_quorum(is_there);
-            let longest = if is_alone { longest.max(self.ledger.lease()) } else { longest };
-            self.outputs.extend(self.ledger.start_saving(longest).map(VoterOutput::Save));
+        // The saved lease still has to cover the grants of the previous process.
+        if self.is_quiet() {
+            return;
+        }
+
+        let leases = self.sessions.values().filter_map(Session::requested_lease);
+        let Some(mut longest) = leases.max() else { return };
+
+        // Don't shorten the saved lease without a quorum: the absent nodes may need the longer one,
+        // and the disk may be full when they return.
+        if !self.members.has_quorum(|node| self.connections.contains_key(node)) {
+            longest = longest.max(self.ledger.lease());
+        }
+
+        if let Some(lease) = self.ledger.start_saving(longest) {
+            self.outputs.push_back(VoterOutput::Save(lease));
         }
     }
 }
 
-fn list_bidders(sessions: &BTreeMap<RunId, Session>, address: IpAddr) -> Vec<Bidder<'_>> {
+/// Returns the processes that have a valid bid for a VIP.
+fn list_bidders(sessions: &BTreeMap<RunId, Session>, vip: IpAddr) -> Vec<Bidder<'_>> {
     let bids = sessions.iter().filter_map(|(&run, session)| {
-        Some(Bidder { node: &session.node, run, bid: session.valid_bid(address)? })
+        Some(Bidder { node: &session.node, run, bid: session.valid_bid(vip)? })
     });
     bids.collect()
 }

@@ -1,6 +1,6 @@
 //! What a voter knows about one process of a candidate.
 
-use super::MAX_ADDRESSES;
+use super::MAX_VIPS;
 use crate::{Bid, Heartbeat, Instant, MAX_LEASE, NodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,17 +12,18 @@ pub(super) struct Session {
     pub node: NodeId,
     /// `None` until the first heartbeat.
     pub validity: Option<Validity>,
+    /// The candidate is connected, and its newest heartbeat says that it reaches a quorum.
     pub can_acquire: bool,
     /// When the newest heartbeat was sent, on the candidate's clock.
     pub newest_heartbeat: Instant,
-    /// When it arrived, or else when the session was opened.
+    /// When the newest heartbeat arrived, or else when the session was opened.
     pub heard_at: Instant,
     pub bids: BTreeMap<IpAddr, Bid>,
     /// VIPs to recall for this candidate once its next heartbeat shows that it is alive.
-    pub successions: BTreeSet<IpAddr>,
+    pub pending_moves: BTreeSet<IpAddr>,
 }
 
-/// How long a session lasts.
+/// How long a session lasts. The one that ends later is greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Validity {
     pub until: Instant,
@@ -37,34 +38,53 @@ impl Session {
             node,
             validity: None,
             can_acquire: false,
-            newest_heartbeat: Instant::default(),
+            newest_heartbeat: Instant::LONG_AGO,
             heard_at: now,
             bids: BTreeMap::new(),
-            successions: BTreeSet::new(),
+            pending_moves: BTreeSet::new(),
         }
     }
 
-    /// Extends the session, but never shortens it. Returns true if that changes which of its
-    /// bids are valid.
-    pub(crate) fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
-        let is_news = self.validity.is_none() || self.can_acquire != heartbeat.can_acquire;
-        let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
-        self.validity = self.validity.max(Some(validity));
-        self.can_acquire = heartbeat.can_acquire;
-        (self.newest_heartbeat, self.heard_at) = (heartbeat.sent_at, now);
-        is_news
+    /// Returns `None` until the first heartbeat.
+    pub(crate) fn expires_at(&self) -> Option<Instant> {
+        self.validity.map(|validity| validity.until)
     }
 
-    pub(crate) fn set_bid(&mut self, address: IpAddr, bid: Option<Bid>) {
-        self.bids.remove(&address);
-        if let Some(bid) = bid.filter(|_| self.bids.len() < MAX_ADDRESSES) {
-            self.bids.insert(address, bid);
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        self.expires_at().is_some_and(|expiry| expiry <= now)
+    }
+
+    /// Returns the lease that the candidate asked for, or `None` until the first heartbeat.
+    pub(crate) fn requested_lease(&self) -> Option<Duration> {
+        self.validity.map(|validity| validity.lease)
+    }
+
+    /// Records a heartbeat, and lets the session last for at least `lease` from now.
+    pub(crate) fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) {
+        // Never shorten the session: the candidate relies on the earlier acknowledgements.
+        let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
+        self.validity = self.validity.max(Some(validity));
+
+        self.can_acquire = heartbeat.can_acquire;
+        self.newest_heartbeat = heartbeat.sent_at;
+        self.heard_at = now;
+    }
+
+    /// Replaces or withdraws the bid for a VIP. Bids beyond [`MAX_VIPS`] are ignored.
+    pub(crate) fn set_bid(&mut self, vip: IpAddr, bid: Option<Bid>) {
+        self.bids.remove(&vip);
+        if let Some(bid) = bid
+            && self.bids.len() < MAX_VIPS
+        {
+            self.bids.insert(vip, bid);
         }
     }
 
     /// Returns the bid for a VIP, if the candidate holds it or could get a quorum for it.
-    pub(crate) fn valid_bid(&self, address: IpAddr) -> Option<Bid> {
-        let bid = self.validity.and(self.bids.get(&address))?;
-        (self.can_acquire || bid.is_holding()).then_some(*bid)
+    pub(crate) fn valid_bid(&self, vip: IpAddr) -> Option<Bid> {
+        let bid = *self.bids.get(&vip)?;
+        let has_sent_heartbeat = self.validity.is_some();
+        let can_use_grant = self.can_acquire || bid.is_holding();
+        (has_sent_heartbeat && can_use_grant).then_some(bid)
     }
 }

@@ -29,10 +29,19 @@ use log::debug;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// A node whose writes have had no answer for a lease doesn't write for this many leases.
+const PAUSE_LEASES: u32 = 3;
+
+/// The partner's rank counts for this many leases. That leaves one lease of a deaf partner's pause
+/// to take the lock.
+const RIVAL_LEASES: u32 = PAUSE_LEASES - 1;
+
 /// A frame for the router, from the lock's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RouterFrame {
+    /// An ARP or NDP request, which makes the router's entry name the sender.
     Write,
+    /// A ping, whose reply goes to the machine that the entry names.
     Read(Echo),
 }
 
@@ -41,9 +50,9 @@ pub enum RouterFrame {
 pub struct Echo {
     /// A random number that stands for the process that asks.
     pub asker: u64,
-    /// The time on its clock.
+    /// When the ping was sent, on the asker's clock.
     pub sent_at: Instant,
-    /// Until when earlier answers let it keep its VIPs, on the same clock.
+    /// Until when earlier answers let the asker keep its VIPs, on its own clock.
     pub keep_until: Instant,
     /// `None` in a test of the router.
     pub rank: Option<Rank>,
@@ -52,16 +61,17 @@ pub struct Echo {
 impl Echo {
     /// Returns the content of a ping in a test of the router.
     pub fn for_test(asker: u64, sent_at: Instant) -> Self {
-        Self { asker, sent_at, keep_until: Instant::default(), rank: None }
+        Self { asker, sent_at, keep_until: Instant::LONG_AGO, rank: None }
     }
 }
 
 /// How much a node deserves the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rank {
-    /// Greater the more addresses it can serve, and the better.
+    /// Greater the more VIPs the node can serve, and the better.
     pub(super) fitness: u32,
-    /// [`Self::HOLDER`] if it holds any, so two such nodes both keep theirs. Otherwise it stands for its name.
+    /// [`Self::HOLDER`] if the node holds any VIP, so that two holders both keep theirs. Otherwise
+    /// the fingerprint of its name.
     pub(super) tenure: u64,
 }
 
@@ -72,7 +82,7 @@ impl Rank {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Lock {
     pub router: Router,
-    /// Until then, the partner takes no address that this node has.
+    /// Until then, the partner takes no VIP that this node has.
     pub keep_until: Instant,
     /// When the newest read was sent that has ended a whole lease with the lock.
     pub won_at: Option<Instant>,
@@ -100,14 +110,21 @@ struct Attempt {
     /// The first write of those that no answer has followed.
     unanswered_since: Option<Instant>,
     no_writes_until: Instant,
-    /// The partner's rank, and until when it counts.
-    rival: Option<(Rank, Instant)>,
+    rival: Option<Rival>,
+}
+
+/// A partner that was heard to read the lock, too.
+#[derive(Clone, Copy, Debug, Hash)]
+struct Rival {
+    rank: Rank,
+    counts_until: Instant,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum ReadState {
-    /// It will be repeated, because one lost frame must not restart the wait.
+    /// The read will be repeated, because one lost frame must not restart the wait.
     FirstTry,
+    /// If the read stays unanswered, the entry counts as lost.
     #[default]
     LastTry,
     Answered,
@@ -117,13 +134,13 @@ impl Lock {
     pub(crate) fn new(router: Router, asker: u64, now: Instant) -> Self {
         Self {
             router,
-            keep_until: Instant::default(),
+            keep_until: Instant::LONG_AGO,
             won_at: None,
             own_vote_since: now,
-            partner_keeps_until: Instant::default(),
+            partner_keeps_until: Instant::LONG_AGO,
             asker,
             created_at: now,
-            read_at: Instant::default(),
+            read_at: Instant::LONG_AGO,
             attempt: Attempt::default(),
         }
     }
@@ -143,26 +160,31 @@ impl Lock {
 
     /// Lets a node write again that has taken itself for deaf, but only had no link.
     pub(crate) fn end_pause(&mut self) {
-        self.attempt.no_writes_until = Instant::default();
+        self.attempt.no_writes_until = Instant::LONG_AGO;
         self.attempt.unanswered_since = None;
     }
 
-    /// The lock only counts while it outlasts the next heartbeat. With this interval, that is still so
-    /// after one missed read.
+    /// Returns the interval at which the lock still counts after one missed read. It only counts
+    /// while it outlasts the next heartbeat.
     pub(crate) fn longest_heartbeat_interval(&self) -> Duration {
         self.router.lease * 3 / 10
     }
 
     /// Returns when [`Self::act`] is due, while the partner's vote is missing.
     pub(crate) fn next_deadline(&self) -> Instant {
-        let next_read = match self.attempt.read {
-            ReadState::FirstTry => return self.read_at + self.router.read_interval() / 2,
-            ReadState::LastTry => return self.read_at + self.router.read_interval(),
-            ReadState::Answered => self.read_at + self.router.read_interval(),
-        };
+        let interval = self.router.read_interval();
+        match self.attempt.read {
+            ReadState::FirstTry => self.read_at + interval / 2,
+            ReadState::LastTry => self.read_at + interval,
+            ReadState::Answered => self.next_read_after_answer(),
+        }
+    }
 
-        // The read that can win is sent as early as possible.
+    /// Returns when to read again: after the usual interval, or as soon as a read can win the lock.
+    fn next_read_after_answer(&self) -> Instant {
+        let next_read = self.read_at + self.router.read_interval();
         let Some(named_since) = self.attempt.named_since else { return next_read };
+
         let wait_end = self.own_vote_since.max(named_since + self.router.lease);
         if wait_end > self.read_at { next_read.min(wait_end) } else { next_read }
     }
@@ -176,12 +198,14 @@ impl Lock {
             rank: Some(rank),
         });
 
+        // Repeat an unanswered read once, unless the next regular read is due anyway.
         let is_late = now >= self.read_at + self.router.read_interval();
         if self.attempt.read == ReadState::FirstTry && !is_late {
             self.attempt.read = ReadState::LastTry;
             return vec![read];
         }
 
+        // Begin a regular read. It needs a write first if the last one had no answer.
         let has_lost_entry = self.attempt.read != ReadState::Answered;
         let partner_rank = self.partner_rank(now);
         let may_repeat = now < self.keep_until && partner_rank.is_none();
@@ -196,25 +220,31 @@ impl Lock {
             // Rule "Listen" needs the reads of a holder. Those of a standby would tell nothing.
             return if rank.tenure == Rank::HOLDER { vec![read] } else { Vec::new() };
         }
-        if self.try_write(now) { vec![RouterFrame::Write, read] } else { vec![read] }
+
+        let writes = self.try_write(now);
+        if writes { vec![RouterFrame::Write, read] } else { vec![read] }
     }
 
     /// Returns `None` unless this node has recently heard its partner read.
     fn partner_rank(&self, now: Instant) -> Option<Rank> {
-        let (rank, counts_until) = self.attempt.rival?;
+        let Rival { rank, counts_until } = self.attempt.rival?;
         (now < counts_until).then_some(rank)
     }
 
-    /// Returns false if this node pauses, because its writes have had no effect.
+    /// Records a write. Returns false if this node pauses instead, because its writes have had no
+    /// effect.
     fn try_write(&mut self, now: Instant) -> bool {
         let lease = self.router.lease;
         let attempt = &mut self.attempt;
         if now < attempt.no_writes_until {
             return false;
         }
-        if now >= *attempt.unanswered_since.get_or_insert(now) + lease {
+
+        let unanswered_since = *attempt.unanswered_since.get_or_insert(now);
+        if now >= unanswered_since + lease {
             // This node may be deaf, and would block its partner for ever.
-            (attempt.no_writes_until, attempt.unanswered_since) = (now + lease * 3, None);
+            attempt.no_writes_until = now + lease * PAUSE_LEASES;
+            attempt.unanswered_since = None;
             return false;
         }
 
@@ -226,7 +256,10 @@ impl Lock {
         } else if attempt.named_since.is_some() {
             debug!("lock: the router no longer names this node, so it writes again");
         }
-        (attempt.written_at, attempt.named_since) = (Some(now), None);
+
+        // Rule "Take": each write restarts the wait.
+        attempt.written_at = Some(now);
+        attempt.named_since = None;
         true
     }
 
@@ -235,6 +268,7 @@ impl Lock {
         if echo.asker != self.asker {
             return self.handle_partners_echo(echo, now);
         }
+
         let sent_at = echo.sent_at;
         if !(self.created_at..=now).contains(&sent_at) {
             return;
@@ -243,11 +277,15 @@ impl Lock {
         // Rule "Keep".
         self.keep_until = self.keep_until.max(sent_at + self.hold_time());
 
-        let attempt = &mut self.attempt;
-        let follows_write = attempt.written_at.is_some_and(|at| at <= sent_at);
-        if !follows_write {
-            return;
+        let follows_write = self.attempt.written_at.is_some_and(|written_at| written_at <= sent_at);
+        if follows_write {
+            self.advance_wait(sent_at, now);
         }
+    }
+
+    /// Counts an answered read towards the whole lease that this node needs to take VIPs.
+    fn advance_wait(&mut self, sent_at: Instant, now: Instant) {
+        let attempt = &mut self.attempt;
         attempt.unanswered_since = None;
         if sent_at >= self.read_at {
             attempt.read = ReadState::Answered;
@@ -268,7 +306,8 @@ impl Lock {
         let named_since = *attempt.named_since.get_or_insert(now);
         let has_waited = sent_at >= named_since + self.router.lease;
         if has_waited && now >= self.partner_keeps_until {
-            if self.won_at < Some(named_since) {
+            let is_new_win = self.won_at.is_none_or(|won_at| won_at < named_since);
+            if is_new_win {
                 debug!(
                     "lock: the router has named this node for a whole lease, so it may take VIPs"
                 );
@@ -277,10 +316,10 @@ impl Lock {
         }
     }
 
+    /// Learns the partner's rank, and how long it may keep its VIPs (rule "Listen").
     fn handle_partners_echo(&mut self, echo: Echo, now: Instant) {
-        // This ends before a deaf partner's pause does, and leaves a lease of that for the wait.
-        let counts_until = now + self.router.lease * 2;
-        self.attempt.rival = echo.rank.map(|rank| (rank, counts_until));
+        let counts_until = now + self.router.lease * RIVAL_LEASES;
+        self.attempt.rival = echo.rank.map(|rank| Rival { rank, counts_until });
 
         // No read counts for longer than `hold_time`, whatever the frame says.
         let time_left = echo.keep_until.since(echo.sent_at).min(self.hold_time());
