@@ -42,8 +42,11 @@ fn main() -> ExitCode {
         "chaos" => run_chaos(&options),
         "pair" => run_pairs(&options),
         "explore" => {
-            explore(options.get("--ticks").unwrap_or(1), options.get("--faults").unwrap_or(2))
-                .map(|it| println!("{} states, {} after a move", it.states, it.after_a_move))
+            explore(options.get("--ticks").unwrap_or(1), options.get("--faults").unwrap_or(2)).map(
+                |explored| {
+                    println!("{} states, {} after a move", explored.states, explored.after_a_move)
+                },
+            )
         }
         "measure" => {
             measure();
@@ -59,19 +62,28 @@ fn main() -> ExitCode {
 fn run_chaos(options: &Options) -> Result<(), String> {
     let wanted: String = options.get("--find").unwrap_or_default();
     let fault = |name| {
-        FAULTS.into_iter().find(|it| format!("{it:?}") == name).unwrap_or_else(|| refuse(name))
+        FAULTS
+            .into_iter()
+            .find(|fault| format!("{fault:?}") == name)
+            .unwrap_or_else(|| refuse(name))
     };
     let plan = Plan {
         nodes: options.get("--nodes"),
-        addresses: options.get("--addresses"),
-        faults: options.0.get("--only").iter().flat_map(|it| it.split(',')).map(fault).collect(),
+        vips: options.get("--addresses"),
+        faults: options
+            .0
+            .get("--only")
+            .iter()
+            .flat_map(|names| names.split(','))
+            .map(fault)
+            .collect(),
         skips_liveness: wanted == "split brain",
     };
     let hours = |time: Time| time as f64 / (3600 * SECOND) as f64;
     let (mut time, mut holds, mut recoveries) = (0, 0, Vec::new());
     for seed in options.get("--seed").unwrap_or(0u64).. {
         let Chaos { world, recovery, .. } = Chaos::run(seed, &plan);
-        if let Some(failure) = world.failure.filter(|it| it.contains(&wanted)) {
+        if let Some(failure) = world.failure.filter(|failure| failure.contains(&wanted)) {
             return Err(format!("seed {seed} {failure}"));
         }
         time += world.now;
@@ -95,10 +107,11 @@ fn run_pairs(options: &Options) -> Result<(), String> {
     let (mut time, mut holds) = (0, 0);
     for seed in options.get("--seed").unwrap_or(0u64).. {
         let world = run_pair(seed);
-        if let Some(failure) = world.failure.filter(|it| it.contains(&wanted)) {
+        if let Some(failure) = world.failure.filter(|failure| failure.contains(&wanted)) {
             return Err(format!("seed {seed} {failure}"));
         }
-        (time, holds) = (time + world.now, holds + world.tally.acquired);
+        time += world.now;
+        holds += world.tally.acquired;
         if time >= end || world.is_tracing {
             break;
         }
@@ -121,30 +134,30 @@ fn measure() {
         for trial in trials {
             let outcomes: Vec<Outcome> = (0..200).map(|seed| trial.run(seed)).collect();
             let of = |time: fn(&Outcome) -> Time| spread(outcomes.iter().map(time).collect());
-            let gap = if is_planned { of(|it| it.gap) } else { "-".into() };
-            println!("{:36} {:20} {gap}", trial.name, of(|it| it.took));
+            let gap = if is_planned { of(|outcome| outcome.gap) } else { "-".into() };
+            println!("{:36} {:20} {gap}", trial.name, of(|outcome| outcome.took));
         }
     }
-    for (size, addresses) in [((3, 3), 1), ((3, 3), 20_480), ((55, 5), 1), ((55, 5), 5000)] {
-        measure_size(size, addresses);
+    for (size, vips) in [((3, 3), 1), ((3, 3), 20_480), ((55, 5), 1), ((55, 5), 5000)] {
+        measure_size(size, vips);
     }
 }
 
 /// The first node holds all VIPs, and loses its power.
-fn measure_size(size: Size, addresses: u32) {
+fn measure_size(size: Size, vips: u32) {
     let offer = |node, _| Some(Offer { handover: u64::from(node == 0), ..FIT });
-    let mut world = cluster(1, size, addresses, offer);
+    let mut world = cluster(1, size, vips, offer);
     world.tally = Default::default();
     world.run_for(10 * SECOND);
     let (idle, cut_at, began) = (world.tally.datagrams / 10, world.now, std::time::Instant::now());
     world.cut_power(0);
     world.run_for(SECOND);
-    assert_eq!(world.tally.acquired, u64::from(addresses));
+    assert_eq!(world.tally.acquired, u64::from(vips));
     println!(
-        "{} nodes, {addresses} addresses: {idle} datagrams/s; failover in {} ms with {} messages, \
+        "{} nodes, {vips} addresses: {idle} datagrams/s; failover in {} ms with {} messages, \
          simulated in {:.0?}",
         size.0,
-        world.acquired.last().map_or(0, |it| (it.at - cut_at) / MS),
+        world.acquired.last().map_or(0, |acquired| (acquired.at - cut_at) / MS),
         world.tally.messages,
         began.elapsed(),
     );

@@ -77,17 +77,25 @@ enum Fault {
 /// # Errors
 /// The steps that lead to split brain.
 pub fn explore(ticks: u8, faults: u8) -> Result<Explored, String> {
-    let (hasher, mut seen) = (RandomState::new(), HashSet::new());
+    let hasher = RandomState::new();
+    let mut seen = HashSet::new();
     let first = State::new(ticks, faults);
-    let (mut stack, mut path, mut after_a_move) = (vec![(first.steps(), first)], Vec::new(), 0);
+    let mut stack = vec![(first.steps(), first)];
+    let mut path = Vec::new();
+    let mut after_a_move = 0;
+
+    // Search depth first. The stack has the states on the path, each with its untried steps.
     while let Some((steps, state)) = stack.last_mut() {
         let Some(step) = steps.pop() else {
-            _ = (stack.pop(), path.pop());
+            stack.pop();
+            path.pop();
             continue;
         };
+
         let mut next = state.clone();
         next.apply(step);
-        if seen.insert(hasher.hash_one(&next)) {
+        let is_new = seen.insert(hasher.hash_one(&next));
+        if is_new {
             path.push(step);
             if next.sides.iter().all(|side| side.is_present && side.fence > next.now) {
                 return Err(format!("split brain after {path:?}"));
@@ -105,10 +113,9 @@ fn start_voter(run: u8, now: Instant) -> Voter {
     voter
 }
 
-impl State {
-    /// Both candidates have a session, and the first one holds the VIP.
-    fn new(ticks: u8, faults: u8) -> Self {
-        let side = |node| Side {
+impl Side {
+    fn new(node: usize) -> Self {
+        Self {
             candidate: Candidate::new(name(node), RunId([node as u64, 1]), TIMING),
             up: VecDeque::new(),
             down: VecDeque::new(),
@@ -118,15 +125,23 @@ impl State {
             is_releasing: false,
             is_fit: false,
             fence: Instant::default(),
-        };
+        }
+    }
+}
+
+impl State {
+    /// Both candidates have a session, and the first one holds the VIP.
+    fn new(ticks: u8, faults: u8) -> Self {
         let now = Instant::default();
         let voter = start_voter(u8::MAX, now);
-        let mut state = Self { now, voter, sides: [side(0), side(1)], ticks: 12, faults: 0 };
+        let mut state =
+            Self { now, voter, sides: [Side::new(0), Side::new(1)], ticks: 12, faults: 0 };
         for side in 0..2 {
             state.tell_candidate(side, CandidateInput::Members(members(0, 2, &[&[VOTER]])));
             state.inject(Fault::Reconnect(side));
             state.inject(Fault::ToggleFitness(side));
         }
+
         while let Some(&step) = state.steps().first() {
             state.apply(step);
         }
@@ -134,18 +149,31 @@ impl State {
         Self { ticks, faults, ..state }
     }
 
-    /// A datagram is lost by never being chosen.
+    /// Returns all that can happen next. A datagram is lost by never being chosen.
     fn steps(&self) -> Vec<Step> {
-        let (mut steps, mut faults) = (Vec::new(), vec![Fault::RestartVoter]);
+        let mut steps = Vec::new();
+        let mut faults = vec![Fault::RestartVoter];
         for (index, side) in self.sides.iter().enumerate() {
-            steps.extend(side.up.front().map(|_| Step::Up(index)));
-            steps.extend(side.down.front().map(|_| Step::Down(index)));
-            steps.extend((0..side.heartbeats.len()).map(|it| Step::Heartbeat(index, it)));
-            steps.extend((0..side.acks.len()).map(|it| Step::Ack(index, it)));
-            steps.extend(side.is_releasing.then_some(Step::Removed(index)));
+            if !side.up.is_empty() {
+                steps.push(Step::Up(index));
+            }
+            if !side.down.is_empty() {
+                steps.push(Step::Down(index));
+            }
+            steps.extend(
+                (0..side.heartbeats.len()).map(|datagram| Step::Heartbeat(index, datagram)),
+            );
+            steps.extend((0..side.acks.len()).map(|datagram| Step::Ack(index, datagram)));
+            if side.is_releasing {
+                steps.push(Step::Removed(index));
+            }
+
             faults.extend([Fault::Reconnect(index), Fault::ToggleFitness(index)]);
-            faults.extend((side.is_present && !side.is_releasing).then_some(Fault::Expire(index)));
+            if side.is_present && !side.is_releasing {
+                faults.push(Fault::Expire(index));
+            }
         }
+
         if self.ticks > 0 {
             steps.extend([Step::Tick(20), Step::Tick(55), Step::Tick(100)]);
         }
@@ -175,9 +203,12 @@ impl State {
             }
             Step::Removed(side) => self.remove(side),
             Step::Tick(ms) => {
-                (self.ticks, self.now) = (self.ticks - 1, self.now + Duration::from_millis(ms));
+                self.ticks -= 1;
+                self.now += Duration::from_millis(ms);
                 self.tell_voter(VoterInput::Timeout);
-                (0..2).for_each(|side| self.tell_candidate(side, CandidateInput::Timeout));
+                for side in 0..2 {
+                    self.tell_candidate(side, CandidateInput::Timeout);
+                }
             }
             Step::Fault(fault) => {
                 self.faults -= 1;
@@ -191,7 +222,8 @@ impl State {
             Fault::Reconnect(side) => {
                 self.tell_voter(VoterInput::Disconnected(name(side)));
                 self.tell_candidate(side, CandidateInput::Disconnected(name(VOTER)));
-                (self.sides[side].up, self.sides[side].down) = Default::default();
+                self.sides[side].up.clear();
+                self.sides[side].down.clear();
                 self.tell_candidate(side, CandidateInput::Connected(name(VOTER)));
             }
             Fault::ToggleFitness(side) => {
@@ -206,13 +238,16 @@ impl State {
             Fault::Expire(side) => self.remove(side),
             Fault::RestartVoter => {
                 self.voter = start_voter(self.faults, self.now);
-                (0..2).for_each(|side| self.inject(Fault::Reconnect(side)));
+                for side in 0..2 {
+                    self.inject(Fault::Reconnect(side));
+                }
             }
         }
     }
 
     fn remove(&mut self, side: usize) {
-        (self.sides[side].is_present, self.sides[side].is_releasing) = (false, false);
+        self.sides[side].is_present = false;
+        self.sides[side].is_releasing = false;
         self.tell_candidate(side, CandidateInput::Hold(HoldInput::Removed(FIRST)));
     }
 
@@ -220,7 +255,9 @@ impl State {
         self.voter.handle(input, self.now);
         while let Some(output) = self.voter.poll_output() {
             match output {
-                VoterOutput::Message(to, it) => self.sides[number(&to)].down.push_back(it),
+                VoterOutput::Message(to, message) => {
+                    self.sides[number(&to)].down.push_back(message)
+                }
                 VoterOutput::Ack(to, ack) => self.sides[number(&to)].acks.push(ack),
                 VoterOutput::Save(_) | VoterOutput::Holder(..) => {}
             }
@@ -234,7 +271,7 @@ impl State {
             match output {
                 CandidateOutput::Message(_, message) => side.up.push_back(message),
                 CandidateOutput::Heartbeat { heartbeat, .. } => side.heartbeats.push(heartbeat),
-                CandidateOutput::Hold(HoldEvent::Deadline(it)) => side.fence = it.until,
+                CandidateOutput::Hold(HoldEvent::Deadline(deadline)) => side.fence = deadline.until,
                 CandidateOutput::Hold(HoldEvent::Acquire(..)) => side.is_present = true,
                 CandidateOutput::Hold(HoldEvent::Release(..)) => side.is_releasing = true,
                 CandidateOutput::ToRouter(..) => {}

@@ -1,7 +1,7 @@
 //! Two machines and a router under random faults. Then the faults end, one machine loses power, and
 //! the other one must get all VIPs.
 
-use crate::{FIT, MS, Path, Random, SECOND, Time, World, address, timing};
+use crate::{FIT, MS, Path, Random, SECOND, Time, World, timing, vip};
 use kube_vip_holds::{Fitness, Offer, OwnVote, Router, RouterEntry, Tiebreaker};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -37,22 +37,28 @@ const FAULTS: [Fault; 17] = [
     Expire, Doubt, Proposal, Lease, Stray,
 ];
 
-pub const LOCK: IpAddr = address(0xfffd);
+pub const LOCK: IpAddr = vip(0xfffd);
 
 pub fn router(lease_ms: u64) -> Router {
-    let (host, lease) = (address(0xfffe), Duration::from_millis(lease_ms));
+    let host = vip(0xfffe);
+    let lease = Duration::from_millis(lease_ms);
     let entry = RouterEntry { lock: LOCK, router: host, mac: [2; 6] };
     Router { host, entry, interfaces: Default::default(), lease }
 }
 
 /// Returns a calm pair that has agreed on this tiebreaker.
-pub fn calm_pair(seed: u64, addresses: u32, tiebreaker: Tiebreaker) -> World {
+pub fn calm_pair(seed: u64, vips: u32, tiebreaker: Tiebreaker) -> World {
     let mut world = World::new(seed, 2, 2);
-    for (node, address) in (0..addresses).flat_map(|it| [(0, address(it)), (1, address(it))]) {
-        world.set_offer(node, address, Some(FIT));
+    for number in 0..vips {
+        for node in 0..2 {
+            world.set_offer(node, vip(number), Some(FIT));
+        }
     }
+
     world.propose(0, tiebreaker);
-    (0..2).for_each(|node| world.start(node));
+    for node in 0..2 {
+        world.start(node);
+    }
     world.advance(4 * SECOND);
     world
 }
@@ -61,20 +67,28 @@ pub fn calm_pair(seed: u64, addresses: u32, tiebreaker: Tiebreaker) -> World {
 pub fn run_pair(seed: u64) -> World {
     let mut random = Random::new(seed ^ 0x5eed);
     let count = random.pick(&[1, 1, 2, 3]);
-    let addresses: Vec<IpAddr> = (0..count).map(address).collect();
+    let vips: Vec<IpAddr> = (0..count).map(vip).collect();
     let mut world = calm_pair(seed, count, Tiebreaker::Router(router(250)));
+
     for node in 0..2 {
         world.cut_power(node);
         world.machines[node].rate = random.pick(&[900, 1000, 1100]);
     }
-    (world.jitter, world.echoes) = (random.pick(&[0, MS, 8 * MS]), random.pick(&[0, 20]));
+    world.jitter = random.pick(&[0, MS, 8 * MS]);
+    world.echoes = random.pick(&[0, 20]);
     world.removal = random.pick(&[MS, 10 * MS, 300 * MS]);
-    let mut faults = Vec::from_iter(FAULTS.into_iter().filter(|_| random.percent(40)));
+
+    let mut faults = random.subset(&FAULTS, 40);
     faults.extend([Split, Split, Health]);
     let pace = random.pick(&[20 * MS, 100 * MS, 300 * MS, SECOND]);
+
     while world.now < 30 * SECOND && world.failure.is_none() {
-        (0..2).filter(|_| random.percent(50)).for_each(|node| world.start(node));
-        inject(&mut world, random.pick(&faults), random.pick(&addresses));
+        for node in 0..2 {
+            if random.percent(50) {
+                world.start(node);
+            }
+        }
+        inject(&mut world, random.pick(&faults), random.pick(&vips));
         if random.percent(10) {
             world.heal_network();
         } else if random.percent(20) {
@@ -84,14 +98,17 @@ pub fn run_pair(seed: u64) -> World {
         }
         world.advance(random.below(pace));
     }
-    check_liveness(&mut world, &addresses);
+
+    check_liveness(&mut world, &vips);
     world
 }
 
-fn inject(world: &mut World, fault: Fault, address: IpAddr) {
+fn inject(world: &mut World, fault: Fault, vip: IpAddr) {
     let mut random = Random::new(world.random.number());
-    let (node, way) = (random.index(2), random.index(2));
-    world.trace(|| format!("=== {fault:?} {node} {address}"));
+    let node = random.index(2);
+    let way = random.index(2);
+    world.trace(|| format!("=== {fault:?} {node} {vip}"));
+
     match fault {
         Kill | Expire | Doubt | Lease | Test if world.machines[node].frozen_until > world.now => {}
         Kill if random.percent(50) => world.kill_daemon(node),
@@ -110,14 +127,14 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         Health => {
             let fitness =
                 random.pick(&[Fitness::Unable, Fitness::Poor, Fitness::Fit, Fitness::Fit]);
-            world.set_offer(node, address, Some(Offer { fitness, ..FIT }));
+            world.set_offer(node, vip, Some(Offer { fitness, ..FIT }));
         }
         Expire => world.expire(node),
         Doubt => world.set_own_vote(node, random.pick(&[OwnVote::Counts, OwnVote::OnlyKeeps])),
         Proposal if random.percent(40) => world.propose(node, Tiebreaker::NoRouter),
         Proposal => {
             let mut router = router(random.pick(&[100, 250, 600]));
-            router.entry.lock = random.pick(&[LOCK, crate::address(0xfffc)]);
+            router.entry.lock = random.pick(&[LOCK, crate::vip(0xfffc)]);
             world.propose(node, Tiebreaker::Router(router));
         }
         Lease => world.set_timing(node, timing(random.pick(&[100, 250, 600]), true)),
@@ -137,26 +154,31 @@ fn write_stray(world: &mut World, node: usize) {
     world.advance(TWO_READS);
 }
 
-fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
+fn check_liveness(world: &mut World, vips: &[IpAddr]) {
     const FAILOVER_TIME: Time = 2 * SECOND;
+
     world.heal_network();
-    world.router.cables.iter_mut().for_each(|cable| cable.repair());
+    for cable in &mut world.router.cables {
+        cable.repair();
+    }
     world.advance(SECOND);
+
     for node in 0..2 {
         world.machines[node].is_disk_full = false;
         world.set_timing(node, timing(250, true));
         world.set_own_vote(node, OwnVote::Counts);
-        for &address in addresses {
-            world.set_offer(node, address, Some(FIT));
+        for &vip in vips {
+            world.set_offer(node, vip, Some(FIT));
         }
         world.start(node);
     }
     world.propose(0, Tiebreaker::Router(router(250)));
     world.advance(8 * SECOND);
+
     let lost = world.random.index(2);
     world.cut_power(lost);
     world.advance(FAILOVER_TIME);
-    if let Some(address) = addresses.iter().find(|it| world.holder(**it) != Some(1 - lost)) {
-        world.fail(format!("no holder: {address}, after {lost} has lost power"));
+    if let Some(vip) = vips.iter().find(|vip| world.holder(**vip) != Some(1 - lost)) {
+        world.fail(format!("no holder: {vip}, after {lost} has lost power"));
     }
 }

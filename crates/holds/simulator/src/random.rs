@@ -20,8 +20,20 @@ impl Random {
         self.below(len as u64) as usize
     }
 
+    /// Returns true with a `chance` of so many percent.
     pub fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
+    }
+
+    /// Returns each item with a `chance` of so many percent.
+    pub fn subset<T: Copy>(&mut self, all: &[T], chance: u64) -> Vec<T> {
+        let mut chosen = Vec::new();
+        for item in all {
+            if self.percent(chance) {
+                chosen.push(*item);
+            }
+        }
+        chosen
     }
 
     pub fn pick<T: Copy>(&mut self, all: &[T]) -> T {

@@ -1,12 +1,12 @@
 //! Calm clusters, and how long a single event takes in them.
 
-use crate::{FIRST, FIT, MS, SECOND, Time, World, address};
+use crate::{FIRST, FIT, MS, SECOND, Time, World, vip};
 use kube_vip_holds::{Departure, Fitness, Offer, Reason};
 
 /// The numbers of nodes and of voters.
 pub type Size = (usize, usize);
 
-/// Something that happens to the holder of the first address, and moves it.
+/// Something that happens to the holder of the first VIP, and moves it.
 pub struct Trial {
     pub name: &'static str,
     pub size: Size,
@@ -42,7 +42,9 @@ pub const FAILOVERS: [Trial; 5] = [
     trial("power cut, 8 nodes", (8, 3), Reason::Lost, World::cut_power),
     trial("cable", (3, 3), Reason::Lost, World::isolate),
     trial("cable, all disks full", (3, 3), Reason::Lost, |world, holder| {
-        world.machines.iter_mut().for_each(|machine| machine.is_disk_full = true);
+        for machine in &mut world.machines {
+            machine.is_disk_full = true;
+        }
         world.isolate(holder);
     }),
 ];
@@ -50,12 +52,14 @@ pub const FAILOVERS: [Trial; 5] = [
 /// The holder removes the VIP, and says so.
 pub const MOVES: [Trial; 8] = [
     trial("daemon killed", (3, 3), Reason::Lost, World::kill_daemon),
-    trial("stop", (3, 3), Reason::Stopped, |it, holder| it.set_fitness(holder, Fitness::Stopping)),
+    trial("stop", (3, 3), Reason::Stopped, |world, holder| {
+        world.set_fitness(holder, Fitness::Stopping)
+    }),
     trial("link down, 5 voters", (5, 5), Reason::Unable, |world, holder| {
         world.set_fitness(holder, Fitness::Unable);
     }),
-    trial("cordon", (3, 3), Reason::Cordoned, |it, holder| {
-        it.set_fitness(holder, Fitness::Cordoned)
+    trial("cordon", (3, 3), Reason::Cordoned, |world, holder| {
+        world.set_fitness(holder, Fitness::Cordoned)
     }),
     trial("handover", (3, 3), Reason::Handover, |world, holder| {
         world.set_offer(1 - holder, FIRST, Some(Offer { handover: 1, ..FIT }));
@@ -65,7 +69,9 @@ pub const MOVES: [Trial; 8] = [
         world.set_offer(1 - holder, FIRST, Some(Offer { preference: 1, probation, ..FIT }));
     }),
     trial("follow fails, all disks full", (3, 3), Reason::Fitter, |world, holder| {
-        world.machines.iter_mut().for_each(|machine| machine.is_disk_full = true);
+        for machine in &mut world.machines {
+            machine.is_disk_full = true;
+        }
         world.set_fitness(holder, Fitness::Poor);
     }),
     trial("follow fails, the two are cut apart", (3, 3), Reason::Fitter, |world, holder| {
@@ -75,37 +81,43 @@ pub const MOVES: [Trial; 8] = [
     }),
 ];
 
-/// Returns a cluster in which all addresses are held. `offer` gets the node and the address.
+/// Returns a cluster in which all VIPs are held. `offer` gets the node and the VIP.
 pub fn cluster(
     seed: u64,
     (nodes, voters): Size,
-    addresses: u32,
+    vips: u32,
     offer: impl Fn(usize, u32) -> Option<Offer>,
 ) -> World {
     let mut world = World::new(seed, nodes, voters);
     for node in 0..nodes {
-        (0..addresses).for_each(|it| world.set_offer(node, address(it), offer(node, it)));
+        for number in 0..vips {
+            world.set_offer(node, vip(number), offer(node, number));
+        }
         world.start(node);
         let pause = world.random.below(50 * MS / nodes as u64);
         world.run_for(pause);
     }
+
     let pause = 3 * SECOND + world.random.below(250 * MS);
     world.run_for(pause);
-    assert!((0..addresses).all(|it| world.holder(address(it)).is_some()), "no first holder");
+    assert!((0..vips).all(|number| world.holder(vip(number)).is_some()), "no first holder");
     world
 }
 
 impl Trial {
     /// The last voter is a witness.
     pub fn run(&self, seed: u64) -> Outcome {
-        let mut world =
-            cluster(seed, self.size, 1, |node, _| (node != self.size.1 - 1).then_some(FIT));
+        let (_, voters) = self.size;
+        let witness = voters - 1;
+        let mut world = cluster(seed, self.size, 1, |node, _| (node != witness).then_some(FIT));
         let old_holder = world.holder(FIRST).expect("the cluster has a holder");
+
         world.acquired.clear();
         (self.event)(&mut world, old_holder);
         let start = world.now;
         world.run_for(2 * SECOND);
-        let acquired = world.acquired.first().filter(|it| it.node != old_holder);
+
+        let acquired = world.acquired.first().filter(|acquired| acquired.node != old_holder);
         let acquired = acquired.unwrap_or_else(|| panic!("no move: {}, seed {seed}", self.name));
         Outcome {
             old_holder,

@@ -3,12 +3,12 @@
 use crate::{PREFERRED, scene};
 use kube_vip_holds::{Fitness, Offer};
 use kube_vip_holds_simulator::trials::cluster;
-use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, World, address, members, timing};
+use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, World, members, timing, vip};
 use std::time::Duration;
 
 #[track_caller]
 fn expect_releases(world: &World, allowed: usize) {
-    let releases: Vec<_> = world.released.iter().filter(|it| it.address == FIRST).collect();
+    let releases: Vec<_> = world.released.iter().filter(|released| released.vip == FIRST).collect();
     assert!(releases.len() <= allowed, "needless move: {releases:?}");
     assert!(world.holder(FIRST).is_some());
 }
@@ -37,7 +37,9 @@ fn the_other_voters_restart_as_soon_as_the_last_one_votes_again() {
 fn all_connections_break() {
     let mut world = scene((3, 3));
     for _ in 0..20 {
-        (0..9).for_each(|pair| world.break_between(pair / 3, pair % 3, MS));
+        for pair in 0..9 {
+            world.break_between(pair / 3, pair % 3, MS);
+        }
         world.run_for(SECOND + 7 * MS);
     }
     expect_releases(&world, 0);
@@ -79,7 +81,9 @@ fn a_joint_list_is_dropped_again() {
 fn the_lease_changes_to_3_s_and_back() {
     for (is_fenced, is_disk_full) in [(true, false), (true, true), (false, true)] {
         let mut world = scene((3, 3));
-        (0..3).for_each(|node| world.set_timing(node, timing(250, is_fenced)));
+        for node in 0..3 {
+            world.set_timing(node, timing(250, is_fenced));
+        }
         world.run_for(5 * SECOND);
         for lease_ms in [3000, 250, 3000, 250] {
             for node in 0..3 {
@@ -89,7 +93,7 @@ fn the_lease_changes_to_3_s_and_back() {
             world.run_for(5 * SECOND);
         }
         expect_releases(&world, 0);
-        assert!(world.machines.iter().all(|it| it.saved_lease == it.timing.lease));
+        assert!(world.machines.iter().all(|machine| machine.saved_lease == machine.timing.lease));
     }
 }
 
@@ -117,7 +121,9 @@ fn the_successor_dies_just_before_it_is_needed() {
 #[test]
 fn the_successor_reaches_no_quorum() {
     let mut world = scene((6, 5));
-    (2..5).for_each(|voter| world.paths[voter][5] = CUT);
+    for voter in 2..5 {
+        world.paths[voter][5] = CUT;
+    }
     world.run_for(2 * SECOND);
     world.set_offer(5, FIRST, Some(Offer { handover: 1, ..FIT }));
     world.run_for(2 * SECOND);
@@ -125,9 +131,11 @@ fn the_successor_reaches_no_quorum() {
 }
 
 #[test]
-fn the_preferred_node_learns_of_a_new_address_late() {
+fn the_preferred_node_learns_of_a_new_vip_late() {
     let mut world = cluster(1, (3, 3), 0, |_, _| None);
-    (1..3).for_each(|node| world.set_offer(node, FIRST, Some(FIT)));
+    for node in 1..3 {
+        world.set_offer(node, FIRST, Some(FIT));
+    }
     world.run_for(100 * MS);
     world.set_offer(0, FIRST, Some(PREFERRED));
     world.run_for(12 * SECOND);
@@ -135,9 +143,9 @@ fn the_preferred_node_learns_of_a_new_address_late() {
 }
 
 #[test]
-fn another_address_of_the_holder_loses_its_quorum() {
-    let (mut world, second) = (scene((3, 3)), address(1));
-    // Voter 2 doesn't get the bid for the second address in time, and voter 1 fails.
+fn another_vip_of_the_holder_loses_its_quorum() {
+    let (mut world, second) = (scene((3, 3)), vip(1));
+    // Voter 2 doesn't get the bid for the second VIP in time, and voter 1 fails.
     world.paths[0][2].stalls_streams = true;
     world.set_offer(0, second, Some(FIT));
     world.run_for(400 * MS);
@@ -157,7 +165,7 @@ fn the_cable_of_the_preferred_node_fails_every_30_s() {
         world.isolate(0);
         world.run_for(2 * SECOND);
         // The caller doubles the probation with each failure.
-        let failures = world.released.iter().filter(|it| it.node == 0).count() as u32;
+        let failures = world.released.iter().filter(|released| released.node == 0).count() as u32;
         let probation = Duration::from_secs(5 << failures);
         world.set_offer(0, FIRST, Some(Offer { probation, ..PREFERRED }));
         world.heal_network();
@@ -190,22 +198,26 @@ fn one_of_three_machines_is_off_and_5_percent_are_lost_for_two_hours() {
 fn only_the_connections_carry_heartbeats() {
     let mut world = scene((3, 3));
     world.repeats_over_streams = true;
-    (1..3).for_each(|voter| world.paths[0][voter].drops_datagrams = true);
+    for voter in 1..3 {
+        world.paths[0][voter].drops_datagrams = true;
+    }
     world.run_for(60 * SECOND);
     expect_releases(&world, 0);
 }
 
 #[test]
 fn the_switch_reboots() {
-    let holders = |world: &World| Vec::from_iter((0..100).map(|it| world.holder(address(it))));
+    let holders = |world: &World| Vec::from_iter((0..100).map(|number| world.holder(vip(number))));
     for seed in 0..10 {
         let mut world = cluster(seed, (5, 3), 100, |_, _| Some(FIT));
-        // Now the addresses are not where the hash would put them.
+        // Now the VIPs are not where the hash would put them.
         world.kill_daemon(1);
         world.start(1);
         world.run_for(2 * SECOND);
         let before = holders(&world);
-        (0..5).for_each(|node| world.isolate(node));
+        for node in 0..5 {
+            world.isolate(node);
+        }
         world.run_for(5 * SECOND);
         world.heal_network();
         world.run_for(2 * SECOND);
@@ -220,7 +232,7 @@ fn becoming_a_holder_or_a_standby_costs_no_session() {
         let mut world = World::new(1, 3, 3);
         for node in 0..3 {
             world.set_timing(node, timing(250, is_fenced));
-            world.set_offer(node, address(node as u32), Some(FIT));
+            world.set_offer(node, vip(node as u32), Some(FIT));
             world.start(node);
         }
         world.run_for(8 * SECOND);

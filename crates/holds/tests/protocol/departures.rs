@@ -9,9 +9,9 @@ use kube_vip_holds_simulator::{FIRST, MS, Random, SECOND, Time, World, micros, n
 #[track_caller]
 fn expect_departure(world: &World, node: usize, reason: Reason, left_at: Time) {
     let acquired = world.acquired.last().expect("there was a holder");
-    let is_right = |it: &Departure| {
-        let error = micros(it.ago).abs_diff(acquired.at - left_at);
-        (&it.node, it.reason) == (&name(node), reason) && error <= 300 * MS
+    let is_right = |departure: &Departure| {
+        let error = micros(departure.ago).abs_diff(acquired.at - left_at);
+        (&departure.node, departure.reason) == (&name(node), reason) && error <= 300 * MS
     };
     assert!(acquired.previous.as_ref().is_some_and(is_right), "wrong departure: {acquired:?}");
 }
@@ -19,35 +19,41 @@ fn expect_departure(world: &World, node: usize, reason: Reason, left_at: Time) {
 /// Node 0 holds the VIP, and no other wants it.
 fn only_bidder(size: (usize, usize)) -> World {
     let mut world = scene(size);
-    (1..size.0).for_each(|node| world.set_fitness(node, Fitness::Unable));
+    for node in 1..size.0 {
+        world.set_fitness(node, Fitness::Unable);
+    }
     world.run_for(SECOND);
     world
 }
 
 #[test]
 fn the_new_holder_knows_the_last_one_and_its_reason() {
-    for (trial, seed) in FAILOVERS.iter().chain(&MOVES).flat_map(|it| [(it, 1), (it, 2), (it, 3)]) {
+    for (trial, seed) in
+        FAILOVERS.iter().chain(&MOVES).flat_map(|trial| [(trial, 1), (trial, 2), (trial, 3)])
+    {
         let outcome = trial.run(seed);
-        let previous = outcome.previous.filter(|it| micros(it.ago) <= 251 * MS);
-        let (known, expected) =
-            (previous.map(|it| (it.node, it.reason)), (name(outcome.old_holder), trial.reason));
+        let previous = outcome.previous.filter(|departure| micros(departure.ago) <= 251 * MS);
+        let (known, expected) = (
+            previous.map(|departure| (departure.node, departure.reason)),
+            (name(outcome.old_holder), trial.reason),
+        );
         assert_eq!(known, Some(expected), "wrong departure: {}", trial.name);
     }
 }
 
 #[test]
-fn an_address_that_was_not_configured_for_a_while_has_no_last_holder() {
+fn a_vip_that_was_not_configured_for_a_while_has_no_last_holder() {
     let mut world = only_bidder((3, 3));
     world.set_offer(0, FIRST, None);
     world.run_for(100 * MS);
     world.set_fitness(1, Fitness::Fit);
     world.run_for(2 * SECOND);
     assert_eq!(world.holder(FIRST), Some(1));
-    assert!(world.acquired.iter().all(|it| it.previous.is_none()));
+    assert!(world.acquired.iter().all(|acquired| acquired.previous.is_none()));
 }
 
 #[test]
-fn the_keeper_has_removed_the_address_unasked() {
+fn the_keeper_has_removed_the_vip_unasked() {
     let mut world = scene((3, 3));
     let left_at = world.now;
     world.expire(0);
@@ -57,7 +63,7 @@ fn the_keeper_has_removed_the_address_unasked() {
 }
 
 #[test]
-fn a_node_that_never_added_the_address_was_no_holder() {
+fn a_node_that_never_added_the_vip_was_no_holder() {
     let mut world = only_bidder((3, 3));
     let left_at = world.now;
     world.set_fitness(0, Fitness::Stopping);
@@ -80,7 +86,9 @@ fn the_only_holder_was_frozen_and_its_heartbeat_overtakes_its_bid() {
         world.random = Random::new(seed);
         world.freeze(0, 10 * SECOND);
         world.run_for(10 * SECOND - MS);
-        (1..3).for_each(|voter| world.paths[0][voter].stalls_streams = true);
+        for voter in 1..3 {
+            world.paths[0][voter].stalls_streams = true;
+        }
         world.run_for(100 * MS);
         world.heal_network();
         world.run_for(2 * SECOND);
@@ -111,7 +119,9 @@ fn the_successor_was_frozen_while_a_grant_waited() {
 fn all_others_were_frozen_when_the_holder_died() {
     let mut world = scene((3, 3));
     let left_at = world.now;
-    (1..3).for_each(|node| world.freeze(node, 10 * SECOND));
+    for node in 1..3 {
+        world.freeze(node, 10 * SECOND);
+    }
     world.run_for(100 * MS);
     world.cut_power(0);
     world.run_for(12 * SECOND);
@@ -140,10 +150,14 @@ fn a_voter_was_frozen_between_its_welcome_and_the_first_heartbeat() {
 #[test]
 fn a_voter_has_granted_long_before_the_holder_leaves() {
     let mut world = scene((5, 5));
-    (2..5).for_each(|node| world.set_fitness(node, Fitness::Unable));
+    for node in 2..5 {
+        world.set_fitness(node, Fitness::Unable);
+    }
     // Voter 4 takes node 0 for lost. Its vote will be needed.
     world.cut_between(0, 4);
-    (2..4).for_each(|voter| world.cut_between(1, voter));
+    for voter in 2..4 {
+        world.cut_between(1, voter);
+    }
     world.run_for(10 * SECOND);
     let left_at = world.now;
     world.set_fitness(0, Fitness::Stopping);

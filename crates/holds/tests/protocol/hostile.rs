@@ -2,7 +2,7 @@
 //! and no growth without a bound.
 
 use kube_vip_holds::*;
-use kube_vip_holds_simulator::{FIT, Random, address, members, name, timing};
+use kube_vip_holds_simulator::{FIT, Random, members, name, timing, vip};
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SAVED_LEASE: Duration = Duration::from_secs(1);
 const HOLDING: Bid = Bid {
     fitness: Fitness::Fit,
-    anchor: address(0),
+    anchor: vip(0),
     has_anchor: false,
     handover: 0,
     preference: 0,
@@ -59,8 +59,8 @@ impl Forger {
         RunId([self.number(), 0])
     }
 
-    fn address(&mut self) -> IpAddr {
-        address(self.random.below(6) as u32)
+    fn vip(&mut self) -> IpAddr {
+        vip(self.random.below(6) as u32)
     }
 
     fn duration(&mut self) -> Duration {
@@ -90,7 +90,7 @@ impl Forger {
             [Stance::Returning, Stance::Standby, Stance::Acquiring, Stance::Holding, leaving];
         Bid {
             fitness: self.fitness(),
-            anchor: self.address(),
+            anchor: self.vip(),
             has_anchor: self.random.percent(50),
             handover: self.number(),
             preference: self.number() as u8,
@@ -100,7 +100,7 @@ impl Forger {
 
     fn grant(&mut self) -> Grant {
         let previous = Departure { node: self.node(), reason: self.reason(), ago: self.duration() };
-        Grant { vip: self.address(), previous: Some(previous) }
+        Grant { vip: self.vip(), previous: Some(previous) }
     }
 
     fn recall(&mut self) -> Option<Recall> {
@@ -114,7 +114,7 @@ impl Forger {
     }
 
     fn for_voter(&mut self) -> VoterInput {
-        let (from, address) = (self.node(), self.address());
+        let (from, vip) = (self.node(), self.vip());
         let message = match self.random.below(20) {
             0 => return VoterInput::Disconnected(from),
             1 => return VoterInput::Exited(self.run()),
@@ -122,17 +122,16 @@ impl Forger {
             3 => return VoterInput::Saved,
             4..10 => return VoterInput::Heartbeat(from, self.heartbeat()),
             10..12 => {
-                let bids =
-                    (0..self.random.below(4)).map(|_| (self.address(), self.bid())).collect();
+                let bids = (0..self.random.below(4)).map(|_| (self.vip(), self.bid())).collect();
                 CandidateMessage::Hello {
                     run: self.run(),
                     is_newcomer: self.random.percent(50),
                     bids,
                 }
             }
-            12..14 => CandidateMessage::Return { vip: address, session: self.session() },
-            14 => CandidateMessage::Bid { vip: address, bid: None },
-            _ => CandidateMessage::Bid { vip: address, bid: Some(self.bid()) },
+            12..14 => CandidateMessage::Return { vip, session: self.session() },
+            14 => CandidateMessage::Bid { vip, bid: None },
+            _ => CandidateMessage::Bid { vip, bid: Some(self.bid()) },
         };
         VoterInput::Message(from, message)
     }
@@ -149,16 +148,16 @@ impl Forger {
     }
 
     fn for_candidate(&mut self, last_heartbeat: Instant) -> CandidateInput {
-        let (from, address) = (self.node(), self.address());
+        let (from, vip) = (self.node(), self.vip());
         let message = match self.random.below(100) {
             0 => return CandidateInput::Disconnected(from),
             1..3 => return CandidateInput::Connected(from),
             3 => return CandidateInput::Members(self.members()),
-            4..10 => return CandidateInput::Hold(HoldInput::Added(address)),
-            10..20 => return CandidateInput::Hold(HoldInput::Removed(address)),
+            4..10 => return CandidateInput::Hold(HoldInput::Added(vip)),
+            10..20 => return CandidateInput::Hold(HoldInput::Removed(vip)),
             20..30 => {
                 let (fitness, anchor, probation) =
-                    (self.fitness(), Some(self.address()), self.duration());
+                    (self.fitness(), Some(self.vip()), self.duration());
                 let offer = Offer {
                     fitness,
                     anchor,
@@ -167,7 +166,7 @@ impl Forger {
                     handover: self.number(),
                     ..FIT
                 };
-                return CandidateInput::Hold(HoldInput::Offer(address, Some(offer)));
+                return CandidateInput::Hold(HoldInput::Offer(vip, Some(offer)));
             }
             30..60 => {
                 let sent_at = self
@@ -186,7 +185,7 @@ impl Forger {
                     has_expired: self.random.percent(50),
                 }
             }
-            66..75 => VoterMessage::Recall { vip: address, recall: self.recall() },
+            66..75 => VoterMessage::Recall { vip, recall: self.recall() },
             _ => VoterMessage::Grant(self.grant()),
         };
         CandidateInput::Message(from, message)
@@ -230,7 +229,9 @@ fn a_candidate_survives_any_input() {
             forger.now += MILLISECOND * forger.random.below(20) as u32;
             candidate.handle(forger.for_candidate(last_heartbeat), forger.now);
             // The first one may change how often heartbeats are due.
-            (0..2).for_each(|_| candidate.handle(CandidateInput::Timeout, forger.now));
+            for _ in 0..2 {
+                candidate.handle(CandidateInput::Timeout, forger.now);
+            }
             assert!(candidate.next_deadline() > forger.now, "spins: seed {seed}");
             while let Some(output) = candidate.poll_output() {
                 match output {
@@ -310,18 +311,19 @@ impl Target {
     }
 
     fn bid(&mut self, number: u32, bid: Option<Bid>) {
-        self.handle(VoterInput::Message(
-            name(0),
-            CandidateMessage::Bid { vip: address(number), bid },
-        ));
+        self.handle(VoterInput::Message(name(0), CandidateMessage::Bid { vip: vip(number), bid }));
     }
 
     /// Expects that the voter is no larger after a further tenth of `count` steps.
     #[track_caller]
     fn expect_bound(&mut self, count: u32, step: impl Fn(&mut Self, u32)) {
-        (0..count).for_each(|number| step(self, number));
+        for number in 0..count {
+            step(self, number);
+        }
         let size = size_of(&self.voter);
-        (count..count + count / 10).for_each(|number| step(self, number));
+        for number in count..count + count / 10 {
+            step(self, number);
+        }
         assert!(size_of(&self.voter) <= size, "grows");
     }
 }
@@ -349,7 +351,7 @@ fn grants_that_are_never_returned_and_past_holders_are_limited() {
 fn a_long_hello_is_limited() {
     let size = |count: u32| {
         let mut target = Target::new();
-        target.greet(0, (0..count).map(|number| (address(number), HOLDING)).collect());
+        target.greet(0, (0..count).map(|number| (vip(number), HOLDING)).collect());
         size_of(&target.voter)
     };
     assert!(size(80_000) <= size(70_000), "grows");
@@ -358,7 +360,7 @@ fn a_long_hello_is_limited() {
 #[test]
 fn the_sessions_of_a_node_are_limited() {
     Target::new().expect_bound(100, |target, run| {
-        target.greet(run.into(), vec![(address(0), HOLDING)]);
+        target.greet(run.into(), vec![(vip(0), HOLDING)]);
         target.renew();
     });
 }
@@ -375,17 +377,14 @@ fn a_candidate_forgets_what_it_has_not_asked_for() {
     handle(CandidateInput::Members(members(0, 2, &[&[1]])));
     handle(CandidateInput::Connected(name(1)));
     let size = handle(CandidateInput::Timeout);
-    for address in (0..100).map(address) {
+    for vip in (0..100).map(vip) {
         handle(CandidateInput::Message(
             name(1),
-            VoterMessage::Grant(Grant { vip: address, previous: None }),
+            VoterMessage::Grant(Grant { vip, previous: None }),
         ));
-        handle(CandidateInput::Message(
-            name(1),
-            VoterMessage::Recall { vip: address, recall: None },
-        ));
-        let anchor = Some(kube_vip_holds_simulator::address(1000));
-        handle(CandidateInput::Hold(HoldInput::Offer(address, Some(Offer { anchor, ..FIT }))));
-        assert_eq!(handle(CandidateInput::Hold(HoldInput::Offer(address, None))), size, "grows");
+        handle(CandidateInput::Message(name(1), VoterMessage::Recall { vip, recall: None }));
+        let anchor = Some(kube_vip_holds_simulator::vip(1000));
+        handle(CandidateInput::Hold(HoldInput::Offer(vip, Some(Offer { anchor, ..FIT }))));
+        assert_eq!(handle(CandidateInput::Hold(HoldInput::Offer(vip, None))), size, "grows");
     }
 }

@@ -17,7 +17,7 @@ use kube_vip_holds_simulator::{FIRST, FIT, World};
 
 const PREFERRED: Offer = Offer { preference: 1, ..FIT };
 
-/// Returns a cluster in which node 0 is preferred, and holds the only address.
+/// Returns a cluster in which node 0 is preferred, and holds the only VIP.
 fn scene(size: Size) -> World {
     let mut world = cluster(1, size, 1, |node, _| Some(if node == 0 { PREFERRED } else { FIT }));
     assert_eq!(world.holder(FIRST), Some(0));

@@ -3,7 +3,7 @@
 use kube_vip_holds::{EntryId, Fitness, Members, Offer, OwnVote, RouterProblem, Tiebreaker};
 use kube_vip_holds_simulator::pair::{LOCK, calm_pair, router, run_pair};
 use kube_vip_holds_simulator::{
-    CUT, FIRST, FIT, MS, Random, SECOND, World, address, members, name, timing,
+    CUT, FIRST, FIT, MS, Random, SECOND, World, members, name, timing, vip,
 };
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn pair(seed: u64) -> (World, usize, usize) {
 fn two_servers() -> World {
     let mut world = calm_pair(1, 2, Tiebreaker::Router(router(250)));
     for node in 0..2 {
-        world.set_offer(node, address(node as u32), Some(Offer { handover: 1, ..FIT }));
+        world.set_offer(node, vip(node as u32), Some(Offer { handover: 1, ..FIT }));
     }
     world.run_for(SECOND);
     world.released.clear();
@@ -51,15 +51,19 @@ fn random_faults_of_a_pair_break_no_rule() {
 fn the_lock_changes_while_the_holder_depends_on_it() {
     for (seed, proposer) in (0..20).flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut world = calm_pair(seed, 1, Tiebreaker::Router(router(600)));
-        (0..2).for_each(|node| world.set_timing(node, timing(600, true)));
+        for node in 0..2 {
+            world.set_timing(node, timing(600, true));
+        }
         world.run_for(3 * SECOND);
         let holder = world.holder(FIRST).expect("a holder");
         world.cut_between(0, 1);
         world.run_for(3 * SECOND + seed * 7 * MS);
         // They can agree again, but get no sessions.
-        (0..2).for_each(|node| world.paths[node][1 - node].drops_datagrams = false);
+        for node in 0..2 {
+            world.paths[node][1 - node].drops_datagrams = false;
+        }
         let mut other = router(100);
-        other.entry.lock = address(0xfffc);
+        other.entry.lock = vip(0xfffc);
         world.propose(proposer, Tiebreaker::Router(other));
         world.run_for(seed * 20 * MS);
         world.freeze(holder, 2 * SECOND);
@@ -70,12 +74,16 @@ fn the_lock_changes_while_the_holder_depends_on_it() {
 /// The lock's lease ends before the partner's last grant does.
 #[test]
 fn a_second_vip_is_taken_with_the_lock_and_its_holder_freezes() {
-    let (mut world, second) = (calm_pair(1, 1, Tiebreaker::Router(router(100))), address(1));
-    (0..2).for_each(|node| world.set_timing(node, timing(5000, true)));
+    let (mut world, second) = (calm_pair(1, 1, Tiebreaker::Router(router(100))), vip(1));
+    for node in 0..2 {
+        world.set_timing(node, timing(5000, true));
+    }
     world.set_fitness(1, Fitness::Unable);
     world.run_for(10 * SECOND);
     world.cut_between(0, 1);
-    (0..2).for_each(|node| world.set_offer(node, second, Some(FIT)));
+    for node in 0..2 {
+        world.set_offer(node, second, Some(FIT));
+    }
     let has_come = (0..5000).any(|_| {
         world.run_for(MS);
         world.holder(second) == Some(0)
@@ -119,14 +127,14 @@ fn one_lost_reply_does_not_restart_the_wait() {
 }
 
 #[test]
-fn the_survivor_keeps_its_node_address_even_if_the_router_forgets() {
+fn the_survivor_keeps_its_own_vip_even_if_the_router_forgets() {
     let mut world = two_servers();
     world.cut_power(0);
     for _ in 0..20 {
         world.run_for(530 * MS);
         world.router.entries.clear();
     }
-    assert_eq!([0, 1].map(|it| world.holder(address(it))), [Some(1); 2], "the holder gave up");
+    assert_eq!([0, 1].map(|number| world.holder(vip(number))), [Some(1); 2], "the holder gave up");
     // At first, its partner acknowledges heartbeats but grants nothing.
     world.machines[0].saved_lease = Duration::from_secs(2);
     world.set_offer(0, FIRST, Some(FIT));
@@ -138,7 +146,9 @@ fn the_survivor_keeps_its_node_address_even_if_the_router_forgets() {
 #[test]
 fn a_lock_with_a_shorter_lease_than_the_nodes_is_enough() {
     let (mut world, holder, standby) = pair(0);
-    (0..2).for_each(|node| world.set_timing(node, timing(5000, true)));
+    for node in 0..2 {
+        world.set_timing(node, timing(5000, true));
+    }
     world.run_for(10 * SECOND);
     world.cut_power(holder);
     world.run_for(20 * SECOND);
@@ -155,11 +165,15 @@ fn a_lasting_split_moves_nothing() {
 }
 
 #[test]
-fn of_two_nodes_that_start_in_a_split_one_gets_the_address() {
+fn of_two_nodes_that_start_in_a_split_one_gets_the_vip() {
     let (mut world, ..) = pair(0);
-    (0..2).for_each(|node| world.cut_power(node));
+    for node in 0..2 {
+        world.cut_power(node);
+    }
     world.cut_between(0, 1);
-    (0..2).for_each(|node| world.start(node));
+    for node in 0..2 {
+        world.start(node);
+    }
     world.run_for(SECOND);
     assert!(world.holder(FIRST).is_some(), "neither gives way");
 }
@@ -168,9 +182,9 @@ fn of_two_nodes_that_start_in_a_split_one_gets_the_address() {
 fn a_group_leaves_a_node_that_has_lost_a_cable_and_its_partner() {
     let mut world = two_servers();
     world.cut_between(0, 1);
-    world.set_offer(0, address(1), Some(Offer { fitness: Fitness::Unable, ..FIT }));
+    world.set_offer(0, vip(1), Some(Offer { fitness: Fitness::Unable, ..FIT }));
     world.run_for(SECOND);
-    assert_eq!([0, 1].map(|it| world.holder(address(it))), [Some(1); 2], "neither gives way");
+    assert_eq!([0, 1].map(|number| world.holder(vip(number))), [Some(1); 2], "neither gives way");
 }
 
 #[test]
@@ -217,14 +231,16 @@ fn a_write_for_a_test_restarts_the_wait() {
 #[test]
 fn one_machine_starts_alone_after_a_power_cut() {
     let (mut world, _, standby) = pair(0);
-    (0..2).for_each(|node| world.cut_power(node));
+    for node in 0..2 {
+        world.cut_power(node);
+    }
     world.start(standby);
     world.run_for(SECOND);
     assert_eq!(world.holder(FIRST), Some(standby));
 }
 
 #[test]
-fn without_a_router_the_holder_keeps_the_address_and_nobody_takes_it() {
+fn without_a_router_the_holder_keeps_the_vip_and_nobody_takes_it() {
     for is_holder_lost in [false, true] {
         let mut world = calm_pair(1, 1, Tiebreaker::NoRouter);
         let holder = world.holder(FIRST).expect("a calm pair has a holder");
@@ -265,7 +281,9 @@ fn a_router_that_answers_whoever_asks_loses_its_vote() {
 #[test]
 fn a_silent_router_keeps_its_vote() {
     let (mut world, holder, standby) = pair(0);
-    world.router.cables.iter_mut().for_each(|cable| cable.loss = [100; 2]);
+    for cable in &mut world.router.cables {
+        cable.loss = [100; 2];
+    }
     assert!(matches!(world.test_router(&router(250)), Err(RouterProblem::Silent(_))));
     world.run_for(SECOND);
     world.cut_power(holder);
@@ -293,11 +311,15 @@ fn a_former_partner_stays_out_once_it_has_had_contact() {
 #[test]
 fn two_of_three_that_return_together_are_no_quorum() {
     let mut world = World::new(0, 3, 3);
-    (0..3).for_each(|node| world.set_offer(node, FIRST, Some(FIT)));
+    for node in 0..3 {
+        world.set_offer(node, FIRST, Some(FIT));
+    }
     world.set_members(0, recovered(&[0]));
     world.start(0);
     world.run_for(SECOND);
-    (1..3).for_each(|node| world.start(node));
+    for node in 1..3 {
+        world.start(node);
+    }
     world.run_for(5 * SECOND);
     assert_eq!(world.holder(FIRST), Some(0));
 }
@@ -402,7 +424,7 @@ fn a_lease_from_outside_is_one_vote_whatever_fails() {
         }
         acquired += world.tally.acquired;
     }
-    assert!(acquired > 100, "the address has only moved {acquired} times");
+    assert!(acquired > 100, "the VIP has only moved {acquired} times");
 }
 
 #[test]

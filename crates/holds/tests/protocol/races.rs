@@ -3,7 +3,7 @@
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, OwnVote};
 use kube_vip_holds_simulator::{
-    CUT, FIRST, FIT, MS, Random, SECOND, Time, World, address, members, timing,
+    CUT, FIRST, FIT, MS, Random, SECOND, Time, World, members, timing, vip,
 };
 
 #[test]
@@ -44,8 +44,8 @@ fn a_return_arrives_over_an_old_connection() {
 }
 
 #[test]
-fn a_new_address_has_an_older_quorum_and_its_holder_freezes() {
-    let second = address(1);
+fn a_new_vip_has_an_older_quorum_and_its_holder_freezes() {
+    let second = vip(1);
     for wait in 5..14 {
         let mut world = scene((5, 3));
         world.set_offer(3, second, Some(FIT));
@@ -64,8 +64,8 @@ fn a_new_address_has_an_older_quorum_and_its_holder_freezes() {
 }
 
 #[test]
-fn one_of_two_addresses_loses_a_voter_unnoticed() {
-    let (mut world, second) = (scene((4, 3)), address(1));
+fn one_of_two_vips_loses_a_voter_unnoticed() {
+    let (mut world, second) = (scene((4, 3)), vip(1));
     world.set_offer(3, second, Some(Offer { fitness: Fitness::Poor, ..FIT }));
     world.run_for(2 * SECOND);
     world.paths[0][2].stalls_streams = true;
@@ -84,7 +84,9 @@ fn a_former_voter_restarts_and_has_no_list_yet() {
     world.set_offer(1, FIRST, Some(Offer { handover: 1, ..FIT }));
     // Node 2 learns nothing of this.
     for (version, voters) in [(1, &[0, 1][..]), (2, &[1])] {
-        (0..2).for_each(|node| world.set_members(node, members(version, 3, &[voters])));
+        for node in 0..2 {
+            world.set_members(node, members(version, 3, &[voters]));
+        }
         world.run_for(2 * SECOND);
     }
     world.machines[0].list_delay = 5 * SECOND;
@@ -256,8 +258,8 @@ fn a_long_lease_is_wanted_again_while_a_short_one_is_written() {
 }
 
 #[test]
-fn the_fence_fails_just_before_a_second_address_is_granted() {
-    let (mut world, second) = (holder_without_a_vote(), address(1));
+fn the_fence_fails_just_before_a_second_vip_is_granted() {
+    let (mut world, second) = (holder_without_a_vote(), vip(1));
     world.set_timing(0, timing(250, false));
     world.run_for(SECOND + 10 * MS);
     for node in 0..2 {
@@ -281,7 +283,7 @@ fn two_nodes_doubt_their_own_votes_and_get_those_of_each_other() {
     world.run_for(3 * SECOND);
 }
 
-/// Machine 3 is a copy of node 0, and off. Only these two offer the address.
+/// Machine 3 is a copy of node 0, and off. Only these two offer the VIP.
 fn with_a_copy() -> World {
     let mut world = World::new(1, 4, 3);
     world.machines[3].node = 0;
@@ -289,7 +291,9 @@ fn with_a_copy() -> World {
         world.machines[machine].members = members(0, 3, &[&[0, 1, 2]]);
         world.set_offer(machine, FIRST, (machine % 3 == 0).then_some(FIT));
     }
-    (0..3).for_each(|node| world.start(node));
+    for node in 0..3 {
+        world.start(node);
+    }
     world.run_for(3 * SECOND);
     assert_eq!(world.holder(FIRST), Some(0));
     world
@@ -300,7 +304,9 @@ fn a_machine_and_its_copy_each_reach_one_other_voter() {
     let mut world = with_a_copy();
     world.cut_between(0, 2);
     world.cut_between(3, 1);
-    [0, 3].into_iter().for_each(|machine| world.set_own_vote(machine, OwnVote::OnlyKeeps));
+    for machine in [0, 3] {
+        world.set_own_vote(machine, OwnVote::OnlyKeeps);
+    }
     world.start(3);
     world.run_for(10 * SECOND);
     assert_eq!((world.holder(FIRST), world.released.len()), (Some(0), 0));
@@ -323,10 +329,15 @@ fn a_holder_whose_clock_has_stopped_gives_up_at_the_first_answer() {
         let mut world = scene((3, 3));
         let holder = world.holder(FIRST).expect("a holder");
         // Otherwise two nodes answer for a moment, which nothing can prevent.
-        (1..3).for_each(|step| world.set_fitness((holder + step) % 3, Fitness::Unable));
+        for step in 1..3 {
+            world.set_fitness((holder + step) % 3, Fitness::Unable);
+        }
         world.pause_with_clock(holder, pause);
         world.released.clear();
         world.run_for(20 * MS);
-        assert!(world.released.iter().any(|it| it.node == holder), "it still trusts its clock");
+        assert!(
+            world.released.iter().any(|released| released.node == holder),
+            "it still trusts its clock"
+        );
     }
 }

@@ -3,11 +3,11 @@
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, Reason};
 use kube_vip_holds_simulator::trials::{FAILOVERS, MOVES};
-use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, address};
+use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, vip};
 
 #[test]
 fn a_failover_needs_one_lease() {
-    for (trial, seed) in FAILOVERS.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
+    for (trial, seed) in FAILOVERS.iter().flat_map(|trial| (0..10).map(move |seed| (trial, seed))) {
         let outcome = trial.run(seed);
         assert!(outcome.took <= 251 * MS, "too slow: {}", trial.name);
         assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
@@ -16,7 +16,7 @@ fn a_failover_needs_one_lease() {
 
 #[test]
 fn a_planned_move_has_a_gap_of_two_messages() {
-    for (trial, seed) in MOVES.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
+    for (trial, seed) in MOVES.iter().flat_map(|trial| (0..10).map(move |seed| (trial, seed))) {
         let outcome = trial.run(seed);
         // If only the holder's bid has changed, the successor has to show that it is alive.
         let waits = matches!(trial.reason, Reason::Cordoned | Reason::Fitter);
@@ -27,16 +27,17 @@ fn a_planned_move_has_a_gap_of_two_messages() {
 }
 
 #[test]
-fn a_group_follows_its_first_address_at_once() {
-    let (mut world, second) = (scene((3, 3)), address(1));
-    (0..3)
-        .for_each(|node| world.set_offer(node, second, Some(Offer { anchor: Some(FIRST), ..FIT })));
+fn a_group_follows_its_first_vip_at_once() {
+    let (mut world, second) = (scene((3, 3)), vip(1));
+    for node in 0..3 {
+        world.set_offer(node, second, Some(Offer { anchor: Some(FIRST), ..FIT }));
+    }
     for handover in 1..4 {
         let node = handover as usize % 3;
         world.run_for(SECOND);
         world.set_offer(node, FIRST, Some(Offer { handover, ..FIT }));
         world.run_for(10 * MS);
-        assert_eq!([FIRST, second].map(|it| world.holder(it)), [Some(node); 2], "apart");
+        assert_eq!([FIRST, second].map(|vip| world.holder(vip)), [Some(node); 2], "apart");
     }
 }
 
@@ -63,7 +64,9 @@ fn three_idle_nodes_send_12_datagrams_for_each_heartbeat() {
 #[test]
 fn a_node_that_hears_no_quorum_repeats_no_faster_than_eight_times() {
     let mut world = scene((3, 3));
-    (1..3).for_each(|voter| world.paths[voter][0].drops_datagrams = true);
+    for voter in 1..3 {
+        world.paths[voter][0].drops_datagrams = true;
+    }
     world.run_for(2 * SECOND);
     world.tally = Default::default();
     world.run_for(10 * SECOND);
@@ -75,7 +78,9 @@ fn a_node_that_hears_no_quorum_repeats_no_faster_than_eight_times() {
 fn moves_never_wait_for_a_disk() {
     let mut world = scene((3, 3));
     world.set_fitness(2, Fitness::Unable);
-    world.machines.iter_mut().for_each(|it| it.is_disk_full = true);
+    for machine in &mut world.machines {
+        machine.is_disk_full = true;
+    }
     for handover in 1..=20 {
         world.set_offer(handover as usize % 2, FIRST, Some(Offer { handover, ..FIT }));
         world.run_for(105 * MS);

@@ -2,7 +2,7 @@
 
 use kube_vip_holds::{Fitness, Offer, Reason, Tiebreaker};
 use kube_vip_holds_simulator::pair::router;
-use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, Time, World, address, name, timing};
+use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, Time, World, name, timing, vip};
 
 const LEASE_MS: u64 = 3000;
 const HEARTBEAT: Time = LEASE_MS * MS / 5;
@@ -164,8 +164,8 @@ fn the_last_node_of_a_pair_only_waits_for_the_lock_after_a_flap() {
 fn a_split_needs_fewer_than_five_pings_a_second() {
     let one_holder = |_: &mut World| {};
     let two_holders = |world: &mut World| {
-        world.set_offer(0, address(1), Some(FIT));
-        world.set_offer(1, address(1), Some(Offer { handover: 1, ..FIT }));
+        world.set_offer(0, vip(1), Some(FIT));
+        world.set_offer(1, vip(1), Some(Offer { handover: 1, ..FIT }));
     };
     let no_replies = |world: &mut World| {
         for cable in &mut world.router.cables {

@@ -16,8 +16,8 @@ const MAX_REPEATED: usize = 20;
 /// Logs a message from a candidate to a voter, or back.
 pub(super) fn tell_message(from: &NodeId, to: &NodeId, message: &PeerMessage) {
     match message {
-        PeerMessage::Candidate(message) => tell_of_candidate(from, to, message),
-        PeerMessage::Voter(message) => tell_of_voter(from, to, message),
+        PeerMessage::Candidate(message) => tell_candidate_message(from, to, message),
+        PeerMessage::Voter(message) => tell_voter_message(from, to, message),
         PeerMessage::Heartbeat(_)
         | PeerMessage::Ack(_)
         | PeerMessage::History(_)
@@ -25,7 +25,7 @@ pub(super) fn tell_message(from: &NodeId, to: &NodeId, message: &PeerMessage) {
     }
 }
 
-fn tell_of_candidate(candidate: &NodeId, voter: &NodeId, message: &CandidateMessage) {
+fn tell_candidate_message(candidate: &NodeId, voter: &NodeId, message: &CandidateMessage) {
     match message {
         CandidateMessage::Hello { bids, .. } => {
             for (vip, bid) in bids.iter().take(MAX_REPEATED) {
@@ -42,7 +42,7 @@ fn tell_of_candidate(candidate: &NodeId, voter: &NodeId, message: &CandidateMess
     }
 }
 
-fn tell_of_voter(voter: &NodeId, candidate: &NodeId, message: &VoterMessage) {
+fn tell_voter_message(voter: &NodeId, candidate: &NodeId, message: &VoterMessage) {
     match message {
         VoterMessage::Welcome { grants, .. } => {
             for (grant, _) in grants.iter().take(MAX_REPEATED) {
@@ -103,8 +103,9 @@ fn describe_fitness(fitness: Fitness) -> &'static str {
     }
 }
 
-fn tell_grant(voter: &NodeId, candidate: &NodeId, Grant { vip, previous }: &Grant) {
-    match previous {
+fn tell_grant(voter: &NodeId, candidate: &NodeId, grant: &Grant) {
+    let vip = grant.vip;
+    match &grant.previous {
         Some(last) => debug!(
             "{vip}: {voter} grants it to {candidate}, the best bidder; {} had it until {:.1?} ago ({})",
             last.node,

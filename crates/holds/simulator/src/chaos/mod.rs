@@ -1,9 +1,9 @@
-//! Random faults. Then the faults stay as they are, and each address must find its best holder.
+//! Random faults. Then the faults stay as they are, and each VIP must find its best holder.
 
 mod liveness;
 mod raft;
 
-use crate::{FIRST, MS, Path, Random, SECOND, Time, World, address, timing};
+use crate::{FIRST, MS, Path, Random, SECOND, Time, World, timing, vip};
 use kube_vip_holds::{Fitness, Offer, OwnVote};
 use raft::Raft;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub const FAULTS: [Fault; 18] = [
 #[derive(Default)]
 pub struct Plan {
     pub nodes: Option<usize>,
-    pub addresses: Option<u32>,
+    pub vips: Option<u32>,
     /// If this is empty, each world draws its own.
     pub faults: Vec<Fault>,
     pub skips_liveness: bool,
@@ -52,21 +52,28 @@ pub struct Plan {
 /// What the administrator has decided. Each node has its own copy, which may be outdated for ever.
 #[derive(Clone, Default)]
 struct Placements {
-    addresses: u32,
-    /// How many addresses follow each anchor.
+    vips: u32,
+    /// How many VIPs follow each anchor.
     followers: u32,
     /// Seed for the lists of preferred nodes, or 0.
     prefer: u64,
     /// One bit for each node.
     cordoned: u64,
-    /// The number and the node of the last handover of the first address.
-    handover: (u64, usize),
+    /// The last handover of the first VIP.
+    handover: Handover,
     lease_ms: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Handover {
+    /// 0 before the first handover.
+    number: u64,
+    to: usize,
 }
 
 pub struct Chaos {
     pub world: World,
-    /// How long it took after the last fault until all addresses had a holder.
+    /// How long it took after the last fault until all VIPs had a holder.
     pub recovery: Time,
     random: Random,
     raft: Raft,
@@ -86,14 +93,16 @@ impl Chaos {
         let mut chaos = Self::new(seed, plan);
         let faults = if plan.faults.is_empty() { chaos.draw_faults() } else { plan.faults.clone() };
         let pace = chaos.random.pick(&[20 * MS, 100 * MS, 300 * MS, SECOND, 3 * SECOND]);
-        let is_large = plan.nodes.is_some() || plan.addresses.is_some();
+        let is_large = plan.nodes.is_some() || plan.vips.is_some();
         let end = if is_large { 5 * SECOND } else { (15 * SECOND).max(20 * pace) };
+
         while chaos.world.now < end && chaos.world.failure.is_none() {
             let fault = chaos.random.pick(&faults);
             chaos.inject(fault);
             chaos.repair();
             chaos.world.advance(chaos.random.below(pace));
         }
+
         if !plan.skips_liveness && chaos.world.failure.is_none() {
             chaos.check_liveness();
         }
@@ -105,6 +114,7 @@ impl Chaos {
         let voters = random.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5]);
         let nodes = plan.nodes.unwrap_or(voters + random.pick(&[0, 0, 1, 2, 3]));
         let voters = voters.min(nodes);
+
         let mut world = World::new(seed, nodes, voters);
         world.jitter = random.pick(&[0, MS, 8 * MS]);
         world.echoes = random.pick(&[0, 2, 20]);
@@ -113,8 +123,9 @@ impl Chaos {
         world.removal = random.pick(&[MS, 10 * MS, 10 * MS, 300 * MS]);
         world.slow_stop = random.pick(&[0, 0, 0, 600 * MS]);
         world.refusals = random.pick(&[0, 0, 20]);
+
         let placements = Placements {
-            addresses: plan.addresses.unwrap_or(random.pick(&[1, 1, 2, 3, 8, 30])),
+            vips: plan.vips.unwrap_or(random.pick(&[1, 1, 2, 3, 8, 30])),
             followers: random.pick(&[0, 0, 1, 3]),
             lease_ms: 250,
             ..Placements::default()
@@ -131,6 +142,7 @@ impl Chaos {
             probation: random.pick(&[SECOND, 10 * SECOND]),
             random,
         };
+
         for node in 0..nodes {
             chaos.world.machines[node].rate = chaos.random.pick(&[900, 900, 1000, 1100, 1100]);
             chaos.world.machines[node].list_delay = chaos.random.pick(&[0, 0, 0, 500 * MS]);
@@ -143,25 +155,36 @@ impl Chaos {
     /// Each world has only some kinds of faults, so that rare combinations become frequent.
     fn draw_faults(&mut self) -> Vec<Fault> {
         let share = self.random.pick(&[20, 40, 90]);
-        let mut faults: Vec<_> =
-            FAULTS.into_iter().filter(|_| self.random.percent(share)).collect();
+        let mut faults = self.random.subset(&FAULTS, share);
         faults.push(self.random.pick(&[Cut, Isolate, Health, Break]));
         faults
     }
 
     fn inject(&mut self, fault: Fault) {
-        let (world, random) = (&mut self.world, &mut self.random);
+        let world = &mut self.world;
+        let random = &mut self.random;
         let nodes = world.machines.len();
-        let holder = world.holder(FIRST).filter(|_| random.percent(50));
-        let (node, other) = (holder.unwrap_or(random.index(nodes)), random.index(nodes));
+
+        // Half of the faults aim at the holder.
+        let holder = match world.holder(FIRST) {
+            Some(holder) if random.percent(50) => Some(holder),
+            _ => None,
+        };
+        let node = holder.unwrap_or(random.index(nodes));
+        let other = random.index(nodes);
         let (from, to) = if random.percent(50) { (node, other) } else { (other, node) };
         world.trace(|| format!("=== {fault:?} {node} ({from} to {to})"));
+
         let is_awake = world.machines[node].frozen_until <= world.now;
         match fault {
             Kill | PowerCut | LostDisk => self.kill(fault, from),
             AllRestart => {
-                (0..nodes).filter(|it| Some(*it) != holder).for_each(|it| world.cut_power(it));
-                (0..nodes).for_each(|it| world.start(it));
+                for machine in (0..nodes).filter(|machine| Some(*machine) != holder) {
+                    world.cut_power(machine);
+                }
+                for machine in 0..nodes {
+                    world.start(machine);
+                }
             }
             FullDisk => world.machines[other].is_disk_full = true,
             Freeze => {
@@ -171,8 +194,10 @@ impl Chaos {
             Cut if from != to => self.cut(from, to),
             Isolate => {
                 let side = [node, random.pick(&[node, other])];
-                for outside in (0..nodes).filter(|it| !side.contains(it)) {
-                    side.iter().for_each(|inside| world.cut_between(*inside, outside));
+                for outside in (0..nodes).filter(|machine| !side.contains(machine)) {
+                    for inside in &side {
+                        world.cut_between(*inside, outside);
+                    }
                 }
             }
             Slow if from != to => {
@@ -223,34 +248,45 @@ impl Chaos {
     }
 
     fn change_placements(&mut self, node: usize, other: usize) {
-        let (placements, random) = (&mut self.placements, &mut self.random);
+        let placements = &mut self.placements;
+        let random = &mut self.random;
         match random.below(5) {
             0 => placements.prefer = random.number(),
             1 => placements.cordoned ^= 1 << node,
-            2 => placements.handover = (placements.handover.0 + 1, other),
+            2 => {
+                placements.handover = Handover { number: placements.handover.number + 1, to: other }
+            }
             3 => placements.followers = random.below(3) as u32,
-            _ => placements.addresses = (placements.addresses + random.pick(&[0, 2])).max(2) - 1,
+            // One VIP more or less, but at least one.
+            _ => placements.vips = (placements.vips + random.pick(&[0, 2])).max(2) - 1,
         }
     }
 
-    /// Heals some faults, and lets raft reach some nodes.
+    /// Heals some faults, and lets Raft reach some nodes.
     fn repair(&mut self) {
         let nodes = self.world.machines.len();
         if self.random.percent(12) {
             self.world.trace(|| "=== network healed".into());
             self.world.heal_network();
         }
+
         for node in 0..nodes {
             let machine = &mut self.world.machines[node];
-            machine.is_disk_full &= !self.random.percent(5);
-            let cuts = self.world.paths[node].iter().filter(|it| it.stalls_streams).count();
+            if self.random.percent(5) {
+                machine.is_disk_full = false;
+            }
+
+            let cuts = self.world.paths[node].iter().filter(|path| path.stalls_streams).count();
             let can_store = !machine.is_disk_full && machine.frozen_until <= self.world.now;
-            if can_store && self.random.percent(if cuts * 2 < nodes { 50 } else { 2 }) {
+            let reaches_most = cuts * 2 < nodes;
+            let chance = if reaches_most { 50 } else { 2 };
+            if can_store && self.random.percent(chance) {
                 self.raft.replicate_to(node, &mut self.world);
                 self.copies[node] = self.placements.clone();
                 self.update_timing(node);
                 self.update_offers(node);
             }
+
             if self.random.percent(20) {
                 self.world.start(node);
             }
@@ -267,41 +303,53 @@ impl Chaos {
 
     fn update_offers(&mut self, node: usize) {
         let known = self.world.machines[node].offers.len() as u32;
-        for number in 0..self.copies[node].addresses.max(known) {
-            self.world.set_offer(node, address(number), self.make_offer(node, number));
+        for number in 0..self.copies[node].vips.max(known) {
+            self.world.set_offer(node, vip(number), self.make_offer(node, number));
         }
     }
 
+    /// Returns what a node offers for the VIP with this number, by its own copy of the placements.
     fn make_offer(&self, node: usize, number: u32) -> Option<Offer> {
-        let (placements, health) = (&self.copies[node], self.health[node]);
-        let anchor = number - number % (placements.followers + 1);
-        let draw = |seed: u64| Random::new(seed ^ u64::from(anchor) << 20 ^ node as u64);
-        let all = [
-            Fitness::Fit,
-            Fitness::Fit,
-            Fitness::Poor,
-            Fitness::Poor,
-            Fitness::Unable,
-            Fitness::Stopping,
-        ];
-        let fitness = if health == 0 { Fitness::Fit } else { draw(health).pick(&all) };
-        let is_cordoned = placements.cordoned >> node & 1 == 1;
-        let offer = Offer {
-            fitness: if is_cordoned { fitness.min(Fitness::Cordoned) } else { fitness },
-            anchor: Some(address(anchor)),
-            handover: if (anchor, node) == (0, placements.handover.1) {
-                placements.handover.0
-            } else {
-                0
-            },
-            preference: if placements.prefer == 0 {
-                0
-            } else {
-                draw(placements.prefer).below(3) as u8
-            },
+        let placements = &self.copies[node];
+        let is_witness = self.witnesses & (1 << node) != 0;
+        if is_witness || number >= placements.vips {
+            return None;
+        }
+
+        let group_size = placements.followers + 1;
+        let anchor = number - number % group_size;
+        let is_named = anchor == 0 && node == placements.handover.to;
+        let preference = match placements.prefer {
+            0 => 0,
+            seed => random_for_group(seed, node, anchor).below(3) as u8,
+        };
+
+        Some(Offer {
+            fitness: self.fitness(node, anchor),
+            anchor: Some(vip(anchor)),
+            handover: if is_named { placements.handover.number } else { 0 },
+            preference,
             probation: Duration::from_micros(self.probation),
             needs_partner: false,
-        };
-        (number < placements.addresses && self.witnesses >> node & 1 == 0).then_some(offer)
+        })
     }
+
+    /// Returns the fitness of a node for all VIPs of a group.
+    fn fitness(&self, node: usize, anchor: u32) -> Fitness {
+        use Fitness::{Cordoned, Fit, Poor, Stopping, Unable};
+        let fitness = match self.health[node] {
+            0 => Fit,
+            seed => {
+                random_for_group(seed, node, anchor).pick(&[Fit, Fit, Poor, Poor, Unable, Stopping])
+            }
+        };
+
+        let is_cordoned = self.copies[node].cordoned & (1 << node) != 0;
+        if is_cordoned { fitness.min(Cordoned) } else { fitness }
+    }
+}
+
+/// Returns random numbers that are the same for all VIPs of a group on one node.
+fn random_for_group(seed: u64, node: usize, anchor: u32) -> Random {
+    Random::new(seed ^ (u64::from(anchor) << 20) ^ node as u64)
 }

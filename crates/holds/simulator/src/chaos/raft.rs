@@ -1,7 +1,10 @@
-//! The lists of members that raft can produce: old, joint, new. A joint list may be dropped again.
+//! The lists of members that Raft can produce: old, joint, new. A joint list may be dropped again.
 
-use crate::{Random, Time, World, members, number};
-use kube_vip_holds::Members;
+use crate::{Random, Time, World, members, micros, number};
+use kube_vip_holds::{Members, time_to_outlast};
+use std::time::Duration;
+
+const MAX_VOTERS: usize = 5;
 
 pub(super) struct Raft {
     nodes: usize,
@@ -32,14 +35,23 @@ impl Raft {
     /// Begins to give a vote to a node, or to take it away, if the last change is old enough.
     pub fn change(&mut self, node: usize, world: &World) {
         let Phase::Stored(since) = self.phase else { return };
-        let pause = world.longest_lease * 5 / 4;
-        let mut new_voters: Vec<_> = self.voters.iter().copied().filter(|it| *it != node).collect();
-        new_voters.extend((!self.voters.contains(&node)).then_some(node));
-        if world.now >= since + pause && (1..=5).contains(&new_voters.len()) {
-            self.version += 1;
-            let joint = members(self.version, self.nodes, &[&self.voters, &new_voters]);
-            self.phase = Phase::Joint { old: std::mem::replace(&mut self.list, joint), new_voters };
+        let pause = micros(time_to_outlast(Duration::from_micros(world.longest_lease)));
+        let has_paused = world.now >= since + pause;
+
+        let mut new_voters = self.voters.clone();
+        if new_voters.contains(&node) {
+            new_voters.retain(|voter| *voter != node);
+        } else {
+            new_voters.push(node);
         }
+        if !has_paused || !(1..=MAX_VOTERS).contains(&new_voters.len()) {
+            return;
+        }
+
+        self.version += 1;
+        let joint = members(self.version, self.nodes, &[&self.voters, &new_voters]);
+        let old = std::mem::replace(&mut self.list, joint);
+        self.phase = Phase::Joint { old, new_voters };
     }
 
     pub fn replicate_to(&self, node: usize, world: &mut World) {
@@ -49,10 +61,12 @@ impl Raft {
     }
 
     pub fn advance(&mut self, world: &World, random: &mut Random) {
-        let is_stored = self.list.has_quorum(|it| world.machines[number(it)].members == self.list);
+        let is_stored =
+            self.list.has_quorum(|voter| world.machines[number(voter)].members == self.list);
         match &self.phase {
             Phase::Joint { new_voters, .. } if is_stored => {
-                (self.voters, self.version) = (new_voters.clone(), self.version + 1);
+                self.voters = new_voters.clone();
+                self.version += 1;
                 self.list = members(self.version, self.nodes, &[&self.voters]);
                 self.phase = Phase::Storing;
             }

@@ -12,13 +12,12 @@ pub use keeper::{Acquired, Released};
 use kube_vip_holds::{
     Ack, Agreement, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput,
     Instant, Members, Negotiator, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement,
-    Tiebreaker, Timing, Voter, VoterInput, VoterMessage, VoterOutput,
+    Tiebreaker, Timing, Voter, VoterInput, VoterMessage, VoterOutput, time_to_outlast,
 };
 use network::Connection;
 pub use network::{CUT, Path};
 pub use router::{Cable, RouterHost};
 use std::collections::BTreeMap;
-
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ pub type Time = u64;
 pub const MS: Time = 1000;
 pub const SECOND: Time = 1000 * MS;
 
-pub const FIRST: IpAddr = address(0);
+pub const FIRST: IpAddr = vip(0);
 pub const FIT: Offer = Offer {
     fitness: Fitness::Fit,
     anchor: None,
@@ -37,7 +36,7 @@ pub const FIT: Offer = Offer {
     needs_partner: false,
 };
 
-pub const fn address(number: u32) -> IpAddr {
+pub const fn vip(number: u32) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from_bits(0x0a00_0000 + number))
 }
 
@@ -55,12 +54,12 @@ pub fn micros(duration: Duration) -> Time {
 }
 
 /// Returns a timing with five heartbeats per lease. Without a fence, the lease is then extended.
-pub const fn timing(lease_ms: u64, is_fenced: bool) -> Timing {
-    let extra_ms = if is_fenced { 0 } else { 1000 };
+pub fn timing(lease_ms: u64, is_fenced: bool) -> Timing {
+    let extra_time = if is_fenced { Duration::ZERO } else { Duration::from_secs(1) };
     Timing {
         heartbeat: Duration::from_millis(lease_ms / 5),
-        lease: Duration::from_millis(lease_ms + extra_ms * 5 / 4),
-        removal_time: Duration::from_millis(10 + extra_ms),
+        lease: Duration::from_millis(lease_ms) + time_to_outlast(extra_time),
+        removal_time: Duration::from_millis(10) + extra_time,
         is_fenced,
     }
 }
@@ -86,16 +85,19 @@ pub struct World {
     proposal: Option<(usize, Tiebreaker)>,
     pub delay: Time,
     pub jitter: Time,
-    /// Percent of datagrams that are lost, and that are repeated much later.
+    /// Percent of datagrams that are lost.
     pub loss: u64,
+    /// Percent of datagrams that are repeated much later.
     pub echoes: u64,
     /// Repeated heartbeats also go over the connection.
     pub repeats_over_streams: bool,
-    /// How long a keeper needs at most to add a VIP, to remove it, and to run `losing`.
+    /// How long a keeper needs at most to add a VIP.
     pub probe: Time,
+    /// How long a keeper needs at most to remove a VIP.
     pub removal: Time,
+    /// How long the hook `losing` runs at most.
     pub slow_stop: Time,
-    /// Percent of addresses that a keeper refuses to add.
+    /// Percent of VIPs that a keeper refuses to add.
     pub refusals: u64,
     /// The longest lease that any candidate could have asked for.
     pub longest_lease: Time,
@@ -105,10 +107,11 @@ pub struct World {
     pub released: Vec<Released>,
     pub last_removed: Time,
     pub is_tracing: bool,
-    /// When each address has stopped answering on each node, as far as all voters can know.
+    /// When each VIP has stopped answering on each node, as far as all voters can know.
     departures: BTreeMap<(IpAddr, usize), Time>,
     names: Vec<NodeId>,
     connections: Vec<Connection>,
+    /// The events with their machines, by time and then in the order of scheduling.
     queue: BTreeMap<(Time, u64), (usize, Event)>,
     sequence: u64,
 }
@@ -142,8 +145,9 @@ pub struct Process {
     last_acks: BTreeMap<NodeId, Ack>,
     negotiator: Negotiator,
     run: RunId,
-    /// The current connection to each voter, and from each candidate.
+    /// The current connection to each voter.
     dialed: BTreeMap<usize, usize>,
+    /// The current connection from each candidate.
     accepted: BTreeMap<usize, usize>,
     timer: Time,
 }
@@ -154,7 +158,7 @@ pub struct Tally {
     pub datagrams: u64,
     pub messages: u64,
     pub welcomes: u64,
-    /// Heartbeats that say that their sender couldn't acquire an address.
+    /// Heartbeats that say that their sender couldn't acquire a VIP.
     pub not_ready: u64,
     pub acquired: u64,
     pub writes: u64,
@@ -168,7 +172,9 @@ enum Event {
     /// A frame that this machine has sent.
     AtRouter(IpAddr, RouterFrame),
     Offer(IpAddr),
+    /// Deliver the next message of this connection to its voter.
     PumpUp(usize),
+    /// Deliver the next message of this connection to its candidate.
     PumpDown(usize),
     Closed(usize),
     /// The connection, and how long it has been stalled.
@@ -184,13 +190,33 @@ enum OwnEvent {
     Agree(Option<Box<Statement>>),
     Dial(usize),
     Write,
-    /// The address, and the number of its acquisition.
+    /// The VIP, and the number of its acquisition.
     Added(IpAddr, u64),
     Removed(IpAddr, u64),
     Thawed,
 }
 
 impl Machine {
+    fn new(node: usize, timing: Timing, members: Members) -> Self {
+        Self {
+            node,
+            rate: 1000,
+            process: None,
+            frozen_until: 0,
+            timing,
+            offers: BTreeMap::new(),
+            members,
+            list_delay: 0,
+            saved_lease: timing.lease,
+            saving: None,
+            is_disk_full: false,
+            agreement: None,
+            own_vote: OwnVote::Counts,
+            booted: 0,
+            kernel: Kernel::default(),
+        }
+    }
+
     fn clock(&self, now: Time) -> Instant {
         Instant::from_nanos((now - self.booted) * self.rate)
     }
@@ -204,27 +230,11 @@ impl World {
     /// Returns machines that don't run yet. The first ones have a vote.
     pub fn new(seed: u64, nodes: usize, voters: usize) -> Self {
         let timing = timing(250, true);
-        let machine = |node| Machine {
-            node,
-            rate: 1000,
-            process: None,
-            frozen_until: 0,
-            timing,
-            offers: BTreeMap::new(),
-            members: members(0, nodes, &[&Vec::from_iter(0..voters)]),
-            list_delay: 0,
-            saved_lease: timing.lease,
-            saving: None,
-            is_disk_full: false,
-            agreement: None,
-            own_vote: OwnVote::Counts,
-            booted: 0,
-            kernel: Kernel::default(),
-        };
+        let members = members(0, nodes, &[&Vec::from_iter(0..voters)]);
         Self {
             now: 0,
             random: Random::new(seed),
-            machines: (0..nodes).map(machine).collect(),
+            machines: (0..nodes).map(|node| Machine::new(node, timing, members.clone())).collect(),
             paths: vec![vec![Path::default(); nodes]; nodes],
             router: RouterHost::default(),
             proposal: None,
@@ -265,18 +275,32 @@ impl World {
     /// Lets time pass, unless something fails.
     pub fn advance(&mut self, duration: Time) {
         let end = self.now + duration;
-        while self.failure.is_none()
-            && let Some(entry) = self.queue.first_entry().filter(|it| it.key().0 <= end)
-        {
-            self.now = entry.key().0;
-            let (node, event) = entry.remove();
-            match (self.machines[node].frozen_until.saturating_sub(self.now), event) {
-                (_, Event::AtRouter(address, frame)) => self.arrive_at_router(node, address, frame),
-                (0, event) => self.dispatch(node, event),
-                (rest, event) => self.schedule(rest, node, event),
+        while self.failure.is_none() {
+            let Some((node, event)) = self.skip_to_next_event(end) else {
+                self.now = end;
+                return;
+            };
+
+            let frozen_for = self.machines[node].frozen_until.saturating_sub(self.now);
+            match event {
+                // A frame that has left its machine travels on, even if that is frozen.
+                Event::AtRouter(lock, frame) => self.arrive_at_router(node, lock, frame),
+                event if frozen_for > 0 => self.schedule(frozen_for, node, event),
+                event => self.dispatch(node, event),
             }
         }
-        self.now = if self.failure.is_none() { end } else { self.now };
+    }
+
+    /// Moves the time to the next event and returns it with its machine, unless it comes after `end`.
+    fn skip_to_next_event(&mut self, end: Time) -> Option<(usize, Event)> {
+        let entry = self.queue.first_entry()?;
+        let (due, _) = *entry.key();
+        if due > end {
+            return None;
+        }
+
+        self.now = due;
+        Some(entry.remove())
     }
 
     /// Lets time pass, and panics if something fails.
@@ -294,6 +318,7 @@ impl World {
             return;
         }
         self.clear_kernel(node);
+
         let run = RunId([self.random.number(), 0]);
         let machine = &mut self.machines[node];
         machine.process = Some(Process {
@@ -307,15 +332,20 @@ impl World {
             accepted: BTreeMap::new(),
             timer: Time::MAX,
         });
-        let (offers, own_vote, list_delay) =
-            (machine.offers.clone(), machine.own_vote, machine.list_delay);
+
+        let offers = machine.offers.clone();
+        let own_vote = machine.own_vote;
+        let list_delay = machine.list_delay;
         self.set_own_vote(node, own_vote);
-        for (address, offer) in offers {
-            self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(address, Some(offer))));
+        for (vip, offer) in offers {
+            self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(vip, Some(offer))));
         }
+
         self.schedule_own(list_delay, node, OwnEvent::Members);
         self.agree(node, None);
-        (0..self.machines.len()).for_each(|to| self.schedule_own(0, node, OwnEvent::Dial(to)));
+        for to in 0..self.machines.len() {
+            self.schedule_own(0, node, OwnEvent::Dial(to));
+        }
     }
 
     /// Kills the daemon. Its keeper removes the VIPs, and tells the other nodes.
@@ -328,12 +358,12 @@ impl World {
         }
     }
 
-    /// Kills the daemon and its keeper. The addresses answer until the deadline.
+    /// Kills the daemon and its keeper. The VIPs answer until the deadline.
     pub fn kill_both(&mut self, node: usize) {
         self.end_process(node, MS);
     }
 
-    /// Nobody is told, and the clock starts again.
+    /// Switches a machine off. Nobody is told, and its clock starts again.
     pub fn cut_power(&mut self, node: usize) {
         self.end_process(node, SECOND);
         self.clear_kernel(node);
@@ -361,14 +391,18 @@ impl World {
         self.machines[node].kernel.fence += duration - 1;
     }
 
-    pub fn set_offer(&mut self, node: usize, address: IpAddr, offer: Option<Offer>) {
-        if offer != self.machines[node].offers.remove(&address) {
-            self.schedule(0, node, Event::Offer(address));
+    pub fn set_offer(&mut self, node: usize, vip: IpAddr, offer: Option<Offer>) {
+        let offers = &mut self.machines[node].offers;
+        let old_offer = match offer {
+            Some(offer) => offers.insert(vip, offer),
+            None => offers.remove(&vip),
+        };
+        if offer != old_offer {
+            self.schedule(0, node, Event::Offer(vip));
         }
-        self.machines[node].offers.extend(offer.map(|offer| (address, offer)));
     }
 
-    /// Changes the fitness for the first address.
+    /// Changes the fitness for the first VIP.
     pub fn set_fitness(&mut self, node: usize, fitness: Fitness) {
         let offer = self.machines[node].offers.get(&FIRST).copied().unwrap_or(FIT);
         self.set_offer(node, FIRST, Some(Offer { fitness, ..offer }));
@@ -413,12 +447,14 @@ impl World {
         self.schedule(0, node, Event::ToCandidate(CandidateInput::Lease(until)));
     }
 
-    /// A write in progress may or may not have reached the disk.
+    /// Ends the daemon. A write in progress may or may not have reached the disk.
     fn end_process(&mut self, node: usize, noticed_within: Time) -> Option<RunId> {
         let run = self.machines[node].process.take()?.run;
         self.break_connections_of(run, noticed_within);
         let machine = &mut self.machines[node];
-        if let Some(lease) = machine.saving.take().filter(|_| self.random.percent(50)) {
+        if let Some(lease) = machine.saving.take()
+            && self.random.percent(50)
+        {
             machine.saved_lease = lease;
         }
         machine.frozen_until = 0;
@@ -445,16 +481,15 @@ impl World {
         match event {
             Event::ToVoter(input) => self.tell_voter(node, input),
             Event::ToCandidate(input) => self.tell_candidate(node, input),
-            Event::Offer(address) => {
-                let offer = self.machines[node].offers.get(&address).copied();
-                self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(address, offer)));
+            Event::Offer(vip) => {
+                let offer = self.machines[node].offers.get(&vip).copied();
+                self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(vip, offer)));
             }
             Event::PumpUp(connection) => self.pump_up(connection),
             Event::PumpDown(connection) => self.pump_down(connection),
             Event::Closed(connection) => self.notice_end(node, connection),
             Event::KeepAlive(connection, stalled) => self.keep_alive(connection, stalled),
             Event::Own(run, event) if run == process.run => self.dispatch_own(node, event),
-
             Event::Own(..) | Event::AtRouter(..) => {}
         }
     }
@@ -463,11 +498,11 @@ impl World {
         match event {
             OwnEvent::Timer => self.fire_timer(node),
             OwnEvent::Members => self.set_members(node, self.machines[node].members.clone()),
-            OwnEvent::Agree(theirs) => self.agree(node, theirs.map(|it| *it)),
+            OwnEvent::Agree(theirs) => self.agree(node, theirs.map(|boxed| *boxed)),
             OwnEvent::Dial(to) => self.dial(node, to),
             OwnEvent::Write => self.finish_write(node),
-            OwnEvent::Added(address, serial) => self.finish_adding(node, address, serial),
-            OwnEvent::Removed(address, serial) => self.finish_removal(node, address, serial),
+            OwnEvent::Added(vip, serial) => self.finish_adding(node, vip, serial),
+            OwnEvent::Removed(vip, serial) => self.finish_removal(node, vip, serial),
             OwnEvent::Thawed => self.thaw(node),
         }
     }
@@ -486,9 +521,11 @@ impl World {
         let now = self.machines[node].clock(self.now);
         if self.machines[node].process.is_none() {
             return;
-        } else if !matches!(input, VoterInput::Timeout | VoterInput::Heartbeat(..)) {
+        }
+        if !matches!(input, VoterInput::Timeout | VoterInput::Heartbeat(..)) {
             self.trace(|| format!("v{node} < {input:?}"));
         }
+
         self.process(node).voter.handle(input, now);
         while let Some(output) = self.process(node).voter.poll_output() {
             match output {
@@ -504,10 +541,11 @@ impl World {
                     let delay = self.random.below(40 * MS);
                     self.schedule_own(delay, node, OwnEvent::Write);
                 }
-                VoterOutput::Holder(address, holder) => {
-                    let holders = &mut self.process(node).holders;
-                    holders.remove(&address);
-                    holders.extend(holder.map(|holder| (address, holder)));
+                VoterOutput::Holder(vip, Some(holder)) => {
+                    self.process(node).holders.insert(vip, holder);
+                }
+                VoterOutput::Holder(vip, None) => {
+                    self.process(node).holders.remove(&vip);
                 }
             }
         }
@@ -518,12 +556,14 @@ impl World {
         let now = self.machines[node].clock(self.now);
         if self.machines[node].process.is_none() {
             return;
-        } else if !matches!(input, CandidateInput::Timeout | CandidateInput::Ack(..)) {
+        }
+        if !matches!(input, CandidateInput::Timeout | CandidateInput::Ack(..)) {
             self.trace(|| format!("c{node} < {input:?}"));
         }
         if let CandidateInput::Ack(voter, ack) = &input {
             self.process(node).last_acks.insert(voter.clone(), *ack);
         }
+
         self.process(node).candidate.handle(input, now);
         while let Some(output) = self.process(node).candidate.poll_output() {
             match output {
@@ -560,6 +600,7 @@ impl World {
         if self.process(node).timer > self.now {
             return;
         }
+
         let now = self.machines[node].clock(self.now);
         if self.process(node).voter.next_deadline().is_some_and(|at| at <= now) {
             self.tell_voter(node, VoterInput::Timeout);
@@ -567,6 +608,7 @@ impl World {
         if self.process(node).candidate.next_deadline() <= now {
             self.tell_candidate(node, CandidateInput::Timeout);
         }
+
         self.process(node).timer = Time::MAX;
         self.set_timer(node);
     }

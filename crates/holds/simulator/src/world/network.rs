@@ -5,10 +5,10 @@ use kube_vip_holds::{
     Ack, CandidateInput, CandidateMessage, Heartbeat, NodeId, RunId, VoterInput, VoterMessage,
 };
 use std::collections::VecDeque;
-use std::mem;
 
 /// A connection ends if it has stalled for this long (`TCP_USER_TIMEOUT`).
 const STALL_TIMEOUT: Time = SECOND;
+const KEEP_ALIVE_INTERVAL: Time = SECOND / 2;
 
 pub const CUT: Path = Path { drops_datagrams: true, stalls_streams: true, extra_delay: 0 };
 
@@ -23,7 +23,8 @@ pub struct Path {
 pub(super) struct Connection {
     candidate: usize,
     voter: usize,
-    runs: [RunId; 2],
+    candidate_run: RunId,
+    voter_run: RunId,
     is_broken: bool,
     up: Stream<VoterInput>,
     down: Stream<CandidateInput>,
@@ -43,7 +44,9 @@ impl<T> Stream<T> {
     /// Returns true if the pump has to be started.
     fn push(&mut self, due: Time, message: T) -> bool {
         self.messages.push_back((due, message));
-        !mem::replace(&mut self.is_pumping, true)
+        let was_pumping = self.is_pumping;
+        self.is_pumping = true;
+        !was_pumping
     }
 
     /// Returns when the next message is due. Without one, the pump stops.
@@ -55,29 +58,35 @@ impl<T> Stream<T> {
 
 impl World {
     pub fn isolate(&mut self, node: usize) {
-        (0..self.machines.len()).for_each(|other| self.cut_between(node, other));
+        for other in 0..self.machines.len() {
+            self.cut_between(node, other);
+        }
     }
 
-    pub fn cut_between(&mut self, a: usize, b: usize) {
-        if a != b {
-            (self.paths[a][b], self.paths[b][a]) = (CUT, CUT);
+    pub fn cut_between(&mut self, one: usize, other: usize) {
+        if one != other {
+            self.paths[one][other] = CUT;
+            self.paths[other][one] = CUT;
         }
     }
 
     pub fn heal_network(&mut self) {
-        self.paths.iter_mut().flatten().for_each(|path| *path = Path::default());
+        for path in self.paths.iter_mut().flatten() {
+            *path = Path::default();
+        }
     }
 
     pub fn break_between(&mut self, candidate: usize, voter: usize, noticed_within: Time) {
         let process = self.machines[candidate].process.as_ref();
-        if let Some(&connection) = process.and_then(|it| it.dialed.get(&voter)) {
+        if let Some(&connection) = process.and_then(|process| process.dialed.get(&voter)) {
             self.break_connection(connection, noticed_within);
         }
     }
 
     pub(super) fn break_connections_of(&mut self, run: RunId, noticed_within: Time) {
         for connection in 0..self.connections.len() {
-            if self.connections[connection].runs.contains(&run) {
+            let Connection { candidate_run, voter_run, .. } = self.connections[connection];
+            if run == candidate_run || run == voter_run {
                 self.break_connection(connection, noticed_within);
             }
         }
@@ -85,27 +94,35 @@ impl World {
 
     /// Loses a suffix in each direction. Each end notices that at its own time.
     fn break_connection(&mut self, connection: usize, noticed_within: Time) {
-        let it = &mut self.connections[connection];
-        if !mem::replace(&mut it.is_broken, true) {
-            it.up.messages.truncate(self.random.index(it.up.messages.len() + 1));
-            it.down.messages.truncate(self.random.index(it.down.messages.len() + 1));
-            for end in [it.candidate, it.voter] {
-                let delay = self.random.below(noticed_within);
-                self.schedule(delay, end, Event::Closed(connection));
-            }
+        let Connection { candidate, voter, is_broken, up, down, .. } =
+            &mut self.connections[connection];
+        if *is_broken {
+            return;
+        }
+
+        *is_broken = true;
+        up.messages.truncate(self.random.index(up.messages.len() + 1));
+        down.messages.truncate(self.random.index(down.messages.len() + 1));
+
+        for end in [*candidate, *voter] {
+            let delay = self.random.below(noticed_within);
+            self.schedule(delay, end, Event::Closed(connection));
         }
     }
 
     pub(super) fn notice_end(&mut self, node: usize, connection: usize) {
         let Connection { candidate, voter, .. } = self.connections[connection];
-        let (from, to) = (self.machines[candidate].node, self.machines[voter].node);
+        let from = self.machines[candidate].node;
+        let to = self.machines[voter].node;
         if node == voter {
             self.connections[connection].up.messages.clear();
         }
+
         if self.process(node).accepted.get(&from) == Some(&connection) {
             self.tell_voter(node, VoterInput::Disconnected(name(from)));
             self.process(node).accepted.remove(&from);
         }
+
         if self.process(node).dialed.get(&to) == Some(&connection) {
             self.process(node).dialed.remove(&to);
             self.tell_candidate(node, CandidateInput::Disconnected(name(to)));
@@ -113,36 +130,50 @@ impl World {
         }
     }
 
-    fn is_stalled(&self, a: usize, b: usize) -> bool {
-        self.paths[a][b].stalls_streams || self.paths[b][a].stalls_streams
+    fn is_stalled(&self, one: usize, other: usize) -> bool {
+        self.paths[one][other].stalls_streams || self.paths[other][one].stalls_streams
     }
 
     pub(super) fn keep_alive(&mut self, connection: usize, stalled: Time) {
         let Connection { candidate, voter, is_broken, .. } = self.connections[connection];
-        let stalled = if self.is_stalled(candidate, voter) { stalled + SECOND / 2 } else { 0 };
+        let stalled =
+            if self.is_stalled(candidate, voter) { stalled + KEEP_ALIVE_INTERVAL } else { 0 };
         if stalled > STALL_TIMEOUT {
             self.break_connection(connection, 100 * MS);
         } else if !is_broken {
-            self.schedule(SECOND / 2, candidate, Event::KeepAlive(connection, stalled));
+            self.schedule(KEEP_ALIVE_INTERVAL, candidate, Event::KeepAlive(connection, stalled));
         }
     }
 
     /// Of two machines with one name, a node reaches one at a time. They don't reach each other.
     pub(super) fn dial(&mut self, candidate: usize, voter: usize) {
-        let (to, connection) = (self.machines[voter].node, self.connections.len());
+        let to = self.machines[voter].node;
+        let connection = self.connections.len();
         if candidate != voter && self.machines[candidate].node == to {
             return;
         }
+
         let is_free = !self.process(candidate).dialed.contains_key(&to);
-        let peer = self.machines[voter].process.as_ref().map(|it| it.run);
-        let Some(peer) = peer.filter(|_| is_free && !self.is_stalled(candidate, voter)) else {
-            return self.schedule_own(50 * MS, candidate, OwnEvent::Dial(voter));
-        };
+        let is_reachable =
+            self.machines[voter].process.is_some() && !self.is_stalled(candidate, voter);
+        if !is_free || !is_reachable {
+            self.schedule_own(50 * MS, candidate, OwnEvent::Dial(voter));
+            return;
+        }
+
         self.process(candidate).dialed.insert(to, connection);
-        let runs = [self.process(candidate).run, peer];
-        let (up, down) = (Stream::new(), Stream::new());
-        self.connections.push(Connection { candidate, voter, runs, is_broken: false, up, down });
-        self.schedule(SECOND / 2, candidate, Event::KeepAlive(connection, 0));
+        let candidate_run = self.process(candidate).run;
+        let voter_run = self.process(voter).run;
+        self.connections.push(Connection {
+            candidate,
+            voter,
+            candidate_run,
+            voter_run,
+            is_broken: false,
+            up: Stream::new(),
+            down: Stream::new(),
+        });
+        self.schedule(KEEP_ALIVE_INTERVAL, candidate, Event::KeepAlive(connection, 0));
         self.tell_candidate(candidate, CandidateInput::Connected(name(to)));
     }
 
@@ -152,14 +183,20 @@ impl World {
     }
 
     pub(super) fn send_datagram(&mut self, from: usize, to: usize, event: impl Fn() -> Event) {
-        self.tally.datagrams += u64::from(from != to);
-        if from == to || !self.paths[from][to].drops_datagrams && !self.random.percent(self.loss) {
-            let delay = self.latency(from, to);
-            self.schedule(delay, to, event());
-            if from != to && self.random.percent(self.echoes) {
-                let late = self.random.below(2 * SECOND);
-                self.schedule(delay + late, to, event());
+        let is_remote = from != to;
+        if is_remote {
+            self.tally.datagrams += 1;
+            if self.paths[from][to].drops_datagrams || self.random.percent(self.loss) {
+                return;
             }
+        }
+
+        let delay = self.latency(from, to);
+        self.schedule(delay, to, event());
+
+        if is_remote && self.random.percent(self.echoes) {
+            let late = self.random.below(2 * SECOND);
+            self.schedule(delay + late, to, event());
         }
     }
 
@@ -167,11 +204,11 @@ impl World {
         &mut self,
         node: usize,
         to: &NodeId,
-        it: Heartbeat,
+        heartbeat: Heartbeat,
         is_repeat: bool,
     ) {
         let connection = self.process(node).dialed[&number(to)];
-        let input = VoterInput::Heartbeat(self.name_of(node), it);
+        let input = VoterInput::Heartbeat(self.name_of(node), heartbeat);
         self.send_datagram(node, self.connections[connection].voter, || {
             Event::ToVoter(input.clone())
         });
@@ -196,7 +233,12 @@ impl World {
         let Connection { candidate, voter, is_broken, .. } = self.connections[connection];
         self.tally.messages += u64::from(candidate != voter);
         let delay = self.latency(candidate, voter);
-        if !is_broken && self.connections[connection].up.push(self.now + delay, input) {
+        if is_broken {
+            return;
+        }
+
+        let needs_pump = self.connections[connection].up.push(self.now + delay, input);
+        if needs_pump {
             self.schedule(delay, voter, Event::PumpUp(connection));
         }
     }
@@ -207,7 +249,12 @@ impl World {
         self.tally.messages += u64::from(candidate != node);
         let input = CandidateInput::Message(self.name_of(node), message);
         let delay = self.latency(node, candidate);
-        if !is_broken && self.connections[connection].down.push(self.now + delay, input) {
+        if is_broken {
+            return;
+        }
+
+        let needs_pump = self.connections[connection].down.push(self.now + delay, input);
+        if needs_pump {
             self.schedule(delay, candidate, Event::PumpDown(connection));
         }
     }
@@ -217,10 +264,12 @@ impl World {
     }
 
     /// Returns how long a message that is `due` still has to wait.
-    fn remaining_wait(&mut self, connection: usize, (from, to): (usize, usize), due: Time) -> Time {
+    fn remaining_wait(&mut self, connection: usize, from: usize, to: usize, due: Time) -> Time {
         if due > self.now || !self.paths[from][to].stalls_streams {
             return due.saturating_sub(self.now);
-        } else if self.now > due + STALL_TIMEOUT {
+        }
+
+        if self.now > due + STALL_TIMEOUT {
             self.break_connection(connection, 100 * MS);
             let Connection { up, down, candidate, .. } = &mut self.connections[connection];
             if from == *candidate { up.messages.clear() } else { down.messages.clear() }
@@ -230,10 +279,13 @@ impl World {
 
     /// Delivers the next message to the voter. A `Hello` ends all older connections of its node.
     pub(super) fn pump_up(&mut self, connection: usize) {
-        let Connection { candidate, voter, runs, .. } = self.connections[connection];
-        let due = self.connections[connection].up.next_due();
-        let Some(due) = due.filter(|_| self.process(voter).run == runs[1]) else { return };
-        let wait = self.remaining_wait(connection, (candidate, voter), due);
+        let Connection { candidate, voter, voter_run, .. } = self.connections[connection];
+        let Some(due) = self.connections[connection].up.next_due() else { return };
+        if self.process(voter).run != voter_run {
+            return;
+        }
+
+        let wait = self.remaining_wait(connection, candidate, voter, due);
         if wait == 0
             && let Some((_, input)) = self.connections[connection].up.messages.pop_front()
         {
@@ -254,10 +306,13 @@ impl World {
 
     /// Delivers the next message to the candidate, if the connection is still its current one.
     pub(super) fn pump_down(&mut self, connection: usize) {
-        let Connection { candidate, voter, runs, .. } = self.connections[connection];
-        let due = self.connections[connection].down.next_due();
-        let Some(due) = due.filter(|_| self.process(candidate).run == runs[0]) else { return };
-        let wait = self.remaining_wait(connection, (voter, candidate), due);
+        let Connection { candidate, voter, candidate_run, .. } = self.connections[connection];
+        let Some(due) = self.connections[connection].down.next_due() else { return };
+        if self.process(candidate).run != candidate_run {
+            return;
+        }
+
+        let wait = self.remaining_wait(connection, voter, candidate, due);
         if wait == 0
             && let Some((_, input)) = self.connections[connection].down.messages.pop_front()
         {

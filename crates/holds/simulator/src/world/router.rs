@@ -33,21 +33,26 @@ pub struct Cable {
 }
 
 impl Cable {
+    /// The directions, as indices of `loss` and `delay`.
+    pub const TO_ROUTER: usize = 0;
+    pub const FROM_ROUTER: usize = 1;
+
     /// Returns true if it loses and delays nothing, and no late frame is still on its way.
     pub fn is_sound(&self, now: Time) -> bool {
         self.loss == [0; 2] && self.delay == [0; 2] && self.last_arrival <= now + MS
     }
 
     pub fn repair(&mut self) {
-        (self.loss, self.delay) = Default::default();
+        self.loss = [0; 2];
+        self.delay = [0; 2];
     }
 }
 
 impl World {
     pub(super) fn send_to_router(&mut self, node: usize, router: &Router, frame: RouterFrame) {
         let cable = &mut self.router.cables[node];
-        if !self.random.percent(cable.loss[0]) {
-            let delay = self.delay + self.random.below(cable.delay[0]);
+        if !self.random.percent(cable.loss[Cable::TO_ROUTER]) {
+            let delay = self.delay + self.random.below(cable.delay[Cable::TO_ROUTER]);
             cable.last_arrival = cable.last_arrival.max(self.now + delay);
             let delay = cable.last_arrival - self.now;
             self.schedule(delay, node, Event::AtRouter(router.entry.lock, frame));
@@ -62,19 +67,28 @@ impl World {
             self.router.entries.insert(lock, from);
             return;
         };
+
         self.router.pings += 1;
         let named = self.router.entries.get(&lock).copied();
-        let to = if self.router.is_mirror { Some(from) } else { named };
-        if self.router.hides_partner && to != Some(from) {
+        let receiver = if self.router.is_mirror { Some(from) } else { named };
+        let Some(to) = receiver else { return };
+        if to == from || !self.router.hides_partner {
+            self.send_from_router(to, echo);
+        }
+    }
+
+    fn send_from_router(&mut self, to: usize, echo: Echo) {
+        let cable = self.router.cables[to];
+        if self.random.percent(cable.loss[Cable::FROM_ROUTER]) {
             return;
         }
-        match to.filter(|to| !self.random.percent(self.router.cables[*to].loss[1])) {
-            Some(to) if echo.rank.is_none() => self.router.test_replies[to] += 1,
-            Some(to) => {
-                let delay = self.delay + self.random.below(self.router.cables[to].delay[1]);
-                self.schedule(delay, to, Event::ToCandidate(CandidateInput::Echo(echo)));
-            }
-            None => {}
+
+        let is_test = echo.rank.is_none();
+        if is_test {
+            self.router.test_replies[to] += 1;
+        } else {
+            let delay = self.delay + self.random.below(cable.delay[Cable::FROM_ROUTER]);
+            self.schedule(delay, to, Event::ToCandidate(CandidateInput::Echo(echo)));
         }
     }
 
@@ -96,24 +110,29 @@ impl World {
 
     /// Tests a router both ways, and lets the first node propose what follows from that.
     pub fn test_router(&mut self, router: &Router) -> Result<(), RouterProblem> {
-        let trials = [0, 1].map(|writer| {
-            self.write_for_test(writer, router);
-            self.router.test_replies = [0; 2];
-            for _ in 0..router.test_reads() {
-                self.advance(micros(router.test_interval()));
-                let echo = Echo::for_test(0, Instant::default());
-                self.send_to_router(1 - writer, router, RouterFrame::Read(echo));
-            }
-            self.advance(100 * MS);
-            let replies = self.router.test_replies;
-            Trial { at_writer: replies[writer], at_reader: replies[1 - writer] }
-        });
+        let trials = [self.run_trial(0, router), self.run_trial(1, router)];
         let result = router.judge(trials);
+
         let current =
-            self.machines[0].agreement.as_ref().and_then(|it| it.epoch.tiebreaker.router());
+            self.machines[0].agreement.as_ref().and_then(|saved| saved.epoch.tiebreaker.router());
         let proposal = Tiebreaker::after_test(current, Some(&result.map(|()| router.clone())));
         self.propose(0, proposal);
         result
+    }
+
+    /// Lets one node write the lock, and the other one read it.
+    fn run_trial(&mut self, writer: usize, router: &Router) -> Trial {
+        self.write_for_test(writer, router);
+        self.router.test_replies = [0; 2];
+        for _ in 0..router.test_reads() {
+            self.advance(micros(router.test_interval()));
+            let echo = Echo::for_test(0, Instant::default());
+            self.send_to_router(1 - writer, router, RouterFrame::Read(echo));
+        }
+
+        self.advance(100 * MS);
+        let replies = self.router.test_replies;
+        Trial { at_writer: replies[writer], at_reader: replies[1 - writer] }
     }
 
     /// Lets a node propose a tiebreaker, until one of the two proposes another.
@@ -125,8 +144,10 @@ impl World {
     pub(super) fn agree(&mut self, node: usize, theirs: Option<Statement>) {
         let Some((proposer, proposal)) = self.proposal.clone() else { return };
         let machine = &mut self.machines[node];
-        let (now, version) = (machine.clock(self.now), machine.members.version.clone());
+        let now = machine.clock(self.now);
+        let version = machine.members.version.clone();
         let negotiator = &mut machine.process.as_mut().expect("it runs").negotiator;
+
         if let Some(theirs) = &theirs {
             let revised = negotiator.revise(theirs, &version);
             if !machine.is_disk_full || revised.is_none() {
@@ -134,11 +155,13 @@ impl World {
             }
         }
         negotiator.use_saved(machine.agreement.clone(), machine.saved_lease, now);
+
         let statement = negotiator.statement(version, (proposer == node).then_some(proposal), now);
         let in_force = negotiator.in_force().cloned();
         self.tell_candidate(node, CandidateInput::Epoch(in_force));
+
         if theirs.is_none() {
-            if let Some(run) = self.machines[1 - node].process.as_ref().map(|it| it.run) {
+            if let Some(run) = self.machines[1 - node].process.as_ref().map(|process| process.run) {
                 let event = || Event::Own(run, OwnEvent::Agree(Some(statement.clone().into())));
                 self.send_datagram(node, 1 - node, event);
             }
