@@ -1,116 +1,174 @@
-//! What a node has to write to the log: about itself, as the holder, and as the leader.
+//! What a node has to write to the Raft log: about itself, as the holder, and as the leader.
 
-use super::{ALL_SLOTS, SlotChange, Slots, SpreadChange, SpreadState};
+use super::{ALL_SLOTS, Server, SlotChange, SlotTable, Slots, SpreadChange, SpreadState};
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// After this many probes in a row with the same result, the holder believes it.
+/// After this many probes in a row with the same result, the holder believes that result.
 const CERTAIN_PROBES: i16 = 3;
 
 /// What the holder's probes say about a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contact {
+    /// The server has answered several probes in a row.
     Answers,
+    /// The server has missed several probes in a row.
     Silent,
-    /// It has been silent for so long that its clients should get a reset.
+    /// The server has been silent for so long that its clients should get a reset.
     Gone,
 }
 
-/// How many of the last probes a server has answered in a row, or has missed if it is negative.
+/// The results of the last probes of a server.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ProbeHistory(i16);
+pub struct ProbeHistory {
+    /// The result of the last probe.
+    has_answered: bool,
+    /// How many probes in a row have had that result.
+    streak: i16,
+}
 
 impl ProbeHistory {
+    /// Adds the result of the newest probe.
     pub fn record(&mut self, has_answered: bool) {
-        let step = if has_answered { 1 } else { -1 };
-        self.0 = if self.0.signum() == step { self.0.saturating_add(step) } else { step };
+        if has_answered == self.has_answered {
+            self.streak = self.streak.saturating_add(1);
+        } else {
+            *self = Self { has_answered, streak: 1 };
+        }
     }
 
-    /// Returns `None` if it is too early to tell. A server is gone after `gone_after` probes.
+    /// Returns `None` if it is too early to tell. A server is gone after `gone_after` missed probes.
     pub fn contact(self, gone_after: i16) -> Option<Contact> {
-        match self.0 {
-            CERTAIN_PROBES.. => Some(Contact::Answers),
-            count if count > -CERTAIN_PROBES => None,
-            count if count > -gone_after => Some(Contact::Silent),
-            _ => Some(Contact::Gone),
+        if self.streak < CERTAIN_PROBES {
+            None
+        } else if self.has_answered {
+            Some(Contact::Answers)
+        } else if self.streak < gone_after {
+            Some(Contact::Silent)
+        } else {
+            Some(Contact::Gone)
         }
     }
 }
 
-/// The slots in which this node had TCP connections, when the table had a version and was known.
+/// The slots in which this node had TCP connections, at a time when all nodes knew the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusySlots {
+    /// The [`SlotTable::version`] at that time.
     pub version: u64,
+    /// The slots with at least one connection.
     pub slots: Slots,
-    /// How many those were.
+    /// The number of connections in these slots.
     pub connections: u32,
 }
 
 /// What a node knows about a VIP.
 #[derive(Clone, Debug)]
 pub struct VipFacts<'a> {
+    /// The VIP.
     pub address: IpAddr,
-    /// Its node address in that network. `None` if its kernel has no rules for the shared one.
+    /// The node's own address in the VIP's network. `None` if its kernel has no rules for the VIP.
     pub node_address: Option<IpAddr>,
-    /// 0 if it can't serve now.
+    /// The share of the clients that the node asks for. 0 if it can't serve now.
     pub weight: u8,
-    /// Its service works, even if it wants no clients.
+    /// The application behind the VIP works on this node, even if the node wants no clients.
     pub has_service: bool,
+    /// The node holds the VIP, and so passes packets on to the servers.
     pub is_holder: bool,
-    /// By the servers' node addresses.
+    /// What the probes say, by the servers' node addresses.
     pub contacts: &'a [(IpAddr, Contact)],
+    /// The result of the last search for connections: see [`SpreadState::needs_busy_slots`].
     pub busy: Option<BusySlots>,
+}
+
+impl VipFacts<'_> {
+    /// Returns the node address and the weight that this node should have in the table.
+    fn offer(&self, me: &NodeId, table: &SlotTable) -> Option<SlotChange> {
+        let Some(node_address) = self.node_address else {
+            // Without rules in its kernel, this node can't serve. It withdraws an earlier offer.
+            let listed = table.server(me)?;
+            return Some(SlotChange::Offer(listed.address, 0));
+        };
+
+        // If no other node takes new clients, the holder does, even if it wants none.
+        let is_other_open =
+            table.servers.iter().any(|server| server.node != *me && server.is_open());
+        let is_needed = self.is_holder && self.has_service && !is_other_open;
+        let weight = if is_needed { self.weight.max(1) } else { self.weight };
+        Some(SlotChange::Offer(node_address, weight))
+    }
+
+    /// Returns what the holder's probes say about another server, if a table of this `version` lacks it.
+    fn probe_result(&self, holder: &NodeId, server: &Server, version: u64) -> Option<SlotChange> {
+        let (_, contact) = self.contacts.iter().find(|(address, _)| *address == server.address)?;
+
+        let answers = *contact == Contact::Answers;
+        let has_stranded_slots = !answers && server.owned != 0;
+        if answers != server.is_reachable || has_stranded_slots {
+            return Some(SlotChange::Reach(holder.clone(), answers));
+        }
+
+        // A server that is gone can't report the end of its connections itself.
+        if *contact == Contact::Gone && server.weight == 0 {
+            return Some(SlotChange::Finish(version, ALL_SLOTS));
+        }
+        None
+    }
 }
 
 impl SpreadState {
     /// Returns true if this node has to look for connections in its former slots.
-    pub fn needs_busy_slots(&self, me: &NodeId, address: IpAddr) -> bool {
-        self.table(address).is_some_and(|table| {
-            table.is_known && table.server(me).is_some_and(|server| server.former != 0)
-        })
+    pub fn needs_busy_slots(&self, me: &NodeId, vip: IpAddr) -> bool {
+        let Some(table) = self.table(vip) else { return false };
+        // Until all nodes know the table, a former owner may still get new connections.
+        table.is_known && table.server(me).is_some_and(|server| server.former != 0)
     }
 
-    /// Adds what the log doesn't know yet to `changes`, and applies it.
+    /// Applies the facts that the Raft log doesn't have yet, and adds them to `changes`.
     pub fn plan_vip(&mut self, me: &NodeId, facts: &VipFacts, changes: &mut Vec<SpreadChange>) {
-        let before = self.table(facts.address).map(|table| (table.version, table.servers.clone()));
-        let (version, servers) = before.unwrap_or_default();
-        let mut plan = |node: &NodeId, change| {
-            let change = SpreadChange::Server(facts.address, node.clone(), change);
-            if self.apply(&change) {
-                changes.push(change);
-            }
-        };
+        let vip = facts.address;
+        let before = self.table(vip).cloned().unwrap_or_else(|| SlotTable::new(vip));
+
+        // Every node reports about itself.
         if let Some(busy) = facts.busy {
-            plan(me, SlotChange::Finish(busy.version, !busy.slots));
+            let idle_slots = !busy.slots;
+            self.plan(vip, me, SlotChange::Finish(busy.version, idle_slots), changes);
         }
-        let listed = servers.iter().find(|server| server.node == *me).map(|own| own.address);
-        if let Some(own) = facts.node_address.or(listed) {
-            let is_needed = facts.is_holder
-                && facts.has_service
-                && !servers.iter().any(|server| server.node != *me && server.is_open());
-            let weight = facts.weight.max(is_needed.into());
-            plan(me, SlotChange::Offer(own, facts.node_address.map_or(0, |_| weight)));
+        if let Some(offer) = facts.offer(me, &before) {
+            self.plan(vip, me, offer, changes);
         }
+
+        // The holder also reports which servers it reaches, beginning with itself.
         if !facts.is_holder || facts.node_address.is_none() {
             return;
         }
-        plan(me, SlotChange::Reach(me.clone(), true));
-        for server in servers.iter().filter(|server| server.node != *me) {
-            let contact = facts.contacts.iter().find(|(address, _)| *address == server.address);
-            let Some((_, contact)) = contact else { continue };
-            let answers = *contact == Contact::Answers;
-            if answers != server.is_reachable || !answers && server.owned != 0 {
-                plan(&server.node, SlotChange::Reach(me.clone(), answers));
-            } else if *contact == Contact::Gone && server.weight == 0 {
-                plan(&server.node, SlotChange::Finish(version, ALL_SLOTS));
+        self.plan(vip, me, SlotChange::Reach(me.clone(), true), changes);
+        for server in before.servers.iter().filter(|server| server.node != *me) {
+            if let Some(change) = facts.probe_result(me, server, before.version) {
+                self.plan(vip, &server.node, change, changes);
             }
         }
     }
 
-    /// For the leader: adds that nodes whose daemon is silent take no new clients, that removed nodes get
-    /// no packets, and that tables are no longer needed. `is_spread` says what the leader's
-    /// configuration has.
+    /// Applies a change of one server, and adds it to `changes` if it makes a difference.
+    fn plan(
+        &mut self,
+        vip: IpAddr,
+        node: &NodeId,
+        change: SlotChange,
+        changes: &mut Vec<SpreadChange>,
+    ) {
+        let change = SpreadChange::Server(vip, node.clone(), change);
+        let has_changed = self.apply(&change);
+        if has_changed {
+            changes.push(change);
+        }
+    }
+
+    /// Adds the leader's changes: it removes unused tables, and speaks for silent daemons.
+    ///
+    /// `is_spread` says whether the leader's configuration lets all nodes serve a VIP.
     pub fn plan_as_leader(
         &self,
         is_silent: &dyn Fn(&NodeId) -> bool,
@@ -119,13 +177,17 @@ impl SpreadState {
         changes: &mut Vec<SpreadChange>,
     ) {
         for table in &self.tables {
-            if table.servers.iter().all(|server| server.weight == 0) && !is_spread(table.address) {
+            let is_unwanted = table.servers.iter().all(|server| server.weight == 0);
+            if is_unwanted && !is_spread(table.address) {
                 changes.push(SpreadChange::Remove(table.address));
             }
+
             for server in table.servers.iter().filter(|server| is_silent(&server.node)) {
                 let change = if server.weight > 0 {
+                    // A silent node takes no new clients.
                     SlotChange::Offer(server.address, 0)
                 } else if server.former != 0 && is_removed(&server.node) {
+                    // A removed node gets no more packets for its old connections.
                     SlotChange::Finish(table.version, ALL_SLOTS)
                 } else {
                     continue;
@@ -135,28 +197,45 @@ impl SpreadState {
         }
     }
 
-    /// Returns the slots for this node's kernel. A holder serves the clients of a lost node at once,
-    /// because the leader may be lost, too.
+    /// Returns the slots for this node's kernel. A holder serves the clients of a lost node before
+    /// the Raft log says so, because the leader may be lost, too.
     ///
-    /// `losses` are those that it has planned and not written yet. This adds the ones in `planned`.
+    /// The caller keeps `losses` between calls: the reports of unreachable servers that aren't in
+    /// the Raft log yet. New ones are taken from `planned`.
     pub fn with_losses(&self, losses: &mut Vec<SpreadChange>, planned: &[SpreadChange]) -> Self {
         for change in planned {
-            if matches!(change, SpreadChange::Server(_, _, SlotChange::Reach(_, false)))
-                && !losses.contains(change)
-            {
+            if change.is_loss() && !losses.contains(change) {
                 losses.push(change.clone());
             }
         }
+        losses.retain(|loss| self.lacks_loss(loss));
+
+        // Apply the losses, and forget those that make no difference.
         let mut state = self.clone();
-        losses.retain(|loss| {
-            let SpreadChange::Server(address, node, _) = loss else { return false };
-            let server = self.table(*address).and_then(|table| table.server(node));
-            server.is_some_and(|server| server.is_reachable) && state.apply(loss)
-        });
-        // The versions of the log count, and nobody else knows these tables.
-        for table in state.tables.iter_mut().filter(|table| table.version > self.version) {
-            table.version = 0;
+        losses.retain(|loss| state.apply(loss));
+
+        // Only the Raft log assigns versions. A table that was changed here gets version 0, so that
+        // nothing that this node reports about it counts for a table in the Raft log.
+        for table in &mut state.tables {
+            if table.version > self.version {
+                table.version = 0;
+            }
         }
-        Self { version: self.version, ..state }
+        state.version = self.version;
+        state
+    }
+
+    /// Returns true if the server that a `loss` names is still listed as reachable.
+    fn lacks_loss(&self, loss: &SpreadChange) -> bool {
+        let SpreadChange::Server(vip, node, _) = loss else { return false };
+        let server = self.table(*vip).and_then(|table| table.server(node));
+        server.is_some_and(|server| server.is_reachable)
+    }
+}
+
+impl SpreadChange {
+    /// Returns true if the holder reports that it can't reach a server.
+    fn is_loss(&self) -> bool {
+        matches!(self, Self::Server(_, _, SlotChange::Reach(_, false)))
     }
 }

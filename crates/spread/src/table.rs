@@ -11,36 +11,84 @@ pub const MAX_SERVERS: usize = 20;
 /// A node that serves a VIP, or wants to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
+    /// The server's name.
     pub node: NodeId,
-    /// Its node address in the network of the shared one.
+    /// The server's node address in the VIP's network.
     pub address: IpAddr,
-    /// Its share of the clients, compared with the others. 0 if it takes no new ones.
+    /// The server's share of the clients, compared with the others. 0 if it takes no new ones.
     pub weight: u8,
-    /// The holder can pass packets on to it.
+    /// The holder can pass packets on to the server.
     pub is_reachable: bool,
+    /// The slots in which the server accepts new connections.
     pub owned: Slots,
-    /// Slots that it gets as soon as all nodes know that.
+    /// The slots that the server gets as soon as all nodes know this table.
     pub next: Slots,
-    /// Slots of others in which it may still have connections.
+    /// The slots of others in which the server may still have connections.
     pub former: Slots,
 }
 
+/// Orders the servers that could get one more slot. The first field that differs decides.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    /// The quotient of the Sainte-Laguë method, times [`Self::SCALE`].
+    quotient: u32,
+    /// The server owns that many slots already.
+    avoids_move: bool,
+}
+
+impl Claim {
+    /// Keeps the fraction in a division of integers.
+    const SCALE: u32 = 1 << 16;
+}
+
 impl Server {
-    /// Returns true if it should get new clients.
+    /// Creates a server without slots. It gets none before the holder has reached it.
+    fn new(node: NodeId, address: IpAddr, weight: u8) -> Self {
+        Self { node, address, weight, is_reachable: false, owned: 0, next: 0, former: 0 }
+    }
+
+    /// Returns true if the server should get new clients.
     pub fn is_open(&self) -> bool {
         self.weight > 0 && self.is_reachable
     }
 
-    /// Returns the slots of others whose packets it gets, too.
+    /// Returns the slots of others whose packets the server gets, too.
     pub fn copied(&self) -> Slots {
         self.next | self.former
     }
 
+    /// Returns true if the server wants clients, or may still have some.
+    fn is_in_use(&self) -> bool {
+        self.weight > 0 || self.owned != 0 || self.former != 0
+    }
+
+    /// Returns true if the server's sets contain only slots that exist.
+    fn has_valid_slots(&self) -> bool {
+        (self.owned | self.copied()) & !ALL_SLOTS == 0
+    }
+
+    /// Returns true if the server keeps a `slot` that it owns, when it should have `share` slots.
+    fn keeps(&self, slot: Slots, share: u32) -> bool {
+        // A server that owns too many slots keeps its lowest ones.
+        let lower_slots = self.owned & (slot - 1);
+        lower_slots.count_ones() < share
+    }
+
+    /// Returns how much the server deserves one more slot than `share`.
+    fn claim(&self, share: u32) -> Claim {
+        Claim {
+            quotient: u32::from(self.weight) * Claim::SCALE / (2 * share + 1),
+            avoids_move: self.owned.count_ones() > share,
+        }
+    }
+
+    /// Makes the server a former owner of those `slots` that it owns.
     fn give_up(&mut self, slots: Slots) {
         self.former |= self.owned & slots;
         self.owned &= !slots;
     }
 
+    /// Makes the server the owner of these slots.
     fn take(&mut self, slots: Slots) {
         self.owned |= slots;
         self.former &= !slots;
@@ -50,21 +98,26 @@ impl Server {
 /// The nodes that serve one VIP together. The holder serves slots without an owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotTable {
+    /// The VIP.
     pub address: IpAddr,
     /// The [`SpreadState::version`] of the last change that all nodes have to know.
     pub version: u64,
-    /// All nodes know it, so only the owners get new clients.
+    /// All nodes know this version, so only the owners get new clients.
     pub is_known: bool,
+    /// At most [`MAX_SERVERS`], in the order in which they have joined.
     pub servers: Vec<Server>,
 }
 
 /// The slots of all VIPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadState {
+    /// Counts the changes, of any table, that all nodes have to know.
     pub version: u64,
+    /// One for each VIP that has servers.
     pub tables: Vec<SlotTable>,
 }
 
+/// A change of the [`SpreadState`], as it is written to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpreadChange {
     /// Concerns a VIP and one of its servers.
@@ -75,6 +128,7 @@ pub enum SpreadChange {
     Remove(IpAddr),
 }
 
+/// A change that concerns one server of a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlotChange {
     /// The server's node address and weight. From itself, or from the leader if it is silent.
@@ -87,67 +141,62 @@ pub enum SlotChange {
 }
 
 impl SpreadState {
-    pub fn table(&self, address: IpAddr) -> Option<&SlotTable> {
-        self.tables.iter().find(|table| table.address == address)
+    /// Returns `None` if the VIP has no servers. Its holder then serves all clients.
+    pub fn table(&self, vip: IpAddr) -> Option<&SlotTable> {
+        self.tables.iter().find(|table| table.address == vip)
     }
 
+    /// Returns false if a state from a file or a peer is too large, or has slots that don't exist.
     pub fn is_within_limits(&self) -> bool {
-        let is_valid = |server: &Server| server.owned | server.copied() <= ALL_SLOTS;
-        self.tables.len() <= MAX_SPREAD_VIPS
-            && self.version < u64::MAX / 2
-            && (self.tables.iter())
-                .all(|t| t.servers.len() <= MAX_SERVERS && t.servers.iter().all(is_valid))
+        let is_far_from_overflow = self.version < u64::MAX / 2;
+        is_far_from_overflow
+            && self.tables.len() <= MAX_SPREAD_VIPS
+            && self.tables.iter().all(SlotTable::is_within_limits)
     }
 
     /// Applies a change. Returns false if it makes no difference.
     pub fn apply(&mut self, change: &SpreadChange) -> bool {
-        if let SpreadChange::Server(address, _, SlotChange::Offer(_, 1..)) = *change
-            && self.table(address).is_none()
-            && self.tables.len() < MAX_SPREAD_VIPS
-        {
-            self.tables.push(SlotTable { address, version: 0, is_known: false, servers: vec![] });
-        }
+        self.add_table_for(change);
+
         let mut has_changed = false;
-        for table in &mut self.tables {
-            let before = match change {
-                SpreadChange::Server(address, node, change) if *address == table.address => {
-                    let before = table.clone();
-                    table.change_server(node, change);
-                    before
-                }
-                SpreadChange::Known(version) if table.version <= *version => {
-                    let before = table.clone();
-                    table.is_known = true;
-                    table.change_owners();
-                    before
-                }
-                SpreadChange::Remove(address) if *address == table.address => {
-                    table.servers.clear();
-                    table.clone()
-                }
-                _ => continue,
-            };
+        for table in self.tables.iter_mut().filter(|table| table.is_affected_by(change)) {
+            let before = table.clone();
+            table.apply(change);
             if *table == before && !table.servers.is_empty() {
                 continue;
             }
+
             table.choose_next_owners();
-            table.servers.retain(|server| server.weight > 0 || server.owned | server.former != 0);
-            let has_moved = |server: &Server| {
-                let old = before.server(&server.node).map(|old| (old.address, old.owned, old.next));
-                old != Some((server.address, server.owned, server.next))
-            };
-            if table.servers.iter().any(has_moved) {
+            table.servers.retain(Server::is_in_use);
+            if table.has_new_routes(&before) {
                 self.version += 1;
-                (table.version, table.is_known) = (self.version, false);
+                table.version = self.version;
+                table.is_known = false;
             }
+
+            // A table without servers is removed below, which is a change too.
             has_changed |= *table != before || table.servers.is_empty();
         }
+
         self.tables.retain(|table| !table.servers.is_empty());
         has_changed
+    }
+
+    /// Adds an empty table if a change is the first offer to serve its VIP, and there is room.
+    fn add_table_for(&mut self, change: &SpreadChange) {
+        let SpreadChange::Server(vip, _, SlotChange::Offer(_, weight)) = *change else { return };
+        if weight > 0 && self.table(vip).is_none() && self.tables.len() < MAX_SPREAD_VIPS {
+            self.tables.push(SlotTable::new(vip));
+        }
     }
 }
 
 impl SlotTable {
+    pub(crate) fn new(vip: IpAddr) -> Self {
+        Self { address: vip, version: 0, is_known: false, servers: Vec::new() }
+    }
+
+    /// Returns `None` unless the node wants clients, or may still have some.
     pub fn server(&self, node: &NodeId) -> Option<&Server> {
         self.servers.iter().find(|server| server.node == *node)
     }
@@ -167,40 +216,81 @@ impl SlotTable {
             && self.servers.iter().any(Server::is_open)
     }
 
-    fn change_server(&mut self, node: &NodeId, change: &SlotChange) {
-        if let SlotChange::Offer(address, weight) = *change
-            && self.server(node).is_none()
-            && self.servers.len() < MAX_SERVERS
-        {
-            let (node, is_reachable, owned, next, former) = (node.clone(), false, 0, 0, 0);
-            self.servers.push(Server { node, address, weight, is_reachable, owned, next, former });
-        }
-        let version = self.version;
-        let Some(server) = self.server_mut(node) else { return };
+    fn is_within_limits(&self) -> bool {
+        self.servers.len() <= MAX_SERVERS && self.servers.iter().all(Server::has_valid_slots)
+    }
+
+    fn is_affected_by(&self, change: &SpreadChange) -> bool {
         match change {
-            SlotChange::Offer(address, weight) => {
-                (server.address, server.weight) = (*address, *weight)
+            SpreadChange::Server(vip, ..) | SpreadChange::Remove(vip) => *vip == self.address,
+            SpreadChange::Known(version) => self.version <= *version,
+        }
+    }
+
+    /// Returns true if packets have to go to other places than `before`, which all nodes must learn.
+    fn has_new_routes(&self, before: &Self) -> bool {
+        self.servers.iter().any(|server| {
+            let Some(old) = before.server(&server.node) else { return true };
+            old.address != server.address || old.owned != server.owned || old.next != server.next
+        })
+    }
+
+    fn apply(&mut self, change: &SpreadChange) {
+        match change {
+            SpreadChange::Server(_, node, change) => self.change_server(node, change),
+            SpreadChange::Known(_) => {
+                self.is_known = true;
+                self.change_owners();
             }
-            SlotChange::Finish(of, slots) => {
-                if *of == version {
-                    server.former &= !slots;
-                }
-            }
+            SpreadChange::Remove(_) => self.servers.clear(),
+        }
+    }
+
+    fn change_server(&mut self, node: &NodeId, change: &SlotChange) {
+        match change {
+            SlotChange::Offer(address, weight) => self.record_offer(node, *address, *weight),
             SlotChange::Reach(holder, is_reachable) => {
-                server.is_reachable = *is_reachable;
-                // The holder has served them since it noticed the loss, whoever owns them by now.
-                let served = if *is_reachable { 0 } else { server.owned | server.former };
-                server.give_up(served);
-                let owned = self.servers.iter().fold(0, |slots, server| slots | server.owned);
-                if let Some(holder) = self.server_mut(holder) {
-                    holder.take(ALL_SLOTS & !owned);
-                    holder.former |= served & !holder.owned;
+                self.record_reach(node, holder, *is_reachable)
+            }
+            SlotChange::Finish(version, slots) => {
+                // Under a later version, the server may have got new connections in these slots.
+                if *version == self.version
+                    && let Some(server) = self.server_mut(node)
+                {
+                    server.former &= !slots;
                 }
             }
         }
     }
 
-    /// Takes the second step for all slots that have a next owner.
+    /// Updates a server, or adds it if there is room.
+    fn record_offer(&mut self, node: &NodeId, address: IpAddr, weight: u8) {
+        if let Some(server) = self.server_mut(node) {
+            server.address = address;
+            server.weight = weight;
+        } else if self.servers.len() < MAX_SERVERS {
+            self.servers.push(Server::new(node.clone(), address, weight));
+        }
+    }
+
+    /// Records whether the holder reaches a server. The holder gets all slots that then have no owner.
+    fn record_reach(&mut self, node: &NodeId, holder: &NodeId, is_reachable: bool) {
+        let Some(server) = self.server_mut(node) else { return };
+        server.is_reachable = is_reachable;
+        let lost_slots = if is_reachable { 0 } else { server.owned | server.former };
+        server.give_up(lost_slots);
+
+        let owned = self.servers.iter().fold(0, |slots, server| slots | server.owned);
+        let without_owner = ALL_SLOTS & !owned;
+        if let Some(holder) = self.server_mut(holder) {
+            holder.take(without_owner);
+            // The holder has served the lost slots since it noticed the loss. So it may have
+            // connections even in those that another server owns by now.
+            holder.former |= lost_slots & !holder.owned;
+        }
+    }
+
+    /// Gives each slot that has a next owner to that server: the second step of a move.
     fn change_owners(&mut self) {
         let moving = self.servers.iter().fold(0, |slots, server| slots | server.next);
         for server in &mut self.servers {
@@ -210,53 +300,62 @@ impl SlotTable {
         }
     }
 
-    /// Takes the first step for as few slots as possible, so that shares will follow the weights.
+    /// Names a next owner for as few slots as possible, so that the shares will follow the weights:
+    /// the first step of a move.
     fn choose_next_owners(&mut self) {
-        self.servers.iter_mut().for_each(|server| server.next = 0);
-        let mut shares = vec![0; self.servers.len()];
-        for _ in 0..SLOT_COUNT {
-            // The Sainte-Laguë method. Of equal servers, one that already has the slot wins.
-            let rank = |(server, share): &(&Server, &mut u32)| {
-                let claim = (u32::from(server.weight) << 16) / (2 * **share + 1);
-                (claim, server.owned.count_ones() > **share)
-            };
-            let open = self.servers.iter().zip(&mut shares).filter(|(server, _)| server.is_open());
-            let Some((_, share)) = open.max_by_key(rank) else { return };
-            *share += 1;
+        for server in &mut self.servers {
+            server.next = 0;
         }
-        for slot in (0..SLOT_COUNT).map(|n| 1 << n) {
+        let Some(shares) = self.fair_shares() else { return };
+
+        for number in 0..SLOT_COUNT {
+            let slot: Slots = 1 << number;
             let owner = self.servers.iter().position(|server| server.owned & slot != 0);
-            if let Some(owner) = owner {
-                // It keeps its lowest slots.
-                let lower = self.servers[owner].owned & (slot - 1);
-                if lower.count_ones() < shares[owner] {
-                    continue;
-                }
-            }
-            let lacks = |(server, share): &(&mut Server, &u32)| {
-                (server.owned | server.next).count_ones() < **share
-            };
-            let lacking = self.servers.iter_mut().zip(&shares).filter(lacks);
-            if let Some((server, _)) = lacking.max_by_key(|(server, _)| server.former & slot) {
+            let stays = owner.is_some_and(|owner| self.servers[owner].keeps(slot, shares[owner]));
+            if !stays && let Some(server) = self.find_next_owner(slot, &shares) {
                 server.next |= slot;
             }
         }
     }
+
+    /// Returns how many slots each server should have, in the order of `servers`. `None` if no server
+    /// is open.
+    fn fair_shares(&self) -> Option<Vec<u32>> {
+        // Hand out one slot at a time, to the open server with the greatest claim.
+        let mut shares = vec![0; self.servers.len()];
+        for _ in 0..SLOT_COUNT {
+            let open = self.servers.iter().enumerate().filter(|(_, server)| server.is_open());
+            let (winner, _) = open.max_by_key(|(index, server)| server.claim(shares[*index]))?;
+            shares[winner] += 1;
+        }
+        Some(shares)
+    }
+
+    /// Returns a server that has fewer slots than its share.
+    fn find_next_owner(&mut self, slot: Slots, shares: &[u32]) -> Option<&mut Server> {
+        debug_assert_eq!(shares.len(), self.servers.len());
+        let below_share = self.servers.iter_mut().zip(shares).filter_map(|(server, share)| {
+            let slot_count = (server.owned | server.next).count_ones();
+            (slot_count < *share).then_some(server)
+        });
+
+        // A former owner goes first, because it gets the slot's packets anyway.
+        below_share.max_by_key(|server| server.former & slot != 0)
+    }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
-    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
     fn node(n: u8) -> NodeId {
         NodeId::new(&format!("n{n}")).unwrap()
     }
 
     fn change(state: &mut SpreadState, n: u8, change: SlotChange) -> bool {
-        state.apply(&SpreadChange::Server(ADDRESS, node(n), change))
+        state.apply(&SpreadChange::Server(VIP, node(n), change))
     }
 
     /// n1 is the holder.
@@ -297,7 +396,9 @@ mod tests {
     #[test]
     fn a_drained_node_leaves_the_table_but_the_last_one_keeps_its_clients() {
         let state = &mut SpreadState::default();
-        (1..3).for_each(|n| offer(state, n, 1));
+        for n in 1..3 {
+            offer(state, n, 1);
+        }
         settle(state);
         offer(state, 2, 0);
         settle(state);

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
+const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 /// The last node is behind a filter, so the holder can never pass packets on to it.
 const NODES: usize = 5;
 const FILTERED: usize = NODES - 1;
@@ -57,7 +57,7 @@ struct World {
     holder: usize,
     last_holder: usize,
     moved_at: u64,
-    /// The node that has failed, and when it is repaired. The address doesn't move until a little later.
+    /// The node that has failed, and when it is repaired. The VIP doesn't move until a little later.
     failure: Option<(usize, u64)>,
     calm_until: u64,
     connection_count: u64,
@@ -114,7 +114,9 @@ fn simulate(seed: u64) -> Result<u64, String> {
     while world.now < END {
         world.now += STEP;
         world.cause_events();
-        (0..NODES).for_each(|node| world.run_node(node));
+        for node in 0..NODES {
+            world.run_node(node);
+        }
         world.run_leader();
         world.run_clients().map_err(|what| format!("seed {seed}, {} ms: {what}", world.now))?;
     }
@@ -122,9 +124,10 @@ fn simulate(seed: u64) -> Result<u64, String> {
     let is_idle = table.is_known && table.shared_slots() == 0;
     let has_share =
         |n: usize| table.server(&world.ids[n]).is_some_and(|s| s.owned.count_ones() == 15);
-    match is_idle && (0..FILTERED).all(has_share) {
-        true => Ok(world.connection_count),
-        false => Err(format!("seed {seed}: the slots don't come to rest: {table:?}")),
+    if is_idle && (0..FILTERED).all(has_share) {
+        Ok(world.connection_count)
+    } else {
+        Err(format!("seed {seed}: the slots don't come to rest: {table:?}"))
     }
 }
 
@@ -140,7 +143,10 @@ impl World {
             (self.nodes[failed].dead_since, self.nodes[failed].cut_since) = (None, None);
         }
         if now > EVENTS[1] {
-            return self.nodes.iter_mut().for_each(|node| node.weight = 1);
+            for node in &mut self.nodes {
+                node.weight = 1;
+            }
+            return;
         }
         if now > EVENTS[0] && self.rng.chance(0.03) {
             // Node 0 always serves: the last one would keep its clients.
@@ -150,13 +156,13 @@ impl World {
             return;
         }
         if self.rng.chance(0.05) {
-            self.move_address(node);
+            self.move_vip(node);
         } else if node != 0 && now > self.moved_at + 700 && self.rng.chance(0.03) {
             self.fail(node);
         }
     }
 
-    fn move_address(&mut self, to: usize) {
+    fn move_vip(&mut self, to: usize) {
         if to != self.holder {
             (self.last_holder, self.holder, self.moved_at) = (self.holder, to, self.now);
             self.nodes[to].probes = Default::default();
@@ -189,7 +195,7 @@ impl World {
         (self.failure, self.calm_until) =
             (Some((failed, now + length)), now + length.max(3000) + 3000);
         if failed == self.holder {
-            self.move_address(0);
+            self.move_vip(0);
             self.last_holder = 0;
         }
     }
@@ -207,7 +213,7 @@ impl World {
         }
         if now >= node.kernel_at {
             (node.kernel, node.kernel_at) = (node.ordered.clone(), delays[1]);
-            if node.kernel.needs_busy_slots(me, ADDRESS) {
+            if node.kernel.needs_busy_slots(me, VIP) {
                 let slots = node.connections.iter().fold(0, |slots, (slot, _)| slots | slot);
                 node.busy = Some(BusySlots {
                     version: node.kernel.tables[0].version,
@@ -217,12 +223,14 @@ impl World {
             }
         }
         if n == self.holder && now.is_multiple_of(PROBE_INTERVAL) {
-            node.probes.iter_mut().zip(answers).for_each(|(probe, answers)| probe.record(answers));
+            for (probe, answers) in node.probes.iter_mut().zip(answers) {
+                probe.record(answers);
+            }
         }
         let contact = |m: usize| Some((node_address(m), node.probes[m].contact(30)?));
         let contacts: Vec<_> = (0..NODES).filter_map(contact).collect();
         let facts = VipFacts {
-            address: ADDRESS,
+            address: VIP,
             node_address: Some(node_address(n)),
             weight: node.weight,
             has_service: true,
@@ -247,9 +255,13 @@ impl World {
                 self.writes.push_back((at, from, changes));
                 continue;
             }
-            from.into_iter().for_each(|from| self.nodes[from].is_writing = false);
+            if let Some(from) = from {
+                self.nodes[from].is_writing = false;
+            }
             if now >= self.leaderless_until {
-                changes.iter().for_each(|change| _ = Rc::make_mut(&mut self.log).apply(change));
+                for change in &changes {
+                    _ = Rc::make_mut(&mut self.log).apply(change);
+                }
             }
         }
         if now < self.leaderless_until || self.writes.iter().any(|(_, from, _)| from.is_none()) {
@@ -280,7 +292,7 @@ impl World {
 
     /// Returns the owner of a slot according to a node's kernel, and whether `to` gets its packets.
     fn route(&self, from: usize, slot: Slots, to: usize) -> (usize, bool) {
-        let table = self.nodes[from].kernel.table(ADDRESS);
+        let table = self.nodes[from].kernel.table(VIP);
         let server = |n: usize| table.and_then(|table| table.server(&self.ids[n]));
         let owner = (0..NODES).find(|n| server(*n).is_some_and(|s| s.owned & slot != 0));
         let owner = owner.unwrap_or(from);
@@ -294,7 +306,9 @@ impl World {
         // Some clients haven't heard of the last move yet.
         let is_late = now < self.moved_at + 100 && self.rng.chance(0.3);
         let entry = if is_late { self.last_holder } else { self.holder };
-        self.nodes.iter_mut().for_each(|node| node.connections.retain(|(_, end)| now < *end));
+        for node in &mut self.nodes {
+            node.connections.retain(|(_, end)| now < *end);
+        }
         for (n, node) in self.nodes.iter().enumerate() {
             if node.connections.iter().any(|(slot, _)| !self.route(entry, *slot, n).1) {
                 return Err(format!("a connection of n{n} breaks: n{entry} doesn't pass it on"));
@@ -308,7 +322,7 @@ impl World {
         let (owner, _) = self.route(entry, slot, entry);
         // A known limit: a holder that takes no clients has no entry. If another node is lost then, it
         // serves that one's slots without a record, and these connections don't survive a move.
-        let table = self.nodes[entry].kernel.table(ADDRESS);
+        let table = self.nodes[entry].kernel.table(VIP);
         let has_record = table.is_none_or(|table| table.server(&self.ids[owner]).is_some());
         let node = &mut self.nodes[owner];
         let for_longer = |since: Option<u64>, limit| since.is_some_and(|since| now > since + limit);
