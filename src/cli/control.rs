@@ -39,7 +39,8 @@ fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
         return Err(problems.into());
     }
 
-    // The file may have been damaged after the node's start.
+    // The file is invalid, but a node is running. Use that node, because the file may have been
+    // damaged after its start.
     eprintln!(
         "{problems}\nA running node keeps its configuration, but can't start with this file."
     );
@@ -92,7 +93,8 @@ fn is_abandoned(socket: &Path) -> bool {
     UnixStream::connect(socket).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Lists the sockets of the nodes in this network namespace. Others have other addresses and VIPs.
+/// Lists the control sockets of the nodes that run in this network namespace. Nodes in other
+/// namespaces are left out, because their addresses and VIPs are separate.
 pub(super) fn list_sockets_of_this_network() -> Vec<PathBuf> {
     let sockets = list_running_sockets();
     let Some(table) = host::read_proc("net/unix") else { return sockets };
@@ -112,7 +114,8 @@ pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Ou
     Ok(print(&answer))
 }
 
-/// `node recover`: asks for the administrator's promise, if the node needs one.
+/// `node recover`: tells the running node to recover. If that node can't reach some others, the
+/// administrator must first promise that they are switched off.
 pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
     let socket = find_socket(args.config.as_deref())?;
     let request = ControlRequest::Command(ControlCommand::Recover { is_promised: args.yes });
@@ -177,7 +180,7 @@ fn print_with_code(text: &str, code: u8) -> ProgramExit {
     }
 }
 
-/// `reload`: checks the file, then has this node use it.
+/// `reload`: checks the file, and then tells the running node to use it.
 pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let file = match &args.config {

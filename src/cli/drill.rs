@@ -29,7 +29,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Prints each move, and then the reports. A signal stops the drill early.
+/// `drill`: moves each VIP through all nodes and back. Prints each move, and then a report for each
+/// VIP. A signal stops the drill early.
 ///
 /// # Errors
 /// What went wrong, followed by the reports so far.
@@ -109,22 +110,23 @@ struct Observations {
 
 impl VipDrill {
     fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, Failure> {
-        let DrillPlan { address, holder, others, .. } = plan;
-        let vip = config.vips.iter().find(|vip| vip.address == address);
-        let vip = vip.ok_or_else(|| {
+        let DrillPlan { address: vip, holder, others, .. } = plan;
+        let vip_config = config.vips.iter().find(|listed| listed.address == vip);
+        let vip_config = vip_config.ok_or_else(|| {
             format!(
-                "{address} is not in this configuration. Choose the one of the running node with `-c FILE`"
+                "{vip} is not in this configuration. Choose the one of the running node with `-c FILE`"
             )
         })?;
 
-        let client = ClientPort::list(config, vip, port).remove(0);
+        // The list always has at least one port.
+        let client = ClientPort::list(config, vip_config, port).remove(0);
         if client.has_no_service() {
             print(&format!(
-                "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
+                "{vip} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
             ));
         }
 
-        let owner_probe = OwnerProbe::open(&expected_interface(config, vip), address);
+        let owner_probe = OwnerProbe::open(&expected_interface(config, vip_config), vip);
         if let Err(e) = &owner_probe {
             print(&format!(
                 "This doesn't test whether two machines answer at once: can't send probes ({e})"
@@ -133,7 +135,7 @@ impl VipDrill {
 
         Ok(Self {
             socket: config.control_socket.clone(),
-            vip: address,
+            vip,
             home: holder,
             others,
             port,
@@ -143,7 +145,8 @@ impl VipDrill {
         })
     }
 
-    /// Runs the drill, and returns its report. An error during the moves ends with the report, too.
+    /// Runs the drill, and returns its report. If the drill fails after the moves have begun, the
+    /// report is appended to the error message.
     fn run(&self, signals: &SignalReader) -> Result<String, Failure> {
         let timeout = self.measure_timeout().map_err(|reason| {
             format!("{} doesn't answer, even before anything moves: {reason}", self.vip)
@@ -228,6 +231,7 @@ impl VipDrill {
     fn make_tour(&self, signals: &SignalReader) -> Tour {
         let mut moves = 0;
         let visits = self.visit_nodes(signals, &mut moves);
+        // After successful visits, the VIP is at home already, and this moves nothing.
         let way_back = self.move_to(&self.home, &mut moves);
         Tour { moves, result: visits.and(way_back) }
     }
@@ -245,7 +249,7 @@ impl VipDrill {
 
     /// Leaves the VIP on `node` for a while. Fails if the client gets no answer there.
     fn stay_on(&self, node: &str) -> Result<(), Failure> {
-        // The next answer may still come from the previous node.
+        // Wait for two more answers, because the first one may still come from the previous node.
         let needed = self.answers.load(Ordering::Relaxed) + 2;
         sleep(TIME_PER_NODE);
 
@@ -334,8 +338,8 @@ impl VipDrill {
     }
 }
 
-/// Returns true if two machines have answered both probes. One probe proves nothing: the VIP may
-/// move between two of its answers.
+/// Returns true if at least two machines have answered both of two consecutive probes. Two answers
+/// to a single probe prove no split brain, because the VIP may have moved between the answers.
 fn is_double(first: &[MacAddress], second: &[MacAddress]) -> bool {
     first.iter().filter(|owner| second.contains(owner)).count() > 1
 }

@@ -98,7 +98,8 @@ fn print_pod_with_flags(image: &str, mut values: Vec<KeyOverride>) -> Outcome {
     }
 
     let mount = match values.iter().find(|flag| flag.sets("kubeconfig")) {
-        // Only the file, because its directory has the keys of the cluster's authority.
+        // Mount only the kubeconfig, because its directory also has the keys of the cluster's
+        // certificate authority.
         Some(flag) => HostMount { path: &flag.value, path_type: "File", is_read_only: true },
         // This directory has the secret of the nodes.
         None => {
@@ -117,7 +118,8 @@ fn print_daemonset(image: &str, mut values: Vec<KeyOverride>) -> Outcome {
         format!("{}---\n{}", render_permissions(&values), render_daemonset(image, &values));
     let exit = print(&name_after_lease(manifest, &values));
 
-    // A kubeconfig stands in for the Pods' service account. Without either, the check would demand `nodes`.
+    // This flag is only for the check, and isn't in the manifest. The Pods will have a service
+    // account, which this process lacks. Without any credentials, the check would demand `nodes`.
     values.push(KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG));
     check_flags(values)?;
     Ok(exit)
@@ -188,7 +190,8 @@ fn find_leases(values: &[KeyOverride], key: &str) -> Option<LeaseNames> {
     LeaseNames::parse(flag.value.trim_matches(['[', ']'])).ok()
 }
 
-/// Returns `permissions` for these Leases instead of the `default` one.
+/// Rewrites the RBAC manifest `permissions` so that it gives access to `leases` instead of the
+/// Lease named `default`.
 fn allow_leases(permissions: &str, default: &str, leases: Option<LeaseNames>) -> String {
     let Some(LeaseNames { own, awaited }) = leases else { return permissions.to_owned() };
 
@@ -221,8 +224,8 @@ fn render_lease_role(LeaseName { namespace, name }: &LeaseName) -> String {
     permissions
 }
 
-/// Gives an installation with a Lease of its own also its own objects and directories, so that it can run
-/// beside another one.
+/// If the flags choose another Lease than the default, renames the objects and host directories in
+/// `manifest` after that Lease. This lets two installations run in one cluster.
 fn name_after_lease(mut manifest: String, values: &[KeyOverride]) -> String {
     let defaults = [DEFAULT_LEASE_NAME, DEFAULT_SERVICES_LEASE_NAME].map(LeaseName::new);
     let custom_lease = ["leaseName", "servicesLeaseName"]
@@ -265,8 +268,8 @@ pub(crate) fn import_config(files: &[PathBuf]) -> Outcome {
     Err(reason.into())
 }
 
-/// Returns the importer in the directory of this binary. That may be /tmp, so a file of another user
-/// doesn't count.
+/// Returns the importer in the directory of this binary, if it belongs to root or to this binary's
+/// owner. The directory may be /tmp, where any user could have put a program with that name.
 fn find_importer_nearby() -> Option<PathBuf> {
     let this_binary = std::env::current_exe().ok()?;
     let importer = this_binary.with_file_name(IMPORT_PROGRAM);
@@ -293,7 +296,8 @@ pub(crate) fn create_secret(args: &SampleSecretArgs) -> Outcome {
 pub(crate) fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
     kube_vip_sys::file::create_parent(file)?;
     secret::create_secret_file(file, text)?;
-    // Without root or the unit's user, the file belongs to the user who runs the node.
+    // Sharing fails if this process isn't root, or if the unit's user doesn't exist. That is fine:
+    // the file then belongs to the user who runs the node.
     let _ = share_with_unit(file);
     Ok(())
 }

@@ -13,7 +13,8 @@ pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
     for arg in args {
         if let Some(long) = arg.strip_prefix("--") {
             let (name, value) = split_value(long);
-            // Folding also removes the one dash that argh expects inside a documented flag.
+            // `fold_flag_name` changes the name to lower case and removes all dashes. argh knows
+            // `--health-check` only with the dash in the middle, so that dash is put back.
             let name = fold_flag_name(name).replace("healthcheck", "health-check");
             push_flag(format!("--{name}"), value, &mut out);
         } else if arg.starts_with('-') && arg.len() > 1 {
@@ -33,7 +34,8 @@ pub(super) fn split_value(flag: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Adds a flag, except a switch with `=false`.
+/// Appends a flag and its value to `out`. The values `true` and `false` mark a switch, which takes
+/// no value in argh: with `true` only the flag is appended, and with `false` nothing.
 fn push_flag(flag: String, value: Option<&str>, out: &mut Vec<String>) {
     match value {
         Some("false") => {}

@@ -43,7 +43,8 @@ fn is_journal() -> bool {
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata) -> bool {
-        // Libraries log each failed attempt. Their errors reach our own code, which logs them once.
+        // Records of libraries are dropped, because libraries log each failed attempt. Their errors
+        // also reach kube-vip's own code, which logs them once.
         metadata.level() <= log::max_level() && metadata.target().starts_with("kube_vip")
     }
 

@@ -77,7 +77,8 @@ struct DaemonEnds {
 
 /// `start`: runs this node until it is stopped.
 pub(crate) fn run(args: &StartArgs) -> Outcome {
-    // An emulator may have threads of its own. Only those that start later forbid a fork.
+    // `process::fork` fails if this program has started threads. Count the threads that exist
+    // already, so that it can ignore those of an emulator such as qemu-user.
     let initial_threads = process::count_threads().unwrap_or(1);
 
     let overrides = args.overrides();
@@ -108,7 +109,8 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
     if default.exists() {
         return Some(default);
     }
-    // Loading the flags will tell the user what they lack.
+    // There is no file, and any flags are incomplete or invalid. Go on with such flags anyway, so
+    // that loading them tells the user what is wrong.
     has_flags.then_some(no_file)
 }
 
@@ -129,7 +131,8 @@ fn prepare(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     Ok(setup)
 }
 
-/// `KUBE_VIP_LOG` lets a drop-in of the unit choose the level, without repeating the command line.
+/// Returns the level from `--log`, or else from `KUBE_VIP_LOG`. The variable lets a systemd drop-in
+/// choose the level without repeating the command line.
 fn choose_log_level(args: &StartArgs) -> Result<log::LevelFilter, String> {
     if let Some(level) = args.log {
         return Ok(level);
@@ -308,6 +311,7 @@ fn run_keeper(setup: Setup, ends: KeeperEnds, secret: &ExitSecret, daemon_pid: P
         Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
     let keeper = Keeper::open(first_config, secret, read_again)?;
 
+    // This byte tells the waiting daemon that the VIPs of an earlier run are gone.
     let _ = ready.write_all(&[0]); // if the daemon has ended, the keeper notices it
     drop(ready);
 
@@ -350,6 +354,7 @@ fn run_daemon(
 
     let link = match ends {
         Some(DaemonEnds { mut ready, link }) => {
+            // Wait for the byte that the keeper writes when the VIPs of an earlier run are gone.
             if ready.read_exact(&mut [0]).is_err() {
                 return Ok(ProgramExit::Failed); // the keeper has said why
             }
@@ -445,8 +450,9 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     Ok(print(&lines.join("\n")))
 }
 
-/// Removes the VIPs of all keepers that have ended.
-/// Nothing that the daemon's user can write decides which addresses are removed.
+/// Removes the VIPs that any keeper has left on this machine, if there is no valid configuration to
+/// name them. The choice of addresses relies on no file that the daemon's user can write, so an
+/// attacker who controls the daemon can't make root remove other addresses.
 fn clean_up_without_config(keeps_spread: bool) -> Outcome {
     if !list_sockets_of_this_network().is_empty() {
         return Err("kube-vip is still running on this machine: stop it first".into());

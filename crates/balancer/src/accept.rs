@@ -49,7 +49,8 @@ impl ForwardingEngine {
             return;
         }
 
-        // Accept a client only if there will be a descriptor for its backend.
+        // Reserve a file descriptor before accepting. If descriptors run out, closing the reserved
+        // one makes room for the client's connection to a backend.
         if self.spare_fd.is_none() {
             match self.reactor.duplicate_fd() {
                 Ok(fd) => self.spare_fd = Some(fd),
@@ -83,7 +84,7 @@ impl ForwardingEngine {
     /// Closes a listening socket. The kernel resets the clients that wait to be accepted.
     pub(super) fn close_socket(&mut self, socket_index: usize) {
         if let Some(socket) = self.sockets[socket_index].take() {
-            // UDP sessions send their answers through this socket.
+            // End the socket's UDP sessions, which can't answer their clients without it.
             self.end_sessions_where(|session| session.flow.socket == socket_index);
             self.free_drained_listener(socket.listener);
         }
@@ -122,7 +123,8 @@ impl ForwardingEngine {
         listener.counters.accepted += 1;
         listener.counters.open += 1;
 
-        // Only a socket for all addresses has to ask the kernel where the client has connected.
+        // Find the address that the client has connected to: the socket's VIP, or, if the socket
+        // listens on all addresses, the one that the kernel reports.
         let local_address = socket
             .vip
             .or_else(|| tcp::local_address(&client).map(|local| local.ip().to_canonical()));
@@ -161,7 +163,8 @@ impl ForwardingEngine {
             return true;
         }
 
-        // This node may have got the VIP after this turn began.
+        // Read the daemon's latest messages before refusing the client: this node may have got the
+        // VIP since they were last read.
         self.apply_vip_changes();
         self.is_served(socket_index)
     }

@@ -149,11 +149,13 @@ impl ForwardedConnection {
         Transfer { outcome, bytes_from_client, bytes_from_backend }
     }
 
-    /// Passes FINs on, and returns `otherwise` unless the connection is complete or broken.
+    /// Sends a FIN to one side if the other side has finished sending. Returns the outcome of the
+    /// turn, which is `otherwise` unless the connection is complete or broken.
     fn pass_fins(&mut self, otherwise: TurnOutcome) -> TurnOutcome {
         let Self { client, backend, .. } = self;
 
-        // A finished side isn't read any more, so no read would notice its reset.
+        // Look for a side that has reset the connection after its FIN. Such a side isn't read any
+        // more, so no read would notice the reset.
         let is_client_gone = client.has_flag(DEAD) && client.is_finished();
         let is_backend_gone = backend.has_flag(DEAD) && backend.is_finished();
         if is_client_gone || is_backend_gone {
@@ -170,7 +172,8 @@ impl ForwardedConnection {
             return otherwise;
         }
 
-        // A broken receiver needs another turn, which reads its last data.
+        // If the FIN can't be sent, the receiver's socket is broken. Ask for another turn then, to
+        // pass on the data that can still be read from that socket.
         let is_sent = receiver.send_fin();
         if is_sent { otherwise } else { TurnOutcome::Again }
     }
@@ -187,7 +190,8 @@ impl ForwardedConnection {
             self.flags |= CONN_EXPIRED;
         }
 
-        // Most short connections end before the first sweep, and so avoid the system calls.
+        // The socket options for long connections are requested here, and not at the connect. Most
+        // short connections end before this periodic check, which saves their system calls.
         if self.is_open() && !self.has_flag(CONN_TUNED) {
             self.flags |= CONN_MUST_TUNE;
         }
@@ -236,7 +240,8 @@ impl ForwardingEngine {
         }
     }
 
-    /// Starts to connect to the backend in `slot`, which already counts this connection.
+    /// Starts to connect to the backend in `slot`. `pick_backend` has already added this connection
+    /// to the backend's number of open connections.
     fn start_connect(&mut self, key: SlabKey, slot: u16) -> ConnectAttempt {
         let Some(conn) = self.connections.get_mut(key) else { return ConnectAttempt::Abandoned };
         let pool = &mut self.listeners[conn.listener].pool;
@@ -376,9 +381,10 @@ impl ForwardingEngine {
         let bytes = self.run_open(key);
 
         match self.connections.get_mut(key).and_then(|conn| conn.backend.fd()) {
-            // The kernel may still hold the header back, waiting for more data.
+            // Flush the PROXY header, which the kernel may be holding back for more data.
             Some(fd) if sent_header => tcp::flush_pending(fd),
-            // No data has carried the ACK, and the backend may want to speak first.
+            // No data has carried the ACK, so send it now. A backend that speaks first would
+            // otherwise keep waiting for the end of the handshake.
             Some(fd) if bytes == 0 => tcp::acknowledge_now(fd),
             _ => {}
         }
@@ -409,6 +415,8 @@ impl ForwardingEngine {
             Some(fd) => tcp::send(fd, &header, data_follows).unwrap_or(0),
             None => 0,
         };
+        // Store the rest of the header as if it came from the client. It then reaches the backend
+        // before the client's real data.
         conn.client.store_unsent(&header[sent..]);
         true
     }
@@ -457,7 +465,8 @@ impl ForwardingEngine {
             }
         }
 
-        // Descriptors are free now. If they aren't enough, the next accept pauses again.
+        // Resume accepting, because this connection's file descriptors are free now. If there are
+        // still too few, the next accept pauses again.
         self.accept_paused = false;
     }
 
@@ -483,6 +492,7 @@ impl ForwardingEngine {
 
 /// Returns true if a connect to `backend` has failed because all local ports are in use.
 fn is_out_of_ports(backend: SocketAddr, error: &io::Error) -> bool {
+    // EADDRNOTAVAIL has two causes: no free port, or no source address for this backend.
     error.kind() == io::ErrorKind::AddrNotAvailable && !tcp::has_no_source_address(backend, error)
 }
 

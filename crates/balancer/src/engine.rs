@@ -252,8 +252,8 @@ impl ForwardingEngine {
         }
     }
 
-    /// Logs that there was no free local port to connect to `backend`. That isn't the backend's
-    /// fault, so its state stays the same.
+    /// Logs that there was no free local port to connect to `backend`. The backend isn't marked as
+    /// down, because the shortage is on this machine.
     pub(super) fn log_ports_exhausted(&self, backend: SocketAddr, error: &io::Error) {
         if self.log_once.should_log(self.now, "no ports") {
             log::warn!(
@@ -274,8 +274,8 @@ impl ForwardingEngine {
     }
 
     fn on_vip_gained(&mut self, vip: IpAddr) {
-        // A standby gets no clients at the VIPs, so what it knows of failed connects is out of
-        // date.
+        // When this node gets its first VIP, forget which connects to backends have failed. As a
+        // standby, it had no clients at the VIPs whose connects could have shown a recovery.
         let was_standby = self.held_vips.is_empty();
         if was_standby {
             for listener in &mut self.listeners {
@@ -314,7 +314,7 @@ impl ForwardingEngine {
         }
     }
 
-    /// Sets a flag of the connections that fulfil a condition, and returns them.
+    /// Sets `flag` on each connection that fulfils `condition`, and returns their keys.
     pub(super) fn flag_connections(
         &mut self,
         flag: u8,
@@ -431,6 +431,7 @@ impl ForwardingEngine {
 fn backend_status(backend: &PoolBackend) -> BackendStatus {
     BackendStatus {
         address: Some(backend.address),
+        // The daemon sets this when it builds its report.
         is_local: false,
         host: backend.target.host().map(str::to_string),
         state: backend.state(),

@@ -45,8 +45,8 @@ pub(super) fn run_forwarder(
     mut tasks: UnboundedReceiver<ForwarderTask>,
     started: &Sender<Result<(), ListenError>>,
 ) {
-    // With the daemon's real-time priority, it would take the processor from the clients and
-    // servers that it works for.
+    // Give up the real-time priority that this thread inherits from the daemon. Forwarding would
+    // otherwise take the processor from the clients and backends on this machine.
     process::set_normal_priority();
 
     let executor = Rc::new(LocalExecutor::new());
@@ -61,7 +61,8 @@ pub(super) fn run_forwarder(
 
     let start_tasks = async {
         while let Some(task) = tasks.next().await {
-            // The daemon may have reported a gained or lost VIP before this task.
+            // Gained and lost VIPs arrive on a separate channel. Apply them first, so that the task
+            // sees each change that the daemon has sent before it.
             forwarder.engine().apply_vip_changes();
             executor.spawn(task(forwarder.clone())).detach();
         }
@@ -132,7 +133,8 @@ impl Forwarder {
         })
     }
 
-    /// A turn may sleep, so what tasks or the last turn have changed is announced first.
+    /// Wakes the tasks that wait for changes of backends if there are any changes, and then runs
+    /// one turn of the engine. The order matters, because the turn may sleep until the next event.
     fn run_turn(&self) -> std::io::Result<()> {
         if self.engine().take_pool_changes() {
             self.changed.notify(usize::MAX);
@@ -182,7 +184,7 @@ impl Forwarder {
             return;
         }
 
-        // The old names stay, because the new configuration may still be refused.
+        // Keep looking up the old names too, because the new configuration may still be refused.
         self.resolver.set_names(&old_names.union(&names).cloned().collect());
 
         let deadline = now() + NEW_NAMES_TIMEOUT;
@@ -214,8 +216,8 @@ impl Forwarder {
             self.vip_monitor.set_health_checks(&health_checks, node_address);
         }
 
-        // Also after an error, so that the names of a refused configuration are no longer looked
-        // up.
+        // Set the resolver's names even if the configuration was refused. That ends the lookups
+        // which `resolve_new_names` has started for the refused configuration.
         self.resolver.set_names(&self.host_names.borrow());
         let backends = self.engine().backends_to_check();
         self.health_checker.check_backends(backends);
@@ -250,6 +252,7 @@ impl Forwarder {
         let mut failing = FailingChecks::new();
         for socket in closed {
             for &vip in vips {
+                // A socket without a VIP would listen on all addresses, so it affects each VIP.
                 let is_affected = socket.vip.is_none_or(|bound| bound == vip);
                 if is_affected {
                     failing.push(FailingCheck {
@@ -277,7 +280,8 @@ fn pass_findings_to(engine: Rc<RefCell<ForwardingEngine>>) -> FindingCallback {
     })
 }
 
-/// Returns a callback that turns the addresses of a host name into backends, and has them checked.
+/// Returns a callback that turns the addresses of a host name into backends, and starts their
+/// health checks.
 fn pass_addresses_to(
     engine: Rc<RefCell<ForwardingEngine>>,
     checker: Rc<HealthChecker>,

@@ -85,7 +85,7 @@ impl ForwarderHandle {
         Self(None)
     }
 
-    /// Serves the clients of a VIP. Until then, their connections are reset.
+    /// Starts to serve the clients of a VIP. Before this call, their connections are reset.
     pub fn start_serving(&self, vip: IpAddr) {
         self.send_vip_change(VipChange::Gained(vip));
     }
@@ -96,7 +96,9 @@ impl ForwarderHandle {
     /// VIP. If that takes more than 3 ms, it completes early and the remaining resets follow.
     pub fn stop_serving(&self, vip: IpAddr) -> impl Future<Output = Option<()>> + use<> {
         self.send_vip_change(VipChange::Lost(vip));
-        self.call(async |_| ()) // the forwarder applies all changes before it starts a task
+        // An empty task serves as the confirmation, because the forwarder applies all changes of
+        // VIPs before it starts a task.
+        self.call(async |_| ())
     }
 
     fn send_vip_change(&self, change: VipChange) {

@@ -42,6 +42,7 @@ impl ListenSocket {
         limits: &ForwarderLimits,
     ) -> Result<Self, ClosedSocket> {
         let address = SocketAddr::new(vip.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), balancer.port);
+        // With `vip.is_some()`, the socket can be bound to a VIP that this node doesn't hold yet.
         let opened = if balancer.udp {
             udp::bind(address, vip.is_some())
         } else {
@@ -55,7 +56,8 @@ impl ListenSocket {
         })?;
 
         if !balancer.udp {
-            // Accepted sockets inherit this. They get no user timeout, because a client may pause.
+            // Accepted sockets inherit the keepalive. `None` leaves TCP_USER_TIMEOUT unset, because
+            // that timeout would disconnect a client that only pauses reading.
             tcp::set_keepalive(&fd, None);
         }
         Ok(Self { listener: 0, vip, port: balancer.port, udp: balancer.udp, fd, ready: false })

@@ -46,12 +46,12 @@ impl SocketPlan {
 impl ForwardingEngine {
     /// Applies a new configuration.
     ///
-    /// At the start, everything else works without the sockets that can't be opened. Apply the same
-    /// configuration again to try them again.
+    /// The first configuration is applied even if some of its sockets can't be opened. To retry
+    /// these sockets, call this function again with that configuration.
     ///
     /// # Errors
-    /// After the start, a new socket can't be opened, which is more likely a mistake in the file.
-    /// Or epoll refuses a socket. Nothing has changed then.
+    /// A later configuration adds a socket that can't be opened, which is probably a mistake in the
+    /// file. Or epoll refuses a socket. In both cases, nothing has changed.
     pub fn apply_config(&mut self, config: ForwarderConfig) -> Result<(), ListenError> {
         let ForwarderConfig { balancers, vips, node_addresses, .. } = config;
 
@@ -92,7 +92,9 @@ impl ForwardingEngine {
         listener::match_listeners(&open, balancers)
     }
 
-    /// Fails if one of the `closed` sockets wasn't closed in the previous configuration already.
+    /// Fails if a socket can't be opened, unless it couldn't be opened for the previous
+    /// configuration either. `closed` lists the sockets of the new configuration that can't be
+    /// opened.
     fn refuse_new_failures(&self, closed: &[ClosedSocket]) -> Result<(), ListenError> {
         // The first configuration is never refused.
         let Some(known) = &self.closed_sockets else { return Ok(()) };
@@ -146,7 +148,8 @@ impl ForwardingEngine {
             self.attach_sockets(index, sockets);
         }
 
-        // Another listener may have taken over the last socket of a draining one.
+        // Free the draining listeners that have neither clients nor sockets. The loop above may
+        // just have given the last socket of such a listener to another one.
         for index in 0..self.listeners.len() {
             self.free_drained_listener(index);
         }
@@ -335,8 +338,9 @@ impl ForwardingEngine {
         self.close_lost_clients(listener_index);
     }
 
-    /// Ends the connections and sessions of a listener to backends that stand by. With
-    /// `closeWhenDown`, also those to backends that fail their checks or are no longer configured.
+    /// Decides anew whether a listener's normal backends or its backups serve, if only one of these
+    /// tiers may, and disconnects the clients of the other tier. With `closeWhenDown`, also
+    /// disconnects the clients of backends that fail their checks or are no longer configured.
     pub(super) fn close_lost_clients(&mut self, listener_index: usize) {
         let BalancerListener { config, state, pool, .. } = &mut self.listeners[listener_index];
         pool.choose_tier(self.now);
@@ -369,8 +373,9 @@ impl ForwardingEngine {
             );
         }
 
-        // Both flags reset an open connection. With `CONN_EXPIRED`, an unfinished connect tries the
-        // next backend instead. But that counts as a failure, so it isn't for a backend that works.
+        // Both flags reset an open connection. They differ for an unfinished connect:
+        // `CONN_EXPIRED` moves it to the next backend, but counts a failure against this backend.
+        // So a backend that still works gets `CONN_MUST_RESET`.
         let flag = if backend.is_usable() { CONN_MUST_RESET } else { CONN_EXPIRED };
         let lost = self.flag_connections(flag, &|conn| {
             conn.listener == listener_index && conn.backend_slot == slot
@@ -401,8 +406,9 @@ impl ForwardingEngine {
         }
     }
 
-    /// Returns true if a host name leads back to this load balancer, here or on another node. The
-    /// configuration can only refuse that for addresses.
+    /// Returns true if the backend's host name resolves to this load balancer itself, here or on
+    /// another node. Backends that are given as IP addresses are skipped, because such a loop is
+    /// already refused when the configuration is read.
     fn is_loop(&self, balancer: &BalancerConfig, backend: &PoolBackend) -> bool {
         if backend.target.host().is_none() || backend.address.port() != balancer.port {
             return false;

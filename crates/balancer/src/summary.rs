@@ -36,7 +36,8 @@ pub enum PoolState {
 }
 
 impl PoolState {
-    /// `passes_checks`: at least one of the backends may get connections, according to its checks.
+    /// Sums up the states of a load balancer's backends. `passes_checks` is true if the health
+    /// checks allow connections to at least one backend.
     pub(crate) fn new(backends: &[BackendStatus], passes_checks: bool) -> Self {
         let mut usable = backends.iter().filter(|backend| backend.takes_clients());
         if usable.clone().any(|backend| backend.state == BackendState::Up) {

@@ -150,11 +150,13 @@ impl ConnectionHalf {
 
     /// Remembers what epoll reported.
     pub(crate) fn on_event(&mut self, event: ReadyEvent) {
-        // HUP without an error is a reset whose error was already returned by another call, unless
-        // we have sent FIN.
+        // A hang-up (EPOLLHUP) means that both directions are closed. If this socket hasn't sent a
+        // FIN, only a reset can have caused that. epoll shows no error for the reset if another
+        // system call has already returned the error.
         let is_silent_reset = event.is_hung_up() && !self.has_flag(FIN_SENT);
         let is_dead = event.has_error() || is_silent_reset;
-        // The end of the stream is handled by the read that finds it.
+        // Mark the socket as readable when its stream has ended, so that the next read finds the
+        // end and handles it.
         let has_ended = event.is_read_closed() || event.is_hung_up() || is_dead;
 
         for (is_set, flag) in [
@@ -236,7 +238,9 @@ impl ConnectionHalf {
     ) -> TransferStep {
         if dst.has_flag(DEAD) {
             self.drop_unsent(&mut buffers.pipes);
-            // The opposite direction first passes on what `dst` sent before it broke.
+            // Nothing can be sent to `dst` any more. Unless this socket is broken too, don't end
+            // the connection yet: the transfer from `dst` to this socket first passes on the
+            // remaining data, and then reports `Broken`.
             return if self.has_flag(DEAD) { TransferStep::Broken } else { TransferStep::Idle };
         }
         if !dst.has_flag(WRITABLE) {
@@ -262,7 +266,8 @@ impl ConnectionHalf {
             self.copy_to(dst, buffers)
         };
 
-        // The sockets are edge-triggered, so no event will announce the work that is left.
+        // Ask for another turn if more data can be moved, or if `dst` has just broken. The sockets
+        // are edge-triggered, so no event will announce this work.
         let has_more_data = self.has_flag(READABLE) && !self.has_flag(EOF);
         let has_work = dst.has_flag(DEAD) || (has_more_data && dst.has_flag(WRITABLE));
         if step == TransferStep::Idle && has_work { TransferStep::Again } else { step }
@@ -312,8 +317,9 @@ impl ConnectionHalf {
         };
         buffers.bytes_read += len;
 
-        // A short read has emptied the socket. If the peer has also sent FIN, and didn't reset the
-        // connection, this was the last data, which the kernel can send together with our FIN.
+        // A read of less than `limit` has emptied the socket, unless urgent data or a closed
+        // connection has cut it short. If the peer has also sent its FIN (`RDHUP`), this was the
+        // last data, which the kernel can send to `dst` together with our FIN.
         let is_drained = len < limit && !self.has_flag(URGENT | HUP | DEAD);
         let fin_follows = is_drained && self.has_flag(RDHUP);
         let sent = match tcp::send(to, &buffers.buf[..len], fin_follows) {
@@ -404,14 +410,15 @@ impl ConnectionHalf {
 
     /// Handles a read that returned 0: a FIN, or a reset whose error another call has returned.
     ///
-    /// A splice into this socket can lose the error, because it returns the number of bytes moved
-    /// before the reset. If there was such a splice, the socket's state in the kernel decides.
+    /// A reset can go unnoticed during a splice from `dst` into this socket: splice(2) consumes the
+    /// error, but returns the number of bytes moved until then. So if `dst` has ever spliced, the
+    /// socket's state in the kernel tells whether there was a reset.
     fn on_end_of_stream(&mut self, dst: &ConnectionHalf) -> TransferStep {
-        let lost_error = dst.has_flag(HAS_SPLICED)
+        let has_missed_reset = dst.has_flag(HAS_SPLICED)
             && !self.has_flag(FIN_SENT)
             && self.fd().is_some_and(tcp::is_closed);
 
-        if self.has_flag(DEAD) || lost_error {
+        if self.has_flag(DEAD) || has_missed_reset {
             return TransferStep::Broken;
         }
         self.set_flags(EOF);

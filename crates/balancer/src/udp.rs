@@ -25,8 +25,8 @@ impl ForwardingEngine {
             || (0..self.sockets.len()).any(|socket_index| self.can_receive(socket_index))
     }
 
-    /// Returns true if the socket should be read. Before the first health checks, datagrams wait
-    /// there.
+    /// Returns true if the socket should be read. Until the backends have had their first health
+    /// checks, datagrams are left waiting in the socket.
     fn can_receive(&self, socket_index: usize) -> bool {
         let Some(socket) = &self.sockets[socket_index] else { return false };
         socket.has_datagrams() && !self.listeners[socket.listener].pool.awaits_checks()
@@ -76,7 +76,8 @@ impl ForwardingEngine {
         let flow = FlowKey { endpoints, socket: socket_index };
         let Some(key) = self.find_or_start_session(flow) else { return };
 
-        // The session ends when it has no backend left to switch to.
+        // Try backends until one is reachable. When none is left, `switch_session_backend` removes
+        // the session, which ends this loop.
         while let Some(session) = self.sessions.slab.get_mut(key) {
             let Some(fd) = &session.fd else { return };
             // This is a plain send(2), which suits a connected UDP socket too.
@@ -110,7 +111,8 @@ impl ForwardingEngine {
                     self.switch_session_backend(key, &error);
                     return;
                 }
-                // After another error, answers may still be waiting.
+                // This error doesn't mean that the backend is unreachable. Keep reading, because
+                // answers may still be waiting.
                 Err(_) => {
                     udp::discard_errors(fd.as_fd());
                     continue;
@@ -132,7 +134,8 @@ impl ForwardingEngine {
             }
         }
 
-        // More answers may be waiting, and epoll will not report them again.
+        // The session has used up its turn. Queue it again, because more answers may be waiting,
+        // and epoll won't report them a second time.
         self.sessions.enqueue(key);
     }
 }

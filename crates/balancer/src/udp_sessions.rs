@@ -117,7 +117,9 @@ impl UdpSession {
         (hash >> (u64::BITS - CLIENT_BUCKET_BITS)) as usize
     }
 
-    /// `bucket_sizes` has the number of sessions for each [`Self::client_bucket`].
+    /// Returns the session's rank when the table is full: the lowest ranks are ended first.
+    /// `bucket_sizes` has the number of sessions for each [`Self::client_bucket`], and `fair_share`
+    /// is how many sessions a bucket may have before they rank lowest.
     fn eviction_rank(&self, bucket_sizes: &[usize], fair_share: usize) -> EvictionRank {
         EvictionRank {
             is_within_fair_share: bucket_sizes[self.client_bucket()] <= fair_share,
@@ -197,8 +199,9 @@ impl ForwardingEngine {
         let session = self.sessions.slab.get_mut(key)?;
         let listener = &self.listeners[session.listener];
 
-        // Another session may have found out that the backend can't be reached any more. But a
-        // session that is just trying the backend waits for its own result.
+        // Keep the session only if its backend still works. A backend that is backing off has
+        // failed for another session. That failure is ignored while this session is still testing
+        // whether the backend can be reached.
         let is_trying = session.contact == BackendContact::Unconfirmed;
         let backend_works = match listener.pool.get(session.backend_slot) {
             Some(backend) => {
@@ -248,15 +251,17 @@ impl ForwardingEngine {
         let key = self.sessions.slab.insert(session);
         self.sessions.by_flow.insert(flow, key);
 
-        // If no backend can be connected, the session ends at once.
+        // Connecting ends the session if no backend can take it. So look the session up again
+        // afterwards, instead of returning `key`.
         self.connect_session_backend(key);
         self.sessions.by_flow.get(&flow).copied()
     }
 
     /// Makes room in the full table, so that junk can't keep new clients out.
     ///
-    /// Ends a 32nd of the sessions: first those of addresses that have more than an eighth of all,
-    /// then those without a dialogue, then the others. Among equals, the longest idle go first.
+    /// Ends about 1/32 of the sessions. First go the sessions of client addresses that have more
+    /// than 1/8 of all sessions. Next go sessions with no answer, or with only one datagram from
+    /// the client. Among equals, the longest idle go first.
     fn evict_sessions(&mut self) {
         let total = self.sessions.slab.len();
         if self.log_once.should_log(self.now, "all sessions") {
@@ -286,7 +291,8 @@ impl ForwardingEngine {
     /// haven't reached it yet move to another backend instead.
     pub(super) fn take_sessions_from(&mut self, listener_index: usize, slot: u16, is_down: bool) {
         for key in self.find_sessions(|session| session.uses_backend(listener_index, slot)) {
-            // Moving an earlier session can change the serving tier, and so end or move this one.
+            // Check the session again. Moving an earlier session of this loop can cause a switch
+            // between normal backends and backups, which may have ended or moved this session.
             let Some(session) = self.sessions.slab.get_mut(key) else { continue };
             if !session.uses_backend(listener_index, slot) {
                 continue;
@@ -309,8 +315,8 @@ impl ForwardingEngine {
             let listener_index = session.listener;
             let listener = &mut self.listeners[listener_index];
 
-            // A failed backend may make the backups take over, or the other way round. That ends
-            // sessions, so this one is looked up again.
+            // After a backend has failed, the pool may switch between normal backends and backups.
+            // A switch ends sessions, so the loop then starts over and looks this session up again.
             let has_tier_changed = listener.pool.choose_tier(self.now);
             if has_tier_changed {
                 self.close_lost_clients(listener_index);
@@ -351,7 +357,8 @@ impl ForwardingEngine {
     fn on_session_connected(&mut self, key: SlabKey, slot: u16, fd: OwnedFd) {
         let Some(session) = self.sessions.slab.get_mut(key) else { return };
 
-        // Each stored datagram follows its length. One that can't be sent is lost.
+        // The buffer has two bytes of length before each datagram. `tcp::send` is a plain send(2),
+        // which suits a connected UDP socket too. A datagram that can't be sent is lost.
         let mut unanswered = &session.unanswered[..];
         while let Some((len_bytes, after_len)) = unanswered.split_first_chunk() {
             let len = usize::from(u16::from_ne_bytes(*len_bytes));
@@ -377,7 +384,8 @@ impl ForwardingEngine {
             return;
         }
 
-        // This machine lacks something, which doesn't count against the backend.
+        // This machine is out of ports, file descriptors or memory. End the session without
+        // counting a failure of the backend.
         let address = listener.pool.get(slot).map(|backend| backend.address);
         listener.pool.on_connection_closed(slot);
         self.end_session(key);
@@ -480,7 +488,8 @@ impl PendingDnsQueries {
         let id = u16::from_be_bytes([datagram[0], datagram[1]]);
         self.id_xor ^= id;
 
-        // Both too many queries and an answer without a query lead to `NOT_DNS`.
+        // `NOT_DNS` is `u8::MAX`, so too many open queries reach it by counting up, and the check
+        // above prevents an overflow. An answer without an open query gives `NOT_DNS` too.
         self.count = match expected {
             DnsMessage::Query => self.count + 1,
             DnsMessage::Answer => self.count.checked_sub(1).unwrap_or(Self::NOT_DNS),

@@ -104,7 +104,7 @@ impl VipMonitor {
         failing
     }
 
-    /// Replaces the load balancers that can't listen.
+    /// Replaces the list of load balancers that can't listen.
     pub(crate) fn update_balancers(&self, failing: FailingChecks) {
         self.balancers.replace(failing);
         self.changed.notify(usize::MAX);
@@ -171,7 +171,9 @@ impl VipCheck {
             subject: CheckSubject::Vip(self.vip, self.key),
             probes: vec![health::build_vip_probe(self.vip, settings, node_address)],
             was_up: self.failure.is_none(),
-            // If a server recovers on all nodes at once, the holder must not be the last to notice.
+            // After a failure, require two extra passes before the VIP may move to this node,
+            // unless the check is `strict`. If the checked server recovers on all nodes at once,
+            // the holder then has time to notice its own recovery, and keeps the VIP.
             extra_rise: if self.strict { 0 } else { 2 },
         }
     }
@@ -186,9 +188,12 @@ impl VipCheck {
         }
     }
 
-    /// Ends the failure, unless the health check that has passed couldn't have shown it.
+    /// Records that the health check has passed, which usually clears the failure. A failure that
+    /// showed only at the VIP is an exception: a standby can't test for it, and so clears it only
+    /// after a pause.
     fn record_pass(&mut self) {
-        // Only a pass on the holder proves that the server answers at the VIP again.
+        // Forget the earlier failures at the VIP if this machine has the VIP now. Only then does
+        // the pass prove that the server answers at the VIP again.
         if self.holder_failures > 0 && host::list_addresses().contains(&self.vip) {
             self.holder_failures = 0;
             self.retry_at = None;

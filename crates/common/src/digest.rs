@@ -20,8 +20,11 @@ impl SettingsDigest {
         Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
     }
 
-    /// Returns the keys that are known to have other values in `other`, sorted.
+    /// Returns the keys that both digests contain with different hashes, sorted. Returns no keys if
+    /// the digests come from different versions of kube-vip.
     pub fn differences(&self, other: &Self) -> Vec<&str> {
+        // Two versions may hash the same value differently, so a comparison would raise false
+        // alarms.
         if self.version != other.version {
             return Vec::new();
         }

@@ -40,7 +40,8 @@ pub fn decode_file<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode(json.as_bytes()).ok()
 }
 
-/// The CRC of IEEE 802.3 detects any damage of up to 32 consecutive bits.
+/// Returns a line with the CRC-32 of `json` (IEEE 802.3), which detects any damage of up to 32
+/// consecutive bits.
 fn checksum_line(json: &str) -> String {
     static CRC32: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC);
     format!("{:08x}\n", CRC32.checksum(json.as_bytes()))

@@ -29,18 +29,19 @@ struct Recent<T> {
 }
 
 impl<T: PartialEq> LogOnce<T> {
-    /// Logs a thing once, however long it lasts. It is new again if it hasn't occurred for `memory`.
+    /// Creates a filter that lets a recurring event be logged only once. The event counts as new
+    /// again after it hasn't occurred for the time `memory`.
     pub const fn new(memory: Duration, max_recent: usize) -> Self {
         let counts_from = CountsFrom::LastOccurrence;
         Self { memory, counts_from, max_recent, recent: RefCell::new(Vec::new()) }
     }
 
-    /// Reports a lasting thing again after each `interval`.
+    /// Creates a filter that lets a recurring event be logged once per `interval`.
     pub fn repeating(interval: Duration, max_recent: usize) -> Self {
         Self { counts_from: CountsFrom::LastLine, ..Self::new(interval, max_recent) }
     }
 
-    /// Logs everything that hasn't occurred in the last minute.
+    /// Creates a filter that lets an event be logged unless it has occurred in the last minute.
     pub const fn unless_recent() -> Self {
         Self::new(Duration::from_secs(60), usize::MAX)
     }

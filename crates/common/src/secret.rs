@@ -223,7 +223,8 @@ pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, Secre
 /// Creates a file that only its owner and group can read.
 ///
 /// # Errors
-/// Also if the file exists, because it may be the only copy of the cluster's secret.
+/// The file can't be written, or exists already. An existing file is never replaced, because it may
+/// be the only copy of the cluster's secret.
 pub fn create_secret_file(path: &Path, text: &str) -> io::Result<fs::File> {
     let mut file =
         fs::OpenOptions::new().write(true).create_new(true).mode(SECRET_FILE_MODE).open(path)?;

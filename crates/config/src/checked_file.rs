@@ -115,7 +115,8 @@ fn read_text(
     diagnostics.places = places;
     compat::normalize(&mut root, diagnostics)?;
 
-    // A file that is a list or a single value stays as it is, so that `expand` refuses it.
+    // Apply the overrides only to a file that is empty or consists of keys. They would overwrite a
+    // list or a single value, which `expand` must see in order to refuse the file.
     if root.is_null() || root.is_object() {
         overrides::apply(&mut root, &overrides.values, diagnostics);
     }
@@ -171,7 +172,8 @@ fn check_keys(
 
     config.vips = vips::check_vips(keys, &config, diagnostics);
     if config.has_lease() {
-        // Each renewal of the Lease checks the API server, so no other check of it is needed.
+        // Remove the health checks of the API server, and keep only its port. Each renewal of the
+        // Lease already shows whether the API server works.
         config.api_server_port = remove_api_server_checks(&mut config.vips);
     }
 
@@ -254,11 +256,12 @@ impl CheckedFile {
             config.witness = node.witness;
         }
         if config.witness {
-            // A witness only needs the port for other nodes.
+            // A witness runs no load balancers. It only listens for the other nodes.
             config.balancers.clear();
         }
 
-        // The interface of a VIP comes before the node's, and the node's before the file's.
+        // A VIP without an interface gets the `interface` of this node's entry, or else the one at
+        // the top level of the file.
         let interface = node.and_then(|node| node.interface.clone());
         config.interface = interface.or(self.keys.interface.clone()).unwrap_or_default();
         for vip in config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
@@ -279,7 +282,8 @@ impl CheckedFile {
         }
     }
 
-    /// Returns the node addresses in `nodes`. Empty unless the nodes need them for each other.
+    /// Returns the node addresses in `nodes`. The result is empty for a single node that is no
+    /// cluster, and for nodes that come from Kubernetes.
     pub fn node_addresses(&self) -> Vec<IpAddr> {
         if self.common.holder_choice != HolderChoice::ListedNodes {
             return Vec::new();

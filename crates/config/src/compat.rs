@@ -283,7 +283,8 @@ fn join_backend_address(
     let parse = if is_url { hosts::parse_url } else { hosts::parse_server };
     let Some(server) = take(backend, path, key, parse, places)? else { return Ok(()) };
 
-    // The port of a URL may be only the default of its scheme, so `port` can replace it.
+    // Refuse a `port` that differs from the port in the address. URLs are exempt, because their
+    // port may be only the default of the scheme.
     if !is_url
         && let Some(own) = own_port
         && let Some(other) = server.port
@@ -368,7 +369,7 @@ fn parse_port(text: &str) -> Result<u16, InvalidValue> {
     limits::PORT.parse_number(text)
 }
 
-/// 0 means that the port isn't set.
+/// Parses a port. Returns `None` for 0, which means that the port isn't set.
 fn parse_optional_port(text: &str) -> Result<Option<u16>, InvalidValue> {
     if text == "0" {
         return Ok(None);
@@ -376,7 +377,7 @@ fn parse_optional_port(text: &str) -> Result<Option<u16>, InvalidValue> {
     parse_port(text).map(Some)
 }
 
-/// Returns true for UDP.
+/// Parses `type` of a load balancer. Returns true for UDP, and false for TCP.
 fn parse_type(text: &str) -> Result<bool, InvalidValue> {
     match &*text.to_ascii_lowercase() {
         "tcp" | "http" => Ok(false),

@@ -25,6 +25,7 @@ pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest
 
     let mut keys = vec![
         ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
+        // Subtracting 1 turns the default weight into 0, which `hash_per_node` leaves out.
         ("weight", hash_per_node(nodes, |node| u64::from(node.weight).saturating_sub(1))),
         ("vip", hash_set(vips)),
         ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
@@ -42,7 +43,8 @@ pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest
         ("loadBalancerClass", hash_set([&config.service_classes])),
         ("leaseName", hash_set([&config.vip_lease.own])),
     ];
-    // A file with `localPeer` doesn't say which of the other nodes are witnesses.
+    // Hash `witness` only for a shared file. A file with `localPeer` isn't shared, and doesn't say
+    // which of the other nodes are witnesses.
     if config.is_shared {
         keys.push(("witness", hash_per_node(nodes, |node| node.witness.into())));
     }
@@ -80,7 +82,8 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         return Err(NeedsRestart(need_restart.join(", ")));
     }
 
-    // The digest lacks the settings that may differ from node to node.
+    // Compare the digests first. They lack the settings that may differ from node to node, which
+    // are compared one by one afterwards.
     let mut keys = old.digest.differences(&new.digest);
     if !list_interface_changes(old, new).is_empty() {
         keys.push("interface");
@@ -96,7 +99,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
 
 /// Returns the names of the changed settings that a running node can't apply.
 fn list_restart_changes(old: &Config, new: &Config) -> Vec<&'static str> {
-    // An empty name means that the interface isn't known.
+    // An empty name stands for an unknown interface. A change from or to it doesn't move the VIP.
     let moves_vip = list_interface_changes(old, new)
         .iter()
         .any(|(from, to)| !from.is_empty() && !to.is_empty());

@@ -22,7 +22,8 @@ impl KeyOverride {
         key == "nodes" && compat::NODE_KEYS.contains(&self.key.as_str()) && self.value != "false"
     }
 
-    /// A value in braces or brackets is YAML. Everything else is a text, so it needs no quotes.
+    /// Parses the value as YAML if it is in braces or brackets. Any other value, and invalid YAML,
+    /// is returned as a text.
     fn to_value(&self) -> Value {
         let is_yaml = self.value.starts_with(['{', '[']) && self.value.ends_with(['}', ']']);
         if is_yaml && let Ok((value, _)) = yaml::parse(&self.value) {

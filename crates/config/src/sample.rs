@@ -34,7 +34,8 @@ pub fn render_sample(overrides: &[KeyOverride]) -> String {
 
 /// Returns true if `overrides` set the key that this paragraph of the sample explains.
 fn is_given(paragraph: &str, overrides: &[KeyOverride]) -> bool {
-    // An explanation has a space after its `#`, and a key that is commented out has none.
+    // Find the line with the key. Explanations start with `# `, whereas a key that is commented out
+    // has no space after its `#`.
     let Some(line) = paragraph.lines().find(|line| !line.starts_with("# ")) else { return false };
     let key = line.trim_start_matches('#').split(':').next();
     key.is_some_and(|key| overrides.iter().any(|item| item.sets(key)))

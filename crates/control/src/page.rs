@@ -25,7 +25,7 @@ const PAGE_HTML: &str = include_str!("page.html");
 /// from this server.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-hxrJScCQyMNhEFveUXuw51KosfcvzKQUyGW5TpG5Yrw='; \
     style-src 'sha256-VOUZ6iDelmkv2gN/pKm+h8vHCOYz4X1HepoLC9pFuQE='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-/// Maximum number of open connections. A further one closes the oldest.
+/// A connection that is still open is closed once this many newer ones have been accepted.
 const MAX_PAGE_CONNECTIONS: usize = 64;
 /// Maximum size of a request. Browsers include the cookies of all servers on this machine, whatever
 /// their port.
@@ -166,11 +166,14 @@ impl PageServer {
                     // There are too many open files. Try again in a moment.
                     Err(_) => reactor::sleep(ACCEPT_RETRY_INTERVAL).await,
                 }
+                // `tasks` has the most recently accepted clients, including finished ones. Dropping
+                // the oldest task closes its connection if that is still open.
                 if tasks.len() > MAX_PAGE_CONNECTIONS {
-                    tasks.pop_front(); // dropping a task closes its connection
+                    tasks.pop_front();
                 }
 
-                // Answer this client before accepting the next one.
+                // Give the clients' tasks a turn. Otherwise a flood of connections could keep this
+                // loop busy, and push tasks out of the queue before they have ever run.
                 smol::future::yield_now().await;
             }
         };
@@ -247,7 +250,8 @@ async fn read_request_head(mut stream: &AsyncFd<TcpStream>) -> io::Result<String
 
 /// Returns the path of a request, or the response if the request isn't supported.
 fn parse_request_path(head: &str) -> Result<&str, HttpResponse> {
-    // Headers don't matter here, so there is no room for them, and errors about them are ignored.
+    // Only the request line is needed. The parser gets no room for headers and fails at the first
+    // one, but has filled in the method, path and version by then. So its error is ignored.
     let mut request = httparse::Request::new(&mut []);
     let _ = request.parse(head.as_bytes());
 

@@ -50,7 +50,8 @@ pub trait ControlHandler {
     fn run_command(&self, command: ControlCommand) -> impl Future<Output = Reply>;
 }
 
-/// Returns how long a command may take: a move of a VIP, and if that fails an election.
+/// Returns how long a command may take. The time suffices for moving a VIP, and for an election if
+/// the move fails.
 pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
     let work = match command {
         ControlCommand::AskAsClient { .. } => DRILL_TIMEOUT,
@@ -200,7 +201,8 @@ async fn answer_client(
 ) -> io::Result<()> {
     let mut request = Vec::new();
     with_timeout((&stream).take(MAX_CONTROL_REQUEST_BYTES).read_to_end(&mut request)).await?;
-    // The request may have waited while the daemon hung. Whoever gave up doesn't expect it to run.
+    // Skip the request if the client has disconnected. The request may have waited while the daemon
+    // hung, and a user who has given up doesn't expect the command to run later.
     if stream.is_hung_up() {
         return Ok(());
     }

@@ -65,7 +65,8 @@ impl Members {
         false
     }
 
-    /// Returns how many of these voters a holder needs at least. A pair may have a tiebreaker.
+    /// Returns how many of these voters a holder needs at least. In a pair one voter is enough,
+    /// because a tiebreaker may supply the second vote.
     fn votes_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
         if self.is_pair() { 1 } else { majority(voters) }
     }
@@ -128,7 +129,8 @@ impl Members {
 
     /// Returns a list whose quorums are also quorums of the voters other than `node`.
     ///
-    /// The whole sets stay. Otherwise, two nodes that each leave out their own vote could both win.
+    /// The sets without `node` are added to the original sets, and don't replace them. Otherwise,
+    /// two nodes that each leave out their own vote could both have a quorum.
     pub(crate) fn doubting(&self, node: &NodeId) -> Self {
         let mut members = self.clone();
         for set in self.voter_sets.iter().filter(|set| set.len() > 1) {

@@ -181,7 +181,8 @@ impl Router {
         self.lease * 2 / 9
     }
 
-    /// Returns the time between two reads in a [`Trial`]: that of a split, in which both nodes read.
+    /// Returns the time between two reads in a [`Trial`]. A trial reads twice as often as one node
+    /// does, because both nodes read when they can't reach each other.
     pub fn test_interval(&self) -> Duration {
         self.read_interval() / 2
     }
@@ -226,8 +227,9 @@ impl Tiebreaker {
 
     /// Returns what to propose after a test, if there has been one.
     ///
-    /// Silence changes nothing. A router that is only rebooting may soon be needed, and a node that is
-    /// alone by then couldn't give it its vote back.
+    /// If the test found no router, or got too few answers, the `current` router is kept. It may
+    /// only be rebooting, and restoring its vote would take both nodes, one of which may have
+    /// failed by then.
     pub fn after_test(
         current: Option<&Router>,
         test: Option<&Result<Router, RouterProblem>>,
@@ -310,7 +312,8 @@ impl Negotiator {
     pub fn use_saved(&mut self, saved: Option<Agreement>, lease: Duration, now: Instant) {
         let new_epoch = saved.as_ref().map(|saved| &saved.epoch);
         if new_epoch != self.saved_epoch() {
-            // Holds that rest on the old epoch end within a lease.
+            // Confirm the new epoch only after a lease. By then, all holds that rely on the old
+            // epoch have ended.
             self.confirm_at = self.confirm_at.max(now + lease);
         }
         self.saved = saved;

@@ -78,8 +78,9 @@ fn parse_local_port(word: &str) -> Option<u16> {
 }
 
 impl Balancer {
-    /// TLS and PROXY headers only pass through: both the clients and the servers of `program` must have
-    /// used them, or neither. `ssl` and `accepts_proxy` are parameters of its listener.
+    /// Adds an obstacle if `program` ended or began TLS, or removed a PROXY header, because
+    /// kube-vip forwards data unchanged. `starts_tls` is true if `program` used TLS to its servers.
+    /// `ssl` and `accepts_proxy` are the parameters of its listener for TLS and for PROXY headers.
     pub fn pass_through(
         &mut self,
         program: &str,

@@ -44,7 +44,8 @@ impl<'a> Report<'a> {
                 self.0.entry(outcome).or_default().push(statement);
             }
 
-            // The message about a block that isn't converted covers everything in it.
+            // Look inside converted blocks only. For any other block, the message about the block
+            // itself covers its content.
             if statement.is_converted() {
                 // Parameters of a line belong to the section of that line.
                 let name = statement.name();
@@ -104,7 +105,7 @@ fn describe(statements: &[&Statement]) -> String {
         previous_file = Some(&place.file);
     }
 
-    // The files of other machines have the same lines.
+    // Count equal statements once, because the files of several machines often repeat them.
     let different: BTreeSet<_> = statements.iter().map(|statement| statement.quote()).collect();
     let more = match different.len() - 1 {
         0 => String::new(),

@@ -55,7 +55,7 @@ impl SourceFile {
 /// Returns an error for each file that can't be read, and an empty list if there is none.
 pub fn find_included(file: &str, pattern: &str) -> Vec<Result<SourceFile, String>> {
     let path = Path::new(file).with_file_name("").join(pattern);
-    // `**` would search all folders below.
+    // Reduce `**` to `*`, because the glob library would otherwise search all subfolders.
     let pattern = regex!(r"\*+").replace_all(&path.to_string_lossy(), "*").into_owned();
     let Ok(paths) = glob::glob(&pattern) else { return Vec::new() };
 

@@ -101,8 +101,8 @@ impl KeeperLink {
         }
     }
 
-    /// Receives the next report from the keeper. Returns `None` if that is outdated, and once when
-    /// the keeper ends. After that, it waits forever.
+    /// Receives the next report from the keeper. Returns `None` if the report is outdated, or if
+    /// the keeper has just ended. All calls after the keeper's end wait forever.
     async fn receive_report(&self) -> Option<FromKeeper> {
         if self.view.borrow().has_keeper_ended() {
             pending::<()>().await;
@@ -142,7 +142,8 @@ impl KeeperLink {
     /// Reads the next report, and sends unsent messages as soon as they fit.
     fn poll_report(&self, cx: &Context<'_>) -> Poll<io::Result<Option<FromKeeper>>> {
         if !self.unsent.borrow().is_empty() {
-            // If the keeper has ended, reading says so after its last report.
+            // Ignore write errors. If the keeper has ended, the read below detects the end, after
+            // returning the keeper's remaining reports.
             let _ = self.fd.poll_write_with(cx, |fd| self.flush_unsent(fd));
         }
         self.fd.poll_read_with(cx, receive_message)
@@ -169,7 +170,7 @@ impl KeeperClient for KeeperLink {
             }
             self.receiver_news.notify();
         } else {
-            // Of the other messages, only the newest of each kind waits for the socket.
+            // A message that isn't about a VIP replaces any unsent message of the same kind.
             self.unsent.borrow_mut().retain(|older| discriminant(older) != discriminant(&message));
         }
 
@@ -210,7 +211,8 @@ impl KeeperClient for KeeperLink {
                     or(self.watch_holds(), self.receiver_news.wait()).await;
                     None
                 };
-                // Reports come first: it may be this process that was frozen, not the keeper.
+                // Poll for a report before the timeout. If the daemon itself was frozen, the
+                // timeout has passed although the keeper has answered in time.
                 if let Some(report) = or(self.receive_report(), wake_up).await {
                     return Ok(report);
                 }

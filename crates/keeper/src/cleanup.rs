@@ -42,7 +42,8 @@ pub fn remove_leftovers(
         locks.wait_for_lock(vip.address)?;
     }
 
-    // Without CAP_NET_ADMIN as well, the error about that one is the more useful.
+    // Refuse to go on if the VIPs couldn't be locked. The exception is a process that also lacks
+    // CAP_NET_ADMIN: it can remove nothing, and the error about that capability is more useful.
     if !locks.can_detect_others() && Route::open().is_ok_and(|mut route| route.can_change()) {
         let text = "can't check whether kube-vip is running: Permission denied (needs CAP_NET_BIND_SERVICE)";
         return Err(KeeperOpenError::new(KeeperOpenErrorKind::Privileges, text));
@@ -185,7 +186,7 @@ fn remove_dead_tables(
         ours.contains_key(&vip) || locks::lock_vip(vip).is_ok()
     });
 
-    // A dead keeper's VIPs need their fence until they are gone.
+    // Wait until the VIPs of dead keepers are gone, because the tables may contain their fence.
     let end = clock::now() + VIP_CERTAINLY_GONE;
     while !tables.is_empty() {
         let were_any_left = remove_abandoned_vips(route)?;
@@ -200,8 +201,9 @@ fn remove_dead_tables(
     Ok(tables.into_iter().map(|id| id.name).collect())
 }
 
-/// Removes the VIPs that dead keepers left. Returns true if there were any: they need their fence
-/// until they are gone. If the kernel doesn't store owners, only their lifetime ends them.
+/// Removes the VIPs that dead keepers left. Returns true if any were found, in which case their
+/// fence has to stay for now. On a kernel that doesn't store the owners of addresses, the VIPs are
+/// found but not removed: they expire at the end of their lifetime.
 pub(crate) fn remove_abandoned_vips(route: &mut Route) -> nix::Result<bool> {
     let mut abandoned = route.all_addresses()?;
     abandoned.retain(is_abandoned);

@@ -66,7 +66,7 @@ impl DeadlineKeeper {
         let _ = self.0.news.read();
     }
 
-    /// Calls `change`, and then does what is due.
+    /// Calls `change`, and then reads the deadlines and renews the fence's timers that are due.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Deadlines) -> T) -> T {
         let mut state = self.lock();
         let result = change(&mut state.deadlines);
@@ -74,7 +74,8 @@ impl DeadlineKeeper {
         result
     }
 
-    /// Does what is due. Returns the limits, and the time until which no further hold expires.
+    /// Reads the deadlines and renews the fence's timers that are due. Returns the limits of the
+    /// sources, and the time until which no further hold expires.
     pub(crate) fn limits(&self) -> (PerSource<SourceLimits>, Instant) {
         let mut state = self.lock();
         state.keep_deadlines();
@@ -87,7 +88,8 @@ impl DeadlineKeeper {
         self.lock().shared = Some(shared);
     }
 
-    /// Keeps the deadlines for ever. For the thread.
+    /// The body of the deadline thread: follows the daemon's deadlines, renews the fence, and wakes
+    /// the keeper's loop when the loop has something to do. Never returns.
     pub(crate) fn run(&self, new_deadline: &EventFd) {
         loop {
             let mut state = self.lock();
@@ -101,7 +103,7 @@ impl DeadlineKeeper {
             }
             drop(state);
 
-            // After an error, the thread only looks earlier than necessary.
+            // A failed wait is harmless: the next round just begins earlier than necessary.
             let _ = epoll::wait_ready([
                 Some((self.0.timer.as_fd(), PollInterest::Read)),
                 Some((new_deadline.as_fd(), PollInterest::Read)),
@@ -135,7 +137,8 @@ impl State {
             }
         }
 
-        // Without a timer, the fence closes and the daemon gives the keeper up.
+        // A failure to arm the timer is safe to ignore. At worst the fence isn't renewed and blocks
+        // the VIPs, and the daemon treats the keeper as frozen.
         let next_look = deadlines.next_look().unwrap_or(Instant::NEVER);
         let _ = timer.arm(Some(next_look));
     }

@@ -151,7 +151,8 @@ impl Host {
             } else if address.interface_index == rule.interface_index {
                 found.foreign = true;
             } else if !is_ipv6_link_local(rule.vip) {
-                // A link-local address on another link would have nothing to do with the VIP.
+                // Another interface has a copy of the VIP. Link-local VIPs are excluded, because an
+                // equal address on another link is unrelated to them.
                 found.has_copy = true;
                 found.foreign |= family.is_in_its_network(&address);
             }
@@ -189,14 +190,16 @@ impl Addresses {
         Some(best.network)
     }
 
-    /// Returns true if our IPv4 VIP is ahead of its interface's other addresses, and could get behind.
+    /// Returns true if the kernel lists our IPv4 VIP before the other addresses of its interface,
+    /// and if removing and adding the VIP would change that order.
     fn is_first(&self, ours: &Listed, rule: OwnershipRule) -> bool {
         if !rule.vip.is_ipv4() || ours.address.interface_index != rule.interface_index {
             return false;
         }
         let Some(first_other) = self.other_sources(rule).next() else { return false };
 
-        // No address can get behind the secondary ones of another network.
+        // The kernel lists secondary addresses last. If the first other address is a secondary one
+        // of another network, the VIP would be inserted before it again.
         let can_get_behind = !first_other.address.is_secondary || first_other.may_depend_on(ours);
         ours.position < first_other.position && can_get_behind
     }

@@ -148,8 +148,9 @@ fn compile(
     let refusal = SeccompAction::Errno(ENOSYS as u32);
     let filter = SeccompFilter::new(rules, refusal.clone(), SeccompAction::Allow, arch)?;
 
-    // The program begins: load the architecture, skip one if it is ours, kill. The crate doesn't know
-    // 32-bit ARM, but nothing else in the program depends on the architecture.
+    // Patch the start of the program. Instruction 0 loads the caller's architecture, 1 compares it
+    // with ours, and 2 kills the process if they differ. seccompiler doesn't know 32-bit ARM, so
+    // that filter was compiled as aarch64. Only instruction 1 depends on the architecture.
     let mut program = BpfProgram::try_from(filter)?;
     if is_arm {
         program[1].k = AUDIT_ARCH_ARM;

@@ -51,16 +51,19 @@ impl SharedDeadlines {
         self.words(source).deadline.store(word, SeqCst);
     }
 
-    /// Removes the deadline. Later ones aren't valid for `newest` and earlier holds. For the daemon.
+    /// Removes the deadline of a source. No deadline written later applies to the hold `newest` or
+    /// to earlier holds. Called by the daemon.
     ///
-    /// Returns when these holds end even if the keeper is frozen. If it is reading at this moment,
-    /// that can be `latest`, the latest time that was ever written.
+    /// Returns when these holds end even if the keeper is frozen: at the deadline that the keeper
+    /// has followed. If the keeper is in the middle of a read, that deadline is unknown, and the
+    /// result is `latest`, the latest deadline that the daemon has ever written.
     pub fn withdraw(&self, source: HoldSource, newest: HoldId, latest: Instant) -> Instant {
         let words = self.words(source);
         words.withdrawn.store(newest.0, SeqCst);
         words.deadline.store(0, SeqCst);
 
-        // Either the keeper reads no deadline from now on, or its bit is visible here.
+        // The keeper sets `READING_BIT` before it loads the deadline. If the bit is clear here, the
+        // keeper's next read will see the withdrawal, so `followed` is final for these holds.
         let followed = words.followed.load(SeqCst);
         if followed & READING_BIT == 0 { Instant::from_nanos(followed) } else { latest }
     }
@@ -76,13 +79,15 @@ impl SharedDeadlines {
         let words = self.words(source);
         let before = words.followed.fetch_or(READING_BIT, SeqCst);
 
-        // In this order, a deadline never comes without the withdrawal that preceded it.
+        // Load the deadline before `withdrawn`. If the daemon withdraws holds and then writes a new
+        // deadline, the keeper must not see the new deadline without the withdrawal.
         let word = words.deadline.load(SeqCst);
         let withdrawn = HoldId(words.withdrawn.load(SeqCst));
         let until = Instant::from_nanos(word & !FENCED_BIT);
         let followed = follow(Deadline { until, is_fenced: word & FENCED_BIT != 0 }, withdrawn);
 
-        // The time never falls: the fence's timer may still run for an earlier, longer deadline.
+        // Publish the followed time, but never lower it: the fence's timer may still be running for
+        // a longer deadline that was read before.
         words.followed.store(before.max(followed.as_nanos()) & !READING_BIT, SeqCst);
     }
 }

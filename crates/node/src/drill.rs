@@ -18,7 +18,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many requests in a row get no answer. Packets get lost.
 const ATTEMPTS: u32 = 3;
 
-/// Has a node that doesn't hold the VIP ask at its ports, or only at `chosen_port`. Returns that node.
+/// Tests the ports of a VIP, or only `chosen_port`, from a node that doesn't hold the VIP. That is
+/// this node if it is a standby, and otherwise a peer. Returns the node that ran the test.
 pub(crate) async fn ask_from_outside(
     node: &Context,
     vip: IpAddr,
@@ -34,7 +35,8 @@ pub(crate) async fn ask_from_outside(
         };
     }
 
-    // Not just any peer will do: a witness may be in another network.
+    // Choose a peer that bids for the VIP, and is therefore in the VIP's network. A witness may be
+    // in another network.
     let peer = find_other_bidder(node, vip).ok_or(CommandError::NoAsker)?;
     let request = PeerRequest::AskAsClient(vip, chosen_port);
     match cluster.network.ask(&peer, request, DRILL_TIMEOUT).await {
@@ -90,7 +92,8 @@ async fn visit_balancers(
         if let Ok(Err(why)) = visit.await {
             return Err(format!("TCP port {port} (the load balancer finds no backend: {why})"));
         }
-        // The balancer may still be trying again, which a client can't tell from a silent backend.
+        // The visit has shown no error, but ask the holder about its backends as well. To a client,
+        // a load balancer that is still retrying looks like a backend that just sends nothing.
         if let Some(why) = find_backend_failure(node, vip, name).await {
             return Err(format!("TCP port {port} (the load balancer finds no backend: {why})"));
         }

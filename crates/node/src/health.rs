@@ -82,14 +82,15 @@ impl Health {
         working.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the words of the checks that cause this obstacle.
+    /// Returns the messages of the VIP's health checks that cause this obstacle, joined into one
+    /// text.
     pub(crate) fn explain(&self, vip: IpAddr, obstacle: Obstacle) -> Option<String> {
         let checks = self
             .summary
             .failing
             .iter()
             .filter(|check| check.address == vip && check.obstacle == obstacle);
-        let words: BTreeSet<&str> = checks
+        let messages: BTreeSet<&str> = checks
             .map(|check| match &check.result {
                 CheckResult::Pending => "not checked yet",
                 CheckResult::InDoubt => "it has failed or was slow a moment ago",
@@ -97,13 +98,14 @@ impl Health {
             })
             .collect();
 
-        if words.is_empty() {
+        if messages.is_empty() {
             return None;
         }
-        Some(Vec::from_iter(words).join("; "))
+        Some(Vec::from_iter(messages).join("; "))
     }
 
-    /// Returns a check of the VIP that has really failed, and then each load balancer without a backend.
+    /// Returns why the VIP's clients would get no answer here: first a failed health check, if any,
+    /// and then each load balancer without a backend. Pending and doubtful checks don't count.
     pub(crate) fn list_failures(
         &self,
         config: &Config,
@@ -132,7 +134,8 @@ impl Health {
 
     fn find_pool_failure(&self, name: &str, is_holder: bool) -> Option<Failure> {
         let pool = self.summary.pools.get(name)?;
-        // A standby has no clients that would show that a backend works again.
+        // Ignore `Refusing` on a standby. That state comes from failed client connections, and may
+        // be outdated, because a standby has no clients whose success would clear it.
         if matches!(pool, PoolState::Refusing(_)) && !is_holder {
             return None;
         }
@@ -147,7 +150,8 @@ impl Health {
         })
     }
 
-    /// Returns until when a failure that is over is known to have lasted.
+    /// Returns the end of a failure that is over. That is `now`, unless the failure's load balancer
+    /// knows an earlier time until which its backends refused clients.
     pub(crate) fn end_of(&self, failure: &Failure, now: Instant) -> Instant {
         match failure.balancer.as_ref().and_then(|name| self.summary.refused_until.get(name)) {
             Some(&end) if end > failure.since => end.min(now),

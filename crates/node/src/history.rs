@@ -73,6 +73,7 @@ impl SharedHistory {
                 .changes()
                 .last()
                 .is_some_and(|last| matches!(last.event, Event::Outage { .. }));
+            // Pause, so that a backend that fails over and over doesn't wear out an SD card.
             if was_outage {
                 runtime::sleep(SAVE_PAUSE).await;
             }
@@ -86,12 +87,13 @@ impl SharedHistory {
             return;
         }
 
+        // Set the flag before the write, so that a change during the write clears it again.
         self.is_saved.set(true);
         let history = self.recorded.borrow().clone();
         let _ = stored::write(&node.config().state_dir.join(FILE_NAME), &history).await;
     }
 
-    /// Has the file written in a moment.
+    /// Marks the history file as outdated, and wakes the task that writes it.
     pub(crate) fn save_again(&self) {
         self.is_saved.set(false);
         self.must_save.notify();
@@ -104,7 +106,8 @@ impl SharedHistory {
             return Arrival { from, ..Arrival::default() };
         };
 
-        // A handover names the first VIP of a group, and only counts for the process that it names.
+        // Look for a handover command that has sent the VIP to this process. The Raft log stores
+        // handovers under the anchor, which is the first VIP of a group.
         let anchor = node.core().vip(vip).and_then(|local| local.settings.anchor).unwrap_or(vip);
         let handover = node
             .cluster()
@@ -112,7 +115,8 @@ impl SharedHistory {
             .filter(|handover| handover.to == node.run);
 
         let outage = hold.added_at.unwrap_or_else(now) - left_at;
-        // A failover needs one lease. If the quorum came much later, its lack has caused the outage.
+        // A normal failover takes one lease. If this node only got its quorum more than two leases
+        // after the previous holder left, blame the outage on the missing quorum.
         let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
         Arrival {
             from: Some(from),
@@ -124,8 +128,9 @@ impl SharedHistory {
         }
     }
 
-    /// Records in a moment that this node has got a VIP. If it was the last holder too, that is no
-    /// move but the end of a `silence`.
+    /// Queues a history entry for the arrival of a VIP on this node. `silence` says for how long
+    /// and why the VIP was gone from here. If no other node has held the VIP meanwhile, the entry
+    /// is that outage instead of a move.
     pub(crate) fn record_arrival(
         self: &Rc<Self>,
         node: &Rc<Context>,
@@ -143,26 +148,29 @@ impl SharedHistory {
         self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
     }
 
-    /// Logs, counts and records that a VIP has been silent until now.
+    /// Logs, counts and records that a VIP hasn't answered for `silent_for`, a period that ends
+    /// now.
     pub(crate) fn record_silence(
         self: &Rc<Self>,
         node: &Rc<Context>,
         vip: IpAddr,
-        time: Duration,
+        silent_for: Duration,
         why: Silence,
     ) {
-        // A node that stalls misses the answers of the others. So if it has stalled shortly before
-        // it lost its quorum, the stall is the real cause.
-        let earliest_cause = now() - time - settings::hold_margin(&node.inventory());
+        // Blame a lost quorum on a stall of this node, if the stall ended during the silence or
+        // shortly before it. A stalled node misses the voters' answers, although the voters are
+        // fine.
+        let silent_since = now() - silent_for;
+        let stalls_count_from = silent_since - settings::hold_margin(&node.inventory());
         let has_stalled =
-            why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > earliest_cause;
+            why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > stalls_count_from;
         let why = if has_stalled { Silence::Stall } else { why };
-        node.handle_vip(vip, VipInput::Silent(time, why));
+        node.handle_vip(vip, VipInput::Silent(silent_for, why));
 
         let outage = Event::Outage {
             vips: vec![vip],
             cause: OutageCause::Silence(why),
-            outage_ms: to_outage_ms(time),
+            outage_ms: to_outage_ms(silent_for),
         };
         self.record_soon(node, vip, outage);
     }
@@ -234,9 +242,9 @@ impl SharedHistory {
             return;
         }
 
-        let is_news = wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
+        let is_recent = wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
         let text = to_printable(&change.to_string());
-        if !is_news {
+        if !is_recent {
             info!("{text} (some time ago)");
         } else if change.is_failure() {
             warn!("{text}");
@@ -274,8 +282,9 @@ impl SharedHistory {
     }
 }
 
-/// Asks the last holder what was broken there. If that was what runs behind the VIP, clients have
-/// waited since the first failed health check.
+/// If the VIPs have moved because of a fault, asks the previous holder for that fault, and adds it
+/// to `arrival`. Also extends the outage back to the start of the fault, such as the first failed
+/// health check, because clients have had no answers since then.
 async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
     let Arrival { from: Some(from), reason: Some(Reason::Unable | Reason::Fitter), .. } = &arrival
     else {
@@ -293,7 +302,8 @@ async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
             continue;
         };
 
-        // The wait ended when this node added the VIP.
+        // `failing_ms` counts until now, but the clients' outage ended when this node added the
+        // VIP. Subtract the time since then.
         let waited = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
         arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(waited)));
     }

@@ -115,8 +115,8 @@ impl Inventory {
         std::iter::once(&self.local).chain(&self.peers)
     }
 
-    pub(crate) fn vip(&self, address: IpAddr) -> Option<&Vip> {
-        self.vips.iter().find(|vip| vip.address() == address)
+    pub(crate) fn vip(&self, vip: IpAddr) -> Option<&Vip> {
+        self.vips.iter().find(|known| known.address() == vip)
     }
 
     pub(crate) fn vip_addresses(&self) -> impl Iterator<Item = IpAddr> {

@@ -20,16 +20,16 @@ impl Outages {
     ) -> Vec<Event> {
         let mut ended = Vec::new();
         for (vip, failures) in std::mem::take(&mut self.0) {
-            for first in failures {
+            for earlier in failures {
                 let mut current = failing.get_mut(&vip).into_iter().flatten();
-                if let Some(same) = current.find(|failure| failure.balancer == first.balancer) {
+                if let Some(same) = current.find(|failure| failure.balancer == earlier.balancer) {
                     // The outage goes on, and keeps its first cause and its start.
-                    *same = first;
+                    *same = earlier;
                     continue;
                 }
 
-                let outage_ms = to_outage_ms(health.end_of(&first, now) - first.since);
-                let cause = OutageCause::Failure(first.cause);
+                let outage_ms = to_outage_ms(health.end_of(&earlier, now) - earlier.since);
+                let cause = OutageCause::Failure(earlier.cause);
                 collect(&mut ended, Event::Outage { vips: vec![vip], cause, outage_ms });
             }
         }
@@ -38,7 +38,8 @@ impl Outages {
         ended
     }
 
-    /// Leaves an outage to the next holder, whose entry for the move includes it.
+    /// Drops the VIP's current outages without recording them. The next holder includes them in its
+    /// history entry for the move.
     pub(crate) fn forget(&mut self, vip: IpAddr) {
         self.0.remove(&vip);
     }

@@ -96,8 +96,8 @@ pub(crate) fn hold_margin(inventory: &Inventory) -> Duration {
     hold_time(lease).saturating_sub(lease / HEARTBEATS_PER_LEASE)
 }
 
-/// Returns what the keeper may do. The keeper makes both arguments itself, because it doesn't trust the
-/// daemon.
+/// Returns what the keeper may do. The keeper calls this with a `config` and an `inventory` that it
+/// has read from the files itself, because it doesn't trust the daemon.
 pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
     let peers = inventory.has_cluster().then(|| Peers {
         node_address: inventory.local.address.ip(),

@@ -88,14 +88,15 @@ impl Spread {
         let Self { node, cluster, work } = &self;
         let mut inventory = node.inventory();
         let mut configured = list_spread_vips(&inventory);
-        // The servers that this node has lost, until the Raft log knows of that.
+        // The changes that mark servers as lost. Each is kept until the Raft log contains it.
         let mut losses = Vec::new();
         let mut sent_orders = None;
         let mut leading_since = now();
         let mut logged_lines = Vec::new();
 
         loop {
-            // This runs after each change of any VIP, and there may be thousands.
+            // Only rebuild the list if the inventory was replaced. This loop wakes after each
+            // change of any VIP, and there may be thousands of VIPs.
             if !Rc::ptr_eq(&inventory, &node.inventory()) {
                 inventory = node.inventory();
                 configured = list_spread_vips(&inventory);
@@ -106,7 +107,8 @@ impl Spread {
             let (mut changes, orders) = self.plan_own_changes(state, &configured, &mut losses);
             self.send_new_orders(orders, &mut sent_orders);
 
-            // A server may be back, but the Raft log has to know who has served its clients meanwhile.
+            // Write each loss even if its server is reachable again. Other nodes have served that
+            // server's clients meanwhile, and the Raft log has to record which ones.
             changes.extend(losses.iter().cloned());
             if cluster.is_leader() {
                 self.plan_as_leader(state, &configured, leading_since, &mut changes);
@@ -203,7 +205,8 @@ impl Spread {
             if facts.is_holder {
                 held.push(vip);
             }
-            // The rules stay when the daemon ends, and the program behind the VIP may be stopped next.
+            // A draining standby tells its kernel that it has no service for the VIP. The nftables
+            // rules outlast the daemon, and the program behind the VIP may be stopped next.
             let is_leaving = self.work.is_draining.get() && !facts.is_holder;
             if facts.has_service && !is_leaving {
                 with_service.push(vip);
@@ -224,7 +227,8 @@ impl Spread {
         let server = state.table(vip).and_then(|table| table.server(&self.node.me));
         let is_serving = server.is_some_and(|server| server.weight > 0);
 
-        // A node that serves continues if it is only in doubt.
+        // A node that already serves ignores the obstacles that only prevent taking a VIP, such as
+        // a doubtful health check. Any other node has to be free of those, too.
         let scope = if is_serving { Scope::Always } else { Scope::Taking };
         let core = self.node.core();
         let local = core.vip(vip);
@@ -325,7 +329,8 @@ impl Spread {
             let is_draining = self.any_table(&|table| table.is_draining(node));
             let patience = if is_draining { limit } else { DRAIN_START_TIMEOUT };
             if now() - started >= patience {
-                // The rules outlast a daemon that stops, so they must no longer choose its machine.
+                // Before giving up, wait until the kernel has the newest slots. Its nftables rules
+                // outlast a stopping daemon, and must not send new clients to the draining node.
                 self.wait_for_slots(self.cluster.consensus.state().spread.version).await;
                 return false;
             }

@@ -11,8 +11,9 @@ const DNS_PORT: u16 = 53;
 const DNS_QUESTION: &[u8] = b"kv\0\0\0\x01\0\0\0\0\0\0\0\0\x02\0\x01";
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the ports that the DNS server certainly needs in `redirect` for this VIP: the server
-/// only listens on the machine's address, or answers from there.
+/// Returns the ports that this machine's DNS server certainly needs in `redirect` to serve `vip`. A
+/// port needs that if the server listens only on a node address, or if its answers would come from
+/// a node address instead of the VIP.
 pub fn dns_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
     let node_addresses = host::node_addresses_near(vip);
     let udp = SpreadPort { port: DNS_PORT, is_udp: true };
@@ -37,7 +38,8 @@ fn needs_redirect(port: SpreadPort, vip: IpAddr, node_addresses: &[IpAddr]) -> b
     node_addresses.iter().any(|&address| listeners.contains(&SocketAddr::new(address, port.port)))
 }
 
-/// Asks the DNS server at a second loopback address, and looks where the answer comes from.
+/// Returns true if this machine's DNS server answers from another address than the one that was
+/// asked. The test uses 127.0.0.2 in place of a VIP, because every machine has that address.
 fn answers_from_another_address() -> bool {
     let server = SocketAddr::from(([127, 0, 0, 2], DNS_PORT));
     find_answer_source(server).is_ok_and(|source| source != server)

@@ -33,7 +33,7 @@ pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagno
     }
 }
 
-/// Returns the key of the program and the problem.
+/// If the program can't be executed, returns its key in the configuration and a message.
 fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
     let name = &program.command[0];
     let error = find_executable(name).err()?;
@@ -48,8 +48,9 @@ fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str
     Some((program.key, format!("{name} can't run on this machine: {}{advice}", error.desc())))
 }
 
-/// Returns where others than root and `user` can replace a command's program, or create it if it is
-/// missing. An argument that is an absolute path counts too, because it may be a script.
+/// Returns a file or directory through which somebody other than root and `user` could replace the
+/// program of `command`, or create a missing one. Arguments that are absolute paths are checked
+/// too, because they may be scripts.
 pub fn find_replaceable_program(command: &[String], user: &str) -> Option<OpenPlace> {
     let (name, arguments) = command.split_first()?;
     let file = if name.contains('/') { Some(name.into()) } else { find_executable(name).ok() };
@@ -76,8 +77,11 @@ fn find_place_open_to_others(path: &Path, user: Uid) -> Option<OpenPlace> {
     find_open_place(path, None).filter(|place| place.writer != Writer::Owner(user))
 }
 
-/// Returns true if whoever can change `place` can put a script at `path`. That isn't so for
-/// /dev/null or a server's own directory. A missing file in /tmp is taken for output.
+/// Returns true if other users could put a script at `path`, the argument of a command. `place` is
+/// the file or directory that they can change: `path` itself, or a step on the way there.
+///
+/// Harmless are the kernel's files, such as /dev/null, and a `path` that is itself the open
+/// directory. So is a missing file in /tmp, which is assumed to be the command's output.
 fn may_become_script(path: &Path, place: &Path) -> bool {
     let kind = place.symlink_metadata().map(|meta| meta.file_type());
     let is_readable = kind.is_ok_and(|kind| kind.is_file() || kind.is_fifo() || kind.is_symlink());
@@ -90,7 +94,7 @@ fn may_become_script(path: &Path, place: &Path) -> bool {
 /// the file.
 pub(super) fn check_program_users(
     resolved: &ResolvedConfig,
-    daemon: Uid,
+    daemon_uid: Uid,
     diagnostics: &mut Diagnostics,
 ) {
     let config = &resolved.config;
@@ -109,7 +113,7 @@ pub(super) fn check_program_users(
         diagnostics.add_problem(key, text);
     }
 
-    if daemon.is_root() {
+    if daemon_uid.is_root() {
         let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add `user: kube-vip`, or another user, at the top level of the file";
         diagnostics.add_problem(first_key, reason);
     }
@@ -166,7 +170,8 @@ pub(super) fn check_directories(
     }
 }
 
-/// Reports if a daemon with these IDs can't write to `directory`, or if that can't be created.
+/// Reports if a daemon that runs as `uid` and `gid` can't write to `directory`. If the directory
+/// doesn't exist yet, its nearest existing ancestor is tested.
 fn check_directory(
     directory: &Path,
     usage: DirectoryUse,
@@ -202,7 +207,7 @@ fn check_directory(
         "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
     );
     if usage == DirectoryUse::ControlSocket {
-        // The control socket can be in another directory.
+        // This is only a warning, because the daemon can put its socket in another directory.
         diagnostics.add_warning(key, text);
         return;
     }
@@ -223,7 +228,8 @@ fn is_disk_full_or_read_only(error: &io::Error) -> bool {
     matches!(error.kind(), ReadOnlyFilesystem | StorageFull | QuotaExceeded)
 }
 
-/// Creates a file without a name, which disappears when it is closed.
+/// Tests whether this process can create files in `directory`. The test file has no name, and
+/// disappears when it is closed.
 fn try_write(directory: &Path) -> io::Result<()> {
     match File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory) {
         // The permissions are fine, but this file system doesn't support files without a name.

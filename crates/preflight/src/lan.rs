@@ -7,8 +7,8 @@ use kube_vip_config::{Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
 
-/// Warns about each VIP that isn't in a network of its interface. The interface may have
-/// VIPs itself at the moment; those don't count.
+/// Warns about each VIP that isn't in a network of its interface. Only the node's own addresses
+/// define these networks, not the VIPs that the interface has at the moment.
 pub(super) fn warn_unreachable_vips(
     resolved: &ResolvedConfig,
     interfaces: &[HostInterface],
@@ -42,7 +42,8 @@ pub(super) fn warn_unreachable_vips(
 /// addresses of the VIP's family.
 fn explain_unreachable(vip: &VipConfig, interface: &HostInterface) -> Option<String> {
     let brings_its_network = vip.prefix_len.is_some() || is_ipv6_link_local(vip.address);
-    // On loopback and dummy interfaces, a routing daemon announces the VIP.
+    // An interface without neighbours (loopback or dummy) needs no warning, because a routing
+    // daemon announces the VIPs on such an interface.
     if brings_its_network || !interface.has_neighbors {
         return None;
     }

@@ -50,9 +50,11 @@ pub struct Running<'a> {
 
 /// Checks whether this machine can run the configuration, and reads the cluster's secrets.
 ///
-/// `check`, `start` and `reload` all use this, so that none accepts what another one refuses. Parts
-/// that can't work now are only warnings: they are off, and the others work. But if the
-/// configuration replaces the `running` one, a new part that can't work is more likely a mistake.
+/// `check`, `start` and `reload` all use this, so that none accepts what another one refuses.
+///
+/// A part of the configuration that can't work now, such as a VIP on a missing interface, only
+/// causes a warning, because the other parts still work. But if a reload adds such a part to the
+/// `running` configuration, that is an error, because it is probably a mistake in the file.
 ///
 /// # Errors
 /// All problems. [`ConfigError::lacks_only_privileges`] determines the exit code.
@@ -90,8 +92,8 @@ pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
     diagnostics.finish(&resolved.config.file).unwrap_or_default()
 }
 
-/// Returns the kernel's name of the interface that a VIP would get now. Empty if the configuration
-/// names none, and none is in its network.
+/// Returns the kernel's name of the interface that a VIP would get now. The name is empty if the
+/// configuration names no interface, and no interface is in the VIP's network.
 ///
 /// This is for checks and commands. In a running node, the keeper chooses.
 pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
@@ -123,7 +125,8 @@ struct StartPrivileges {
 }
 
 impl StartPrivileges {
-    /// The first call is that of the `start` command. Processes that it forks inherit the result.
+    /// Returns the privileges that this process had at the first call. The `start` command makes
+    /// that call before it drops any, and the processes that it forks inherit the saved result.
     fn get() -> Self {
         static AT_START: OnceLock<StartPrivileges> = OnceLock::new();
         *AT_START.get_or_init(|| Self {
@@ -176,7 +179,7 @@ fn gather_facts(
         }
     };
 
-    // The directories can't change without a restart.
+    // A reload skips the directories, because only a restart can change them.
     if running.is_none() {
         files::check_directories(resolved, daemon_uid, daemon_gid, diagnostics);
         if can_change_user && let Some(problem) = privileges::find_state_problem(config, daemon_uid)
@@ -213,7 +216,9 @@ fn find_secrets(config: &Config, running: Option<Running>) -> Result<ClusterSecr
         return Ok(secrets);
     }
 
-    // The daemon's user can create the marker, so it must never cause more than this refusal.
+    // No secret was found, which is an error if this node had one before. To remember that across
+    // restarts, a daemon with a secret creates a marker file. An attacker who controls the daemon
+    // could create that file too, so it is never opened, and can at worst prevent a start.
     let marker = config.state_dir.join(SECRET_MARKER);
     let had_secret = match running {
         Some(running) => running.has_secret,

@@ -37,22 +37,26 @@ pub enum UntrustedFile {
 /// Checks that a configuration file is safe to act on. Call this before reading the file.
 ///
 /// # Errors
-/// kube-vip was started as root, and another user can change the file.
+/// kube-vip was started as root, and another user can change the file or could create it.
 pub fn check_file_owner(file: &Path) -> Result<(), UntrustedFile> {
-    let Some(place) = find_untrusted(file) else { return Ok(()) };
+    let Some(writable) = find_untrusted(file) else { return Ok(()) };
     // A process that can't act as other users has no root privileges to protect.
     if !super::StartPrivileges::get().can_change_user {
         return Ok(());
     }
 
-    if place.path.exists() {
-        Err(UntrustedFile::Open(place))
+    // `writable` is the first step on the way to `file` that another user controls. If that step
+    // doesn't exist, as with a free name in /tmp, then `file` doesn't exist either. Saying so helps
+    // more than advice about permissions.
+    if writable.path.exists() {
+        Err(UntrustedFile::Open(writable))
     } else {
         Err(UntrustedFile::Missing(file.to_owned()))
     }
 }
 
-/// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's permissions anyway.
+/// Returns the first file or directory on the way to `path` that an untrusted user can change.
+/// Trusted are root and the user who has typed `sudo`, who has root's permissions anyway.
 fn find_untrusted(path: &Path) -> Option<OpenPlace> {
     find_open_place(path, find_sudo_user())
 }
@@ -74,6 +78,8 @@ pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
         ));
     }
 
+    // For a default directory, only `STATE_ROOT` above it is checked: `give_directory` hands the
+    // directory itself to the daemon's user, whoever owns it now.
     let checked = if is_default_directory(state) { Path::new(STATE_ROOT) } else { state };
     let place = find_untrusted(checked)?;
     let is_foreign = match place.writer {
@@ -93,7 +99,8 @@ pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
 
 /// Creates the directories that the daemon writes to, and makes its user their owner.
 ///
-/// Errors don't matter here: `check_machine` has reported them, and the node works without.
+/// Errors are ignored: `check_machine` has reported them, and the node also works without these
+/// directories.
 pub fn make_directories(config: &Config, uid: Uid, gid: Gid) {
     make_directory(&config.state_dir, uid, gid);
     if let Some(directory) = config.control_socket.parent() {
@@ -134,14 +141,18 @@ fn has_other_use(directory: &Path) -> bool {
     entries.flatten().any(|entry| !belongs_in_state_directory(&entry.path()))
 }
 
-/// Compares the file's name without its extension.
+/// Returns true if a node's state directory is expected to contain this file. The extension is
+/// ignored, so that the temporary copy of a state file counts too.
 fn belongs_in_state_directory(file: &Path) -> bool {
     let mut names = STATE_FILES.iter().chain(&[SECRET_MARKER, "lost+found"]);
     names.any(|name| file.file_stem() == Some(name.as_ref()))
 }
 
-/// Creates a directory for a user. An existing one changes its owner if it is one of kube-vip's
-/// own, or root's and has no other use. Does nothing if another user could replace it by a link.
+/// Creates `directory` if it is missing, and makes `uid` and `gid` own it and its state files.
+///
+/// An existing directory only changes its owner if it is one of kube-vip's default directories, or
+/// if it belongs to root and has no other use. Nothing is done if another user can change the
+/// parent, because that user could replace the directory by a symbolic link.
 fn give_directory(directory: &Path, uid: Uid, gid: Gid) -> io::Result<()> {
     let Some(parent) = directory.parent() else { return Ok(()) };
     if find_untrusted(parent).is_some() {
@@ -159,7 +170,8 @@ fn give_directory(directory: &Path, uid: Uid, gid: Gid) -> io::Result<()> {
         return Ok(());
     }
 
-    // The old owner must not change anything from here on.
+    // Root takes the directory first, so that the old owner can't swap files in it while they are
+    // given to the new owner.
     fchown(&opened, Some(ROOT_UID), None)?;
     opened.set_permissions(Permissions::from_mode(meta.mode() & !(GROUP_WRITE | OTHERS_WRITE)))?;
 

@@ -77,9 +77,9 @@ impl OwnerProbe {
         Ok(Self { sender, listener, interface_index, own_mac, address, probe_frame })
     }
 
-    /// Sends one probe. Returns the hosts that have claimed the address since the last call, and
-    /// this one if it has had the VIP all along. During a move, these may be the old and the new
-    /// holder.
+    /// Sends one probe, and returns the hosts that have claimed the address since the last call.
+    /// This machine is included if it has the address both before and after the probe. While a VIP
+    /// moves, the result may contain both the old and the new holder.
     pub fn find_owners(&self) -> Vec<MacAddress> {
         let was_here = self.is_known_to_be_here();
         let mut owners = self.collect_answers(PROBE_INTERVAL, usize::MAX);

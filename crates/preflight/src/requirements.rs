@@ -60,8 +60,9 @@ pub(super) fn check_requirements(
 /// Reports each VIP that this machine can't have, because its interface is missing or turned
 /// off.
 ///
-/// This doesn't prevent a start: the node votes, and can have the VIP as soon as the interface
-/// works. But if a reload adds the VIP, it is more likely a mistake in the file.
+/// Usually this is a warning: the node votes, and can have the VIP as soon as the interface works.
+/// It is an error if a reload adds the VIP on an interface that the `running` configuration doesn't
+/// use, because that is probably a mistake in the file.
 fn check_interfaces(
     resolved: &ResolvedConfig,
     interfaces: Option<&[HostInterface]>,

@@ -62,9 +62,12 @@ fn find_default_router(interface: &HostInterface, is_ipv6: bool) -> Option<IpAdd
     route.router(index, own.addr())
 }
 
-/// Returns this machine's interface to a router, and that router's entry for `lock`. A link-local
-/// router without a default route is expected on `usual_interface`, which is also the first choice
-/// if several interfaces lead to the router.
+/// Checks that `router` could be the tiebreaker of two nodes. The nodes use one entry of the
+/// router's ARP or NDP table as a lock: the entry for `lock_address`, which no machine may have.
+/// Returns the name of the interface that leads to the router, and a description of that entry.
+///
+/// `usual_interface` is preferred if several interfaces lead to the router. It is also assumed for
+/// a link-local router that no default route uses.
 ///
 /// Blocks for about a second, and needs no privileges.
 ///
@@ -72,34 +75,38 @@ fn find_default_router(interface: &HostInterface, is_ipv6: bool) -> Option<IpAdd
 /// Why the router can't be the tiebreaker.
 pub fn locate_router(
     router: IpAddr,
-    lock: IpAddr,
+    lock_address: IpAddr,
     usual_interface: &str,
 ) -> Result<(String, RouterEntry), RouterProblem> {
     let interface =
         find_interface_to(router, usual_interface).ok_or(RouterProblem::Silent(router))?;
 
-    let is_same_family = lock.is_ipv6() == router.is_ipv6();
-    let is_lock_near = is_same_family && is_in_network(&interface, lock);
-    if !is_lock_near && !frames::is_link_local_lock(lock) {
-        return Err(RouterProblem::LockElsewhere(lock, router));
+    let is_same_family = lock_address.is_ipv6() == router.is_ipv6();
+    let is_lock_near = is_same_family && is_in_network(&interface, lock_address);
+    if !is_lock_near && !frames::is_link_local_lock(lock_address) {
+        return Err(RouterProblem::LockElsewhere(lock_address, router));
     }
 
-    // The router must answer for its address, and nobody for that of the lock.
+    // Ask the network for the MAC addresses of both IP addresses. The router must answer. An answer
+    // for `lock_address` means that some machine uses that address.
     let index = host::find_interface_index(&interface).ok_or(RouterProblem::Silent(router))?;
     start_resolving(index, router);
-    start_resolving(index, lock);
+    start_resolving(index, lock_address);
     sleep(ANSWER_TIME);
 
     let mac = find_neighbour(index, router).ok_or(RouterProblem::Silent(router))?;
     if VIRTUAL_MACS.iter().any(|prefix| mac.starts_with(prefix)) {
         return Err(RouterProblem::Virtual(router));
     }
-    if find_neighbour(index, lock).is_some() {
-        return Err(RouterProblem::LockInUse(lock));
+    if find_neighbour(index, lock_address).is_some() {
+        return Err(RouterProblem::LockInUse(lock_address));
     }
 
+    // The entry needs the router's address in the family of `lock_address`. The families only
+    // differ for an IPv4 router with an IPv6 link-local lock. The router's IPv6 address is unknown
+    // then, and is derived from its MAC address.
     let router = if is_same_family { router } else { guess_link_local_address(mac) };
-    Ok((interface, RouterEntry { lock, router, mac }))
+    Ok((interface, RouterEntry { lock: lock_address, router, mac }))
 }
 
 /// Returns the name of an interface that leads to `router`, preferably `usual_interface`.
@@ -136,15 +143,21 @@ fn guess_link_local_address(mac: MacAddress) -> IpAddr {
     IpAddr::from(address)
 }
 
-/// Writes and reads an entry a few times, and returns whether the router answers. Blocks. Returns
-/// `None` without CAP_NET_RAW.
+/// Tests whether the router works as a tiebreaker: writes this machine's MAC address into the
+/// router's ARP or NDP `entry`, and reads the entry back with a ping. Blocks for a few such rounds.
+///
+/// Returns whether any reply has arrived, or `None` if the test can't be made, for example without
+/// CAP_NET_RAW, or because the interface is missing, down or not Ethernet.
 pub fn try_router(interface: &str, entry: RouterEntry) -> Option<bool> {
     let links = Route::open().ok()?.links().ok()?;
     let link = links.into_iter().find(|link| link.is_named(interface))?;
     let sender = FrameSender::open().ok()?;
     let listener = frames::listen_for_router(&entry).ok()?;
 
-    let read = RouterFrame::Read(Echo::for_test(0, now()));
+    // `for_test` builds the ping for a test of the router. Any reply counts here, so the number
+    // that identifies the asking process doesn't matter.
+    let asker = 0;
+    let read = RouterFrame::Read(Echo::for_test(asker, now()));
     for frame in [RouterFrame::Write, read].repeat(TRIAL_ROUNDS) {
         let frame = frames::build_for_router(frame, link.mac?, entry)?;
         sender.send(link.index, frame.as_bytes()).ok()?;
@@ -159,7 +172,8 @@ fn is_in_network(name: &str, address: IpAddr) -> bool {
     interfaces.any(|interface| interface.name == name && interface.is_in_network_of(address))
 }
 
-/// Any packet makes the kernel look for the MAC address of its destination.
+/// Makes the kernel look for the MAC address of `address` on the interface with this index, by
+/// sending an empty datagram there. [`find_neighbour`] reads the result later.
 fn start_resolving(index: u32, address: IpAddr) {
     let (any, target) = match address {
         IpAddr::V6(ipv6) => ("[::]:0", SocketAddrV6::new(ipv6, DISCARD_PORT, 0, index).into()),
@@ -167,8 +181,9 @@ fn start_resolving(index: u32, address: IpAddr) {
     };
     let Ok(socket) = UdpSocket::bind(any) else { return };
 
-    // The route may prefer another interface in the same network. Before Linux 5.7, only root may
-    // choose.
+    // Bind to the interface, because the routing table may prefer another one in the same network.
+    // Despite its name, this call also works for IPv6: on Linux it sets SO_BINDTOIFINDEX. Before
+    // Linux 5.7 it fails without privileges, and the routing table decides after all.
     let _ = SockRef::from(&socket).bind_device_by_index_v4(NonZeroU32::new(index));
     let _ = socket.send_to(&[], target);
 }

@@ -36,8 +36,8 @@ pub fn resolve_here(file: &CheckedFile) -> Result<ResolvedConfig, ConfigError> {
     Ok(resolved)
 }
 
-/// Any user may run a witness. If this one can't write to the usual directories, the files go
-/// into their home directory.
+/// Moves a witness's control socket and default state directory into the user's home directory, if
+/// the user can't write to the usual places. This lets any user run a witness.
 fn use_home_directory(config: &mut Config, file: &CheckedFile) {
     let Some(home) = host::user_state_directory() else { return };
     let directory = home.join(config.local.id.as_str());
@@ -60,6 +60,8 @@ pub fn awaits_node_address(file: &CheckedFile) -> bool {
     }
 
     let state_directory = host::state_directory();
+    // Assume each listed address in turn. If the state directory of that node exists here, this
+    // machine has run as that node.
     listed.into_iter().any(|address| {
         let resolved = file.resolve(&[address], state_directory.as_deref());
         resolved.is_ok_and(|resolved| resolved.config.state_dir.is_dir())

@@ -99,7 +99,8 @@ impl VipFacts<'_> {
         Some(SlotChange::Offer(node_address, weight))
     }
 
-    /// Returns what the holder's probes say about another server, if a table of this `version` lacks it.
+    /// Returns the change that the holder's probes call for in the entry of another server, if any.
+    /// `version` is the version of the table that contains the entry.
     fn probe_result(&self, holder: &NodeId, server: &Server, version: u64) -> Option<SlotChange> {
         let (_, contact) = self.contacts.iter().find(|(address, _)| *address == server.address)?;
 
@@ -166,7 +167,8 @@ impl SpreadState {
         }
     }
 
-    /// Adds the leader's changes: it removes unused tables, and speaks for silent daemons.
+    /// Adds the leader's changes: it removes unused tables, and withdraws the offers of silent
+    /// nodes.
     ///
     /// `is_spread` says whether the leader's configuration lets all nodes serve a VIP.
     pub fn plan_as_leader(
@@ -197,8 +199,9 @@ impl SpreadState {
         }
     }
 
-    /// Returns the slots for this node's kernel. A holder serves the clients of a lost node before
-    /// the Raft log says so, because the leader may be lost, too.
+    /// Returns a copy of the state for this node's kernel, with the `losses` applied. A holder
+    /// takes over the clients of an unreachable server without waiting for the Raft log, because
+    /// the leader may be unreachable, too.
     ///
     /// The caller keeps `losses` between calls: the reports of unreachable servers that aren't in
     /// the Raft log yet. New ones are taken from `planned`.

@@ -74,7 +74,8 @@ impl Server {
         lower_slots.count_ones() < share
     }
 
-    /// Returns how much the server deserves one more slot than `share`.
+    /// Returns how much the server deserves another slot when it has been allotted `share` slots.
+    /// By the Sainte-Laguë method, its weight is divided by 1, 3, 5 and so on.
     fn claim(&self, share: u32) -> Claim {
         Claim {
             quotient: u32::from(self.weight) * Claim::SCALE / (2 * share + 1),
@@ -253,7 +254,8 @@ impl SlotTable {
                 self.record_reach(node, holder, *is_reachable)
             }
             SlotChange::Finish(version, slots) => {
-                // Under a later version, the server may have got new connections in these slots.
+                // Accept the report only for the current version of the table. If the table has
+                // changed since, the server may have got new connections in these slots.
                 if *version == self.version
                     && let Some(server) = self.server_mut(node)
                 {

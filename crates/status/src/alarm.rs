@@ -85,7 +85,7 @@ impl HolderAlarm {
         }
 
         let duration = format_elapsed(status.at.saturating_sub(vacancy.since) * 1000);
-        // Other nodes may have known the holder the whole time.
+        // The text doesn't claim an outage, because the VIP may have had a holder all along.
         let text = format!(
             "{} is on {holder}. For {duration}, this node didn't know who had it",
             vip.address
@@ -95,7 +95,8 @@ impl HolderAlarm {
 
     /// Records that no holder of a VIP is known. Returns a message once that state has lasted.
     fn update_vacancy(&mut self, status: &NodeStatus, vip: &VipStatus) -> Option<(Level, String)> {
-        // A node that can't take part has logged the reason already.
+        // Stay silent if this node is excluded from the cluster: it has already logged why. An
+        // exclusion doesn't affect a VIP whose holder a Lease chooses.
         if vip.lease.is_none() && explain_exclusion(status).is_some() {
             return None;
         }
@@ -112,8 +113,9 @@ impl HolderAlarm {
             vacancy.state_since = status.at;
         }
 
-        // Each state has to last by itself: a node that has just got its quorum back may not have
-        // heard of the holder yet.
+        // Measure from the last change of the VIP's state, or from `nobody_since` if that is later.
+        // `nobody_since` restarts when this node regains its quorum, because the node then needs a
+        // moment to hear of the holder.
         let since = match vip.nobody_since {
             Some(nobody_since) => nobody_since.max(vacancy.state_since),
             None => vacancy.state_since,
@@ -127,7 +129,8 @@ impl HolderAlarm {
         Some((Level::Warn, to_printable(&describe_no_holder(status, vip))))
     }
 
-    /// Returns the redundancy if it has changed for good. A node that restarts is no news.
+    /// Returns a log message once a changed redundancy has lasted for [`REDUNDANCY_DELAY_SECS`].
+    /// The delay keeps the restart of another node out of the log.
     fn update_redundancy(&mut self, status: &NodeStatus) -> Option<(Level, String)> {
         let redundancy = status.redundancy.as_ref()?;
         if self.redundancy.as_ref() != Some(redundancy) {
@@ -138,7 +141,7 @@ impl HolderAlarm {
         let has_lasted = status.at >= self.redundancy_since + REDUNDANCY_DELAY_SECS;
         let is_news = match &self.logged_redundancy {
             Some(logged) if !logged.is_safe => logged != redundancy,
-            // Good news is only logged after a warning.
+            // The log has no current warning to take back, so only a warning is news.
             _ => !redundancy.is_safe,
         };
         if !has_lasted || !is_news {

@@ -20,7 +20,7 @@ pub(crate) const SETTLING_SECS: u64 = 5;
 pub(crate) fn join_few(items: &[impl Display]) -> String {
     const SHOWN: usize = 3;
 
-    // "and 1 more" would be no shorter than the item itself.
+    // List a fourth item too if it is the last: "and 1 more" would be no shorter.
     if items.len() <= SHOWN + 1 {
         return join_all(items);
     }
@@ -42,6 +42,8 @@ pub(crate) fn conclude(status: &NodeStatus) -> String {
     }
 
     let is_healthy = status.health == Health::Healthy;
+    // Always show a warning about the redundancy. Show good news about it only if the cluster is
+    // healthy, because the last line must otherwise be a warning.
     if let Some(redundancy) = &status.redundancy
         && (is_healthy || !redundancy.is_safe)
     {
@@ -111,7 +113,8 @@ pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<
         None => {}
     }
 
-    // The other nodes still count as connected for a moment after the cable was pulled.
+    // Check the link before the quorum: for a moment after this node's cable was pulled, the other
+    // nodes still count as connected.
     if status.lacks_link(vip) && !status.peers.is_empty() {
         return Some(format!(
             "this node has no link on {}, {UNKNOWN}. Check its cable, and `ip link`",
@@ -128,7 +131,8 @@ pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<
         return Some(format!("this node hasn't heard from {holder}, which may have it"));
     }
 
-    // A quorum can only say that there is no holder if each of its nodes says so.
+    // This node can only be sure that there is no holder if it has current facts from more than
+    // half of the voters.
     let heard = status.voters.iter().filter(|voter| hears_voter(status, voter)).count();
     if !status.voters.is_empty() && heard * 2 <= status.voters.len() {
         return Some(format!("this node has too few answers from the others, {UNKNOWN}"));
@@ -140,7 +144,8 @@ pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<
 fn hears_voter(status: &NodeStatus, voter: &NodeId) -> bool {
     let Some(machine) = status.find_machine(voter) else { return false };
 
-    // A broken connection is noticed later than missing acknowledgements.
+    // Also require that the voter acknowledges this node's heartbeats. When a voter fails, the
+    // acknowledgements stop before its connection is known to be broken.
     let acknowledges = status.machine.votes().is_none_or(|votes| votes.voters.contains(voter));
     machine.is_running && machine.facts.is_some() && acknowledges
 }
@@ -171,7 +176,7 @@ pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<String> {
     None
 }
 
-/// Returns why a peer refuses this node. It also names all others that give the same reason.
+/// Returns why a peer refuses this node. The text names all peers that give this reason.
 pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Option<String> {
     let refusal = peer.refusal()?;
     let alike: Vec<&NodeId> = status
@@ -183,7 +188,8 @@ pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Opti
     let verb = if alike.len() == 1 { "refuses" } else { "refuse" };
     let mut text = format!("{} {verb} this node: {}", join_few(&alike), refusal.error);
 
-    // Without a common secret, each node can only tell its own time.
+    // If the secrets differ, add when this node's secret was changed, to help find the outdated
+    // one. The peer's time is unknown, because nodes without a common secret exchange no facts.
     let changed_at = status.machine.facts.as_ref().and_then(|facts| facts.files.changed_at.secrets);
     if let Some(changed_at) = changed_at
         && refusal.kind == NoConnectionKind::OtherSecret
@@ -225,11 +231,14 @@ pub fn explain_not_ready(status: &NodeStatus) -> Option<String> {
     }
 
     match status.raft_role {
-        // A node without a peer port has no voters, and its role only says who has the Lease.
+        // These roles without any voters mean that the node has no port for other nodes. `Leader`
+        // and `Follower` then only tell whether it has the Kubernetes Lease.
         RaftRole::Single | RaftRole::Leader | RaftRole::Follower => {
             Some("it has no port for other nodes".to_owned())
         }
-        // A cluster that replaces a Lease is only bootstrapped when the last old Pod has ended.
+        // The cluster has no voters yet, and this node counts as ready anyway. A cluster that
+        // replaces a Kubernetes Lease only forms after the last old Pod has ended, and a rolling
+        // update only ends the old Pods if the new ones are ready.
         _ => None,
     }
 }
@@ -259,7 +268,8 @@ fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> String {
         return format!("{} is about to take it", vip.wanted_on.as_deref().unwrap_or("A node"));
     }
 
-    // Nodes that have just started, or just got this VIP, can't have it yet.
+    // Don't list obstacles in the first seconds without a holder. It is normal that nodes can't
+    // hold a VIP right after their start, or right after the VIP was configured.
     if vip.nobody_since.is_some_and(|since| status.at < since + SETTLING_SECS) {
         return "A node takes it in a few seconds".to_owned();
     }
@@ -411,7 +421,7 @@ fn describe_server(server: &ServerStatus) -> String {
     let state = if !server.reachable {
         ", unreachable"
     } else if server.draining && server.percent > 0 {
-        // The node still gets clients, because no other node is ready either.
+        // The node wants no new clients, but gets some because no other node is ready either.
         ", not ready"
     } else if server.draining {
         ", draining"

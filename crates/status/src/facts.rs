@@ -38,8 +38,10 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Returns the node's worst obstacle for a VIP, also if it doesn't know the VIP.
+    /// Returns the node's worst obstacle for a VIP: `NotConfigured` if the node doesn't know the
+    /// VIP.
     pub fn obstacle(&self, vip: IpAddr) -> Option<Obstacle> {
+        // `holders` has an entry for each VIP of the node, even for a VIP without a holder.
         if !self.holders.contains_key(&vip) {
             return Some(Obstacle::NotConfigured);
         }

@@ -79,9 +79,10 @@ struct SharedObstacle {
 }
 
 impl List<'_> {
-    /// Adds a finding, or only the node if the finding is there already.
+    /// Adds a finding. If a listed finding already has this text, only adds `node` to that finding.
     fn add(&mut self, severity: Severity, node: Option<&NodeId>, text: String) {
-        // The reason why no holder is known may end with the same words.
+        // Compare with `ends_with`, because the finding about a VIP without a known holder may
+        // quote `text` at its end, as the reason.
         if let Some(known) = self.findings.iter_mut().find(|known| known.text.ends_with(&text)) {
             if let Some(node) = node
                 && !known.nodes.contains(node)
@@ -116,6 +117,7 @@ impl List<'_> {
         }
     }
 
+    /// Adds a finding for each obstacle. Nodes that have an equal obstacle share one finding.
     fn add_obstacles(&mut self) {
         let mut all: Vec<SharedObstacle> = Vec::new();
         for new in self.status.machines().flat_map(|machine| group_obstacles(self.status, machine))
@@ -136,12 +138,14 @@ impl List<'_> {
         self.findings.extend(all.into_iter().map(SharedObstacle::into_finding));
     }
 
+    /// Adds a finding if the peer refuses this node, or doesn't seem to run.
     fn add_missing_peer(&mut self, peer: &MachineStatus) {
         if let Some(text) = explanation::explain_refusal(self.status, peer) {
             self.add(Severity::Error, None, text);
             return;
         }
-        // Without a link, this node misses all peers, and that says nothing about them.
+        // Don't report a peer that runs. Don't report any peer while this node's own interface has
+        // no link, because all peers then seem to be missing.
         if peer.is_running || self.status.vips.iter().any(|vip| self.status.lacks_link(vip)) {
             return;
         }
@@ -172,7 +176,8 @@ impl List<'_> {
             self.add(problem.severity(), Some(&machine.id), problem.describe(&machine.id));
         }
 
-        // A cordon is only a problem while the machine could end an outage.
+        // Warn about a cordon only while a VIP is unserved, because the cordoned machine might then
+        // end the outage by taking that VIP.
         let mut unserved = self
             .status
             .vips
@@ -209,7 +214,8 @@ impl List<'_> {
         }
 
         for balancer in &machine.balancers {
-            // The finding about `NoBackend` covers a load balancer whose backends are all down.
+            // Skip a load balancer without any working backend if the machine reports the obstacle
+            // `NoBackend`, which has a finding of its own.
             let has_backend = balancer.backends.iter().any(|backend| backend.takes_clients());
             let mut vips =
                 self.status.vips.iter().filter(|vip| vip.balancers.contains(&balancer.name));
@@ -250,7 +256,8 @@ impl List<'_> {
     }
 }
 
-/// Returns each obstacle of a machine once. Leaves out those that other lines of the status explain.
+/// Groups the VIPs by the obstacle that the machine has for them. Leaves out obstacles that are
+/// intended, or that other lines of the status explain.
 fn group_obstacles(status: &NodeStatus, machine: &MachineStatus) -> Vec<SharedObstacle> {
     let mut groups = BTreeMap::new();
     for vip in &status.vips {
@@ -338,12 +345,12 @@ fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<String> {
         return None;
     }
 
-    // The nodes of a camp agree, so its first node speaks for all.
+    // A camp is a group of nodes with equal settings, so comparing one node of each is enough.
     let mut settings = camps.iter().map(|camp| &camp[0].files.settings);
     let first = settings.next()?;
     let keys: BTreeSet<&str> = settings.flat_map(|other| first.differences(other)).collect();
 
-    // A file with `localPeer` only fits its own machine.
+    // Advise copying only if no file has `localPeer`, a key that ties the file to one machine.
     let can_copy = nodes.iter().all(|node| node.files.is_shared);
     let advice = if can_copy { "Copy the right file to" } else { "Make the same change on" };
 
@@ -369,7 +376,7 @@ fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<String> {
     ))
 }
 
-/// Puts nodes that `agree` into the same camp.
+/// Splits the nodes into camps: groups of nodes whose files `agree` with each other.
 fn split_into_camps<'a>(
     nodes: &[NodeFiles<'a>],
     agree: fn(&FileFacts, &FileFacts) -> bool,

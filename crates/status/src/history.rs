@@ -147,11 +147,14 @@ impl History {
 
     /// Adds what has just happened on `node`, and returns it for the other nodes.
     pub fn record(&mut self, node: NodeId, event: Event, wall_time: Duration) -> Vec<Change> {
+        // Drop changes whose order no clock can have given. A faulty peer could otherwise leave no
+        // higher number for the new change.
         self.0.retain(|change| change.order < ABSURD_ORDER);
 
-        // The change comes after all known ones, even if this clock is behind.
-        let next = self.0.last().map_or(0, |last| last.order.saturating_add(1));
-        let order = next.max(wall_time.as_millis() as u64);
+        // Give the new change a higher order than all known changes, even if this node's clock is
+        // behind the clocks of other nodes.
+        let after_newest = self.0.last().map_or(0, |last| last.order.saturating_add(1));
+        let order = after_newest.max(wall_time.as_millis() as u64);
         self.merge(vec![Change { order, node, at: wall_time.as_secs(), event }])
     }
 
@@ -170,7 +173,8 @@ impl History {
             self.0.remove(0);
         }
 
-        // A change that is too old to be kept would be new each time, and be passed on for ever.
+        // Don't return changes that were dropped again right away. They would count as new each
+        // time they arrive, and the nodes would pass them on for ever.
         added.retain(|change| self.binary_search(change).is_ok());
         added
     }
@@ -226,7 +230,8 @@ impl History {
     }
 }
 
-/// Adds an event to those of the same moment. If the same has happened to other VIPs, it joins their event.
+/// Adds `new` to `events`, which all belong to one moment. If a listed event differs from `new`
+/// only in its VIPs and in the length of the outage, the two are merged.
 pub fn collect(events: &mut Vec<Event>, new: Event) {
     for known in events.iter_mut() {
         if known.absorb(&new) {
@@ -236,9 +241,9 @@ pub fn collect(events: &mut Vec<Event>, new: Event) {
     events.push(new);
 }
 
-/// Converts the length of an outage. Saturates at 49 days.
-pub fn to_outage_ms(time: Duration) -> u32 {
-    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+/// Converts the length of an outage to ms. Saturates at 49 days.
+pub fn to_outage_ms(length: Duration) -> u32 {
+    u32::try_from(length.as_millis()).unwrap_or(u32::MAX)
 }
 
 impl Event {
@@ -259,8 +264,8 @@ impl Event {
         }
     }
 
-    /// Adds the VIPs of `other` if the same has happened to them, and keeps the longer outage. Returns
-    /// false otherwise.
+    /// Merges `other` into this event if both are moves, or both are outages, with equal causes.
+    /// This event then has the VIPs of both, and the longer outage. Returns true if it has merged.
     fn absorb(&mut self, other: &Self) -> bool {
         let vips = match (self, other) {
             (Self::Moved { vips, arrival }, Self::Moved { arrival: other_arrival, .. })
@@ -338,6 +343,7 @@ impl Arrival {
     }
 
     fn is_failure(&self) -> bool {
+        // The VIP has come to its first holder, so no earlier holder can have failed.
         if self.from.is_none() {
             return false;
         }
@@ -347,14 +353,15 @@ impl Arrival {
         was_unplanned || was_slow || self.lacked_quorum
     }
 
-    /// Returns true if the outage counts from the last message of a lost holder. That node may have served
-    /// its clients for longer.
+    /// Returns true if the real outage may have been shorter than `outage_ms`. When a holder is
+    /// lost, the outage counts from its last message, but it may have served clients after that.
     pub fn is_upper_bound(&self) -> bool {
         self.reason == Some(Reason::Lost) && self.outage_ms.is_some()
     }
 
     /// Returns true if both arrivals differ at most in the length of the outage.
     fn is_like(&self, other: &Self) -> bool {
+        // Compare with a copy of `other` whose outage is made equal to this arrival's.
         *self == Self { outage_ms: self.outage_ms, ..other.clone() }
     }
 

@@ -36,13 +36,14 @@ fn is_running(status: &NodeStatus, peer: &MachineStatus) -> bool {
         return true;
     }
 
-    // If the peer has only just fallen silent, the other nodes may not have noticed that yet.
-    let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > LONG_SILENCE_MS);
+    // Rely on other nodes only if this node has heard nothing from the peer for a long time. If the
+    // peer has only just failed, they may still report it as connected.
+    let is_long_silent = peer.last_contact_ms.is_none_or(|ms| ms > LONG_SILENCE_MS);
     let mut reachable = status.peers.iter().filter(|other| other.is_reachable);
-    has_no_contact && reachable.any(|other| other.hears(&peer.id) == Some(true))
+    is_long_silent && reachable.any(|other| other.hears(&peer.id) == Some(true))
 }
 
-/// Returns a holder that runs, but only reaches other nodes.
+/// Returns the holder that peers report for the VIP, if it runs but this node can't reach it.
 fn find_holder_out_of_reach(status: &NodeStatus, vip: &VipStatus) -> Option<NodeId> {
     for holder in status.reported_holders(vip.address) {
         let Some(machine) = status.find_machine(holder) else { continue };

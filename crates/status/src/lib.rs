@@ -107,7 +107,8 @@ impl NodeStatus {
         self.machines().find(|machine| machine.id == id)
     }
 
-    /// Returns the other nodes that peers take for the holder of a VIP.
+    /// Returns the holder of a VIP according to each reachable peer, unless the peer names this
+    /// node.
     pub(crate) fn reported_holders(&self, vip: IpAddr) -> impl Iterator<Item = &NodeId> {
         let reachable = self.peers.iter().filter(|peer| peer.is_reachable);
         let holders =
@@ -449,7 +450,7 @@ impl BackendStatus {
     }
 }
 
-/// Its address and its host name, as far as it has them.
+/// Writes the backend's address, its host name, or both.
 impl fmt::Display for BackendStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.address, &self.host) {

@@ -96,7 +96,7 @@ impl MachineStatus {
         self.facts.as_ref().map_or(&[], |facts| &facts.problems)
     }
 
-    /// Returns why the machine takes no VIP, whichever nodes it reaches.
+    /// Returns a problem that bars the machine from all VIPs, even if it reaches all other nodes.
     pub fn exclusion(&self) -> Option<&Problem> {
         self.problems().iter().find(|problem| problem.is_exclusion())
     }
@@ -130,7 +130,8 @@ impl MachineStatus {
         vip.holder.as_ref() == Some(&self.id)
     }
 
-    /// Returns true if the machine takes the VIP when its `strict` check passes, like the replica of a database.
+    /// Returns true if the machine is a standby that waits for its `strict` health check to pass,
+    /// like the replica of a database. Always false for a VIP whose holder a Lease chooses.
     pub(crate) fn awaits_check(&self, vip: &VipStatus) -> bool {
         self.obstacle(vip.address) == Some(Obstacle::StrictCheck)
             && !self.holds(vip)
@@ -140,7 +141,8 @@ impl MachineStatus {
     /// Returns the machine's obstacle for the VIP, if that means that something is broken.
     pub fn fault(&self, vip: &VipStatus) -> Option<Cause> {
         let obstacle = self.obstacle(vip.address)?;
-        // A standby may get a Pod when the holder's is gone. That is up to Kubernetes.
+        // A missing Pod of the Service is no fault on a standby, because Kubernetes may start one
+        // there when the holder's Pod is gone.
         let awaits_pod = obstacle == Obstacle::NoPod && !self.holds(vip);
         if obstacle.is_intended() || awaits_pod || self.awaits_check(vip) {
             return None;
@@ -150,7 +152,8 @@ impl MachineStatus {
         if would_serve { None } else { self.cause(vip.address) }
     }
 
-    /// Returns a load balancer of the VIP that would have no backend here without the machine `lost`.
+    /// Returns one of this machine's load balancers for the VIP that would be left without a
+    /// working backend if the machine `lost` failed.
     pub(crate) fn find_balancer_that_needs(
         &self,
         lost: &Self,
@@ -161,7 +164,8 @@ impl MachineStatus {
                 continue;
             }
 
-            // A local backend stays even if `lost` has the same address: each has its own 127.0.0.1.
+            // Leave out the backends that run on `lost`. A backend on this machine remains even if
+            // `lost` has one with an equal address, because each machine has its own 127.0.0.1.
             let mut remaining =
                 balancer.backends.iter().filter(|backend| backend.is_local || !lost.runs(backend));
             if !remaining.any(BackendStatus::takes_clients) {
@@ -171,7 +175,8 @@ impl MachineStatus {
         None
     }
 
-    /// Returns true if one of the machine's load balancers knows the backend as a local one.
+    /// Returns true if the backend runs on this machine, according to this machine's load
+    /// balancers.
     fn runs(&self, backend: &BackendStatus) -> bool {
         let mut known = self.balancers.iter().flat_map(|balancer| &balancer.backends);
         known.any(|own| own.is_local && own.address == backend.address)

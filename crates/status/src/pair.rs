@@ -21,7 +21,7 @@ pub fn partner(status: &NodeStatus) -> Option<&MachineStatus> {
     }
 }
 
-/// Returns why the machine that is left after a failure couldn't go on alone.
+/// Returns a warning if, after one failure, the rest of a pair would have too few votes for a VIP.
 pub(crate) fn explain_missing_vote(status: &NodeStatus) -> Option<String> {
     // All VIPs depend on the same votes, so one serves as the example.
     let vip = status.vips.iter().find(|vip| vip.holder.is_some())?;
@@ -29,7 +29,8 @@ pub(crate) fn explain_missing_vote(status: &NodeStatus) -> Option<String> {
     Some(format!("if {failing} fails, nobody has {}: {reason}", vip.address))
 }
 
-/// Returns `None` if the nodes are no pair, or if each of them could go on with the router's vote.
+/// Returns a single failure that the pair wouldn't survive. Returns `None` if the nodes are no
+/// pair, or if each of them could go on alone with the router's vote.
 fn find_weakness(status: &NodeStatus, holder: &NodeId) -> Option<Weakness> {
     let partner = partner(status)?;
     let TiebreakerStatus { is_agreed, router, problem } = status.tiebreaker.as_ref()?;

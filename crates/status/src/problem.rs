@@ -138,7 +138,7 @@ impl fmt::Display for Part {
 }
 
 impl Problem {
-    /// Returns true if the node takes no VIP, whichever nodes it reaches.
+    /// Returns true if the problem bars the node from all VIPs, even if it reaches all other nodes.
     pub fn is_exclusion(&self) -> bool {
         matches!(self, Self::AwaitsLogOf(_) | Self::RemovedBy(_) | Self::LeftBehindBy(_))
     }

@@ -53,8 +53,8 @@ struct Survivor<'a> {
     missing_voter: Option<&'a MachineStatus>,
 }
 
-/// Returns the redundancy. `None` for the only node, for one that is cut off from its cluster, and
-/// while no VIP has a holder.
+/// Predicts whether clients still get answers if any one machine fails. Returns `None` if this node
+/// is the only one or is cut off from its cluster, or if it doesn't know enough about the holders.
 pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
     let has_cluster =
         pair::partner(status).is_some() || (!status.voters.is_empty() && status.quorum);
@@ -80,15 +80,17 @@ pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
         return Some(Redundancy { is_safe: false, text });
     }
 
-    // An etcd of two members doesn't survive the loss of one, but the database may be elsewhere.
+    // A Lease can only break the tie while an API server answers. This node can't predict that: an
+    // etcd on just these two machines stops when one fails, but the database may run elsewhere.
     let condition = if status.lease_votes { ", if an API server still answers then" } else { "" };
     let text = format!("survives the loss of any one machine{condition}");
     Some(Redundancy { is_safe: true, text })
 }
 
-/// Returns a warning if a voter counts by another set of voters than this node.
+/// Returns a warning if a running voter uses a different set of voters than this node.
 ///
-/// The prediction counts by one set. During a change, a quorum of the old set is needed too.
+/// The prediction only considers this node's set. While the voters change, a failover needs a
+/// quorum of both the old and the new set.
 fn explain_changing_voters(status: &NodeStatus) -> Option<String> {
     for machine in running_machines(status).filter(|machine| has_vote(status, machine)) {
         let Some(votes) = machine.votes() else { continue };
@@ -102,10 +104,10 @@ fn explain_changing_voters(status: &NodeStatus) -> Option<String> {
     None
 }
 
-/// Tries the failure of each machine. Describes the first loss that results, with all machines and
-/// VIPs that have the same reason.
+/// Simulates the failure of each machine in turn, and describes the first reason found why clients
+/// would get no answer. The sentence names all machines and VIPs to which that reason applies.
 fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<String> {
-    // The loss of a holder is the most interesting one.
+    // Try the holders first, because only the first loss is described, and theirs matters most.
     let (holders, standbys): (Vec<_>, Vec<_>) = running_machines(status)
         .partition(|machine| status.vips.iter().any(|vip| machine.holds(vip)));
 
@@ -139,12 +141,12 @@ fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<String> {
 
 /// Returns each VIP whose clients would get no answer without the machine `failing`, and why.
 fn find_losses(status: &NodeStatus, failing: &MachineStatus, bids: Bids) -> Vec<(IpAddr, Loss)> {
-    let with_grants = find_survivors(status, failing);
-    let with_lease = find_lease_survivors(status, failing);
+    let grant_survivors = find_survivors(status, failing);
+    let lease_survivors = find_lease_survivors(status, failing);
 
     let mut losses = Vec::new();
     for vip in &status.vips {
-        let survivors = if vip.lease.is_some() { &with_lease } else { &with_grants };
+        let survivors = if vip.lease.is_some() { &lease_survivors } else { &grant_survivors };
         let loss = match survivors {
             Ok(survivors) => find_loss(vip, failing, survivors, bids),
             Err(loss) => Some(loss.clone()),
@@ -163,14 +165,14 @@ fn find_loss(
     survivors: &[Survivor],
     bids: Bids,
 ) -> Option<Loss> {
-    let Some(next) = find_next_holder(vip, survivors, bids) else {
+    let Some(holder) = find_next_holder(vip, survivors, bids) else {
         return Some(Loss::NoHolder(explain_no_successor(vip, survivors)));
     };
-    if let Some(cause) = next.fault(vip) {
-        return Some(Loss::NoAnswer(format!("it fails on {} ({})", next.id, cause.obstacle)));
+    if let Some(cause) = holder.fault(vip) {
+        return Some(Loss::NoAnswer(format!("it fails on {} ({})", holder.id, cause.obstacle)));
     }
 
-    let name = &next.find_balancer_that_needs(failing, vip)?.name;
+    let name = &holder.find_balancer_that_needs(failing, vip)?.name;
     Some(Loss::NoAnswer(format!(
         "the load balancer {name} has no working backend on another machine"
     )))
@@ -194,7 +196,8 @@ fn find_next_holder<'a>(
         return Some(successor);
     }
 
-    // The `strict` health check of a replica may only pass once the holder is gone.
+    // No survivor can take the VIP now. Fall back to one that waits for its `strict` health check:
+    // on a database replica, for example, that check may only pass once the holder is gone.
     with_quorum.find(|machine| machine.awaits_check(vip))
 }
 
@@ -235,7 +238,8 @@ fn plain_bid(vip: &VipStatus, machine: &MachineStatus) -> Bid {
     }
 }
 
-/// Returns why none of the `survivors` would get a VIP: it lacks votes, or it has an obstacle.
+/// Returns why none of the `survivors` would get a VIP: either a survivor that could hold the VIP
+/// lacks votes, or each survivor has an obstacle.
 fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> String {
     let able = survivors.iter().find(|survivor| survivor.machine.can_hold(vip.address));
     if let Some(Survivor { machine, missing_voter: Some(voter) }) = able {
@@ -283,9 +287,11 @@ fn find_survivors<'a>(
 
     let has_tiebreaker = status.lease_votes || pair::partner(status).is_some();
     let half = status.voters.len() / 2;
+    // A quorum is more than half of the voters. A tiebreaker supplies one of these votes.
     let needed = if has_tiebreaker { half } else { half + 1 };
 
     let left = running_machines(status).filter(|machine| machine.id != failing.id);
+    // A quiet voter has just started, and doesn't vote until its earlier grants have expired.
     let (quiet, voters): (Vec<_>, Vec<_>) = left
         .clone()
         .filter(|machine| has_vote(status, machine))
@@ -354,8 +360,9 @@ fn explain_too_few(status: &NodeStatus) -> String {
     format!("{names} has no vote yet")
 }
 
-/// Returns true if the running machines could use their router as a tiebreaker. Only listed nodes
-/// do that, and a witness can't.
+/// Returns true if the running machines could form a pair with their router as the tiebreaker. The
+/// configuration must list the nodes, no peer may refuse this node, and each running machine must
+/// be able to hold a VIP, which rules out a witness.
 fn could_be_a_pair(status: &NodeStatus) -> bool {
     let has_refusal = status.peers.iter().any(|peer| peer.refusal().is_some());
     if !status.are_nodes_listed || has_refusal {
@@ -405,7 +412,8 @@ fn describe_missing_vote(machine: &MachineStatus, voter: &MachineStatus) -> Stri
     )
 }
 
-/// Returns true if the machine could count on this voter, by its own word if it has sent a report.
+/// Returns true if `machine` would get the vote of `voter`. The two must be linked. If `machine`
+/// has reported which votes it can use, `voter` must also be among those.
 fn gets_vote(machine: &MachineStatus, voter: &MachineStatus) -> bool {
     let is_counted = machine.votes().is_none_or(|votes| votes.voters.contains(&voter.id));
     is_linked(machine, voter) && is_counted

@@ -47,7 +47,7 @@ pub fn render_table(status: &NodeStatus, style: Style) -> String {
     page.text
 }
 
-/// Joins each line of a rendered status with those that continue it.
+/// Undoes the line wrapping of a rendered status, in which continuation lines are indented.
 pub fn unwrap_lines(text: &str) -> String {
     text.replace(&format!("\n{:INDENT$}", ""), " ")
 }
@@ -73,7 +73,8 @@ struct Page {
 }
 
 impl Page {
-    /// Wraps and colors a line. Makes it printable first, because parts come from other machines.
+    /// Adds a line, wrapped and colored. Unprintable characters are made harmless first, because
+    /// parts of the text come from other machines.
     fn add_line(&mut self, tone: Tone, text: &str) {
         for line in wrap_line(&to_printable(text.trim_end()), WIDTH, INDENT).lines() {
             if self.style == Style::Colored && tone != Tone::Plain {
@@ -88,7 +89,7 @@ impl Page {
         self.text.push('\n');
     }
 
-    /// Aligns the columns, unless that makes the table too wide.
+    /// Adds a table. Its columns are aligned, unless the padding would make the table too wide.
     fn add_table(&mut self, headings: &[&str], mut rows: Vec<Row>) {
         rows.insert(
             0,
@@ -129,6 +130,7 @@ impl Page {
 
     fn add_vips(&mut self, status: &NodeStatus) {
         let mut vips: Vec<&VipStatus> = status.vips.iter().collect();
+        // Put the VIPs with the worst state first, so that they get rows of their own.
         vips.sort_by_key(|vip| vip.state);
         let (shown, others) = vips.split_at(vips.len().min(MAX_ROWS));
         let mut rows: Vec<Row> = shown.iter().map(|vip| vip_row(status, vip)).collect();
@@ -214,7 +216,8 @@ impl Page {
         let mut rows: Vec<Row> =
             shown.backends.iter().map(|backend| backend_row(instances, backend)).collect();
         if rows.len() > MAX_ROWS {
-            // Keep the backends that are down.
+            // Move the backends that are down to the front, so that they aren't cut off. Only their
+            // rows have a tone other than `Plain`, and `false` sorts first.
             rows.sort_by_key(|row| row.tone == Tone::Plain);
             rows.truncate(MAX_ROWS);
         }
@@ -309,7 +312,7 @@ fn node_row(status: &NodeStatus, machine: &MachineStatus) -> Row {
     Row { tone, cells: vec![name, address, state, vote.to_owned(), version.to_owned()] }
 }
 
-/// Returns `None` if the machine talks to this node.
+/// Describes in what way a machine is missing. Returns `None` if the machine talks to this node.
 fn describe_absence(machine: &MachineStatus) -> Option<String> {
     if machine.is_running && machine.facts.is_some() {
         return None;
@@ -348,7 +351,8 @@ fn describe_role(status: &NodeStatus, machine: &MachineStatus) -> &'static str {
     }
 }
 
-/// Sums up what all nodes know about a backend. Each checks it, and has its own connections to it.
+/// Returns a backend's row, which combines the views of all nodes. Each node checks the backend by
+/// itself, and counts its own connections.
 fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
     let mut views = Vec::new();
     let mut down_on = Vec::new();

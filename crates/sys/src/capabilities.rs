@@ -17,8 +17,8 @@ pub fn effective_capabilities() -> io::Result<CapabilitySet> {
     Ok(thread::capabilities(None)?.effective)
 }
 
-/// Drops all other capabilities, and makes sure that this process and its programs can't get new
-/// ones: it clears the inheritable, ambient and bounding sets and sets no_new_privs.
+/// Drops all capabilities except `wanted`, and makes sure that this process and its programs can't
+/// get new ones: it clears the inheritable, ambient and bounding sets and sets no_new_privs.
 ///
 /// Applies only to the calling thread, so call it before starting others.
 pub fn keep_only_capabilities(wanted: CapabilitySet) -> io::Result<()> {
@@ -58,8 +58,8 @@ pub fn can_change_user() -> bool {
         && host::read_proc("self/setgroups").is_none_or(|text| text != "deny")
 }
 
-/// Changes to `user` (name or number) and its primary group if there is one, leaves all other
-/// groups then, and drops all capabilities except `kept`.
+/// Drops all capabilities except `kept`. If `user` (a name or number) is given and isn't the
+/// current one, first changes to that user and its primary group, and leaves all other groups.
 pub fn drop_privileges(user: Option<&str>, kept: CapabilitySet) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
 
@@ -132,7 +132,8 @@ impl UserLogin {
         let Self { user, groups } = self;
         command.env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
 
-        // In a user namespace setgroups(2) may be forbidden, even if it wouldn't change anything.
+        // The groups are only set if they differ, because a user namespace may forbid setgroups(2)
+        // even if the call wouldn't change anything.
         let current = [getgroups()?, vec![getgid()]].concat();
         let groups_differ = !groups.iter().all(|group| current.contains(group))
             || !current.iter().all(|group| groups.contains(group));
@@ -189,7 +190,8 @@ fn find_user_by_number(number: u32) -> Option<(Uid, Gid)> {
     let gid = match User::from_uid(uid) {
         Ok(Some(user)) => user.gid,
         _ if uid == getuid() => getgid(),
-        // Another user without an entry must not stay in root's group.
+        // A user without an entry in /etc/passwd gets the group with the user's own number, so that
+        // the process doesn't stay in root's group.
         _ => Gid::from_raw(number),
     };
     Some((uid, gid))

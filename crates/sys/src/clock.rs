@@ -69,8 +69,9 @@ impl Timer {
 
     /// Makes the timer fire at `at` or earlier.
     ///
-    /// If it is set to an earlier instant already, that stays, which saves a system call whenever a
-    /// deadline is postponed.
+    /// A timer that is already set to an earlier instant is left alone, which saves a system call
+    /// whenever a deadline is postponed. `None` changes nothing either: it doesn't disarm the
+    /// timer.
     pub fn arm(&mut self, at: Option<Instant>) -> io::Result<()> {
         let Some(at) = at else { return Ok(()) };
         if self.armed.is_some_and(|armed| armed <= at) {

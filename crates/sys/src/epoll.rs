@@ -73,8 +73,8 @@ impl Epoll {
         Ok(Self { inner, batch: [EpollEvent::empty(); MAX_EVENTS_PER_WAIT] })
     }
 
-    /// Returns another descriptor of the same instance. It can be closed when the process runs out
-    /// of descriptors.
+    /// Returns a second descriptor of this epoll instance, as a spare: a process that has run out
+    /// of descriptors can close the spare to open something else.
     pub fn duplicate(&self) -> io::Result<OwnedFd> {
         self.inner.0.try_clone()
     }
@@ -162,8 +162,8 @@ impl EpollWaker {
         self.state.compare_exchange(AWAKE, ASLEEP, SeqCst, SeqCst).is_ok()
     }
 
-    /// Must be called when the thread has woken up: notifications don't need a write any more. One
-    /// that arrived during the sleep isn't lost.
+    /// Marks the thread as awake, so that [`Self::notify`] no longer writes to the eventfd. Call it
+    /// after each sleep. If a notification has arrived meanwhile, the state stays `NOTIFIED`.
     pub(crate) fn end_sleep(&self) {
         let _ = self.state.compare_exchange(ASLEEP, AWAKE, SeqCst, SeqCst);
     }
@@ -198,8 +198,8 @@ pub enum PollInterest {
     ReadOrWrite = libc::POLLIN | libc::POLLOUT,
 }
 
-/// Waits until at least one of the descriptors is ready or has an error, and returns which ones. A
-/// `None` is never ready. If a signal interrupts the wait, none is.
+/// Waits until at least one of the descriptors is ready or has an error, and returns true for each
+/// such descriptor. A `None` is never ready. If a signal interrupts the wait, all are false.
 pub fn wait_ready<const N: usize>(
     fds: [Option<(BorrowedFd<'_>, PollInterest)>; N],
 ) -> io::Result<[bool; N]> {

@@ -33,7 +33,8 @@ pub fn create_parent(path: &Path) -> io::Result<()> {
     fs::set_permissions(parent, Permissions::from_mode(0o755))
 }
 
-/// The new file is created with `mode`, and passed to `prepare` while it is still empty.
+/// Replaces the file at `path` atomically, by writing a temporary file and renaming it. The
+/// temporary file is created with `mode`, and passed to `prepare` while it is still empty.
 fn replace(
     path: &Path,
     bytes: &[u8],

@@ -63,7 +63,8 @@ pub fn read_number(path: &str) -> Option<u32> {
     read_proc(path)?.parse().ok()
 }
 
-/// Reads a setting for which the larger value of `all` and the interface counts (ip-sysctl.rst).
+/// Reads an IPv4 sysctl both for `interface` and for `all` interfaces, and returns the larger
+/// value. Use it only for keys that the kernel combines in this way (ip-sysctl.rst).
 fn read_ipv4_setting(interface: &str, key: &str) -> Option<u32> {
     let for_all = read_number(&format!("sys/net/ipv4/conf/all/{key}"));
     let for_interface = read_number(&format!("sys/net/ipv4/conf/{interface}/{key}"));
@@ -77,8 +78,8 @@ pub fn promotes_secondaries(index: u32) -> bool {
         .is_some_and(|value| value > 0)
 }
 
-/// Returns true if an interface ignores hosts to which another one has the better route (`rp_filter` and
-/// `arp_filter` in ip-sysctl.rst).
+/// Returns true if `interface` ignores a host whenever the best route to that host uses another
+/// interface (`rp_filter` and `arp_filter` in ip-sysctl.rst).
 pub fn filters_by_route(interface: &str) -> bool {
     const STRICT: u32 = 1;
     ["rp_filter", "arp_filter"].iter().any(|key| read_ipv4_setting(interface, key) == Some(STRICT))
@@ -230,7 +231,8 @@ pub fn find_interface_for(address: IpAddr) -> Option<(String, IpAddr)> {
 
 /// Returns the address from which this machine sends packets by its default route. Sends none.
 pub fn default_route_address() -> Option<IpAddr> {
-    // Addresses for documentation, which are in nobody's own network.
+    // These addresses are reserved for documentation. No real network has them, so only the default
+    // route leads there.
     let far_ipv4 = IpAddr::from([192, 0, 2, 1]);
     let far_ipv6 = IpAddr::from(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
     source_address_for(far_ipv4).or_else(|| source_address_for(far_ipv6))

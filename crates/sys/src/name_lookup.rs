@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 /// Returns the IPv4 addresses of a host, or its IPv6 addresses if it has none. Blocks.
 ///
-/// So a server with both kinds counts once, and may listen on IPv4 alone.
+/// The families are never mixed, so that a server with both kinds of addresses isn't listed twice,
+/// and needn't listen on IPv6.
 ///
 /// # Errors
 /// The reason why there are no addresses.

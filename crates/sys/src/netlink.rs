@@ -94,7 +94,8 @@ impl Netlink {
         use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
         let port = socket::getsockname::<NetlinkAddr>(other.fd.as_raw_fd())?.pid();
 
-        // Load the port in the header. Drop the event if that is `port`, and else accept it.
+        // An event's header names the netlink port of the socket that made the change. This filter
+        // loads that field, drops the event if the field equals `port`, and otherwise accepts it.
         SockRef::from(&self.fd).attach_filter(&[
             SockFilter::new((BPF_LD | BPF_W | BPF_ABS) as u16, 0, 0, PORT_OFFSET),
             SockFilter::new((BPF_JMP | BPF_JEQ) as u16, 0, 1, port.to_be()),
@@ -103,8 +104,8 @@ impl Netlink {
         ])
     }
 
-    /// Sends requests in one datagram, and passes the answer to `each`. Allocates no memory unless
-    /// they are longer than earlier ones.
+    /// Sends requests in one datagram, and passes each message of the answer to `each`. Allocates
+    /// memory only if the datagram is longer than all earlier ones.
     ///
     /// # Errors
     /// The first that the kernel reports. EAGAIN if a list has changed while it was read.
@@ -158,7 +159,8 @@ impl Netlink {
     }
 
     fn set_send_buffer(&self, bytes: usize) -> nix::Result<()> {
-        // A container with its own users may not force the size. net.core.wmem_max is the limit there.
+        // Forcing the size is forbidden in a user namespace. The ordinary option works there, but
+        // only up to net.core.wmem_max.
         setsockopt(&self.fd, sockopt::SndBufForce, &bytes)
             .or_else(|_| setsockopt(&self.fd, sockopt::SndBuf, &bytes))
     }
@@ -197,12 +199,13 @@ impl Netlink {
         let fd = self.fd.as_raw_fd();
         let got = socket::recvmsg::<NetlinkAddr>(fd, &mut buffers, None, MsgFlags::MSG_DONTWAIT)?;
         let is_from_kernel = got.address.is_some_and(|from| from.pid() == 0);
-        let is_cut = got.flags.contains(MsgFlags::MSG_TRUNC);
+        let is_truncated = got.flags.contains(MsgFlags::MSG_TRUNC);
         let len = got.bytes;
 
-        // An error repeats the request, so only its beginning matters.
+        // A truncated error message is still usable: the error code comes first, and the rest is a
+        // copy of the request.
         let is_error = read_u16(&buffer, KIND_OFFSET) == Some(libc::NLMSG_ERROR as u16);
-        if is_cut && !is_error {
+        if is_truncated && !is_error {
             return Err(Errno::ENOBUFS);
         }
 
@@ -244,6 +247,7 @@ impl Message<'_> {
 
 fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
+        // A truncated message is shorter than its header says.
         let len = (read_u32(bytes, 0)? as usize).min(bytes.len());
         let message = Message {
             kind: read_u16(bytes, KIND_OFFSET)?,

@@ -77,7 +77,8 @@ struct PatternWord {
 }
 
 impl FramePattern {
-    /// Requires these bytes. The frame must go on to the next multiple of four bytes after `offset`.
+    /// Requires that a frame has `bytes` at `offset`. Frames are compared in words of four bytes,
+    /// so a frame only matches if it is long enough to contain the whole last word.
     pub fn require(&mut self, offset: usize, bytes: &[u8]) {
         for (index, chunk) in bytes.chunks(4).enumerate() {
             // The last chunk may be short. The mask then ignores the rest of its word.
@@ -269,7 +270,7 @@ fn require_field(load: SockFilter, value: u32) -> [SockFilter; 3] {
 /// # Errors
 /// Recent kernels (seen with 7.3) refuse this for a TCP socket, unless the caller has CAP_NET_ADMIN.
 pub fn admit_only(socket: impl AsFd, senders: &[IpAddr]) -> io::Result<()> {
-    // Offsets from here on are relative to the IP header.
+    // In a filter, the special offset SKF_NET_OFF stands for the start of the IP header.
     let ip_header = libc::SKF_NET_OFF as u32 as usize;
     let ipv4_source = ip_header + 12;
     let ipv6_source = ip_header + 8;
@@ -292,8 +293,9 @@ pub fn admit_all(socket: impl AsFd) -> io::Result<()> {
     SockRef::from(&socket).detach_filter()
 }
 
-/// Returns a filter for frames that claim one of the addresses. The socket receives only the right
-/// protocol already. If there are too many to compare, all claims pass.
+/// Returns a filter for the ARP packets or neighbour advertisements that claim one of `addresses`.
+/// If the addresses don't fit into a filter, it accepts claims to any address. The filter doesn't
+/// check the Ethernet type, because the socket is bound to the right one.
 fn build_filter(addresses: &[IpAddr]) -> Vec<SockFilter> {
     let ranges = find_ranges(addresses);
     let Some(first_range) = ranges.first() else { return vec![DROP_FRAME] };
@@ -346,8 +348,9 @@ impl AddressRange {
         Self { prefix, low: bits as u32, high: bits as u32 }
     }
 
-    /// Returns instructions that compare the prefix with the target of a neighbour advertisement. A
-    /// mismatch skips the rest of them, and the four of [`Self::accept_by_last_word`].
+    /// Returns instructions that compare this range's prefix with the target address of a neighbour
+    /// advertisement. A mismatch skips the remaining comparisons, and also the four instructions of
+    /// [`Self::accept_by_last_word`], which must follow directly.
     fn skip_other_prefixes(&self) -> [SockFilter; 6] {
         [
             load_word(TARGET_PREFIX_OFFSETS[0]),

@@ -52,8 +52,8 @@ pub fn fork(initial_threads: usize) -> io::Result<ForkSide> {
 /// Runs `task` in a new process, which ends with its parent at the latest. Of this process's
 /// descriptors, it keeps only `keep`, standard input, output and error.
 ///
-/// Other threads must hold no lock that `task` needs, such as that of the log. libc takes care of
-/// those for allocating memory.
+/// Other threads must hold no lock that `task` needs, such as the lock of the log. Allocating
+/// memory is safe, because libc handles the allocator's locks during a fork.
 pub fn fork_task(keep: &impl AsRawFd, task: impl FnOnce()) -> io::Result<()> {
     // SAFETY: the child only runs `task`, and never returns to code that relies on other threads.
     if let ForkResult::Parent { .. } = unsafe { nix::unistd::fork() }? {
@@ -90,8 +90,8 @@ fn close_other_fds(keep: RawFd) {
     }
 }
 
-/// Returns a child that has ended with its exit code, or 128 + the number of the signal that killed
-/// it, as in a shell. Returns `None` if no other child has ended.
+/// Collects one child process that has ended, or returns `None` if there is none. Returns the
+/// child's ID and exit code. As in a shell, a killed child has 128 + the number of the signal.
 pub fn reap_child() -> Option<(Pid, u8)> {
     match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
         Ok(WaitStatus::Exited(child, code)) => Some((child, code as u8)),
@@ -153,8 +153,8 @@ pub(crate) fn unblock_signals_for(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
 }
 
-/// Has the kernel kill the process of `command` when the thread that starts it ends. A later change of
-/// its user undoes that (PR_SET_PDEATHSIG(2const)).
+/// Makes the kernel kill the process of `command` when the thread that starts it ends. The kernel
+/// forgets this setting if the process changes its user afterwards (PR_SET_PDEATHSIG(2const)).
 pub(crate) fn end_with_this_thread(command: &mut Command) {
     // SAFETY: only async-signal-safe functions are allowed between fork and exec. This is a system call.
     unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)) };
@@ -195,8 +195,9 @@ pub fn lift_memory_lock_limit() -> io::Result<CapabilitySet> {
         return Ok(CapabilitySet::empty());
     }
 
-    // In a user namespace, a process can have the capability without any effect. So ask the kernel: with
-    // a limit of 0, it only accepts this call if the capability counts (`can_do_mlock` in mm/mlock.c).
+    // The limit can't be removed, but CAP_IPC_LOCK would exempt this process from it. In a user
+    // namespace that capability has no effect, so test it: with the limit set to 0 for a moment,
+    // mlockall(2) only succeeds for an exempt process (`can_do_mlock` in mm/mlock.c).
     let (_, limit) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
     setrlimit(Resource::RLIMIT_MEMLOCK, 0, limit)?;
     let is_exempt = mlockall(MlockAllFlags::FUTURE).is_ok();

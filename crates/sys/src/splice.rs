@@ -41,7 +41,8 @@ impl Pipe {
     /// Moves as many bytes as fit from `socket` into the pipe. Returns their number, or 0 after a
     /// FIN.
     ///
-    /// EAGAIN means that the socket is empty only if the pipe was empty.
+    /// EAGAIN can mean that the socket is empty, or that the pipe is full. So it only proves an
+    /// empty socket if the pipe was empty before the call.
     pub fn fill_from(&mut self, socket: impl AsFd) -> io::Result<usize> {
         let n = retry_interrupted(|| {
             splice(&socket, None, &self.write_end, None, 1 << 30, SPLICE_FLAGS)

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 /// Opens a non-blocking listener.
 ///
-/// With `freebind`, this machine doesn't need to have the address yet (IP_FREEBIND). The IPv6
-/// wildcard address also accepts IPv4, and only IPv4 on a kernel without IPv6 (ipv6.disable=1).
+/// With `freebind`, this machine doesn't need to have the address yet (IP_FREEBIND). A listener at
+/// the IPv6 wildcard address also accepts IPv4. On a kernel without IPv6 (ipv6.disable=1), the IPv4
+/// wildcard address is used instead.
 ///
 /// Accepted sockets inherit TCP_NODELAY, SO_OOBINLINE, and the options of [`set_keepalive`].
 pub fn listen(address: SocketAddr, freebind: bool, backlog: i32) -> io::Result<OwnedFd> {
@@ -59,7 +60,8 @@ pub(super) fn open_with_ipv4_fallback(
 pub fn bind_socket(kind: Type, address: SocketAddr, freebind: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking().cloexec(), None)?;
 
-    // For TCP, this ignores old connections. UDP sockets would share the port with others.
+    // SO_REUSEADDR lets a TCP socket bind while old connections still use the port. It stays off
+    // for UDP, where it would let other sockets share the port.
     socket.set_reuse_address(kind == Type::STREAM)?;
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
@@ -130,8 +132,8 @@ pub fn connect(address: SocketAddr) -> io::Result<OwnedFd> {
 /// Returns true if a connect to `address` failed because this machine has no source address for it,
 /// for example because IPv6 is disabled.
 ///
-/// The error EADDRNOTAVAIL can also mean that there is no free port. Then connecting a UDP socket
-/// works, because UDP has its own ports.
+/// The error for that, EADDRNOTAVAIL, can also mean that no TCP port is free. To tell the two
+/// apart, this connects a UDP socket, which needs a source address too, but no TCP port.
 pub fn has_no_source_address(address: SocketAddr, e: &io::Error) -> bool {
     const UNREACHABLE: [i32; 3] = [libc::EADDRNOTAVAIL, libc::ENETUNREACH, libc::EAFNOSUPPORT];
 
@@ -218,6 +220,7 @@ pub fn shutdown_write(fd: impl AsFd) -> io::Result<()> {
 /// Closes a connection with a RST (SO_LINGER 0), so that the peer doesn't mistake this for the
 /// regular end of the stream.
 pub fn close_with_reset(fd: OwnedFd) {
+    // This function owns `fd`, so the socket is closed on return.
     let _ = SockRef::from(&fd).set_linger(Some(Duration::ZERO));
 }
 

@@ -56,8 +56,8 @@ pub fn quote_path(path: &Path) -> String {
 /// Returns the first place on the way to `path` that somebody other than root can change, also
 /// where symbolic links lead. If there is none, only root can change what is at this path later.
 ///
-/// Only the first place means anything, because its writer decides what comes after it. The user
-/// `administrator`, with its own group, counts as root.
+/// Later places aren't examined, because whoever can change the first one controls the rest of the
+/// path. `administrator` is a user, with that user's own group, who is trusted like root.
 pub fn find_open_place(path: &Path, administrator: Option<(Uid, Gid)>) -> Option<OpenPlace> {
     walk(&std::path::absolute(path).ok()?, administrator, &mut 0)
 }
@@ -69,7 +69,8 @@ fn walk(path: &Path, administrator: Option<(Uid, Gid)>, links: &mut usize) -> Op
         let Some(parent) = step.parent() else { continue };
 
         let Ok(meta) = step.symlink_metadata() else {
-            // In a directory like /tmp, anyone can create the missing file.
+            // This step doesn't exist. If its parent has the sticky bit, like /tmp, anyone can
+            // create it.
             let is_shared = parent.metadata().is_ok_and(|meta| meta.mode() & S_ISVTX != 0);
             return is_shared.then(|| OpenPlace { path: step.to_owned(), writer: Writer::Anyone });
         };

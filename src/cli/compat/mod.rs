@@ -37,8 +37,8 @@ const SETTINGS: [OldSetting; 12] = [
 const SWITCHES: [&str; 5] =
     ["singlenode", "addpeersasbackends", "lbbindtovip", "arp", "startasleader"];
 
-/// Returns the values from the environment variables of 2020, followed by `flags`, which take
-/// precedence.
+/// Returns the settings from the environment variables that the Go program had in 2020, followed by
+/// `flags`, which take precedence.
 pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
     SETTINGS.iter().filter_map(read_variable).chain(flags).collect()
 }
@@ -46,7 +46,8 @@ pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
 fn read_variable(setting: &OldSetting) -> Option<KeyOverride> {
     let text = std::env::var(setting.variable).ok().filter(|text| !text.is_empty())?;
 
-    // Ports with a leading zero were common in 2020, and meant decimal numbers.
+    // Remove leading zeros from a port. They were common in settings for the Go program of 2020,
+    // which read such numbers as decimal.
     let value = match text.parse::<u16>() {
         Ok(port) => port.to_string(),
         Err(_) => text,
@@ -147,7 +148,8 @@ fn manifest(flags: &[&str], go_flags: &[String]) -> Result<Vec<String>, Failure>
     Ok([to_args(&["sample", "manifest"]), to_args(flags), others].concat())
 }
 
-/// Translates flags that [`flags::normalize_args`] has separated from each other.
+/// Translates the Go program's switches `-d`, `--disableVIP`, `-s` and `-l`. `words` must come from
+/// [`flags::normalize_args`], so that each flag is a word of its own.
 fn translate_flags(words: &[&str]) -> Vec<String> {
     let is_start = words.first() == Some(&"start");
 
@@ -163,7 +165,8 @@ fn translate_flags(words: &[&str]) -> Vec<String> {
     to_args(&translated)
 }
 
-/// Reads a file that is only valid for a node that was started with `-s`.
+/// Reads a configuration as if it had `singleNode: true`. A node that was started with the flag
+/// `-s` may have a file that is invalid without this setting.
 pub(super) fn load_as_single_node(file: &Path) -> Option<ResolvedConfig> {
     let values = vec![KeyOverride::flag("singleNode", "true")];
     preflight::load(file, &ConfigOverrides { values, ..preflight::environment() }).ok()

@@ -20,7 +20,8 @@ const UNPRIVILEGED_UID: &str = "65534";
 /// What `ProtectHome` and `PrivateTmp` hide from the unit.
 const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
-/// Checks that the unit will run this binary. `install` replaces no unit of a package or an administrator.
+/// Checks that the systemd unit will run this binary after `install`. A unit that comes from a
+/// package or was edited may name another binary, and `install` doesn't replace such a unit.
 pub(super) fn check_unit() -> Result<(), Failure> {
     if systemd::property("LoadState") == "masked" {
         return Err("kube-vip.service is masked. Run `sudo systemctl unmask kube-vip` first".into());
@@ -50,7 +51,8 @@ pub(super) fn check_unit() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the configuration of this node, and prints its warnings.
+/// Checks that the systemd unit could start with `file`. Returns the configuration of this node,
+/// and prints its warnings.
 pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     let mut resolved = preflight::resolve_here(file)?;
     if !systemd::is_running() && socket::check_not_running(&resolved.config.control_socket).is_err()
@@ -58,7 +60,8 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
         return Err("kube-vip runs on this machine, but not as the service. Stop it first".into());
     }
 
-    // An administrator's changes to the unit may allow more.
+    // The limits of the unit's user and sandbox are only checked if the unit is unchanged, because
+    // an administrator's changes may have lifted them.
     let has_usual_unit = !units::is_customized();
     if has_usual_unit {
         check_keys(&resolved.config)?;
@@ -92,7 +95,8 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// The unit doesn't know who has typed `sudo`, so this check doesn't trust that user either.
+/// Checks that only root can change `file`. Unlike `preflight::check_file_owner`, this doesn't
+/// trust the user who has typed `sudo`, because the systemd unit won't trust that user either.
 fn check_only_root_writes(file: &Path) -> Result<(), UntrustedFile> {
     match find_open_place(file, None) {
         Some(place) => Err(UntrustedFile::Open(place)),
@@ -100,7 +104,8 @@ fn check_only_root_writes(file: &Path) -> Result<(), UntrustedFile> {
     }
 }
 
-/// Lets checks of `config` apply to the user who runs the daemon under systemd.
+/// Sets `config.user` to the user who runs the daemon under systemd, so that later checks apply to
+/// that user. If `install` has yet to create the user, `nobody` stands in.
 pub(in crate::cli) fn assume_unit_user(config: &mut Config) {
     if !capabilities::can_change_user() {
         return;
@@ -132,7 +137,7 @@ fn has_secret_in_unit() -> bool {
     text.lines().any(|line| keys.iter().any(|key| line.starts_with(key)))
 }
 
-/// Refuses the values that only work in the foreground.
+/// Refuses values of `user` and `stateDir` that work with `kube-vip start`, but not in the unit.
 fn check_keys(config: &Config) -> Result<(), Failure> {
     let file = config.file.display();
     if config.user.as_ref().is_some_and(|user| user != UNIT_USER) {
@@ -148,7 +153,9 @@ fn check_keys(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whoever can replace the binary would become root at the next start.
+/// For a unit that starts as root, checks that only root can change the directory of [`BINARY`].
+/// Anybody who can replace the binary would become root at the next start. A package's unit is
+/// exempt, because its binary is elsewhere.
 fn check_binary_directory() -> Result<(), Failure> {
     let open_place =
         Path::new(BINARY).parent().and_then(|directory| find_open_place(directory, None));

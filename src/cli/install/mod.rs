@@ -1,4 +1,4 @@
-//! `install` has systemd run this binary, and `uninstall` undoes that.
+//! `install` makes systemd run this binary, and `uninstall` undoes that.
 //!
 //! ```text
 //! check ─▶ write the new files beside the old ones ─▶ rename them ─▶ restart ─▶ wait for the cluster
@@ -53,7 +53,8 @@ const OLD_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml.old";
 /// Locked while `install` or `uninstall` changes something. It stays if they don't come to their end.
 const LOCK_FILE: &str = "/run/kube-vip-install.lock";
 
-/// `install`: uses the file of `-c`, or else the one that is in place.
+/// `install`: installs this binary as a service, with the configuration that `-c` names, or else
+/// with the one at the default path.
 pub(super) fn run(args: &InstallArgs) -> Outcome {
     check_possible()?;
 
@@ -67,7 +68,8 @@ pub(super) fn run(args: &InstallArgs) -> Outcome {
     install(&config::check_file(file, &preflight::environment())?)
 }
 
-/// Has the unit run this binary with this configuration.
+/// Installs this binary and the configuration `file` as the systemd service. Then reloads the
+/// running node if that is enough, and otherwise starts or restarts the service.
 fn install(file: &CheckedFile) -> Outcome {
     let config = checks::check_would_start(file)?;
     let lock = Lock::take()?;
@@ -125,12 +127,13 @@ fn install_without_config() -> Outcome {
     ))
 }
 
-/// Returns true if `init` and `join` end with a running unit.
+/// Returns true if this process can install the systemd service, as the last step of `init` and
+/// `join`.
 pub(super) fn can_install() -> bool {
     systemd::is_booted() && geteuid().is_root()
 }
 
-/// Checks all that doesn't depend on the configuration.
+/// Checks the requirements of `install` that don't depend on the configuration.
 pub(super) fn check_possible() -> Result<(), Failure> {
     check_root("install")?;
     if !systemd::is_booted() {
@@ -156,7 +159,8 @@ pub(super) fn start_command() -> String {
     format!("sudo {} {command}", own_command())
 }
 
-/// Returns how the user calls a binary that may not be installed.
+/// Returns the name of this program for commands that are suggested to the user. A name like
+/// `./kube-vip` is kept as it was typed, because the binary may not be installed yet.
 pub(super) fn own_command() -> String {
     std::env::args().next().filter(|name| name.starts_with("./")).unwrap_or("kube-vip".to_owned())
 }
@@ -173,8 +177,9 @@ fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
         share_files(config, staged.config.as_ref())?;
     }
 
-    // The unit must be able to start after each step. So permissions are added before the new
-    // configuration is in place, and removed only afterwards.
+    // The unit must be able to start after each step. So unit files, which may grant permissions
+    // that the new configuration needs, are put in place before the configuration. A drop-in whose
+    // permissions only the old configuration needs is removed last.
     let has_new_units = !units.to_write.is_empty() || systemd::needs_daemon_reload();
     for file in staged.binary.into_iter().chain(staged.units) {
         file.put_in_place()?;
@@ -284,7 +289,8 @@ fn share_file(file: &Path, unit_group: Gid) -> io::Result<()> {
         return Ok(());
     }
 
-    // /etc/kube-vip may be read-only. That does no harm if everybody can read the file.
+    // Changing the file's group may fail, for example if /etc/kube-vip is read-only. The error is
+    // ignored if everybody can read the file anyway.
     let is_public = meta.mode() & S_IROTH != 0;
     let result = share_with_unit(file);
     if is_public { Ok(()) } else { result }
@@ -304,8 +310,8 @@ fn can_reload(config: &Config) -> bool {
     }
 }
 
-/// Has the running node use the new file. If the node refuses the change as harmful, the file gets its
-/// `old_text` back, so that no later restart forces the change.
+/// Tells the running node to read the new configuration file. If the node refuses the change as
+/// harmful, the file gets its `old_text` back, so that no later restart forces the change.
 fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
     let command = ControlCommand::Reload { fingerprint: None };
     let result = socket::send_command(&config.control_socket, command);

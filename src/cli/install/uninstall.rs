@@ -73,11 +73,11 @@ fn stop_units() -> Result<(), Failure> {
         if !["", "inactive", "failed"].contains(&state.as_str()) {
             run_command(&["systemctl", "stop", unit])?;
         }
-        // Otherwise systemd would go on listing a unit that has failed.
+        // Clear the state "failed", in which systemd would list the unit even after its removal.
         systemd::ask(&["reset-failed", unit]);
     }
 
-    // The rules of `spread` outlive the unit.
+    // Stopping the unit leaves the nftables rules of `spread` in place, so they are removed here.
     let keeps_spread = false;
     for line in describe_cleanup(keeper::remove_all_leftovers(keeps_spread)?) {
         print(&format!("+ {line}"));
@@ -95,7 +95,8 @@ fn remove_units(is_purge: bool) -> Result<(), Failure> {
         remove(temporary_path(path))?;
     }
 
-    // The administrator's own drop-ins are configuration.
+    // Drop-ins that the administrator has written count as configuration: only a purge removes
+    // them.
     let _ = fs::remove_dir(DROP_IN_DIRECTORY); // only if it is empty
     if is_purge {
         remove(DROP_IN_DIRECTORY)?;
@@ -107,7 +108,8 @@ fn remove_units(is_purge: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Puts a copy of an edited unit beside the configuration. The target of a link stays anyway.
+/// Saves a copy of an edited unit file beside the configuration. A symbolic link needs no copy,
+/// because `uninstall` removes only the link and not its target.
 fn keep_copy(unit: &Path) -> Result<(), OsError> {
     if unit.is_symlink() {
         return Ok(());
@@ -127,8 +129,9 @@ fn copy_privately(from: &Path, to: &Path) -> std::io::Result<()> {
 
 /// Removes the configuration, the secret, the state, the user and its group.
 fn purge() -> Result<(), Failure> {
-    // The directory may be a link, whose target stays. So these two files are removed by name: a later
-    // group that gets the number of ours could read them.
+    // The secret and the configuration are removed by name, because their directory may be a
+    // symbolic link, of which `remove` keeps the target. If they stayed, a future group that reuses
+    // the ID of kube-vip's group could read them.
     remove(DEFAULT_SECRET_PATH)?;
     remove(DEFAULT_CONFIG_PATH)?;
     remove(CONFIG_DIRECTORY)?;

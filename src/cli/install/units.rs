@@ -58,6 +58,7 @@ impl UnitChanges {
         changes
     }
 
+    /// Plans the drop-in that starts the unit as root, so that programs can run as their `user`.
     fn allow_programs(&mut self, config: &Config) {
         let mut programs = config.programs_with_user();
         programs.sort();
@@ -103,7 +104,8 @@ pub(super) fn needs_root(config: &Config) -> bool {
     config.can_hold() && !config.programs_with_user().is_empty()
 }
 
-/// Returns true if a program runs as root. It would share the sandbox of the unit.
+/// Returns true if the unit must run without its sandbox. That is the case if a configured program
+/// runs as root, because the sandbox would restrict that program too.
 pub(super) fn lifts_sandbox(config: &Config) -> bool {
     needs_root(config) && config.programs().filter_map(|program| program.user).any(is_root)
 }
@@ -139,6 +141,7 @@ pub(super) fn is_edited(path: &str) -> bool {
     meta.is_symlink() || !fs::read_to_string(path).is_ok_and(|text| is_ours(&text))
 }
 
+/// Returns true if `text` is a unit file as kube-vip ships or writes it, without any edits.
 fn is_ours(text: &str) -> bool {
     let is_copied_by_hand = text == UNIT_TEXT || text == DRAIN_UNIT_TEXT;
     let has_valid_stamp = text.split_once('\n').is_some_and(|(_, rest)| add_stamp(rest) == text);

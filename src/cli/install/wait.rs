@@ -67,7 +67,8 @@ impl Awaited {
     }
 }
 
-/// Returns when the next node may be restarted, or when waiting doesn't help.
+/// Waits until the cluster is complete enough that another node may be restarted. Gives up if this
+/// node doesn't answer, or if something is still lacking after its [`Awaited::patience`].
 pub(super) fn wait_for_cluster(socket: &Path) {
     let mut deadlines = BTreeMap::new();
     while let Ok(status) = socket::query_node_status(socket) {

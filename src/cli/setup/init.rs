@@ -55,10 +55,11 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     }
     let vips = config::read_flagged_vips(&overrides)?;
 
-    // With a load balancer or `spread`, the user has said how clients are served.
-    let is_decided =
+    // A new configuration gets a `redirect` if this machine's DNS server needs one, unless the
+    // user's flags already say how clients are served.
+    let has_serving_flag =
         ["redirect", "spread", "loadBalancers"].into_iter().any(|key| sets_key(&overrides, key));
-    if !is_decided
+    if !has_serving_flag
         && !is_configured
         && let Some(redirect) = redirect_for_dns_server(&vips)
     {
@@ -99,8 +100,9 @@ fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
     Ok(print_invitation(config.local.address.ip(), &secret))
 }
 
-/// Checks that this machine could have all VIPs. Returns its address in the network of the first one, or
-/// else on the interface of that VIP.
+/// Checks that this machine could have all VIPs, and returns its node address. That is its address
+/// in the network of the first VIP, or else another address of that VIP's interface. If there is
+/// neither, the following VIPs are tried.
 fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
     let mut node_addresses = Vec::new();
     for vip in vips {
@@ -184,7 +186,9 @@ fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
     }
 }
 
-/// Returns the router of a pair with this file, if the router could only vote with `lockAddress`.
+/// Returns the router if the configuration `text` needs a `lockAddress`: it has two nodes, and
+/// their tiebreaker is an IPv4 router that doesn't answer over IPv6. Returns `None` otherwise, and
+/// also if the router can't be tested.
 fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
     let config = check_new_file(text).ok()?;
     let is_pair = config.remotes.len() == 1 && !config.witness && !config.remotes[0].witness;
@@ -197,6 +201,7 @@ fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
         return None;
     }
 
+    // Any IPv6 link-local lock address will do for this test, and no interface is preferred.
     let (interface, entry) = locate_router(router, link_local_lock(0), "").ok()?;
     let answers_over_ipv6 = try_router(&interface, entry)?;
     if answers_over_ipv6 { None } else { Some(router) }
@@ -246,7 +251,7 @@ fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
 
 /// Waits for other machines, and starts the cluster with them.
 fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAddr) -> Outcome {
-    // Written at once: if this command is interrupted and typed again, the secret stays the same.
+    // The secret is saved first, so that it stays the same if `init` is interrupted and run again.
     let secret = install_own_secret()?;
     let listener = TcpListener::bind((node_address, DEFAULT_NODE_PORT)).map_err(|e| {
         format!("can't listen on {node_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
@@ -380,7 +385,8 @@ impl Callers {
         Ok(())
     }
 
-    /// Tells the user about a machine's first rejection, and again if it turns out to be a running node.
+    /// Tells the user about a machine's first rejection. A machine that keeps trying gets a second
+    /// message: it must be a running node, because `join` connects only once.
     fn report_rejection(&mut self, from: IpAddr, reason: &ConnectionError) {
         let count = self.rejections.entry(from).or_default();
         *count += 1;

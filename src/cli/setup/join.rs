@@ -124,7 +124,8 @@ fn suggest_own_entry(id: &NodeId, other_node: IpAddr, is_witness: bool) -> Strin
     format!("{{id: {id}, address: {node_address}{role}}}")
 }
 
-/// Returns the text of `node`'s configuration. If `init` runs there, this waits for its user.
+/// Returns the text of `node`'s configuration. If `init` runs there, the text only comes when the
+/// user presses Enter on that machine.
 fn request_config(
     node: SocketAddr,
     given: &GivenSecret,

@@ -24,7 +24,8 @@ pub(super) fn ask(question: &str) -> String {
     answer.trim().to_owned()
 }
 
-/// Returns the secret of this machine, unless another user could have put it there.
+/// Returns the secret of this machine, if it has one. Fails if another user could have written the
+/// secret's file.
 fn find_secret() -> Result<Option<ClusterSecret>, Failure> {
     let file = Path::new(secret::DEFAULT_SECRET_PATH);
     if file.exists() {
@@ -44,7 +45,8 @@ fn check_possible() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes a file that only root and the program can read. Does nothing if it has `text` already.
+/// Creates a file that only its owner and the systemd unit can read. An existing file is never
+/// changed: it is accepted if it contains `text`, also as one of several secrets.
 fn install_file(file: &str, text: &str) -> Result<(), Failure> {
     match std::fs::read_to_string(file) {
         Ok(existing) if existing.contains(text.trim()) => Ok(()),

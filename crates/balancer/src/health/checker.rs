@@ -115,7 +115,8 @@ impl RequestedCheck {
         let mut probes = Vec::with_capacity(backend.checks.len());
         for check in &backend.checks {
             let mut probe = HealthProbe::new(check, backend.address, &backend.target);
-            // Other ports of the backend don't expect the PROXY protocol header.
+            // Send the PROXY protocol header only if the check uses the port to which clients are
+            // forwarded. Other ports of the backend don't expect the header.
             if probe.to == backend.address {
                 probe.proxy_version = backend.send_proxy;
             }
@@ -188,10 +189,10 @@ impl HealthChecker {
         self.checks.replace(checks);
     }
 
-    /// Starts a check after a random part of `spread`, or of its interval if that is shorter.
-    fn start_check(&self, request: RequestedCheck, spread: Duration) -> Option<Task<()>> {
+    /// Starts a check after a random delay, which is at most `max_delay` and at most one interval.
+    fn start_check(&self, request: RequestedCheck, max_delay: Duration) -> Option<Task<()>> {
         let task = HealthCheckTask::new(request);
-        let delay = spread.min(task.timing().interval).mul_f64(fastrand::f64());
+        let delay = max_delay.min(task.timing().interval).mul_f64(fastrand::f64());
         self.context.spawner.spawn(task.run(self.context.clone(), now() + delay))
     }
 
@@ -240,7 +241,9 @@ impl HealthCheckTask {
     async fn run(mut self, context: Rc<CheckerContext>, first_start: Instant) {
         let mut next_start = first_start;
         loop {
-            // A doubt has to last until the other nodes have noticed the recovery too.
+            // Ignore requests to hurry while the server is in doubt and needs extra passes. These
+            // passes are meant to take time, so that other nodes can notice a recovery of their own
+            // servers before a VIP may move here.
             let must_keep_pace = self.extra_rise > 0 && self.is_in_doubt();
             if must_keep_pace {
                 sleep_until(next_start).await;
@@ -268,8 +271,9 @@ impl HealthCheckTask {
 
     /// Reports a DNS server as unreliable if half of the timeout passes without a response.
     ///
-    /// When the upstream of DNS servers is slow, they are slow on all nodes at once, so moving a
-    /// VIP wouldn't help. Never completes.
+    /// This keeps VIPs from moving to this node. A slow upstream server slows the DNS servers of
+    /// all nodes at once, so a move wouldn't help. The future never completes, so that it can be
+    /// raced against the probes without ending them.
     async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
         if self.probes[0].is_dns() {
             sleep_until(now() + self.timing().timeout / 2).await;
@@ -317,7 +321,8 @@ impl HealthCheckTask {
         let HealthCheck { rise, fall, .. } = *self.timing();
         self.counter.record_result(is_good, rise, fall);
 
-        // One bad result is enough for doubt.
+        // The strict counter decides whether the server is in doubt. Its `fall` is 1, because one
+        // bad result is enough for doubt.
         self.strict_counter.record_result(is_good, rise.saturating_add(self.extra_rise), 1);
     }
 

@@ -78,8 +78,8 @@ impl ClientPort {
         ports.iter().filter(|port| !port.is_udp).map(|port| Self::tcp(port.port))
     }
 
-    /// Returns `None` for a UDP load balancer without a DNS health check, which would tell what to
-    /// ask.
+    /// Returns the port of a load balancer. For UDP, the query to send is taken from the load
+    /// balancer's DNS health check, so the result is `None` if there is no such check.
     fn of_balancer(balancer: &BalancerConfig) -> Option<Self> {
         if !balancer.udp {
             return Some(Self::tcp(balancer.port));
@@ -124,6 +124,7 @@ impl ClientPort {
 
         match probe.run_probe().await {
             ProbeOutcome::Good => Ok(()),
+            // No server is expected at this port. The refusal proves that a machine has the VIP.
             ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
             ProbeOutcome::Refused(reason)
             | ProbeOutcome::Bad(reason)
@@ -135,7 +136,8 @@ impl ClientPort {
 
 /// Guesses whether clients use the `port` of a health check of this `kind`.
 ///
-/// If the VIP has a load balancer or `spread`, clients more likely use those ports.
+/// `has_balanced_ports` is true if the VIP has ports of a load balancer or of `spread`. Clients
+/// more likely use such ports than one that only a health check names.
 fn is_for_clients(
     port: SpreadPort,
     kind: &HealthCheckKind,
@@ -160,6 +162,7 @@ fn time_until_reset(balancer: &BalancerConfig) -> Duration {
         return RESET_TIME;
     }
 
+    // The load balancer only notices timeouts and starts retries once per `SWEEP_INTERVAL`.
     let time_per_backend = balancer.timeouts.connect + SWEEP_INTERVAL;
     let if_all_time_out = time_per_backend * balancer.backends.len() as u32;
     let if_all_refuse = SWEEP_INTERVAL * u32::from(CONNECT_RETRIES);
@@ -178,8 +181,9 @@ pub async fn visit_balancer(balancer: &BalancerConfig, host: IpAddr) -> io::Resu
         (&stream).read(&mut [0]).await.map(drop)
     };
 
-    // A backend that waits for a request is as silent as one that is switched off. So silence is
-    // good only if it lasts until the load balancer would have given up.
+    // Count silence as success once the load balancer would have reset the connection for lack of a
+    // backend. Until then, silence may mean either that a working backend waits for a request, or
+    // that the load balancer is still trying a dead one.
     let silence = async {
         reactor::sleep(time_until_reset(balancer).min(LONGEST_VISIT)).await;
         Ok(())

@@ -62,8 +62,8 @@ struct ProbeProgress {
     response: RefCell<Vec<u8>>,
 }
 
-/// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would
-/// show that too, but many servers would log it.
+/// Returns true if a UDP socket of this machine gets the datagrams for `to`. Looks at the list of
+/// sockets instead of sending a test datagram, which many servers would log.
 fn has_udp_socket(to: SocketAddr) -> bool {
     let udp_sockets = host::list_listeners(true);
     udp_sockets.iter().any(|bound| {
@@ -100,7 +100,8 @@ async fn check_udp_port(to: SocketAddr) -> io::Result<()> {
         return Ok(());
     }
 
-    // Ports that Docker or kube-proxy publish may have no socket.
+    // A port that Docker or kube-proxy publishes may work without a socket. So send an empty
+    // datagram, and see whether it is refused.
     let socket = UdpSocket::from(udp::connect(to)?);
     socket.send(&[])?;
     reactor::sleep(UDP_REFUSAL_TIME).await;
@@ -123,8 +124,8 @@ async fn run_command(command: &[String], user: Option<&str>, to: SocketAddr) -> 
 }
 
 impl HealthProbe {
-    /// Creates the probe for the server `target` at `address`, from which it takes the host name
-    /// and the port if the check has none.
+    /// Creates the probe for a server. If `check` names no port, the port of `address` is used. If
+    /// an HTTP or TLS check names no host, the host of `target` is used.
     pub(super) fn new(check: &HealthCheck, address: SocketAddr, target: &BackendTarget) -> Self {
         let mut check = check.clone();
         let to = SocketAddr::new(address.ip(), check.port.unwrap_or(address.port()));
@@ -140,8 +141,8 @@ impl HealthProbe {
         matches!(self.check.kind, HealthCheckKind::Dns(_))
     }
 
-    /// Runs the health check. After a failure on the holder, finds out whether it is only at the
-    /// VIP.
+    /// Runs the health check. If it fails at a VIP that this node holds, also finds out whether the
+    /// server fails only at the VIP, or at the node's own address too.
     pub(super) async fn run_probe(&self) -> ProbeOutcome {
         let outcome = self.run_once().await;
         let Some(reason) = outcome.failure() else { return outcome };
@@ -149,7 +150,8 @@ impl HealthProbe {
             return outcome;
         }
 
-        // If a standby's check passes, the fault would seem to be gone as soon as the VIP has left.
+        // Repeat the check as a standby would run it. If that passes, the failure is marked as
+        // `BadAtVip`, so that a pass after the VIP has left isn't mistaken for a recovery.
         let mut standby = self.clone();
         standby.check.is_redirected = true; // asks at the node's address
         standby.check.timeout = self.check.timeout.min(MAX_STANDBY_TIMEOUT);
@@ -216,7 +218,8 @@ impl HealthProbe {
     ///
     /// An I/O error means that no server has answered. The verdict judges a server that has.
     async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
-        // A backend has only one address.
+        // A probe without a node address checks a backend or runs a program. It has only one
+        // address to try.
         let Some(node_address) = self.node_address else {
             return self.try_address(self.to, progress).await;
         };
@@ -259,7 +262,8 @@ impl HealthProbe {
             }
         }
 
-        // A standby can't ask a server that listens only on the VIP. Its socket has to be enough.
+        // If no server has answered, pass anyway if a socket is bound to the VIP and port. A server
+        // that listens only on the VIP can't be asked while another node holds the VIP.
         let is_udp = self.is_dns();
         if result.is_err() && host::list_listeners(is_udp).contains(&self.to) {
             return Ok(PASSED);
@@ -300,7 +304,8 @@ impl HealthProbe {
         progress.stage.set("connect");
         progress.response.take(); // discards what another address has sent
         let socket = self.open_socket(to, &request)?;
-        // Around a UDP socket, a `TcpStream` sends and receives datagrams.
+        // For DNS, the socket is a UDP socket. `TcpStream` works for it too: each write sends one
+        // datagram, and each read receives one.
         let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
 
         progress.stage.set("no answer");
@@ -320,16 +325,18 @@ impl HealthProbe {
         let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
 
         if self.is_dns() && self.asks_as_holder() {
-            // A server may reply from the address that is nearest to its client, instead of the
-            // VIP. Clients ignore such a reply. To notice that fault, don't ask from the VIP
-            // itself.
+            // Send the query from the node's own address, not from the VIP. A faulty server replies
+            // from the address nearest to its client instead of from the VIP, and clients ignore
+            // such a reply. A query from the VIP itself would hide that fault.
             let source =
                 self.node_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
             if let Some(source) = source {
                 let _ = socket.bind(&SocketAddr::new(source, 0).into());
             }
         } else if !request.is_empty() {
-            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
+            // Delay the last ACK of the TCP handshake, so that it leaves together with the request.
+            // On a UDP socket, this call fails, which does no harm.
+            let _ = socket.set_tcp_quickack(false);
         }
         Ok(socket)
     }

@@ -50,8 +50,8 @@ pub(super) fn build_request(kind: &HealthCheckKind) -> Vec<u8> {
     }
 }
 
-/// Judges the response to a check. Returns `None` if that takes more than the bytes received so
-/// far, and never if `is_complete` is true.
+/// Judges the response to a check. Returns `None` if more bytes are needed for a verdict. If
+/// `is_complete` says that no more will come, there is always a verdict.
 ///
 /// # Errors
 /// What is wrong with the server.
@@ -74,7 +74,7 @@ pub fn judge_response(
             judge_http_response(response, is_complete, *first..=*last, text)
         }
         HealthCheckKind::Dns(_) => Some(judge_dns_response(response)),
-        // These need no response.
+        // These kinds of check don't look at a response.
         HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
             Some(PASSED)
         }
@@ -86,7 +86,8 @@ pub fn judge_response(
     verdict
 }
 
-/// Searches `data` for texts in this order. Returns `None` if the rest of the data may have them.
+/// Checks that `data` contains all `texts`, in their order. Returns `None` if a text is missing,
+/// but more data may still arrive. `what` names the data in the error message.
 fn find_texts(
     what: &str,
     mut data: &[u8],
@@ -94,6 +95,7 @@ fn find_texts(
     is_complete: bool,
 ) -> Option<CheckVerdict> {
     for text in texts {
+        // `max(1)` is needed because `windows` panics for the length 0.
         let found = data.windows(text.len().max(1)).position(|part| part == text.as_bytes());
         let Some(start) = found else {
             return is_complete.then(|| Err(format!("{what} lacks {text:?}")));
@@ -111,7 +113,8 @@ pub(super) fn server_name(host: &str) -> String {
 /// Returns a TLS record with the first message of a handshake (RFC 8446 §4.1.2) with any version of
 /// TLS.
 ///
-/// It contains no key. A server with TLS 1.3 then asks for one, which costs it no cryptography.
+/// The message contains no key share. A server with TLS 1.3 answers by asking for one, which shows
+/// that the server works and costs it no cryptography.
 fn build_client_hello(host: &str) -> Vec<u8> {
     let name = server_name(host);
     let is_host_name = !name.is_empty() && name.parse::<IpAddr>().is_err();
@@ -143,7 +146,7 @@ fn server_name_extension(name: &str) -> Vec<u8> {
     [EXTENSION_TYPE, &with_length(&list)].concat()
 }
 
-/// Returns `bytes` after their length, which takes two bytes.
+/// Returns `bytes` with their length in front, as a big-endian number of two bytes.
 fn with_length(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
 }
@@ -195,7 +198,7 @@ fn describe_alert(alert: u8) -> String {
     format!("TLS alert {alert}{meaning}")
 }
 
-/// Describes a response that isn't `expected`, with its first line.
+/// Says that a response isn't in the `expected` protocol, and quotes the start of its first line.
 fn unexpected_protocol(expected: &str, response: &[u8]) -> String {
     let line = response.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let line = line.trim_ascii_end();

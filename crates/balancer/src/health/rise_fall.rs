@@ -53,6 +53,7 @@ impl RiseFallCounter {
     pub(super) const fn is_up(&self) -> Option<bool> {
         match self.state {
             HealthState::Unknown if self.streak == 0 => None,
+            // A server that has only had bad results counts as down, even before `fall` of them.
             HealthState::Unknown | HealthState::Down => Some(false),
             HealthState::Up => Some(true),
         }

@@ -14,8 +14,8 @@ const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs each health check of the VIPs once, and returns the problems.
 ///
-/// Skips programs, because the caller may have more permissions than they should run with. Stops
-/// after a few seconds, because the user waits.
+/// Skips the health checks that run a `command`, because this process may have more permissions
+/// than the command should get. Stops after a few seconds, because a user waits for the result.
 pub fn probe_vips_once(config: &Config) -> Vec<String> {
     let node_address = config.local.address.ip();
     let deadline = now() + TOTAL_PROBE_TIME;
@@ -54,7 +54,8 @@ pub(crate) fn build_vip_probe(
     let to = SocketAddr::new(ip, check.port.unwrap_or(0));
     let mut probe = HealthProbe::new(check, to, &BackendTarget::Address(to));
 
-    // A program runs alike on the holder and on a standby.
+    // Give the probe the node address, at which it can ask while this node doesn't hold the VIP. A
+    // program needs no such fallback, because it runs alike on the holder and on a standby.
     let is_program = matches!(check.kind, HealthCheckKind::Command { .. });
     if !is_program {
         probe.node_address = Some(node_address);

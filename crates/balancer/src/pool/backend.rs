@@ -116,7 +116,7 @@ impl PoolBackend {
         self.is_usable() && self.weight > 0
     }
 
-    /// Returns true if the backend comes last because a connect failed.
+    /// Returns true if the backend is the last choice for now, because a connect to it has failed.
     pub(crate) fn is_backing_off(&self, now: Instant) -> bool {
         self.backoff_until.is_some_and(|until| now < until)
     }
@@ -127,8 +127,9 @@ impl PoolBackend {
 
     /// Counts a new connection.
     ///
-    /// After a backoff, only one connection tries the backend again. The others wait for its
-    /// result, so this extends the backoff.
+    /// If the backend's last connect has failed, also extends its backoff to `backoff_end`. Only
+    /// this connection then tests the backend, while other connections keep preferring other
+    /// backends.
     pub(crate) fn on_connect_started(&mut self, backoff_end: Instant) {
         self.open_connections += 1;
         if let Some(until) = &mut self.backoff_until {
@@ -136,7 +137,8 @@ impl PoolBackend {
         }
     }
 
-    /// Returns true if this is the first failure since the last success.
+    /// Counts a failed connect, and makes the backend the last choice until `backoff_end`. Returns
+    /// true if this is the first failure since the last success.
     pub(crate) fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
         self.connect_failures += 1;
         self.failed_until = Some(backoff_end);
@@ -161,6 +163,7 @@ impl PoolBackend {
         }
 
         self.clear_failure();
+        // Treat the new state as logged already, so that no recovery is reported.
         if !self.draining {
             self.logged_state = self.state();
         }

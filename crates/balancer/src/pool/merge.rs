@@ -56,6 +56,8 @@ impl BackendPool {
         self.has_checks = !balancer.health_checks.is_empty();
         self.is_udp = balancer.udp;
 
+        // With UDP or `closeWhenDown`, the normal backends and the backups never have clients at
+        // once. `serving_tier` says which of the two serve, and is `None` if both may.
         let serves_one_tier = balancer.udp || balancer.close_when_down;
         if !serves_one_tier {
             self.serving_tier = None;
@@ -133,7 +135,7 @@ impl BackendPool {
     /// Removes all backends whose slots aren't in `kept`, or drains them if they have connections.
     /// Returns those that weren't draining before, with their number of open connections.
     fn drain_others(&mut self, kept: &[Option<u16>]) -> Vec<(SocketAddr, u64)> {
-        let mut left = Vec::new();
+        let mut removed = Vec::new();
         for slot in self.order.clone() {
             if kept.contains(&Some(slot)) {
                 continue;
@@ -142,13 +144,13 @@ impl BackendPool {
 
             if !backend.draining {
                 backend.draining = true;
-                left.push((backend.address, backend.open_connections));
+                removed.push((backend.address, backend.open_connections));
             }
             if backend.open_connections == 0 {
                 self.remove_backend(slot);
             }
         }
-        left
+        removed
     }
 
     /// Returns a slot without a backend, or `None` if all numbers are in use.

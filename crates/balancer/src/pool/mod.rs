@@ -202,11 +202,12 @@ impl BackendPool {
             return None;
         }
 
-        // A client that is tried again must not go to a backup because the others are only busy.
-        let is_merely_full = self
+        // Rule out the backups if a normal backend works, but has reached its `maxConnections`.
+        // Backups stand in for failed backends, not for busy ones, even when a connect is retried.
+        let has_busy_backend = self
             .backends_of(Tier::Normal)
             .any(|backend| backend.is_full() && !backend.is_backing_off(now));
-        is_merely_full.then_some(Tier::Normal)
+        has_busy_backend.then_some(Tier::Normal)
     }
 
     /// Returns those backends of a tier that can get connections.
@@ -251,20 +252,23 @@ impl BackendPool {
         } else if backups_work {
             Tier::Backup
         } else if self.is_tier_empty(current) && !self.is_tier_empty(current.other()) {
-            // Backends whose connects have failed are the last resort.
+            // Neither tier works, and the current one has no backend to try. Switch to the other
+            // tier as a last resort, although the last connects to its backends have failed.
             current.other()
         } else {
             current
         }
     }
 
-    /// Returns true if a backend of the tier works. With TCP, only health checks count against a
-    /// backend, so that one lost connect doesn't reset everybody.
+    /// Returns true if the tier has a backend that passes its health checks and, with UDP, isn't
+    /// backing off after a failure. With TCP, failed connects are ignored: a single one could
+    /// otherwise change the serving tier, which resets all clients.
     fn tier_works(&self, tier: Tier, now: Instant) -> bool {
         self.backends_of(tier).any(|backend| !self.is_udp || !backend.is_backing_off(now))
     }
 
-    /// Clients leave working backups only for a normal backend that has passed a health check.
+    /// Returns true if the backups have clients, and no health check shows that a normal backend
+    /// works again. A change of the tier would disconnect these clients, so it needs that proof.
     fn should_stay_with_backups(&self) -> bool {
         let is_normal_back =
             self.has_checks && self.backends_of(Tier::Normal).any(|backend| !backend.is_down());
@@ -272,13 +276,13 @@ impl BackendPool {
             && self.backends_of(Tier::Backup).any(|backend| backend.open_connections > 0)
     }
 
-    /// Returns true if the backend may have no clients, because the other tier serves.
+    /// Returns true if the backend must not have clients, because the other tier serves.
     pub(crate) fn is_standing_by(&self, backend: &PoolBackend) -> bool {
         self.serving_tier.is_some_and(|tier| tier != Tier::of(backend))
     }
 
-    /// Returns true if new clients should wait: no normal backend works yet, and one hasn't been
-    /// checked.
+    /// Returns true if new clients should wait: no normal backend can get connections, and at least
+    /// one backend still awaits the result of its first health check.
     pub(crate) fn awaits_checks(&self) -> bool {
         self.is_tier_empty(Tier::Normal)
             && self.backends().any(|backend| backend.checks == CheckState::Pending)
@@ -325,7 +329,7 @@ impl BackendPool {
         });
 
         let picked = if tier.has_equal_weights && self.balance == BalancePolicy::RoundRobin {
-            // The usual case needs no comparison.
+            // With round robin and equal weights, simply take the next candidate in the ring.
             candidates.next()?
         } else {
             self.candidates.clear();
@@ -333,14 +337,16 @@ impl BackendPool {
             pick_candidate(self.balance, &mut self.slots, &self.candidates, request.client)?
         };
 
-        // Only a connection's first try moves the ring on.
+        // Let the next choice begin after the picked backend, unless this connection has already
+        // tried another backend. Its further tries must not use up the turns of backends.
         if request.tried.is_empty() {
             tier.next = tier.index_after(picked.ring_index, 1);
         }
         Some(picked.slot as u16)
     }
 
-    /// Must be called when the connect to the backend in `slot` has succeeded.
+    /// Records that a connect to the backend in `slot` has succeeded. Must be called for each such
+    /// connect. Returns the backend's new state if there is one to log.
     pub(crate) fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
         let backend = self.get_mut(slot)?;
         backend.connect_successes += 1;
@@ -349,6 +355,8 @@ impl BackendPool {
         backend.backoff_until = None;
         if had_failed && backend.checks != CheckState::Failing {
             backend.down_reason = None;
+            // The backend may have recovered long before this client came. So its failure only
+            // counts until the end of the backoff after the last failed connect.
             backend.refused_until = backend.failed_until;
             self.has_changed = true;
         }
@@ -357,7 +365,8 @@ impl BackendPool {
 
     /// Must be called instead of [`BackendPool::on_connection_closed`] when a connect has failed.
     ///
-    /// Returns changes only from time to time if connects alternately fail and succeed.
+    /// Returns the backend's new state if there is one to log. The rate of these reports is
+    /// limited, because connects may fail and succeed in turn.
     pub(crate) fn on_connect_failed(
         &mut self,
         slot: u16,
@@ -497,8 +506,8 @@ impl BackendPool {
         self.order.retain(|&other| other != slot);
     }
 
-    /// Assigns the backends that can get connections to their tiers. Must be called after every
-    /// change of a backend except a connect.
+    /// Assigns the backends that can get connections to their tiers. Must be called whenever the
+    /// configuration or the health of a backend has changed. Connects don't affect the tiers.
     fn refresh_tiers(&mut self) {
         self.refresh_tier(Tier::Normal);
         self.refresh_tier(Tier::Backup);

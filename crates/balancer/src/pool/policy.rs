@@ -62,8 +62,9 @@ fn pick_cheapest(
 
 /// Smooth weighted round robin.
 ///
-/// Each backend gains its weight as credit. The one with the most credit is chosen and pays what
-/// all have gained. So each gets exactly its share, spread as evenly as possible.
+/// Each candidate's credit grows by its weight. The candidate with the most credit is chosen, and
+/// its credit shrinks by the sum of all weights. This gives each backend exactly its share, spread
+/// as evenly as possible.
 fn pick_round_robin(
     slots: &mut [Option<PoolBackend>],
     candidates: &[BackendCandidate],
@@ -104,13 +105,14 @@ pub(crate) fn hash_backend(address: SocketAddr) -> u64 {
     hash_bytes(to_ipv6(address.ip()).octets().into_iter().chain(address.port().to_be_bytes()))
 }
 
-/// Returns a number for weighted rendezvous hashing. The numbers of a client are exponentially
-/// distributed, so each backend gets the share of its weight.
+/// Returns the pseudo-random cost of a backend for a client, from the hashes of both (weighted
+/// rendezvous hashing). The caller picks the lowest cost per weight. Because the costs are
+/// exponentially distributed, each backend gets clients in proportion to its weight.
 ///
 /// When a backend is removed, only its own clients move. When its weight increases, it takes
 /// clients evenly from all others.
-fn rendezvous_cost(client: u64, backend: u64) -> f64 {
-    let uniform = mix_bits(client ^ backend) as f64 / u64::MAX as f64; // from 0 to 1
+fn rendezvous_cost(client_hash: u64, backend_hash: u64) -> f64 {
+    let uniform = mix_bits(client_hash ^ backend_hash) as f64 / u64::MAX as f64; // from 0 to 1
     -uniform.ln()
 }
 

@@ -49,7 +49,8 @@ impl ClusterState {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => self.apply_command(&entry.log_id, command.clone()),
-            // A new node with the same name has nothing to do with a removed one.
+            // Forget the cordons of removed nodes, so that a later node with the same name doesn't
+            // inherit one.
             EntryPayload::Membership(list) => {
                 self.cordoned.retain(|id| list.get_node(id).is_some())
             }

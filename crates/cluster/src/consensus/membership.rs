@@ -61,14 +61,17 @@ impl MembershipHistory {
         }
     }
 
-    /// Starts the pause before the next change anew if `list` has changed, or no quorum has it yet.
+    /// Records the newest `list` of members. The leader has to pause between two changes of the
+    /// list. That pause starts again now if `list` has changed, or isn't committed yet.
     fn record_list(
         &mut self,
         list: &StoredMembership,
         is_committed: bool,
         configured: &ConfiguredNodes,
     ) {
-        // Among nodes that find each other, a new learner only delays its own vote.
+        // If the nodes find each other, a list with the same quorums counts as unchanged, so that
+        // new learners don't delay other changes. `required_delay` makes each learner wait for its
+        // own vote.
         let is_unchanged =
             self.list == *list || (!configured.are_listed() && have_same_quorums(&self.list, list));
         if !is_unchanged || !is_committed {
@@ -96,9 +99,9 @@ impl MembershipHistory {
         self.last_answers.get(id).copied().unwrap_or(self.term_start)
     }
 
-    /// Returns true if a node has answered every query for at least this `time`.
-    fn has_answered_for(&self, id: &NodeId, time: Duration) -> bool {
-        self.answering_since.get(id).is_some_and(|since| now() >= *since + time)
+    /// Returns true if a node has answered every query for at least this `duration`.
+    fn has_answered_for(&self, id: &NodeId, duration: Duration) -> bool {
+        self.answering_since.get(id).is_some_and(|since| now() >= *since + duration)
     }
 
     /// Returns how long to wait if it is too early for this change of `list`.
@@ -111,11 +114,12 @@ impl MembershipHistory {
         min_pause: Duration,
     ) -> Option<Duration> {
         let needs_pause = match change {
-            // docs/safety.md, "Nodes join and leave one at a time". After the pause, every holder
-            // that counted by the previous list has given up its VIP, or uses `list`.
+            // After the pause, every holder that counted its quorum by the previous list has given
+            // up its VIP, or uses `list`. See docs/safety.md, "Nodes join and leave one at a time".
             MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_) => true,
-            // Nodes that find each other are only sure of each other's start while the first list
-            // is in use.
+            // Nodes that find each other keep the cluster's first list (index 0) for one pause. A
+            // voter that has just started waits before it grants VIPs, and can only cut that wait
+            // short while the first list is in use.
             MembershipChange::AddLearners(_) => entry_index(list) == 0 && !configured.are_listed(),
             MembershipChange::FinishChange(_) | MembershipChange::RemoveLearner(_) => false,
         };
@@ -207,7 +211,8 @@ impl Consensus {
         if let Some((node, _)) = answers.iter().find(|(_, info)| info.last_entry.is_some()) {
             self.record_log_met(node);
         }
-        // This node may have met a Raft log while it waited for the answers.
+        // Refresh this node's own answer. During the query or just above, this node may have learnt
+        // that another node has a Raft log.
         answers.insert(self.client.me.clone(), self.member_info());
 
         if membership_rules::is_bootstrap_node(&self.client.me, &configured, &answers)
@@ -233,7 +238,9 @@ impl Consensus {
             return self.apply_next_change(history).await;
         }
 
-        // The leader of another log may have deposed this node, and can't replace its entries.
+        // This node is its own only voter, yet not the leader. The leader of a cluster with another
+        // Raft log may have deposed it. That leader can't overwrite this node's committed entries,
+        // so this node has to discard its log itself.
         self.give_up_log_if_outranked(&self.query_members().await);
         BUSY_MEMBERSHIP_INTERVAL
     }
@@ -345,14 +352,15 @@ async fn attempt_change(
     }
 }
 
-/// Learners don't change what a quorum is, except in a pair: there they turn off the tiebreaker.
+/// Returns true if both lists are sure to have the same quorums. Equal voters are enough for that,
+/// except in a pair, where adding a learner turns off the tiebreaker.
 fn have_same_quorums(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();
     has_same_voters && new.voter_ids().count() != PAIR
 }
 
-/// Returns true if this learner has received the Raft log entry that added it.
+/// Returns true if the learner `id` has received the Raft log up to the entry that contains `list`.
 fn is_learner_caught_up(raft: &Raft, id: &NodeId, list: &StoredMembership) -> bool {
     let receiver = raft.metrics();
     let metrics = receiver.borrow_watched();
@@ -397,8 +405,9 @@ async fn write_change(
 
 /// Writes a list that needs a quorum of both the voters of `old` and the `new_voters`.
 ///
-/// Raft wouldn't need this step for a single voter, and openraft leaves it out. But a pair may only
-/// become a single node when both have stored the change: see [`Members`](kube_vip_holds::Members).
+/// openraft skips this joint list when only one voter joins or leaves, because Raft doesn't need it
+/// then. But a pair may only become a single node when both nodes have stored the change: see
+/// [`Members`](kube_vip_holds::Members).
 async fn write_joint_list(
     raft: &Raft,
     old: &StoredMembership,

@@ -29,6 +29,7 @@ pub(crate) fn is_bootstrap_node(
         return false;
     }
 
+    // Start no new cluster while any node has, or may have, the Raft log of an existing one. See
     // docs/safety.md, "A node that has met a node with a Raft log never bootstraps".
     let has_any_log = answers.values().any(|info| info.last_entry.is_some());
     if has_any_log || may_met_log_exist(bootstrap_nodes, answers) {
@@ -40,7 +41,8 @@ pub(crate) fn is_bootstrap_node(
     lowest_id == me && answering.all(|(_, info)| info.accepted_voters() == lowest.accepted_voters())
 }
 
-/// Returns true if a node has met a Raft log earlier that a silent node may still have.
+/// Returns true if an answering node has once seen another node with a Raft log (the log's owner),
+/// and that log may still exist on a node that doesn't answer.
 fn may_met_log_exist(
     bootstrap_nodes: &BTreeSet<NodeId>,
     answers: &BTreeMap<NodeId, MemberInfo>,
@@ -94,7 +96,9 @@ pub(crate) fn next_change(
     }
 
     if !is_configured_on_quorum(&configured.ids, voters, answers) {
-        // The leader's own file always lists the leader, so only the other files can remove it.
+        // No quorum shares the leader's configuration, so the only possible change is that the
+        // leader leaves. It does so if a quorum lists the same nodes except for the leader. The
+        // leader's own file can't ask for that, because a file always lists its own node.
         let others = configured.ids.iter().filter(|id| *id != me).cloned().collect();
         let must_leave =
             configured.are_listed() && is_configured_on_quorum(&others, voters, answers);
@@ -162,8 +166,9 @@ impl VoterFacts<'_> {
             return Some(MembershipChange::RemoveVoter(surplus.clone()));
         }
 
-        // A voter that has lost its disk accepts no leader while the voters differ from the
-        // configured nodes. A learner does, so such a voter loses its vote for a while.
+        // Only silent nodes still lack a vote. As long as the voters differ from the configured
+        // nodes, a voter that has lost its disk accepts no leader, and can't get the Raft log.
+        // Remove such a voter: it is added again as a learner, and a learner accepts any leader.
         let without_log = self.voters.iter().find(|id| !self.is_silent(id) && !self.has_log(id))?;
         Some(MembershipChange::RemoveVoter(without_log.clone()))
     }
@@ -177,14 +182,16 @@ impl VoterFacts<'_> {
         let mut newcomers: BTreeSet<NodeId> =
             self.configured.iter().filter(|id| !self.is_member(id)).cloned().collect();
         if self.voters.len() == PAIR {
-            // A third member takes the tiebreaker away, so it must be able to vote soon.
+            // A pair only adds nodes that answer. The pair loses its tiebreaker as soon as it has a
+            // third member, so the new member must be able to vote soon.
             newcomers.retain(|id| !self.is_silent(id));
         }
         if !newcomers.is_empty() {
             return Some(MembershipChange::AddLearners(newcomers));
         }
 
-        // The copy of the voters in Kubernetes must never be more than one change behind.
+        // Change no voter until Kubernetes has a copy of the current list, because that copy must
+        // never be more than one change behind.
         if choice.published_index != list_index {
             return None;
         }
@@ -193,8 +200,9 @@ impl VoterFacts<'_> {
 
     /// Returns the change that brings the voters one step closer to the `chosen` ones.
     fn next_step_towards(&self, chosen: &BTreeSet<NodeId>) -> Option<MembershipChange> {
-        // A voter that can't grant anything goes before its successor comes. Otherwise, a quorum
-        // would need the successor in between.
+        // First remove a voter that can't grant VIPs, because it has lost its state, or is silent
+        // and due to be replaced. Adding its successor first would enlarge the quorum, which would
+        // then depend on the successor.
         for voter in self.voters {
             let is_replaced = !chosen.is_empty() && !chosen.contains(voter);
             if self.has_lost_state(voter) || (is_replaced && self.is_silent(voter)) {
@@ -248,8 +256,9 @@ impl VoterFacts<'_> {
             return ready_count.max(1);
         }
 
-        // The number grows with the nodes that are ready. Silence never reduces it, only a smaller
-        // cluster does.
+        // Keep the current number of voters, within two limits. The lower limit rises with the
+        // nodes that are ready. The upper limit depends on all configured nodes, so the number only
+        // falls when the cluster shrinks, and not when nodes are silent.
         let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
         let at_least = odd_voter_count(ready_count);
         let at_most = odd_voter_count(self.configured.len());
@@ -324,8 +333,9 @@ pub(crate) fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64
 
 /// Returns how long a holder may still count its quorum by a list of members that was replaced.
 ///
-/// A node that has missed a change of `lease` may have a lease that only some voters know of. But
-/// every quorum that answers includes one of them.
+/// The time follows from the longest lease in any of the `answers`, because a holder that has
+/// missed a change of the setting `lease` may use a lease that this node doesn't know. A quorum has
+/// granted that lease, so the answers of any quorum include a voter that knows it.
 pub(crate) fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
     let longest = answers.values().map(|info| info.longest_lease).max();
     time_to_outlast(longest.unwrap_or(MAX_LEASE).min(MAX_LEASE))

@@ -120,21 +120,27 @@ impl Consensus {
     /// Returns the newest list of members, committed or not. It is empty until this node has the
     /// Raft log, and after it was removed.
     pub fn members(&self) -> Members {
-        // docs/safety.md, "A node that is refused by a node with a newer list of members".
+        // A removed node gets an empty list, with which it holds no VIP. Otherwise, removed nodes
+        // could form a second quorum. See docs/safety.md, "A node that is refused by a node with a
+        // newer list of members".
         if self.removed_by().is_some() {
             return Members::default();
         }
 
         let client = &self.client;
-        // The only bootstrap node keeps its VIPs until it has continued its Raft log.
+        // A Raft log from an earlier bootstrap is normally not used. The exception is a node that
+        // is the only voter of the new bootstrap: it is about to continue its old log, and keeps
+        // its VIPs in the meantime.
         let may_use = client.has_current_log() || client.bootstraps_alone();
         if may_use { client.store.members() } else { Members::default() }
     }
 
-    /// Records that a listed node has a Raft log. If this node has none, it doesn't bootstrap while
-    /// that log may exist: its node may go on as a cluster, even while it is silent.
+    /// Records that `node` has a Raft log, if this node has none yet. This node then starts no new
+    /// cluster while that log may exist, because `node` may go on running the old cluster even when
+    /// it can't be reached.
     ///
-    /// Nodes that find each other through Kubernetes have a rule of their own.
+    /// Does nothing if the nodes find each other through Kubernetes, because Kubernetes then names
+    /// the nodes that may start a cluster.
     pub fn record_log_met(&self, node: &NodeId) {
         let store = &self.client.store;
         let are_nodes_listed = self.client.configured.borrow().are_listed();
@@ -144,16 +150,18 @@ impl Consensus {
         }
     }
 
-    /// Returns the node whose Raft log this one has met, until it has a log of its own.
+    /// Returns the node that [`Self::record_log_met`] has recorded as having a Raft log. Returns
+    /// `None` as soon as this node has a log of its own.
     pub fn awaited_log(&self) -> Option<NodeId> {
         let saved = self.client.store.saved();
         if saved.log.is_empty() { saved.met_log_of.clone() } else { None }
     }
 
-    /// Records that a node has refused this one, because its file doesn't list it at this address.
+    /// Handles a refusal by `node`, whose configuration doesn't list this node at its address. If
+    /// the `evidence` is convincing, records that this node was removed from the cluster.
     ///
-    /// That alone may be a mistake in one file. With the `evidence`, the cluster has gone on without
-    /// this node, and will never send it an entry that says so.
+    /// A refusal alone may be a mistake in one file. The `evidence` shows that the cluster has gone
+    /// on without this node, which will never receive a log entry about its removal.
     pub fn record_exclusion(&self, node: &NodeId, evidence: RemovalEvidence) {
         if let RemovalEvidence::NewerList { term } = evidence
             && !validate::is_valid_term(term)
@@ -161,7 +169,8 @@ impl Consensus {
             return;
         }
 
-        // A machine that is about to be added may still run in another cluster, with a newer list.
+        // Only believe the voters of this node's cluster. A machine that is about to be added may
+        // still run in another cluster, whose newer list of members says nothing about this node.
         let store = &self.client.store;
         if !store.members().has_vote(node) {
             return;
@@ -173,8 +182,8 @@ impl Consensus {
         }
     }
 
-    /// Records that `node` has accepted this node's connection. If it has said earlier that another
-    /// machine runs under this node's name, that no longer counts.
+    /// Records that `node` has accepted this node's connection. Cancels this node's removal if it
+    /// was based on a report by `node` that another machine runs under this node's name.
     pub fn record_acceptance(&self, node: &NodeId) {
         let refuted = Removal { told_by: node.clone(), evidence: RemovalEvidence::Namesake };
         let store = &self.client.store;
@@ -273,6 +282,7 @@ impl Consensus {
     pub fn give_up_vote(&self) -> Duration {
         self.is_leaving.set(true);
         self.client.membership_wakeup.notify();
+        // Allow for the pause before each change of the voters, and for a new leader's election.
         self.longest_lease.get() * 3 + ELECTION_TIMEOUT
     }
 
@@ -281,10 +291,11 @@ impl Consensus {
         self.longest_lease.set(lease);
     }
 
-    /// Returns true if the members can't agree on anything any more, although most of them have been
-    /// running `since` then. Then [`recover`](Self::recover) is needed.
-    pub fn is_stuck(&self, since: Instant) -> bool {
-        self.leaderless_time().min(now() - since) > STUCK_TIMEOUT
+    /// Returns true if there has been no working leader for so long that [`recover`](Self::recover)
+    /// is needed. Only the time after `quorum_since` counts, which is the instant since which a
+    /// quorum of the members has been running.
+    pub fn is_stuck(&self, quorum_since: Instant) -> bool {
+        self.leaderless_time().min(now() - quorum_since) > STUCK_TIMEOUT
     }
 
     /// Writes the vote and the Raft log again, after somebody has deleted them.

@@ -90,8 +90,9 @@ impl RaftPeer {
         }
 
         let list = self.client.store.newest_membership();
-        let voters = list.and_then(|list| voters_fingerprint_for(list.membership(), &self.target));
-        let request = ConsensusRequest::Raft(voters, request);
+        let fingerprint =
+            list.and_then(|list| voters_fingerprint_for(list.membership(), &self.target));
+        let request = ConsensusRequest::Raft(fingerprint, request);
 
         let result = self.client.transport.send_request(&self.target, request, limit).await;
         match result {

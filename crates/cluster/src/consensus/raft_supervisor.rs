@@ -121,8 +121,9 @@ impl Consensus {
             stopping: Cell::new(false),
         });
 
-        // With an existing log, this node can work before Raft runs. So `keep_running` starts Raft
-        // later, and it may wait for the disk.
+        // A node without a Raft log starts Raft here, so that a disk error fails the start. A node
+        // that has a log can work before Raft runs, and leaves the start of Raft to `keep_running`,
+        // which retries until the disk can be written.
         if supervisor.client.store.is_empty() && supervisor.client.has_current_log() {
             supervisor.start_raft().await?;
         }
@@ -174,7 +175,8 @@ impl Consensus {
         }
     }
 
-    /// Makes the Raft log part of the bootstrap that Kubernetes names, if it belongs to another one.
+    /// Moves this node to the bootstrap (the start of a new cluster) that Kubernetes names, if its
+    /// Raft log belongs to another one. Cancels any recovery that was ordered for the old log.
     async fn enter_bootstrap(&self) {
         let bootstrap = self
             .client
@@ -193,7 +195,8 @@ impl Consensus {
     async fn start_raft_or_wait(&self) {
         self.enter_bootstrap().await;
         if !self.client.has_current_log() {
-            // There is no bootstrap to take part in, or the disk can't be written.
+            // Either Kubernetes names no bootstrap for this node, or `enter_bootstrap` couldn't
+            // write to the disk.
             self.reconfigured.wait().or(runtime::sleep(DISK_RETRY_INTERVAL)).await;
             return;
         }
@@ -208,6 +211,7 @@ impl Consensus {
             if was_writable {
                 warn!("{why}: this node takes no part in the cluster's decisions until this works");
             }
+            // Until the next attempt is due, learn the cluster's decisions from the other voters.
             let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.poll_decisions()).await;
             return;
         }
@@ -217,7 +221,8 @@ impl Consensus {
 
         let should_lead = recovery.is_some_and(|action| action != RecoveryAction::CopyFromOthers);
         if should_lead && let Some(raft) = self.raft() {
-            // The others wait for this election. The call only fails if Raft has ended again.
+            // Start an election at once, because the other nodes need this node as their leader to
+            // receive the recovered log. The call only fails if Raft has ended again.
             let _ = raft.trigger().elect(true).await;
         }
     }
@@ -302,7 +307,8 @@ impl Consensus {
             if has_all_committed(&metrics.borrow_watched()) {
                 self.client.store.mark_caught_up().await;
             }
-            // `elect` changes the metrics, so without the condition the loop would never rest.
+            // Allow or forbid this node to stand for election, but only if the setting differs.
+            // Each call of `elect` changes the metrics, which would wake this loop again.
             if raft.runtime_config().is_elect_enabled() != self.can_lead() {
                 raft.runtime_config().elect(self.can_lead());
             }
@@ -325,11 +331,12 @@ impl Consensus {
         shut_down(raft.clone()).await;
     }
 
-    /// Restarts Raft after changing the log in this way.
+    /// Begins to shut Raft down. `keep_running` then applies `action` to the Raft log, and starts
+    /// Raft again.
     pub(crate) fn restart(&self, action: RecoveryAction) {
         self.recovery.set(Some(action));
         if let Some(raft) = self.raft() {
-            runtime::spawn(async move { raft.shutdown().await }); // then `keep_running` continues
+            runtime::spawn(async move { raft.shutdown().await });
         }
     }
 
@@ -429,27 +436,31 @@ impl Consensus {
         self.client.configured.borrow().ids.clone()
     }
 
-    /// Returns true if this node accepts a leader or candidate with these voters. See
+    /// Returns true if this node accepts a leader or candidate whose set of voters has this
+    /// `fingerprint`. The fingerprint is `None` if this node isn't one of those voters. See
     /// [`voters_fingerprint_for`](super::membership_rules::voters_fingerprint_for).
-    fn accepts_voters(&self, voters: Option<u64>) -> bool {
-        voters.is_none_or(|voters| {
-            self.client.store.has_caught_up() || voters == self.member_info().accepted_voters()
+    fn accepts_voters(&self, fingerprint: Option<u64>) -> bool {
+        fingerprint.is_none_or(|theirs| {
+            self.client.store.has_caught_up() || theirs == self.member_info().accepted_voters()
         })
     }
 
-    /// Returns true if this node is new, and a running node doesn't list it at its address.
+    /// Returns true if this node has never had the whole Raft log, and a running node refuses its
+    /// connections or hasn't been tried yet.
     ///
-    /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
-    /// accepts the machine that this one replaces, and then two machines could vote in one name.
-    /// See docs/safety.md, "A new node takes no part while a running node refuses it".
+    /// The refusing node may belong to an existing cluster, next to which new nodes would start a
+    /// second one. Or it may still accept the machine that this node replaces, and then two
+    /// machines could vote in one name. See docs/safety.md, "A new node takes no part while a
+    /// running node refuses it".
     pub(crate) fn must_stay_out(&self) -> bool {
         !self.client.store.has_caught_up() && self.client.transport.may_be_refused()
     }
 
     /// Returns true if a candidate may lack an entry that this node had before it lost its state.
     ///
-    /// This node's own Raft log can't tell, so those of the other voters take its place. It doesn't
-    /// wait for absent ones: they may be dead, and the holders need this node's grants.
+    /// This node no longer knows which entries it had, so it compares the candidate's Raft log with
+    /// the logs of the other voters instead. Voters that don't answer are left out: they may be
+    /// dead, and this node can't grant VIPs until a leader has sent it the log.
     async fn may_lack_lost_entry(&self, candidate: &VoteRequest) -> bool {
         if self.client.store.has_caught_up() {
             return false;
@@ -467,7 +478,8 @@ impl Consensus {
             return true;
         }
 
-        // The list may be outdated, so it only counts if the configuration names the same voters.
+        // This node hasn't caught up, so its list of members may be outdated. It only stands for
+        // election if the list has the voters that the configuration expects.
         let Some(list) = self.client.store.newest_membership() else { return false };
         node_set_fingerprint(list.voter_ids()) == self.member_info().accepted_voters()
     }
@@ -535,7 +547,7 @@ impl Consensus {
             ConsensusRequest::Write(command) => {
                 ConsensusResponse::Written(self.write_as_leader(command).await)
             }
-            ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {
+            ConsensusRequest::Raft(fingerprint, _) if !self.accepts_voters(fingerprint) => {
                 ConsensusResponse::DifferentMembers
             }
             ConsensusRequest::Raft(_, request) => self.forward_to_raft(from, request).await,
@@ -548,7 +560,9 @@ impl Consensus {
             return ConsensusResponse::Refused("it can't write to its disk".to_string());
         }
 
-        // The sender may have just started and be the node that others wait for, or want to leave.
+        // Check the list of members now. A sender that was silent may have just started, and be the
+        // node that a bootstrap or a change of the list waits for. A leader checks after every
+        // query, because the sender may want to give up its vote.
         let was_silent = !self.last_answered.borrow().contains(from);
         if was_silent || self.is_leader() {
             self.client.membership_wakeup.notify();
@@ -586,7 +600,8 @@ impl Consensus {
                 .map_err(Into::into),
         };
 
-        // A leader's heartbeats succeed even if its entries are refused, so success isn't enough.
+        // This node only counts as following the leader if it also has the committed entries. A
+        // successful `Append` isn't enough: heartbeats succeed even while entries are refused.
         if matches!(answer, Ok(ConsensusResponse::Append(Ok(_))))
             && has_all_committed(&raft.metrics().borrow_watched())
         {
@@ -640,8 +655,9 @@ pub(crate) fn run_to_completion<T: 'static>(
     runtime::spawn(call)
 }
 
-/// Returns what openraft would answer to a leader with an outdated vote. openraft itself examines
-/// more than the vote first.
+/// If `request` comes from a leader whose vote is older than this node's `own` vote, returns the
+/// response that tells the leader so. openraft would give the same response, but only after
+/// examining other parts of the request.
 fn answer_outvoted(request: &RaftRequest, own: Option<&Vote>) -> Option<ConsensusResponse> {
     let own = own?;
     match request {

@@ -96,7 +96,8 @@ fn find_recovery_action(
     }
 
     if let Some(newest) = find_newer_log(me, answers) {
-        // `recover` refuses to run on a node that has a leader, so the user can't be sent there.
+        // Normally, the error tells the user to run `recover` on the node with the newest log. If
+        // that node has a leader, `recover` would refuse to run there, so copy the log instead.
         if agreeing.get(&newest).is_some_and(|info| info.has_leader) {
             return Ok(RecoveryAction::CopyFromOthers);
         }
@@ -130,7 +131,8 @@ fn plan_without_log(
     RecoveryAction::GoOnWithout { off, voters: [me.clone()].into() }
 }
 
-/// Decides how listed nodes go on that are no quorum of the `list`, or were removed from a newer one.
+/// Plans to go on with only the voters of `list` that answer. This is for nodes that a file lists,
+/// if those that answer are no quorum, or if this node was removed from the cluster.
 fn plan_without_quorum(
     me: &NodeId,
     list: &Membership,
@@ -140,8 +142,9 @@ fn plan_without_quorum(
         return Err(RecoveryError::NewerLog(newest));
     }
 
-    // A node without the Raft log would accept no leader with these voters. It gets its vote soon
-    // after.
+    // Only nodes that have the whole Raft log keep their vote. A voter without the log would accept
+    // no leader, because the new voters differ from its configured nodes. The leader adds such a
+    // node again soon after the recovery.
     let mut voters: BTreeSet<NodeId> =
         list.voter_ids().filter(|id| answers.get(id).is_some_and(|info| info.caught_up)).collect();
     voters.insert(me.clone());
@@ -150,8 +153,9 @@ fn plan_without_quorum(
     Ok(RecoveryAction::GoOnWithout { off: off.collect(), voters })
 }
 
-/// Returns a listed node whose log `me` has to copy, if `me` is the only voter of its own. Raft can't
-/// join two logs, and `me` could take VIPs without asking anybody.
+/// If `me` is the only voter in its own list of members, returns a node whose Raft log must replace
+/// the log of `me`. One log has to go, because Raft can't merge two logs, and as its own quorum
+/// `me` could take VIPs without asking anybody.
 ///
 /// `has_recovered`: an administrator has told `me` to go on without other voters.
 pub(crate) fn find_log_to_copy<'a>(
@@ -173,8 +177,9 @@ pub(crate) fn find_log_to_copy<'a>(
             // Both nodes are alone. The newer Raft log stays.
             other.last_writer() > own.last_writer()
         } else if other.voters.contains(me) {
-            // `me` has either left the other node behind on purpose, or has a state from before
-            // they were a cluster.
+            // The other node counts `me` as a voter. After a recovery, `me` has left that node
+            // behind on purpose, and keeps its log. Without a recovery, the log of `me` dates from
+            // before the two were a cluster, and has to go.
             !has_recovered
         } else {
             // `me` once ran alone, and is being added to a cluster that works.
@@ -221,18 +226,19 @@ impl Consensus {
         let list = self.client.store.newest_membership();
         let members = self.client.store.members();
         let voters = self.voters_after_recovery();
-        let is_listed = self.client.configured.borrow().are_listed();
+        let are_nodes_listed = self.client.configured.borrow().are_listed();
 
-        // A node that runs isn't off, whatever an administrator promises.
-        let may_vote = if members.is_empty() { voters.clone() } else { members.voters() };
-        for id in may_vote {
+        // Refuse to recover if a voter runs, but hasn't answered. A recovery would treat that voter
+        // as switched off.
+        let possible_voters = if members.is_empty() { voters.clone() } else { members.voters() };
+        for id in possible_voters {
             if !answers.contains_key(&id) && self.client.transport.is_running(&id) {
                 return Err(RecoveryError::Unable(id));
             }
         }
 
         let list = list.as_ref().map(|list| list.membership());
-        if !is_listed {
+        if !are_nodes_listed {
             // Nodes that find each other only recover with a quorum of their voters.
             answers.retain(|id, _| voters.contains(id) || id == me);
             return find_recovery_action(me, &voters, list, &answers);
@@ -243,10 +249,11 @@ impl Consensus {
         }
 
         if let Some(list) = list {
-            // Another node may reach more voters, and follow a leader.
-            let has_other_a_leader = answers.iter().any(|(id, info)| id != me && info.has_leader);
+            // A quorum also exists if another node has a leader. That node may reach voters that
+            // this node can't reach.
+            let has_peer_with_leader = answers.iter().any(|(id, info)| id != me && info.has_leader);
             let has_quorum =
-                members.has_quorum(|id| answers.contains_key(id)) || has_other_a_leader;
+                members.has_quorum(|id| answers.contains_key(id)) || has_peer_with_leader;
             if self.removed_by().is_some() || !has_quorum {
                 return plan_without_quorum(me, list, &answers);
             }

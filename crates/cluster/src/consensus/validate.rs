@@ -93,11 +93,13 @@ fn entry_ids(rpc: &AppendEntriesRequest) -> impl Iterator<Item = &LogId> {
 
 /// Returns true if these can be two entries of one log.
 fn are_consistent(one: &LogId, other: &LogId) -> bool {
-    // Ids are ordered by their leader first, and a later leader only writes at later indexes.
+    // In one log, comparing the indexes gives the same result as comparing the whole ids. Ids are
+    // compared by their leader first, and a later leader only writes at later indexes.
     one.index.cmp(&other.index) == one.cmp(other)
 }
 
-/// Returns true if a node with this vote can know that entry.
+/// Returns true if a node with this `vote` can have the entry `id` in its Raft log. No node has
+/// entries of a leader that is newer than its vote.
 fn can_know_entry(id: Option<&LogId>, vote: &Vote) -> bool {
     id.is_none_or(|id| id.leader_id <= vote.leader_id && id.index < MAX_TERM_OR_INDEX)
 }
@@ -166,7 +168,8 @@ pub(crate) fn check_append_response(
     response: &AppendEntriesResponse,
 ) -> Result<(), RaftRefusal> {
     let is_valid = match response {
-        // No version of this program accepts only some of the entries.
+        // A success must name the request's last entry, because kube-vip never accepts only some of
+        // the entries.
         Ok(last) => last.as_ref() == entry_ids(request).last(),
         Err(AppendError::Conflict(id)) => request.prev_log_id.as_ref() == Some(id),
         Err(AppendError::HigherVote(vote)) => {

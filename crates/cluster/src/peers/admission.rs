@@ -36,9 +36,9 @@ struct Handshake {
 pub(super) struct Ticket(Receiver<()>);
 
 impl Ticket {
-    /// Returns when a newer handshake needs the place.
+    /// Waits until this handshake has to end, to make room for a newer one.
     pub(super) async fn wait_until_displaced(self) {
-        let _ = self.0.recv().await; // nothing is ever sent
+        let _ = self.0.recv().await; // Nothing is ever sent: this ends when the sender is dropped.
     }
 }
 
@@ -57,7 +57,7 @@ impl<T: PeerTransport> Admission<T> {
         Self { network, transport, handshakes: Vec::new(), stranger_count: 0, count_until: now() }
     }
 
-    /// Makes room for the handshake of a new connection.
+    /// Registers the handshake of a new connection. If too many are in progress, ends an older one.
     pub(super) fn admit(&mut self, from: IpAddr) -> Ticket {
         let is_peer = self.network.find_peer_by(|member| member.is_at(from)).is_some();
         let caller = if is_peer { Caller::PeerAddress(from) } else { Caller::Stranger };
@@ -65,6 +65,7 @@ impl<T: PeerTransport> Admission<T> {
             self.count_stranger(from);
         }
 
+        // Forget the finished handshakes: dropping a `Ticket` has closed its channel, `place`.
         self.handshakes.retain(|handshake| !handshake.place.is_closed());
         if self.handshakes.len() >= MAX_HANDSHAKES + self.network.peers.borrow().len() {
             self.displace_one();
@@ -86,6 +87,7 @@ impl<T: PeerTransport> Admission<T> {
         let oldest =
             self.handshakes.iter().position(|handshake| counts.get(&handshake.caller) == most);
         if let Some(oldest) = oldest {
+            // Dropping the entry closes its channel, which tells the handshake's task to give up.
             self.handshakes.remove(oldest);
         }
     }
@@ -104,10 +106,10 @@ impl<T: PeerTransport> Admission<T> {
 
     /// Admits only peers for [`FLOOD_TIME`]. Otherwise, strangers would fill the kernel's queue,
     /// which then drops the peers' attempts.
-    fn shut_out_strangers(&mut self, last: IpAddr) {
+    fn shut_out_strangers(&mut self, last_stranger: IpAddr) {
         if self.network.own_error_log.should_log(now(), "flood") {
             warn!(
-                "machines that aren't nodes open too many connections, the last one from {last}. While that lasts, most of them are ignored"
+                "machines that aren't nodes open too many connections, the last one from {last_stranger}. While that lasts, most of them are ignored"
             );
         }
 

@@ -146,7 +146,8 @@ impl<S: PeerStream> Channel<S> {
 
     /// Reads the next frame without decrypting or parsing it.
     async fn read_frame(&self, max_bytes: usize) -> Result<Vec<u8>, ConnectionError> {
-        // The buffer leaves its cell, so that no borrow lasts across an await.
+        // Take the buffer out of its `RefCell`, so that no borrow lasts across an await. It is only
+        // put back on success, because an error ends the connection.
         let mut buffer = self.buffer.take();
         loop {
             if let Some(frame) = frame::take_frame(&mut buffer, max_bytes)? {

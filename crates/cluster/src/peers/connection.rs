@@ -88,8 +88,10 @@ impl PeerConnection {
         Self { run, opened_at: now(), opener, cipher, ..Self::default() }
     }
 
-    /// Adds a message to the send queue. None is left out: if the queue is full, the connection ends.
+    /// Adds a frame to the send queue. If the queue is full, ends the connection instead, so that
+    /// the peer never sees a gap between frames.
     pub(crate) fn queue(&self, body: FrameBody) {
+        // Sending anything but an answer starts the wait for a sign of life from the peer.
         let is_answer = matches!(
             body,
             FrameBody::Pong | FrameBody::Response(..) | FrameBody::Message(PeerMessage::Ack(_))
@@ -230,9 +232,10 @@ impl PeerConnection {
 
     /// Pings the peer if nothing arrives, and fails if it doesn't answer.
     ///
-    /// TCP alone recovers too slowly: after an interruption of the network it waits about as long
-    /// again as the interruption took. A new connection is faster. But while datagrams arrive, the
-    /// network only loses some packets, and the session must not end with the connection.
+    /// Giving up makes way for a new connection, which is faster than waiting for TCP: after an
+    /// interruption of the network, TCP waits about as long again before it retransmits. The peer
+    /// gets more time while its datagrams still arrive. The network then only loses some packets,
+    /// and closing the connection would needlessly end the session in which VIPs are granted.
     async fn wait_until_silent(&self, network: &PeerNetwork, peer: &RemotePeer) -> ConnectionError {
         let mut pinged_for = None;
         loop {
@@ -268,14 +271,16 @@ impl PeerConnection {
             return SilenceTimer::PingAt(last_contact + network.ping_interval());
         };
 
-        // Not every frame gets an answer, so only an unanswered ping proves anything.
+        // Send a ping before giving up. Some frames need no answer, so only an unanswered ping
+        // shows that the connection is broken.
         let timeout = network.answer_timeout();
         let has_pinged = pinged_for >= Some(since);
         if !has_pinged {
             return SilenceTimer::PingAt(since + timeout / 2);
         }
 
-        // Datagrams count as contact and extend the wait, but not for ever.
+        // Give up when nothing at all has arrived for `timeout`. Datagrams update `last_contact`
+        // and postpone that moment, so `stalled_at` limits the wait if only TCP is stuck.
         let silent_at = since.max(last_contact) + timeout;
         let stalled_at = since + STALL_TIMEOUT.max(timeout);
         SilenceTimer::GiveUpAt(silent_at.min(stalled_at))
@@ -331,6 +336,7 @@ impl PeerConnection {
         number: u64,
         request: PeerRequest,
     ) {
+        // Ignore the request if the peer floods this node. The peer's wait for it then times out.
         if peer.requests_in_progress.get() >= MAX_REQUESTS_PER_PEER {
             return;
         }

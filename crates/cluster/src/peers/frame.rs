@@ -122,7 +122,7 @@ impl FrameBody {
 
 /// Returns a frame with this payload.
 pub fn make_frame(payload: &[u8]) -> Vec<u8> {
-    // The other end refuses what is too long.
+    // A length that doesn't fit becomes `u32::MAX`, which the receiver refuses as too long.
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
     [&length.to_be_bytes(), payload].concat()
 }

@@ -93,8 +93,8 @@ impl HelloRefusal {
     }
 }
 
-/// Checks if a node may connect from address `from`.
-/// `has_no_log` is about this node.
+/// Checks if the sender of `hello` may connect from the address `from`. `has_no_log` is true if
+/// this node, the called one, has no Raft log.
 pub(crate) fn check_hello(
     hello: &PeerHello,
     from: IpAddr,
@@ -105,7 +105,8 @@ pub(crate) fn check_hello(
     Err(HelloRefusal { caller: hello.id.clone(), from, called: settings.me.clone(), mismatch })
 }
 
-/// Returns the first reason to refuse a caller. `has_no_log` is about this node.
+/// Returns the first reason to refuse the sender of `hello`. `has_no_log` is true if this node, the
+/// called one, has no Raft log.
 fn find_mismatch(
     hello: &PeerHello,
     from: IpAddr,

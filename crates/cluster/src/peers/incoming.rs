@@ -93,6 +93,7 @@ async fn run_incoming(
                 peer.use_channel(network, channel, hello.run, opener).await;
             }
         }
+        // A joining machine has got the configuration. Log that like any closed connection.
         Ok(Greeted::Joiner) => {
             debug!("{from} connected and disconnected again: {}", ErrorKind::UnexpectedEof)
         }
@@ -118,7 +119,8 @@ async fn greet_caller<S: PeerStream>(
             answer_hello(network, &channel, &hello, from).await?;
             Ok(Greeted::Peer(channel, hello))
         }
-        // Only a machine that knows the secret may read the configuration.
+        // Only a machine that knows the secret may read the configuration. The channel has a cipher
+        // only if the caller has proved that it knows the secret.
         FrameBody::JoinRequest { .. } if channel.cipher.is_some() => {
             send_config_file(network, &channel, from).await?;
             Ok(Greeted::Joiner)
@@ -142,12 +144,13 @@ async fn answer_hello(
     }
 
     if let Err(why) = check_hello(hello, from, &settings, !has_log) {
-        // A caller that wants another node may belong to another cluster, so it gets no evidence
-        // of a removal.
+        // `is_replaced` and `members_term` can convince the caller that it was removed from its
+        // cluster. They are only set if the caller meant to reach this node, because any other
+        // caller may belong to another cluster.
         let wants_this_node = hello.called_id == settings.me;
-        let has_namesake = network.is_in_contact_with(&hello.id);
+        let is_name_in_use = network.is_in_contact_with(&hello.id);
         let refusal = FrameBody::Refused(Refusal {
-            is_replaced: wants_this_node && !is_listed && has_namesake,
+            is_replaced: wants_this_node && !is_listed && is_name_in_use,
             why: why.to_string(),
             is_excluded: why.is_exclusion(),
             has_log,
@@ -227,8 +230,9 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) {
     }
     let Some((peer, message)) = open_datagram(network, from, datagram) else { return };
 
-    // After an outage, the peer's sessions have expired, and new ones need TCP. On the old
-    // connection, TCP's backoff would last as long again as the outage.
+    // If this datagram ends a long silence, drop the TCP connection so that a new one is opened.
+    // The peer's sessions with the voters have expired, and can only be reopened over TCP. The old
+    // connection would wait about as long as the outage has lasted before it retransmits.
     let was_cut_off = peer.last_contact().is_some_and(|at| now() - at > network.outage_time());
     if was_cut_off {
         let reason = "it was silent for a lease";

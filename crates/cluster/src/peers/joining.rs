@@ -71,6 +71,7 @@ pub fn request_config_file(
     let channel = block_on(Channel::call(stream, &[secret]))?;
     block_on(channel.send(&[request]))?;
 
+    // Wait briefly for the answer without consuming it. A timeout shows as `WouldBlock`.
     channel.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
     let first_byte = channel.stream.peek(&mut [0]);
     if first_byte.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
@@ -155,7 +156,7 @@ fn connect(node: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Blocks instead of waiting.
+/// These methods block the thread although they are `async`. Commands run them with `block_on`.
 impl PeerStream for TcpStream {
     async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         let mut stream = self;

@@ -152,7 +152,8 @@ impl PeerNetwork {
         network
     }
 
-    /// Replaces the settings after a reload. Connections stay if their node and their secret do.
+    /// Replaces the settings after a reload. A connection stays open if both its peer and the
+    /// secret that it uses are still configured.
     pub fn configure(&self, settings: PeerNetworkSettings) {
         let mut peers = Vec::new();
         for peer in self.peers.take() {
@@ -179,7 +180,7 @@ impl PeerNetwork {
 
         self.peers.replace(peers);
         self.settings.replace(settings);
-        // The limit applies to the new peers, too.
+        // Apply the current set of wanted peers again, so that it also covers the new peers.
         self.connect_only_to(self.wanted.take());
         self.peers_added.notify();
     }
@@ -250,7 +251,7 @@ impl PeerNetwork {
 
     /// Returns true if the peer has a connection, and something has just arrived from it.
     pub(super) fn is_in_contact_with(&self, id: &NodeId) -> bool {
-        // A voter sends five heartbeats in the time of one request.
+        // Half of the request timeout is at least half a lease, which spans several heartbeats.
         let recently = runtime::now() - self.request_timeout() / 2;
         let Some(peer) = self.find_peer(id) else { return false };
         peer.is_connected() && peer.last_contact() > Some(recently)
@@ -275,12 +276,12 @@ impl PeerNetwork {
         (self.settings.borrow().lease * 2).max(MIN_REQUEST_TIMEOUT)
     }
 
-    /// A peer from which nothing has arrived for this time was cut off or paused.
+    /// Returns the length of silence after which a peer counts as having been cut off or paused.
     pub(super) fn outage_time(&self) -> Duration {
         self.ping_interval() * 2
     }
 
-    /// A peer from which nothing has arrived for this time gets a ping.
+    /// Returns the length of silence after which a peer gets a ping.
     pub(super) fn ping_interval(&self) -> Duration {
         (self.settings.borrow().lease / 2).max(MIN_PING_INTERVAL)
     }

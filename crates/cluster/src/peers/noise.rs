@@ -138,8 +138,9 @@ impl Cipher {
         Ok(parts.concat())
     }
 
-    /// Decrypts the next frame. Its length isn't authenticated, but a payload without some of its
-    /// parts can't be decoded.
+    /// Decrypts the next frame, which consists of separately encrypted parts. The frame's length
+    /// isn't authenticated, so an attacker could cut off whole parts. The shortened payload would
+    /// then fail to decode.
     ///
     /// # Errors
     /// The frame is not what the other end has sent next.
@@ -159,7 +160,8 @@ impl Cipher {
         Some([&nonce.to_be_bytes()[..], &sealed].concat())
     }
 
-    /// Returns the payload if the other end has sent it as a datagram. It may be a repetition.
+    /// Decrypts a datagram. Returns `None` unless the other end has sealed it as a datagram. A
+    /// replay of an earlier datagram is not detected.
     pub fn open_datagram(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (nonce, sealed) = datagram.split_first_chunk()?;
         let nonce = u64::from_be_bytes(*nonce);

@@ -72,13 +72,13 @@ async fn keep_connected(
                     backoff = FIRST_BACKOFF;
                 }
             }
-            Err(_) if peer.is_connected() => {} // the peer was faster
+            Err(_) if peer.is_connected() => {} // The peer has connected to this node meanwhile.
             Err(why) => {
                 if had_connection {
                     backoff = FIRST_BACKOFF;
                 }
-                // Nodes that find each other don't learn everything at the same moment, so their
-                // first failures are normal.
+                // If the nodes find each other, only log once the backoff has reached its maximum.
+                // Their first failures are normal, because the peer may not know this node yet.
                 if settings.are_members_listed || backoff >= final_backoff {
                     log_failed_attempt(peer, &why);
                 }
@@ -97,8 +97,8 @@ fn log_failed_attempt(peer: &RemotePeer, why: &ConnectionError) {
     }
 
     // Nodes start one after another, so a peer that was never seen needs no warning.
-    let is_off = !why.is_refusal() && peer.last_contact().is_none();
-    let level = if is_off { Level::Info } else { Level::Warn };
+    let was_never_seen = !why.is_refusal() && peer.last_contact().is_none();
+    let level = if was_never_seen { Level::Info } else { Level::Warn };
     let MemberAddress { id, address } = &peer.member;
     log!(level, "node {id}: can't connect to {address}: {why} (trying again)");
 }
@@ -110,8 +110,10 @@ fn record_failed_attempt(network: &PeerNetwork, peer: &RemotePeer, why: Connecti
         network.handler.on_refusal(&peer.member.id, refusal);
     }
 
-    // A peer that falls silent still has the file that doesn't list this node. See docs/safety.md,
-    // "A new node takes no part while a running node refuses it".
+    // While this node has no Raft log, only another refusal may overwrite a recorded refusal. A
+    // peer that stops answering still has the configuration that made it refuse, so this node must
+    // keep out of the cluster. See docs/safety.md, "A new node takes no part while a running node
+    // refuses it".
     let must_stay_refused = peer.has_refused() && network.handler.has_no_log();
     if why.is_refusal() || !must_stay_refused {
         peer.problem.replace(why);
@@ -132,7 +134,8 @@ async fn connect_and_greet<T: PeerTransport>(
     with_timeout(network.answer_timeout(), greet(network, &settings, peer, stream)).await
 }
 
-/// Proves that this node knows the secret, and introduces it. Also returns the peer's process.
+/// Proves to the peer that this node knows the secret, and sends this node's `Hello`. Returns the
+/// channel, and the id of the peer's process.
 async fn greet<S: PeerStream>(
     network: &PeerNetwork,
     settings: &PeerNetworkSettings,

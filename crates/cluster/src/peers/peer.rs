@@ -112,7 +112,8 @@ impl RemotePeer {
             return;
         }
 
-        // A peer whose connections keep breaking at once must not flood the journal.
+        // Only log at debug level if the last connection broke at once, or if this one merely
+        // replaces another. A peer that keeps reconnecting must not flood the journal.
         let was_flapping = self.was_brief.get();
         let level = if was_flapping || self.is_connected() { Level::Debug } else { Level::Info };
         self.disconnect(network, "replaced by a newer connection");

@@ -118,7 +118,7 @@ impl BalancerChecker<'_> {
         }
     }
 
-    /// The status page needs a port that no node and no TCP balancer uses.
+    /// Reports a problem if a node or a TCP load balancer uses the port of the status page.
     fn check_page_port(&mut self) {
         let Some(port) = self.file.status_page.map(|address| address.port()) else { return };
         if let Some(other) = self.find_node_with(port).or(self.find_balancer_with(port)) {

@@ -81,7 +81,8 @@ pub(super) fn build_vip_check(
     VipHealthCheck { checks, strict: entry.strict }
 }
 
-/// With the defaults, a server may restart for 3 s, and one that stays down is found within 8 s.
+/// Builds a check with the timing in `entry`. The default timing tolerates a server that restarts
+/// within 3 s, and detects a server that stays down within 8 s.
 fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
     HealthCheck {
         kind,
@@ -120,7 +121,8 @@ fn list_checks(entry: &CheckKeys) -> Vec<ListedCheck> {
     checks
 }
 
-/// Both `tcp` and `http` can use the key `text`. It belongs to `http`, unless it answers `send`.
+/// Returns true if the key `text` belongs to the `http` check. If the key `send` is set, `text` is
+/// the answer that the `tcp` check expects instead.
 fn is_text_for_http(entry: &CheckKeys) -> bool {
     entry.http.is_some() && entry.send.is_empty()
 }
@@ -147,7 +149,8 @@ fn http_check(entry: &CheckKeys, target: &str) -> ListedCheck {
         text: if is_text_for_http(entry) { entry.text.clone() } else { Vec::new() },
     };
 
-    // The default port of the URL's scheme must not replace the port of a backend.
+    // Use the URL's port only if it is written out. Otherwise, the scheme's default (80 or 443)
+    // would replace the port of the backend.
     let written_port = match url {
         Some(url) if url.authority.ends_with(&format!(":{}", url.port)) => Some(url.port),
         _ => None,

@@ -66,7 +66,8 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
         diagnostics.add_problem("nodes", text);
     }
 
-    // An even number of nodes wastes one of them, except in a pair, which has a tiebreaker.
+    // Warn about an even number of nodes, which survives no more failures than one node fewer. A
+    // pair gets no warning, because a tiebreaker can give it a third vote.
     let count = nodes.len();
     if count > 2 && count.is_multiple_of(2) {
         let text = format!(
@@ -96,7 +97,8 @@ fn check_duplicate(node: &NodeKeys, earlier: &[NodeKeys], diagnostics: &mut Diag
         return;
     }
 
-    // Nodes with a loopback address are on one machine on purpose.
+    // Warn if two nodes differ only in their port. Loopback addresses get no warning, because such
+    // nodes share a machine on purpose.
     if !ip.is_loopback()
         && let Some(index) = earlier.iter().position(|other| other.ip() == Some(ip))
     {

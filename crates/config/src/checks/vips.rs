@@ -123,13 +123,15 @@ fn finish_health_check(
         }
     }
 
-    // With a Lease, no node knows whether the health check succeeds on another node.
+    // With a Lease, a node whose check fails always gives up the VIP. Without `strict`, the node
+    // would have to know whether the check succeeds elsewhere, which a Lease doesn't tell.
     if common.has_lease() {
         health_check.strict = true;
     }
 }
 
-/// Checks that the router and the lock of a pair have addresses of their own.
+/// Checks that `tiebreaker` and `lockAddress` differ from each other, from the nodes and from the
+/// VIPs, and that a host in the network could have them.
 fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
     let router = file.tiebreaker.named();
     if let Some(address) = router
@@ -250,7 +252,8 @@ fn choose_prefer(
 /// Returns a health check of all ports in `spread`.
 fn build_spread_check(spread: &[SpreadPort]) -> VipHealthCheck {
     let kind = HealthCheckKind::Ports(spread.to_vec());
-    // The check only asks the kernel, and no connection ends with its result. So it can be fast.
+    // Check twice a second. The check is cheap, because only this machine's kernel answers it, and
+    // a failure doesn't end the connections of clients.
     let interval = Duration::from_millis(500);
     let check = HealthCheck {
         kind,
@@ -278,7 +281,7 @@ fn find_bound_port(
         .find(|port| ports.contains(port))
 }
 
-/// Returns why not all nodes can serve these ports.
+/// Returns why `ports` are invalid as the value of `spread`, or `None` if they are valid.
 fn find_spread_problem(ports: &[SpreadPort], file: &FileKeys, common: &Config) -> Option<String> {
     if ports.len() > MAX_SPREAD_PORTS {
         return Some(format!("has {} ports; the maximum is {MAX_SPREAD_PORTS}", ports.len()));

@@ -248,7 +248,8 @@ pub fn parse_vip(text: &str) -> Result<IpNet, InvalidValue> {
         IpNet::from(address).prefix_len()
     ))?;
 
-    // In a /31 network, both addresses are for hosts (RFC 3021).
+    // Refuse the first and the last address of an IPv4 network, except in /31 (RFC 3021) and /32,
+    // where all addresses are for hosts.
     let is_end = [network.network(), network.broadcast()].contains(&address);
     if address.is_ipv4() && network.prefix_len() < 31 && is_end {
         return Err("is the first or last address of its network, which no machine can have. Choose another one".into());

@@ -73,7 +73,7 @@ impl Limits<Duration> {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
-    // humantime panics if the parts of a text add up to exactly 2⁶⁴ seconds.
+    // Keep long texts from humantime, which panics if their parts add up to exactly 2⁶⁴ seconds.
     const MAX_BYTES: usize = 20;
     if text.len() <= MAX_BYTES
         && let Ok(time) = humantime::parse_duration(text)

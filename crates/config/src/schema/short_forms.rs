@@ -84,7 +84,7 @@ fn expand_list(
     path: &str,
     diagnostics: &mut Diagnostics,
 ) -> Result<(), ConfigProblem> {
-    let is_list = value.is_array();
+    let was_list = value.is_array();
     let items: Vec<Value> = match value.take() {
         Value::Array(items) => items,
         Value::String(text) if LISTS.contains(&key) => {
@@ -108,7 +108,7 @@ fn expand_list(
     }
 
     // Messages shouldn't add `[0]` to a key that has only one value.
-    if !is_list && items.len() == 1 {
+    if !was_list && items.len() == 1 {
         diagnostics.places.record_move(path, &item_path(path, 0));
     }
     *value = items.into();
@@ -125,6 +125,7 @@ fn expand_section(
     let places = &mut diagnostics.places;
     if let Some(text) = section.as_str() {
         *section = parse_text(text, long_form).map_err(|text| places.problem(path, text))?;
+        // The user didn't write the new keys, so messages about them must name the short form.
         for key in section.as_object().into_iter().flat_map(|keys| keys.keys()) {
             places.record_move(path, &key_path(path, key));
         }

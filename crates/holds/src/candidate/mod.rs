@@ -238,7 +238,8 @@ impl Candidate {
 
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Instant {
-        // The view still has the deadline of a VIP that has just gone, and this node may resume at once.
+        // When the last VIP has just been removed, the view's urgency still refers to the old
+        // deadline. Update the view at once, because no VIP is acquired until the urgency is calm.
         let is_view_outdated =
             self.fence.deadline().is_none() && self.view.urgency != Urgency::Calm;
         if self.sweep.is_running() || is_view_outdated {
@@ -310,7 +311,8 @@ impl Candidate {
             CandidateInput::Message(voter, message) => self.record_message(voter, message, now),
             CandidateInput::Ack(voter, ack) => {
                 let Some(link) = self.links.get_mut(&voter) else { return };
-                // A time in the future would extend the deadline without limit.
+                // Accept only a time at which a heartbeat can have been sent. A time in the future
+                // would extend the deadline without limit.
                 if ack.sent_at <= self.last_heartbeat {
                     link.handle_ack(&ack);
                 }
@@ -354,7 +356,8 @@ impl Candidate {
             link.state = LinkState::Closed;
         }
 
-        // A link that has had a session stays: its grants still count, and this node is no newcomer.
+        // Forget the closed links that have never had a session. The other links are still needed:
+        // their voters' grants count on, and the next `Hello` must not claim to be a newcomer's.
         self.links.retain(|_, link| link.was_welcomed || link.state != LinkState::Closed);
     }
 
@@ -452,7 +455,8 @@ impl Candidate {
     fn record_removal(&mut self, ip: IpAddr, now: Instant) {
         let Some(mut vip) = self.vips.remove(&ip) else { return };
 
-        // If the VIP wasn't released, the deadline has come first. The voters learn that reason.
+        // A VIP that is gone without a release counts as removed by its deadline. Record the
+        // release now, so that the bid tells the voters the reason.
         if vip.is_held() {
             self.start_release(&mut vip, Reason::NoQuorum, now);
             self.send_bid(ip, &mut vip, now);
@@ -482,7 +486,8 @@ impl Candidate {
         vip.start_release(reason);
     }
 
-    /// Returns `None` unless the deadline has passed, and this node's sessions may still be valid.
+    /// Returns the period between this node's deadline and the end of its sessions, if `now` is in
+    /// that period. Within the period, the node may still resume its holds.
     fn current_lapse(&self, now: Instant) -> Option<Lapse> {
         let since = self.fence.deadline()?.until;
         let unused_part = self.timing.lease - usable_part(self.timing.lease);
@@ -502,6 +507,8 @@ impl Candidate {
                 link.state = LinkState::Open(session);
                 link.was_welcomed = true;
 
+                // If the voter has expired a session that is still valid by this machine's clock,
+                // the clock must have stood still.
                 if has_expired && now < link.valid_until {
                     self.on_clock_stopped(now);
                 }
@@ -520,7 +527,8 @@ impl Candidate {
             }
             VoterMessage::Members(members) => self.record_list(voter, members),
             VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
-            // If the grant is missing, this message has crossed its return.
+            // A recall of an unknown grant is ignored: this node has returned the grant while the
+            // recall was on its way.
             VoterMessage::Recall { vip, recall } => {
                 if let Some(grant) = self.vip_mut(vip).grants.get_mut(&voter) {
                     grant.recall = recall;
@@ -538,7 +546,8 @@ impl Candidate {
             link.valid_until = now;
         }
 
-        // An acknowledgement from before the pause may still arrive. This node must not resume with it.
+        // Give up all grants. Otherwise, a delayed acknowledgement from before the pause could let
+        // this node acquire the VIPs again.
         for vip in self.vips.values_mut() {
             vip.give_up_grants();
         }
@@ -555,8 +564,8 @@ impl Candidate {
         self.vip_mut(grant.vip).grants.insert(voter, granted);
     }
 
-    /// Has the bids for all added VIPs sent again. After a session has expired, its voter no longer
-    /// believes that they are here.
+    /// Marks the bids for all added VIPs as unsent, so that the next review sends them again. A
+    /// voter that has expired this node's session no longer believes that the VIPs are here.
     fn repeat_holding_bids(&mut self) {
         for (ip, vip) in &mut self.vips {
             if vip.state == VipState::Added {
@@ -599,8 +608,8 @@ impl Candidate {
         interval
     }
 
-    /// Returns the age of a voter's last acknowledged heartbeat at which the next acknowledgement
-    /// is half an interval late.
+    /// Returns how old the last acknowledged heartbeat may be before a voter counts as late: one
+    /// interval until the next heartbeat, and half an interval for the answer.
     fn ack_timeout(&self) -> Duration {
         self.heartbeat_interval() * 3 / 2
     }
@@ -810,6 +819,7 @@ impl Candidate {
 
     /// Sends a heartbeat to each voter, and decides how soon the next ones follow.
     fn send_heartbeats(&mut self, now: Instant) {
+        // A voter is late if it has acknowledged no heartbeat that was sent after this instant.
         let overdue = now - self.ack_timeout();
         let can_acquire = self.can_acquire();
         // With a tiebreaker, this node's own grant is enough.
@@ -817,7 +827,8 @@ impl Candidate {
         let is_standby = self.fence.deadline().is_none() && self.may_resume_until <= now;
 
         for (voter, link) in &mut self.links {
-            // Only open links get heartbeats, or a grant that can't be returned would never end.
+            // Skip links without an open session. Grants can't be returned over such a link, so
+            // they have to expire, which heartbeats would prevent.
             let Some(session) = link.session() else { continue };
             if !self.members.has_vote(voter) {
                 continue;

@@ -74,7 +74,8 @@ impl Candidate {
     ///
     /// docs/safety.md: "For two nodes, the router counts as a third".
     pub(super) fn may_take_alone(&self, vip: &Vip, now: Instant) -> bool {
-        // A copy of this machine would have the tiebreaker, too.
+        // Refuse while a copy of this machine is suspected: the copy would have the tiebreaker,
+        // too.
         if self.own_vote != OwnVote::Counts {
             return false;
         }
@@ -98,14 +99,16 @@ impl Candidate {
         own_grant.arrived_at <= won_at && now < expires_at
     }
 
-    /// Notes an idle VIP for which this node needs the tiebreaker.
+    /// Adds an idle VIP to `wanted` if only this node's own voter grants it. To take such a VIP,
+    /// this node needs the tiebreaker.
     pub(super) fn want_if_only_own_grant(&mut self, ip: IpAddr, vip: &Vip) {
         let Some(own_grant) = vip.grants.get(&self.node) else { return };
         if vip.grants.len() > 1 {
             return;
         }
 
-        // Only the first VIP hastens a read, so that a thousand don't flood the router.
+        // Advancing `own_vote_since` can bring the next read of the lock forward. Do so only for
+        // the first wanted VIP, so that a thousand VIPs don't flood the router with reads.
         if self.wanted.is_empty()
             && let Some(lock) = &mut self.lock
         {
@@ -120,7 +123,8 @@ impl Candidate {
             self.links.iter().find(|(node, _)| **node != self.node && self.members.has_vote(node));
         let Some((partner, link)) = partner else { return Instant::LONG_AGO };
 
-        // A partner that has restarted acknowledges heartbeats before it grants anything.
+        // The partner's acknowledgements only count if it also grants the VIPs. After a restart, it
+        // acknowledges heartbeats for a while without granting anything.
         if link.session().is_some() && self.is_granting(partner) {
             link.acked_at + self.ack_timeout()
         } else {

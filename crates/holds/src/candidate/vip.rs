@@ -136,7 +136,8 @@ impl Vip {
             && self.is_granted(quorum, view, |grant| grant.recall.is_none())
     }
 
-    /// Returns a new reason to release the VIP.
+    /// Returns why the VIP has to be released now. Returns `None` if the VIP may stay, isn't here,
+    /// or is being released already and the reason remains the same.
     pub(crate) fn find_release(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
         if matches!(self.state, VipState::Idle | VipState::Releasing(Reason::NoQuorum)) {
             return None;
@@ -146,7 +147,8 @@ impl Vip {
         let is_granted = self.is_granted(quorum, view, |_| true);
         let is_lost = match view.urgency {
             Urgency::Calm => false,
-            // This VIP holds back the deadline of the others.
+            // All VIPs share one deadline. If a quorum answers but doesn't grant this VIP, give the
+            // VIP up, so that the deadline can be extended for the others.
             Urgency::Near => view.has_quorum && !is_granted,
             Urgency::Expired => true,
         };
@@ -213,7 +215,8 @@ impl Vip {
         }
 
         self.state = VipState::Idle;
-        // A holder that may resume needs its grants.
+        // Give up the grants, except during a lapse: the short time after the deadline in which
+        // this node may use them to resume its hold.
         if self.lapse.is_none() {
             self.give_up_grants();
         }
@@ -238,7 +241,8 @@ impl Vip {
         }
     }
 
-    /// Spends the handover and restarts the probation, so that the VIP doesn't come straight back.
+    /// Stops counting the handover to this node, and restarts the probation, so that the VIP
+    /// doesn't come straight back after a failure.
     fn record_failure(&mut self) {
         self.spent_handover = self.handover();
         self.ready_since = None;
@@ -246,7 +250,8 @@ impl Vip {
 
     /// Returns the newest departure that a voter knows, or that of this node (`me`) if it resumes.
     ///
-    /// Only fresh grants count. Others may have waited for long while this process was frozen.
+    /// Only the grants of fresh voters count. Another grant may have been queued while this process
+    /// was frozen, which would make its departure look too recent.
     pub(crate) fn last_departure(
         &self,
         me: &NodeId,
@@ -276,7 +281,7 @@ impl Vip {
         }
     }
 
-    /// Spends a handover once the VIP has been here for [`HANDOVER_TIME`].
+    /// Stops counting a handover to this node once the VIP has been here for [`HANDOVER_TIME`].
     pub(crate) fn update_handover(&mut self, now: Instant) {
         if self.handover_end.is_some_and(|end| end <= now) {
             self.spent_handover = self.handover();
@@ -319,7 +324,7 @@ impl Vip {
         self.probation_end().is_some_and(|end| end <= now)
     }
 
-    /// Returns `None` if this node neither has the VIP nor could take it.
+    /// Returns this node's bid for the VIP, or `None` if it neither has the VIP nor could take it.
     pub(crate) fn current_bid(&self, ip: IpAddr, has_anchor: bool, now: Instant) -> Option<Bid> {
         let stance = match self.state {
             VipState::Acquired => Stance::Acquiring,

@@ -37,14 +37,14 @@ impl Holders {
         self.tenures.get(&vip).filter(|tenure| !tenure.has_ended())
     }
 
-    /// Returns how the last hold has ended. If it seems to go on, another voter will know better.
+    /// Returns how the last hold of a VIP has ended, or `None` if this voter hasn't seen it end.
     pub(crate) fn departure(&self, vip: IpAddr, now: Instant) -> Option<Departure> {
         let tenure = self.tenures.get(&vip)?;
         let ended_at = tenure.ended_at?;
         Some(Departure { node: tenure.node.clone(), reason: tenure.reason, ago: now - ended_at })
     }
 
-    /// Returns true if the last hold has ended, although nobody wanted that.
+    /// Returns true if the last hold has ended because the holder lost its session or its quorum.
     pub(crate) fn was_cut_off(&self, vip: IpAddr) -> bool {
         let Some(tenure) = self.tenures.get(&vip) else { return false };
         tenure.has_ended() && matches!(tenure.reason, Reason::Lost | Reason::NoQuorum)
@@ -64,6 +64,7 @@ impl Holders {
             return;
         };
 
+        // `reason` says why the hold will have ended. It is `Lost` until the holder names another.
         let mut tenure = Tenure {
             node: holder.node.clone(),
             run: holder.run,
@@ -84,7 +85,8 @@ impl Holders {
     fn accepts_claim(&self, vip: IpAddr, bidder: &Bidder) -> bool {
         match bidder.bid.stance {
             Stance::Holding => self.tenures.len() < MAX_VIPS || self.tenures.contains_key(&vip),
-            // A node can also leave a VIP that it has never added.
+            // `Leaving` only counts from the recorded holder. A node also sends it when it releases
+            // a VIP that it has acquired but never added.
             Stance::Leaving(_) => self.current(vip).is_some_and(|tenure| tenure.run == bidder.run),
             _ => false,
         }

@@ -109,6 +109,7 @@ impl Voter {
             quiet_until: Some(now + saved),
             newcomers: BTreeSet::new(),
             ledger: Ledger::new(saved),
+            // Count from a random number, so that a restarted voter doesn't reuse session ids.
             last_session: SessionId(run.0[0]),
             sessions: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -228,7 +229,8 @@ impl Voter {
 
     /// Returns true if no running candidate has had a session with an earlier process of this node.
     fn are_all_newcomers(&self) -> bool {
-        // A later list may lack a node that still holds a VIP.
+        // Only the cluster's first list of members is sure to name every candidate. A later list
+        // may lack a removed node that still holds a VIP.
         let is_first_list = self.members.version.is_none();
         is_first_list && self.members.is_unanimous(|node| self.newcomers.contains(node))
     }
@@ -301,22 +303,24 @@ impl Voter {
             return;
         }
 
-        // The first heartbeat, and the bids, may have waited while this process was frozen.
+        // Start a new session if the first heartbeat comes more than a lease after the opening.
+        // This process may have been frozen, and then the heartbeat and the bids are outdated.
         let is_first = session.validity.is_none();
         if is_first && now > session.heard_at + heartbeat.lease {
             self.end_session(run, now, now);
             return;
         }
 
-        // A standby without a quorum may be unable to receive, and would never return its grants.
-        // Its session gets no more time and no acknowledgement, so they expire.
+        // Neither extend nor acknowledge the session of a standby that has grants but no quorum, so
+        // that its grants expire. It may be unable to receive, and would never return them.
         let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);
         let lease = if is_blocking { Duration::ZERO } else { self.ledger.admit(heartbeat.lease) };
         debug_assert!(lease <= self.ledger.lease(), "the next quiet start outlasts every lease");
 
-        // Both facts decide which bids of the session are valid.
+        // Review the session's VIPs if its bids may have become valid or invalid. A bid only counts
+        // after the first heartbeat, and a standby's bid only while the standby can acquire.
         if is_first || session.can_acquire != heartbeat.can_acquire {
             self.changed.extend(session.bids.keys());
         }
@@ -338,7 +342,7 @@ impl Voter {
     ///
     /// docs/safety.md: "Voters ignore a node that counts by an older list".
     fn accepts_list_of(&self, heartbeat: &Heartbeat) -> bool {
-        // Without a list, this voter can't tell.
+        // A voter without a list accepts nothing, because it can't tell if the sender's is older.
         !self.members.is_empty() && heartbeat.members_version >= self.members.version
     }
 
@@ -362,7 +366,8 @@ impl Voter {
     ) {
         self.connections.insert(node.clone(), run);
 
-        // During the quiet start, what an earlier process has acknowledged still binds this voter.
+        // If the process has no session here, tell it that earlier acknowledgements have expired.
+        // The quiet start is an exception: those from before this voter's restart still count then.
         let has_expired = !self.sessions.contains_key(&run) && !self.is_quiet();
         let session = match self.sessions.entry(run) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -429,8 +434,8 @@ impl Voter {
         }
 
         if self.connections.get(&node) == Some(&run) {
-            // Its VIPs may be long gone when the process is heard again. If it still has them, it
-            // repeats its bids.
+            // Carry the bids over, but without the claim to have the VIPs, which may be long gone
+            // when the process is heard again. A process that still has its VIPs repeats its bids.
             for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
                 bid.stance = Stance::Acquiring;
                 bid.handover = 0;
@@ -471,7 +476,8 @@ impl Voter {
                 to: best.node.clone(),
                 reason: best.bid.reason_against(&holder.bid),
             }),
-            // The better bidder may have died, and then a recall would cause an outage.
+            // Wait for the better bidder's next heartbeat. If that bidder has died, recalling the
+            // VIP from its holder would cause an outage.
             (Some(best), Some(_)) => return self.postpone_move(vip, best.run),
             _ => Some(Recall::Unused),
         };
@@ -511,7 +517,7 @@ impl Voter {
         self.send_message(to, VoterMessage::Grant(self.make_grant(vip, now)));
     }
 
-    /// Has a VIP reviewed again when the next heartbeat shows that its `successor` is alive.
+    /// Schedules another review of a VIP for when a heartbeat shows that `successor` is alive.
     fn postpone_move(&mut self, vip: IpAddr, successor: RunId) {
         if let Some(session) = self.sessions.get_mut(&successor) {
             session.pending_moves.insert(vip);
@@ -547,16 +553,19 @@ impl Voter {
         Grant { vip, previous: self.holders.departure(vip, now) }
     }
 
-    /// Without a connection the message is dropped, because the next `Welcome` repeats all grants.
+    /// Sends a message to a process, if it is connected. Dropping the message otherwise is
+    /// harmless, because the next `Welcome` repeats all grants and recalls.
     fn send_message(&mut self, run: RunId, message: VoterMessage) {
         if let Some((node, _)) = self.connections.iter().find(|(_, connected)| **connected == run) {
             self.outputs.push_back(VoterOutput::Message(node.clone(), message));
         }
     }
 
-    /// Has the longest lease that a session asks for written to disk, for the next quiet start.
+    /// Asks the caller to write the longest lease that any session requests to disk. After a
+    /// restart, this voter grants nothing for that long.
     fn save_longest_lease(&mut self) {
-        // The saved lease still has to cover the grants of the previous process.
+        // Write nothing during the quiet start: the lease on disk still has to cover the grants
+        // from before this voter's restart.
         if self.is_quiet() {
             return;
         }

@@ -150,7 +150,7 @@ pub fn loses_rules(front: &Proxy<'_>, all: &[Proxy<'_>]) -> bool {
     false
 }
 
-/// Returns true if each connection finds its own section: `use_backend %[req.ssl_sni]`.
+/// Returns true if the rule computes the backend's name: `use_backend %[req.ssl_sni]`.
 fn is_computed(rule: &Statement) -> bool {
     rule.word(1).contains("%[")
 }
@@ -167,7 +167,9 @@ fn read_settings(
     let server = back.take_time("timeout server, srvtimeout");
     let tunnel = back.take_time("timeout tunnel");
     let both = [client, server].into_iter().flatten();
-    // A slow answer over HTTP only counts for the server's timeout, a quiet client only for its own.
+    // Choose one idle timeout. For HTTP, take the longest, because HAProxy only applied the timeout
+    // of the side that it waited for. For TCP, the shorter timeout of the two sides ended an idle
+    // connection, unless `timeout tunnel` replaced both.
     let idle = if is_http { both.chain(tunnel).max() } else { tunnel.or(both.min()) };
 
     let check = checks::read(back, servers, all);
@@ -252,6 +254,7 @@ fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balance
 
 /// Reads the rules that kept a client with its server. Only the client's address can do that now.
 fn read_stickiness(back: &Proxy<'_>, balancer: &mut Balancer, is_http: bool) {
+    // Take the statement in any mode, to mark it as used. Cookies only have an effect with HTTP.
     let cookie = back.take("cookie, appsession");
     let cookie = if is_http { cookie } else { None };
     let table = back.take("stick on, stick match, stick store-request");
@@ -267,7 +270,8 @@ fn read_stickiness(back: &Proxy<'_>, balancer: &mut Balancer, is_http: bool) {
     }
 }
 
-/// Limits the connections of the only server, because a load balancer has no limit of its own.
+/// Converts the frontend's `maxconn`. kube-vip only has limits for backends, so a sole backend gets
+/// the limit. With several backends, the limit is reported as lost.
 fn read_limit(front: &Proxy<'_>, balancer: &mut Balancer) {
     let Some(limit) = front.section.take("maxconn") else { return };
     match &mut balancer.backends[..] {
@@ -304,17 +308,18 @@ fn read_encryption(
     balancer: &mut Balancer,
     is_http: bool,
 ) {
-    let outside = listener.parameter("ssl");
+    let client_tls = listener.parameter("ssl");
     let redirects = front.find_all("redirect scheme https*, http-request redirect scheme https*");
-    if outside.is_none() && is_http && !redirects.is_empty() {
+    if client_tls.is_none() && is_http && !redirects.is_empty() {
         balancer.obstacles.push("HAProxy sent its clients to HTTPS.".to_owned());
     }
 
-    // One server that differs from the clients is enough to prevent passing TLS through.
-    let starts_tls = if outside.is_some() {
+    // TLS can only be passed through if the clients and all servers agree on using it. If even one
+    // server disagrees with the clients, `starts_tls` says what that server does.
+    let starts_tls = if client_tls.is_some() {
         servers.iter().all(|server| server.has("ssl"))
     } else {
         servers.iter().any(|server| server.has("ssl"))
     };
-    balancer.pass_through("HAProxy", outside, starts_tls, listener.parameter("accept-proxy"));
+    balancer.pass_through("HAProxy", client_tls, starts_tls, listener.parameter("accept-proxy"));
 }

@@ -60,7 +60,8 @@ fn report_other_hosts(servers: &[Server<'_>]) -> bool {
     asks_others
 }
 
-/// Returns what the check asks. Its kind is decided first, so that only steps that it takes are read.
+/// Returns what the check asks. `steps` are only read for kinds of checks that use them, because
+/// reading a step can add messages to the report.
 fn read_method(
     proxy: &Proxy<'_>,
     method: Option<&Statement>,
@@ -329,7 +330,7 @@ fn read_text(statement: &Statement) -> Option<String> {
 
 fn read_expectation(statement: &Statement, check: &mut Check) {
     if let Some(text) = read_text(statement) {
-        // The text decides alone.
+        // HAProxy only looked for the text, so accept any status unless a step has set one.
         check.text = vec![text];
         check.status.get_or_insert(ANY_STATUS.to_owned());
     } else if let Some(status) = read_status(statement) {
@@ -358,6 +359,7 @@ fn read_status(statement: &Statement) -> Option<String> {
     let mut last = *accepted.last()?;
 
     let is_exact = accepted.len() == (first..=last).len();
+    // If the excluded codes leave gaps, narrow the range to the unbroken run of codes around 200.
     if pattern.is_negative && !is_exact {
         first = (first..=200).rev().take_while(|code| accepted.contains(code)).last()?;
         last = (200..=last).take_while(|code| accepted.contains(code)).last()?;

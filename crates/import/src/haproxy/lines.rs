@@ -30,7 +30,8 @@ pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
         }
 
         let place = Place { file: file.name.clone(), line: index + 1 };
-        // Without words, no reader finds the statement.
+        // A line after `.elif` or `.else` becomes a statement without words. Such a statement
+        // appears in the report, but is never converted.
         let mut statement = Statement::new(&place, if is_used { words } else { Vec::new() }, text);
         statement.block = split_parameters(&statement);
         if !is_used {

@@ -27,6 +27,8 @@ impl<'a> Listener<'a> {
 /// Returns each address and port once.
 pub fn list_listeners<'a>(front: &Proxy<'a>) -> Vec<Listener<'a>> {
     let mut listeners = Vec::new();
+    // Old files have an address after the section's name: `listen web :80`. The word `from` in that
+    // place introduces a `defaults` section instead.
     let beside_name = front.section.word(2);
     if beside_name != "from" {
         listeners.extend(read_listeners(front.section, beside_name));
@@ -35,7 +37,8 @@ pub fn list_listeners<'a>(front: &Proxy<'a>) -> Vec<Listener<'a>> {
         listeners.extend(read_listeners(bind, bind.word(1)));
     }
 
-    // One load balancer hears IPv4 and IPv6. If it listens on all addresses, it includes the others.
+    // Remove listeners on a single address if another listener has the same port on all addresses.
+    // The load balancer for all addresses serves their clients too, over IPv4 and IPv6.
     let wildcards = listeners.iter().filter(|listener| listener.address.is_none());
     let wildcard_ports: Vec<_> = wildcards.map(|listener| listener.port).collect();
     listeners

@@ -67,7 +67,7 @@ impl<'a> Proxy<'a> {
         take_all(self.lines.iter().copied(), patterns).pop()
     }
 
-    /// Returns the duration at the end of a statement. 0 means that there is no limit.
+    /// Returns the duration at the end of a statement, or `None` for 0, which means no limit.
     pub fn take_time(&self, patterns: &str) -> Option<Duration> {
         self.take(patterns)?.read_time("ms").filter(|time| !time.is_zero())
     }

@@ -70,7 +70,8 @@ impl Program<'_> {
     }
 }
 
-/// Returns the hooks of a VIP. `instances` are its own on all machines.
+/// Returns the hooks of a VIP. `instances` are the VIP's `vrrp_instance` blocks on all machines.
+/// Programs that control one of the `replaced` load balancers are left out.
 pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
     let mut all = Vec::new();
     for program in instances.iter().flat_map(|instance| list_programs(instance)) {
@@ -100,7 +101,8 @@ pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
         report(program, &used, &hooks);
     }
 
-    // With `losing`, the unit has stopped before a handover lets the next holder start its own.
+    // If the hooks start and stop a unit, also stop the unit in `losing`. A handover waits for that
+    // hook, so the unit has stopped before the next holder starts it.
     if let Some(stop) = used.iter().find(|program| stops_started_unit(program, &used)) {
         hooks.losing = stop.command.clone();
         hooks.unit = stop.controlled_unit(&["stop"]).map(str::to_owned);
@@ -134,7 +136,8 @@ fn report(program: &Program<'_>, used: &[&Program<'_>], hooks: &Hooks) {
     }
 }
 
-/// Returns true if `program` stops a unit without the VIP, which one of `all` starts with the VIP.
+/// Returns true if `program` stops a systemd unit when the VIP is lost, and one of `all` starts
+/// that unit when the VIP is gained.
 fn stops_started_unit(program: &Program<'_>, all: &[&Program<'_>]) -> bool {
     let Some(unit) = program.controlled_unit(&["stop"]) else { return false };
     let mut gained = all.iter().filter(|other| other.hook() == "gained");
@@ -189,7 +192,8 @@ fn read_line(statement: &Statement) -> (String, Option<&str>) {
     let user = statement.words.get(2).filter(|word| looks_like_user(word));
     match user {
         Some(user) => (statement.word(1).to_owned(), Some(user)),
-        // Without quotes, keepalived takes arguments for a user, and refuses the program.
+        // No user follows, so treat all words as a command whose quotes were forgotten. keepalived
+        // itself would take the first argument for a user, and refuse the program.
         None => (statement.words_from(1).join(" "), None),
     }
 }

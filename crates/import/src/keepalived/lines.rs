@@ -106,7 +106,8 @@ impl<'a> LineReader<'a> {
         }
 
         if let Some(lines) = self.replace_variable(&line) {
-            // A variable can contain itself, so each replacement must cost something.
+            // Charge each replacement to `text_left`, so that the expansion of a variable that
+            // contains itself ends soon.
             self.text_left = self.text_left.saturating_sub(REPLACEMENT_COST);
             return lines;
         }
@@ -224,6 +225,8 @@ pub fn real_path(name: &str) -> PathBuf {
 /// Removes a comment and the space around the line. Comments start with `#` or `!` outside of double
 /// quotes, unless a backslash is before them.
 fn remove_comment(line: &str) -> String {
+    // The groups capture what stays: a quoted text, an escaped `#` or `!` without its backslash,
+    // and any other escape. A comment is in no group, so it is replaced by nothing.
     let quoted_escaped_or_comment = regex!(r#"("(?:\\.|[^"])*"?)|\\([#!])|(\\.)|[#!].*"#);
     quoted_escaped_or_comment.replace_all(line.trim(), "$1$2$3").trim_end().to_owned()
 }

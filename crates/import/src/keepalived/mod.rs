@@ -59,7 +59,8 @@ pub fn read_vip_settings(
     replaced: &[&OldBalancer],
     config: &mut Config,
 ) {
-    // The VIPs of an instance arrive together, so its programs run with the first one.
+    // Only the first VIP of an instance gets the instance's hooks. All its VIPs move together, and
+    // the programs should run once for each move.
     for index in 0..config.vips.len() {
         let own: Vec<_> = instances.iter().filter(|instance| instance.vip == index).collect();
         config.vips[index].hooks = hooks::read(&own, replaced);
@@ -118,7 +119,7 @@ fn add_statements(statements: Vec<Statement>, machines: &mut Vec<Machine>) {
 /// Reads a file with `@name` lines once for each machine that it describes.
 fn read_for_each_host(file: &SourceFile, hosts: &BTreeSet<String>) -> Vec<Machine> {
     let mut names: Vec<_> = hosts.iter().take(MAX_HOSTS).cloned().collect();
-    // If the file names only one machine, the other one has no name.
+    // If the file names only one machine, assume a second one, for which the empty name stands.
     if names.len() == 1 {
         names.push(String::new());
     }

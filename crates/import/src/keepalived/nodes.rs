@@ -88,7 +88,8 @@ pub fn list_nodes(
         config.add_node(*address, None);
     }
 
-    // If all known nodes are peers of one machine, that machine is missing.
+    // A machine isn't its own peer. If it has as many peers as there are known nodes, its own
+    // address is therefore missing from the nodes.
     let own: Vec<_> = machines.iter().map(|machine| machine.own).collect();
     let known = config.nodes.len();
     let are_all_peers = machines.iter().any(|machine| machine.peers.len() >= known);
@@ -117,7 +118,7 @@ pub fn read_preferred(
     all: &[Instance<'_>],
     nodes: &[Node],
 ) -> Vec<IpAddr> {
-    // The first instance of each machine speaks for its others.
+    // Keep only the first instance of each machine, and sort the machines by its rank.
     let mut sorted = members.to_vec();
     sorted.dedup_by_key(|instance| instance.machine);
     sorted.sort_by_key(|instance| Reverse(read_rank(instance)));
@@ -135,7 +136,8 @@ pub fn read_preferred(
         member.machine == best.machine && member.statement.take("nopreempt").is_some()
     });
     if has_nopreempt {
-        // keepalived ignores `nopreempt` with `state MASTER`, so the VIP did return.
+        // Report a change if the instance has `state MASTER`. keepalived ignored `nopreempt` then
+        // and moved the VIP back, whereas the new file leaves the VIP where it is.
         if rank.starts_as_master {
             best.statement.changed(STAYS);
         }

@@ -65,9 +65,10 @@ fn port_check(port: u16) -> Check {
     Check { port: Some(port), command, ..Check::new(CheckKind::Tcp) }
 }
 
-/// Returns what must work if this process has to be alive, unless its name doesn't tell that.
+/// Returns a check of a port or systemd unit that shows whether `process` is alive. Returns `None`
+/// if the name of the process suggests neither.
 pub fn check_process(process: &str) -> Option<Check> {
-    // Arguments can follow.
+    // Keep only the name of the program, without its directory and its arguments.
     let name = base_name(process.split([' ', ':']).next()?);
     Some(match name {
         // The unit of these programs differs between distributions, or they run in a container.
@@ -78,7 +79,7 @@ pub fn check_process(process: &str) -> Option<Check> {
         "sshd" => port_check(22),
         "beam.smp" => port_check(5672),
         "dockerd" => unit_check("docker"),
-        // Interpreters run other programs.
+        // The name of an interpreter doesn't tell which service it runs.
         "java" | "node" | "python" | "python2" | "python3" | "perl" | "ruby" | "sh" | "bash"
         | "env" => return None,
         _ if check_unit(name).is_ok() => unit_check(name),
@@ -99,7 +100,8 @@ pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<O
         _ => shell_line(&words).cloned(),
     };
 
-    // A shell or a script is only replaced if no program remains.
+    // Use the content of the script or of `sh -c` only if built-in checks can replace all of it.
+    // Otherwise, translate the command as it was written.
     if let Some(line) = inner {
         let checks = check_line(&line, hosts, user);
         if checks.iter().all(is_built_in) {
@@ -238,7 +240,7 @@ pub fn join(programs: Vec<&Vec<String>>, separator: &str) -> Vec<String> {
     }
 }
 
-/// Returns one user for programs that had several: root if it is among `users`, or else the first.
+/// Chooses the user that several programs share: root if it is among `users`, or else the first.
 pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Option<String> {
     let users: Vec<&String> = users.flatten().collect();
     let root = users.iter().find(|user| user.as_str() == "root");

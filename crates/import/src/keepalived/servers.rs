@@ -176,7 +176,8 @@ impl ServerCheck<'_> {
 
 /// Returns the one check for all servers of a load balancer, and reports those that had another.
 fn choose_check(mut servers: Vec<ServerCheck<'_>>) -> Option<Check> {
-    // A check without a port asks each server at its own.
+    // If all servers were checked at their own ports, remove the ports from the checks. A check
+    // without a port uses each server's own port, so one check can fit all servers.
     if !servers.iter().any(ServerCheck::asks_other_port) {
         for check in servers.iter_mut().filter_map(|server| server.check.as_mut()) {
             check.port = None;
@@ -278,7 +279,7 @@ fn read_program(
         return None;
     };
 
-    // A program has time until it runs again.
+    // Without `misc_timeout`, the timeout is the interval between two runs.
     let timeout = source.take("misc_timeout").and_then(read_seconds).or(pace.interval);
     let user = source.take_word("user").or(user);
     let line = path.words_from(1).join(" ");
@@ -300,7 +301,8 @@ fn read_program(
     Some(Check { pace: Pace { timeout, ..pace }, ..check })
 }
 
-/// Replaces the address of a server in a command, so that all servers get the same one.
+/// Replaces the address of `backend` in a command by `$KUBE_VIP_BACKEND`, so that one command can
+/// check all backends.
 fn for_each_backend(command: Vec<String>, backend: &Backend) -> Vec<String> {
     let line = to_shell(&command).replace(&backend.host, "\"$KUBE_VIP_BACKEND\"");
     let mut parts = command

@@ -84,7 +84,8 @@ fn report(tracked: &Tracked<'_>, sorted: &SortedChecks<'_>, result: &Tracking, v
     }
 }
 
-/// A unit that the hooks start isn't active on a standby, so its check only asks whether it has failed.
+/// If `tracked` checks a systemd unit that the hooks start, changes the check to ask only whether
+/// the unit has failed. Such a unit is stopped on a healthy standby.
 fn allow_stopped_unit(tracked: &mut Tracked<'_>, vips: &[&Vip]) {
     let check = &mut tracked.check;
     let is_of_hooks =
@@ -101,8 +102,9 @@ fn allow_stopped_unit(tracked: &mut Tracked<'_>, vips: &[&Vip]) {
     ));
 }
 
-/// Warns of a program that would ask the same machine from all nodes. A file needn't say which address
-/// its machine has, so any but a VIP may be that.
+/// Warns about each IP address in `command` that is no VIP, because all nodes would check the same
+/// machine. The warning isn't limited to known node addresses, because a keepalived file
+/// doesn't always contain the address of its machine.
 fn report_fixed_hosts(definition: &Statement, command: &[String], vips: &[&Vip]) {
     for host in programs::list_addresses(command) {
         if vips.iter().all(|vip| vip.address != host) {
@@ -158,8 +160,9 @@ fn is_among(check: &Check, others: &[&Check]) -> bool {
     others.iter().any(|other| other.describe() == check.describe())
 }
 
-/// The checks run as often as the most frequent one, and with the patience of the most patient one.
-/// `programs` are those that run one after another.
+/// Returns one timing for all `checks`: the shortest interval, and the largest timeout, `rise` and
+/// `fall`.
+/// The `programs` run one after another, so the timeout is at least the sum of their timeouts.
 fn common_pace<'a>(checks: impl Iterator<Item = &'a Check> + Clone, programs: &[&Check]) -> Pace {
     let paces = checks.map(|check| &check.pace);
     let time_of_programs =
@@ -171,7 +174,8 @@ fn common_pace<'a>(checks: impl Iterator<Item = &'a Check> + Clone, programs: &[
         fall: paces.filter_map(|pace| pace.fall).max(),
     };
 
-    // No notes are needed: each check that differs from the result gets a message.
+    // Discard the notes about corrected values. `report` later gives a message to each check whose
+    // timing differs from the result.
     pace.fit(&mut Vec::new());
     pace
 }
@@ -223,7 +227,8 @@ fn read_entry<'a>(
 ) -> Vec<Tracked<'a>> {
     definition.used();
 
-    // Both can have `weight NUMBER [reverse]`, and the number of the entry counts first.
+    // The entry and its definition can both have `weight NUMBER [reverse]`. The words of the entry
+    // come first, so its number takes precedence.
     let mut words = entry.words_from(1).to_vec();
     for line in find_all(&definition.block, "weight") {
         words.extend_from_slice(line.words_from(1));
@@ -233,6 +238,7 @@ fn read_entry<'a>(
         return Vec::new();
     }
     let weight = words.iter().find(|word| *word != "weight");
+    // Without a weight, keepalived gave up the VIP on a failure instead of lowering the priority.
     let is_strict = weight.is_none_or(|weight| weight == "0");
 
     let mut tracked = Vec::new();
@@ -295,7 +301,7 @@ fn read_script(
         let timeout = [limit, check.pace.timeout].into_iter().flatten().min();
         check.pace = Pace { interval, timeout, rise, fall };
 
-        // The same URL has to fit all machines.
+        // Remove this machine's own address from an HTTP check, because all nodes get the same URL.
         let names_this_machine =
             check.host.as_deref().is_some_and(|host| host != "127.0.0.1" && hosts.contains(&host));
         if check.kind == CheckKind::Http && names_this_machine {

@@ -190,7 +190,8 @@ fn read_vip(entry: &Statement, interface: Option<&str>, own: Option<IpAddr>) -> 
     let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
     let mut vip = Vip::new(address);
 
-    // On `lo`, nobody could be told that the VIP has moved. `eth0:1` is only a label on `eth0`.
+    // Ignore `dev lo`, because a move of the VIP can't be announced there. Of a label like
+    // `eth0:1`, keep only the interface `eth0`.
     let label = device.filter(|name| *name != "lo").or(interface);
     vip.interface = label.and_then(|label| label.split(':').next()).map(str::to_owned);
 

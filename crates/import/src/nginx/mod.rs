@@ -83,7 +83,7 @@ impl<'a> StreamServer<'a> {
             ..Balancer::default()
         };
 
-        // Own rules replace all those of `stream`.
+        // A server with its own `allow` or `deny` inherits no such rules from `stream`.
         let rules =
             if self.own.take("allow, deny").is_some() { &self.own.block } else { self.stream };
         if let Some(rule) = rules.iter().find(|rule| rule.is("deny")) {
@@ -111,7 +111,8 @@ impl<'a> StreamServer<'a> {
             };
 
             for port in ports {
-                // One load balancer hears IPv4 and IPv6.
+                // Skip duplicates such as `listen 80` and `listen [::]:80`. One load balancer
+                // accepts both IPv4 and IPv6.
                 if !seen.insert((address, port, udp)) {
                     continue;
                 }

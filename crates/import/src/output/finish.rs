@@ -42,7 +42,8 @@ impl Config {
         }
     }
 
-    /// Returns true if a program has a user of its own. Then root starts the daemon, which needs one, too.
+    /// Returns true if a hook or health check has its own `user`. Root must start the daemon then,
+    /// and the file needs a top-level `user` for the daemon to switch to.
     pub(super) fn needs_root(&self) -> bool {
         let mut vip_checks = self.vips.iter().flat_map(|vip| &vip.health_check);
         let balancers = self.balancers.iter().filter(|balancer| balancer.is_enabled());
@@ -85,7 +86,8 @@ impl Config {
         });
         self.nodes.sort_unstable_by_key(|node| node.address);
 
-        // The same machine gets the same name wherever its file is converted.
+        // Derive missing ids from the addresses, so that converting the file of any machine gives
+        // the same ids.
         let short_ids: BTreeSet<_> = self.nodes.iter().map(short_id).collect();
         let are_short_ids_unique = short_ids.len() == self.nodes.len();
         let mut ids = BTreeSet::new();
@@ -126,7 +128,8 @@ impl Config {
 
 /// Returns true if the checked program seems to be a DNS server, but not Pi-hole.
 fn is_dns(check: &Check) -> bool {
-    // dnsmasq, Pi-hole and BIND are missing, because they answer from the right address.
+    // The pattern leaves out dnsmasq, Pi-hole and BIND on purpose. They answer from the address
+    // that the client asked, so they need no `redirect`.
     let words = regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
     match check.kind {
         CheckKind::Dns => check.port == Some(DNS_PORT) && check.host.as_deref() != Some("pi.hole"),
@@ -205,8 +208,9 @@ impl Balancer {
         }
     }
 
-    /// If the servers run on the nodes, on the same port, the load balancer must leave their addresses to
-    /// them.
+    /// Keeps the load balancer from connecting to itself. Removes backends at its own VIP and port.
+    /// If a backend on a node uses that port, or the nodes do for each other, the load balancer
+    /// listens on the VIPs instead of on all addresses.
     fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
         let port = self.port;
         let own_vips: Vec<_> =

@@ -82,7 +82,7 @@ impl Check {
         remove_invalid(&mut self.send, "text to send", values::check_text, notes);
         self.text.retain(|text| is_valid(text, "text", values::check_text, notes));
 
-        // Without an answer to wait for, a connection is enough.
+        // Remove `send` if no answer is expected, because the daemon refuses `send` without `text`.
         if self.text.is_empty() {
             self.send = None;
         }

@@ -389,20 +389,20 @@ impl Config {
 
     /// Writes one VIP. If its address is unknown, writes an example as a comment.
     fn write_vip(&self, vip: &Vip, own_settings: Map, page: &mut Page) {
-        let mut start = "";
+        let mut comment_sign = "";
         let mut address = match vip.prefix_len {
             Some(length) => format!("{}/{length}", vip.address),
             None => vip.address.to_string(),
         };
         if vip.address == UNKNOWN_VIP {
             page.fill_in("the VIP:");
-            start = "#";
+            comment_sign = "#";
             address = "192.168.0.100".to_owned();
         }
 
         if self.vips.len() == 1 {
             debug_assert!(own_settings.is_empty(), "the settings of the only VIP are the file's");
-            page.keys(start, &map(&[("vip", &address)]));
+            page.keys(comment_sign, &map(&[("vip", &address)]));
             return;
         }
 
@@ -411,7 +411,7 @@ impl Config {
         let group = has_group.then_some(vip.group.as_str());
         let mut keys = map(&[("address", &address), ("group", &group)]);
         keys.extend(own_settings);
-        page.keys(&format!("{start}- "), &keys);
+        page.keys(&format!("{comment_sign}- "), &keys);
     }
 
     fn write_balancers(&self, page: &mut Page) {

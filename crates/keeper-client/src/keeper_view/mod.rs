@@ -153,7 +153,8 @@ impl KeeperView {
             return;
         }
 
-        // A deadline without a fence matters until the keeper follows a later one, or has no holds.
+        // Forget the last unfenced deadline once the keeper follows a later deadline, or the source
+        // has no holds. Until then, a VIP may be present that the fence wouldn't block.
         let followed = self.shared.followed(source);
         let is_superseded = view.unfenced_until.is_some_and(|until| followed > until);
         if is_superseded || view.counts.all == 0 {
@@ -177,7 +178,8 @@ impl KeeperView {
         let view = &mut self.sources[source as usize];
         view.newest_hold = view.newest_hold.max(id);
 
-        // The kernel can only end all holds of a source together, so this one ends with the others.
+        // Give the new hold up at once if the keeper has ended, or if the source's other holds have
+        // been given up. The kernel can only end all holds of a source together.
         if view.ends_by.is_some() || self.has_keeper_ended {
             self.give_up(source);
         }
@@ -240,14 +242,16 @@ impl KeeperView {
             return Some(due);
         }
 
-        // Each new deadline checks the keeper anyway. A wake-up is only needed if none comes.
+        // The keeper owes no report, so the check is put off until after the deadline.
+        // `set_deadline` checks the keeper too, and a wake-up is only needed if it isn't called
+        // again.
         Some(due.max(view.deadline.until + UNASKED_REPORT_TIMEOUT))
     }
 
     /// Returns a report for each hold that the kernel has ended without the keeper.
     ///
-    /// With a fence, that is the case as soon as it is due. Otherwise the VIP must have
-    /// disappeared, or its lifetime must have ended.
+    /// With a fence, the holds count as ended shortly after their deadline. Without a fence, the
+    /// VIP must also have disappeared from the host, or its lifetime must have ended.
     pub fn take_kernel_removals(
         &mut self,
         now: Instant,
@@ -266,7 +270,9 @@ impl KeeperView {
                 continue;
             }
 
-            // "The kernel enforces the deadline" (docs/safety.md, "The idea").
+            // The fence has blocked the VIPs by now. Without a fence, they are only certain to be
+            // gone after their longest lifetime ("The kernel enforces the deadline" in
+            // docs/safety.md).
             let took = now - (ends_by + FENCE_TOLERANCE);
             let is_fenced = unfenced_until.is_none();
             let are_all_silent = is_fenced || took >= VIP_CERTAINLY_GONE;
@@ -321,12 +327,13 @@ impl KeeperView {
         let mut due = view.ends_by? + FENCE_TOLERANCE;
 
         if !self.has_keeper_ended {
-            // A keeper that still reports one removal after the other may finish that.
+            // Wait until the keeper has been silent for a moment. It may still be reporting one
+            // removal after the other.
             let silent_since = view.waiting_since.max(self.last_answer);
             due = due.max(silent_since + MIN_ANSWER_GAP);
         }
         if view.unfenced_until.is_some() {
-            // Without a fence, the check reads the host's addresses.
+            // Limit the rate of checks, because without a fence each reads the host's addresses.
             due = due.max(self.next_poll);
         }
         Some(due)

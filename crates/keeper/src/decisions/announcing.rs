@@ -153,7 +153,8 @@ impl Default for AddressClaims {
 }
 
 impl AddressClaims {
-    /// Returns true if the address may be announced against a claim now.
+    /// Records a defence of the address and returns true, unless the last defence was less than
+    /// [`DEFEND_INTERVAL`] ago.
     fn start_defence(&mut self, now: Instant) -> bool {
         let may_defend = self.last_defended.is_none_or(|at| now >= at + DEFEND_INTERVAL);
         if may_defend {
@@ -164,7 +165,9 @@ impl AddressClaims {
 }
 
 impl VipKeeper {
-    /// Handles another host's claim. It is ignored if it can be a frame of another holder.
+    /// Handles another host's claim to the VIP. The claim is a conflict if this node has held the
+    /// VIP for a while, or awaits answers to its probes. Any other claim is ignored, because it may
+    /// come from the current or the previous holder.
     pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) {
         let is_conflict = match self.hold.filter(|current| current.is_held) {
             Some(current) => now >= current.held_since + HANDOVER_SETTLE_TIME,
@@ -185,13 +188,15 @@ impl VipKeeper {
             self.claims.is_defence_due = true;
             self.claims.may_repeat_defence = true;
         } else if self.claims.may_repeat_defence && !self.claims.is_defence_due {
-            // Clients believe whoever has spoken last.
+            // The other host has claimed the VIP again after our defence. Announce the VIP once
+            // more, because clients believe whoever has spoken last.
             announcing.send_by(now + LAST_WORD_DELAY);
             self.claims.may_repeat_defence = false;
         }
     }
 
-    /// Handles the defence of another holder. The last holder sends none, so it always counts.
+    /// Reports another machine that defends the VIP while this node holds it. Unlike a plain claim,
+    /// a defence counts even right after a handover, because the previous holder sends no defences.
     pub(super) fn on_rival(&mut self, rival: Rival, now: Instant) {
         if self.is_holding() && now >= self.claims.next_rival_report {
             self.claims.next_rival_report = now + RIVAL_REPORT_INTERVAL;
@@ -298,6 +303,8 @@ impl NodeAddressDefence {
 
     /// Handles another machine's claim. Returns true if it has to be reported to the daemon.
     pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) -> bool {
+        // A machine that claims the address soon after our start had it first. This node doesn't
+        // defend the address for as long as such claims keep coming.
         if now < self.yields_until {
             self.yields_until = now + CLAIM_EXPIRY;
         } else {

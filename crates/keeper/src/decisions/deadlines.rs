@@ -177,12 +177,14 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// No deadline is followed for longer than its source's `max_holds` without being read again.
+    /// Creates the state without holds. `max_holds` limits for how long the keeper follows a
+    /// source's deadline without reading it again.
     pub fn new(max_holds: PerSource<Duration>) -> Self {
         Self { max_holds, ..Self::default() }
     }
 
-    /// A longer deadline of the daemon is still followed to its end, but has to be read more often.
+    /// Sets for how long the keeper follows each source's deadline without reading it again. A
+    /// deadline that is further away still applies, but is followed in several steps.
     pub(crate) const fn set_max_holds(&mut self, max_holds: PerSource<Duration>) {
         self.max_holds = max_holds;
     }
@@ -199,7 +201,8 @@ impl Deadlines {
         let state = &mut self.sources[source as usize];
         state.newest = state.newest.max(hold);
 
-        // The new hold may have an earlier deadline, which must be read before the VIP is added.
+        // Make the daemon's deadline due for reading at once, before the VIP is added: the new hold
+        // may come with an earlier deadline. `NEVER` is a placeholder until that read.
         let followed = state.followed.get_or_insert(Followed {
             deadline: Deadline { until: Instant::NEVER, is_fenced: false },
             is_fence_wanted: false,
@@ -223,7 +226,8 @@ impl Deadlines {
         self.sources[source as usize].followed = None;
     }
 
-    /// Must be called when a source has no VIP with a long lifetime, and its limits forbid one.
+    /// Records that no VIP of a source has a long lifetime in the kernel any more. Has no effect
+    /// while the source's limits still allow long lifetimes.
     pub fn on_lifetimes_short(&mut self, source: HoldSource) {
         let allows_long_lifetime = self.limits_of(source).has_long_lifetime;
         let Some(followed) = &mut self.sources[source as usize].followed else { return };
@@ -235,7 +239,7 @@ impl Deadlines {
         }
     }
 
-    /// Returns true if [`Self::follow`] is due, and then [`Self::renew`].
+    /// Returns true if it is time to call [`Self::follow`] and then [`Self::renew`] for a source.
     pub fn is_due(&self, source: HoldSource, now: Instant) -> bool {
         self.sources[source as usize].followed.is_some_and(|followed| now >= followed.look_at)
     }
@@ -245,8 +249,9 @@ impl Deadlines {
         self.sources.iter().filter_map(|state| Some(state.followed?.look_at)).min()
     }
 
-    /// Handles the daemon's deadline, which isn't valid for `withdrawn` and earlier holds. Returns
-    /// the time that the keeper follows from now on, which is zero if no hold is left.
+    /// Handles the deadline that the daemon has `ordered` for a source. The hold `withdrawn` and
+    /// all earlier holds end regardless of the deadline. Returns until when the keeper keeps the
+    /// source's VIPs from now on, or zero if no hold is left.
     pub fn follow(
         &mut self,
         source: HoldSource,
@@ -258,8 +263,9 @@ impl Deadlines {
         state.expired = state.expired.max(withdrawn);
         let Some(followed) = &mut state.followed else { return Instant::default() };
 
-        // "The kernel enforces the deadline" (docs/safety.md, "The idea"): by the fence if the
-        // voters rely on it, and otherwise by a short lifetime of all VIPs.
+        // Find out whether the kernel would enforce the ordered deadline if the keeper froze
+        // (docs/safety.md, "The idea"). A fenced deadline needs a working fence. An unfenced
+        // deadline needs all VIPs to have a short lifetime.
         let is_enforced = if ordered.is_fenced {
             self.health == FenceHealth::Working
         } else {
@@ -277,6 +283,8 @@ impl Deadlines {
         };
         debug_assert!(followed.deadline.until <= ordered.until, "only the daemon extends a hold");
 
+        // Under a working fence the VIPs may get long lifetimes, so assume from now on that they
+        // have.
         if is_enforced && followed.deadline.is_fenced {
             followed.had_long_lifetime = true;
         }
@@ -292,7 +300,8 @@ impl Deadlines {
         Instant::default()
     }
 
-    /// Renews the timer of a source if that is useful, and plans the next look.
+    /// Renews the fence's timer of a source unless it is up to date, and plans when to read the
+    /// daemon's deadline again.
     ///
     /// `send` returns the end of the timer afterwards, or `None` if it doesn't run.
     pub fn renew(
@@ -320,8 +329,9 @@ impl Deadlines {
             }
         }
 
-        // Look again halfway to the deadline. Usually the daemon signals a new one before that, but
-        // its current one may be beyond `max_holds`.
+        // Read the deadline again when half of the time is left. Usually the daemon signals a new
+        // deadline earlier. But `until` may have been capped by `max_holds`, and then has to be
+        // extended without a signal.
         let pause = ((until - now) / 2).max(MIN_TIMEOUT);
         state.plan_look(until.min(now + pause));
     }
@@ -348,6 +358,8 @@ impl Deadlines {
         let is_starting = self
             .pending
             .is_some_and(|pending| pending.transaction.timers[source as usize].is_some());
+        // Every timer ends after time zero, so this only asks for a timer that ends by the
+        // deadline.
         let has_safe_timer = state.is_timer_valid_beyond(Instant::default()) && !is_starting;
         let protection = match self.health {
             FenceHealth::Working if has_safe_timer => Protection::Timer,
@@ -387,8 +399,9 @@ impl Deadlines {
             self.health = FenceHealth::Untested;
         }
 
-        // New tables have no timers. In existing ones, a timer that can be renewed is left alone,
-        // because the transaction may be late.
+        // Choose the timers that the transaction starts. New tables need all of them. In existing
+        // tables, only timers whose renewal has failed are started, because a slow transaction
+        // makes a timer end too late.
         let creates_tables = kind == TransactionKind::Recreate || !has_tables;
         let timers = self.sources.map(|state| {
             let followed = state.followed?;
@@ -435,7 +448,8 @@ impl Deadlines {
                 state.count_silence(now);
                 state.on_timer_started(until, now - started_at);
             }
-            // The timer may be late, and the fence may now allow another deadline.
+            // Read the deadline again at once. A slow transaction may have made the timer end too
+            // late, and the fence's new health may change which deadline can be followed.
             state.plan_look(now);
         }
 

@@ -102,7 +102,8 @@ impl VipKeeper {
         }
     }
 
-    /// Returns true if the VIP may still be on its interface, even if its hold has been released.
+    /// Returns true if the fence guards the VIP for a hold whose deadline hasn't passed. The hold
+    /// may have been released already.
     pub(super) const fn is_within_deadline(&self) -> bool {
         matches!(self.fence.guard, Guard::Held(..))
     }
@@ -131,7 +132,8 @@ impl VipKeeper {
         }
     }
 
-    /// Blocks the VIP if its hold has expired, because the timer may start again for others.
+    /// Blocks the VIP if its hold has expired. All VIPs of a source share one timer in the fence,
+    /// so this VIP would otherwise pass again when the timer is started for a newer hold.
     pub(super) fn block_if_expired(&mut self) {
         if let Guard::Held(source, hold) = self.fence.guard
             && hold <= self.limits[source as usize].expired
@@ -142,9 +144,10 @@ impl VipKeeper {
 
     /// Takes the VIP out of the fence when it is gone.
     ///
-    /// If another program has added the same VIP, it would answer in addition to the next
-    /// holder. So the kernel blocks the VIP until that program removes it, or until this one
-    /// ends. A single node has no next holder.
+    /// If another program has added the same VIP (`is_foreign`), this host would answer in addition
+    /// to the next holder. In that case the VIP stays blocked until the other program removes it,
+    /// or until kube-vip stops. A node without peers needn't block it, because there is no next
+    /// holder.
     pub(super) fn unguard(&mut self, is_foreign: bool) {
         let must_block = is_foreign
             && self.fence.guard != Guard::Unneeded
@@ -154,8 +157,9 @@ impl VipKeeper {
         self.fence.guard = if must_block { Guard::Blocked } else { Guard::Unneeded };
     }
 
-    /// Returns true if the hold has ended, but the kernel still answers ARP requests for a copy.
-    /// The removal has to wait, because the next holder may answer right after it.
+    /// Returns true if the hold has ended, but the fence still lets the kernel answer ARP requests
+    /// for a copy of the VIP on another interface. The VIP's removal has to wait for the fence,
+    /// because the next holder may begin as soon as the removal is reported.
     pub(super) fn has_open_copy(&self) -> bool {
         let is_fenced = self.is_within_deadline() && !self.is_held_without_fence();
         let entries = [self.fence.current, self.fence.next];

@@ -30,7 +30,9 @@ impl VipKeeper {
         if newest_known.is_some_and(|newest| id <= newest) {
             let why = RefusalReason::AlreadyEnded;
             self.queue_report(KeeperReport::Refused { hold: id, why });
-            // The daemon waits for a `Removed`. That of a current hold will cover this one too.
+            // The daemon waits for a `Removed` even for a refused hold. Without a current hold,
+            // cause that report here. With a current hold, its later `Removed` covers the refused
+            // hold too.
             if self.hold.is_none() {
                 self.release_hold(id, RemovalReason::Released, now);
             }
@@ -89,7 +91,8 @@ impl VipKeeper {
     pub(super) fn end_hold(&mut self, why: RemovalReason, now: Instant) {
         let Some(current) = self.hold.take() else { return };
 
-        // Without a cable, clients wouldn't get the resets, and this node may get the VIP back.
+        // Close the connections if the VIP is given up for good. If only the link is down, they
+        // stay open: clients wouldn't get the resets, and this node may get the VIP back.
         let is_final = self.is_stopping || self.not_configured || self.has_link();
         if current.is_held && why.ends_connections() && is_final {
             self.closing = Closing::Needed;
@@ -100,7 +103,8 @@ impl VipKeeper {
         self.ending = Some(EndingHold { id: current.id, why, since });
         self.last_ended = Some(current.id);
 
-        // A VIP that is known to be there is removed at once. Its absence has to be verified.
+        // Unless the VIP is known to be present, read the host's addresses again. Only a fresh dump
+        // proves that there is nothing to remove.
         let is_known_present = self.seen.is_some_and(|seen| seen.ours);
         if !is_known_present {
             self.needs_dump = true;

@@ -90,7 +90,8 @@ impl KeeperLifecycle {
             }
             KeeperInput::ReportSent => self.reports.remove_sent(),
             KeeperInput::SocketFull(true) => self.reports.block(),
-            // The other reports needn't be repeated: the events they are about happen again.
+            // If reports were dropped while the socket was full, send the fence's state again.
+            // Other reports needn't be repeated, because their events happen again.
             KeeperInput::SocketFull(false) => {
                 let were_reports_dropped = self.reports.unblock();
                 if were_reports_dropped && let Some(errno) = self.fence_errno {
@@ -106,8 +107,8 @@ impl KeeperLifecycle {
         self.stop_at.get_or_insert(now);
     }
 
-    /// Returns the next action. Call it only when no VIP needs one. `are_gone` returns true if
-    /// the kernel lists none of them.
+    /// Returns the next action of the process. Call it only when no VIP has an action due.
+    /// `are_gone` returns true if the kernel lists none of the VIPs.
     pub fn next_action(&mut self, now: Instant, are_gone: impl FnOnce() -> bool) -> KeeperAction {
         if let Some(report) = self.reports.next_to_send() {
             return KeeperAction::SendReport(report);
@@ -124,8 +125,9 @@ impl KeeperLifecycle {
             self.handle_input(KeeperInput::DaemonEnded, now);
         }
 
-        // "If a daemon dies, its keeper removes the VIPs, and only then sends the proof"
-        // (docs/safety.md). With its socket closed, the daemon can't order another hold.
+        // The exit notice lets the peers take over at once. It may only be sent when all VIPs are
+        // gone, and the daemon's socket is closed so that no new hold can be ordered
+        // (docs/safety.md).
         if self.reports.is_closed && self.vacated_at.is_none() && are_gone() {
             self.vacated_at = Some(now);
         }

@@ -161,7 +161,7 @@ impl VipKeeper {
         self.hold.is_some_and(|current| current.is_held)
     }
 
-    /// Returns true if the VIP is on this host, as far as is known.
+    /// Returns true if our VIP is on this host, and also while its presence is unknown.
     pub fn has_vip(&self) -> bool {
         self.seen.is_none_or(|seen| seen.ours)
     }
@@ -260,8 +260,8 @@ impl VipKeeper {
     fn handle_probe_order(&mut self, now: Instant) {
         self.start_probing(now);
 
-        // This may be the first order for a new VIP. The daemon didn't know the VIP yet when the
-        // first reports arrived.
+        // Repeat the reports about faults and the chosen interface. A probe may be the first order
+        // for a new VIP, which the daemon didn't know yet when those reports first arrived.
         let has_fault = self.last_seen.foreign || !self.has_link() || self.lacks_own_address;
         if has_fault || self.chosen_interface.is_some() {
             self.report_state();
@@ -275,7 +275,8 @@ impl VipKeeper {
     }
 
     fn on_connections_closed(&mut self) {
-        // If closing is needed again, this is the result of an earlier request.
+        // Don't overwrite `Needed`. It stands for a new request, while this result is for an
+        // earlier one.
         if self.closing != Closing::Needed {
             self.closing = Closing::Done;
         }
@@ -343,8 +344,8 @@ impl VipKeeper {
             return Some(KeeperAction::DumpAddresses);
         };
 
-        // "The kernel never answers ARP for a VIP that the node doesn't hold" (docs/safety.md), so
-        // the fence must silence a copy on another interface before the next holder may begin.
+        // Wait until the fence silences any copy of the VIP on another interface. Otherwise this
+        // host would answer ARP for a VIP that it no longer holds (docs/safety.md).
         if self.has_open_copy() {
             return None;
         }
@@ -352,6 +353,8 @@ impl VipKeeper {
             self.on_vip_absent(seen, now);
         }
 
+        // Changes are put off while many other VIPs are changed. An overdue renewal goes ahead
+        // anyway, so that the VIP doesn't expire.
         let is_renewal_overdue = self.is_holding() && now >= self.renew_at + MAX_RENEWAL_DELAY;
         if now < self.changes_from && !is_renewal_overdue {
             return None;
@@ -397,12 +400,13 @@ impl VipKeeper {
         self.is_within_deadline().then_some(until)
     }
 
-    /// Keeps a held VIP from expiring while dumps fail. They do for seconds if the kernel removes
-    /// thousands of other VIPs.
+    /// Renews a held VIP while dumps of the host's addresses fail, so that the VIP doesn't expire.
+    /// Dumps can fail for seconds while the kernel removes thousands of other VIPs.
     fn renew_without_dump(&mut self, now: Instant) -> Option<KeeperAction> {
         let is_due = self.is_holding() && now >= self.renew_at;
         let has_dump = self.seen.is_some();
-        // A renewal would take over the address of another program.
+        // Never renew if another program had added the VIP: the renewal would take its address
+        // over.
         if !is_due || has_dump || self.last_seen.foreign {
             return None;
         }
@@ -467,7 +471,8 @@ impl VipKeeper {
             && self.first_lost().is_some_and(|first| now >= first + self.config.max_hold)
     }
 
-    /// Changes the VIP. If the hold has just begun, it has to wait for the fence.
+    /// Requests a change of the VIP. For a hold that hasn't added its VIP yet, first asks for an
+    /// entry in the fence, and returns `None` until the kernel would enforce the deadline.
     fn change_after_fence(
         &mut self,
         current: CurrentHold,
@@ -492,7 +497,8 @@ impl VipKeeper {
 
     /// Returns the lifetime for a VIP with a fence, in whole seconds as the kernel needs it.
     ///
-    /// Half of it is left at each renewal. That must outlast any stall which the hold survives.
+    /// The VIP is renewed when half of its lifetime is left. That half must be longer than
+    /// `longest_stall`, or the VIP would expire during a stall that its hold survives.
     fn long_lifetime(&self) -> Duration {
         let whole_seconds = Duration::from_secs((self.longest_stall * 2).as_secs() + 1);
         whole_seconds.clamp(ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME)
@@ -503,7 +509,8 @@ impl VipKeeper {
 
         if change != AddressChange::Remove {
             debug_assert!(self.hold.is_some(), "only a hold adds or renews a VIP");
-            // A long lifetime counts from the request on, and a short one only once it is confirmed.
+            // Assume a long lifetime as soon as it is requested, to be safe. After a request for a
+            // short lifetime, the flag is only cleared when the kernel has confirmed the change.
             self.requested_lifetime = self.vip_lifetime();
             if self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME {
                 self.has_long_lifetime = true;
@@ -541,7 +548,8 @@ impl VipKeeper {
         }
     }
 
-    /// Plans the next attempt after the kernel has refused a request. A new hold gets none.
+    /// Plans the next attempt after the kernel has refused a request. If the first addition of the
+    /// VIP has failed, the hold is refused instead.
     fn on_task_failed(&mut self, task: KernelTask, errno: i32, now: Instant) {
         match task {
             KernelTask::Add if !self.is_holding() => {
@@ -553,7 +561,8 @@ impl VipKeeper {
             KernelTask::Fence | KernelTask::Redirect => {} // have their own inputs
         }
 
-        // While thousands of VIPs expire, each dump is interrupted. The next one will succeed.
+        // An interrupted dump isn't reported as an error. Interruptions are normal while thousands
+        // of VIPs expire, and a later dump will succeed.
         let was_interrupted = task == KernelTask::Dump && errno == libc::EAGAIN;
         if !was_interrupted {
             self.report_kernel_error(task, errno, now);

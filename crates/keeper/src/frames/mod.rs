@@ -161,7 +161,8 @@ impl DefenceMark {
     /// Returns the mark in a frame that [`parse_claim`] has accepted, if it has one.
     pub fn parse(frame: &[u8]) -> Option<Self> {
         let place = if frame.get(field::ETHERTYPE)? == ARP_ETHERTYPE {
-            // In a reply, the target is whoever has asked.
+            // Only ARP requests have a mark. In a reply, the field holds the asking host's MAC
+            // address.
             let is_request = frame.get(field::ARP_OPERATION)? == ARP_REQUEST;
             if !is_request {
                 return None;
@@ -342,9 +343,10 @@ pub fn build_ping(source: IpAddr, destination: IpAddr, hop_limit: u8, content: &
     build_packet([source, destination], hop_limit, protocol, [&head, content].concat())
 }
 
-/// Builds two IP packets that look like a client's, but have wrong numbers. At most one of them can be
-/// within the receive window. Each has one byte of data, because the kernel limits how often a socket
-/// answers segments without any.
+/// Builds two TCP packets that seem to come from `client`, but have wrong sequence and
+/// acknowledgement numbers, so that the socket of `server` answers with the right numbers. At most
+/// one packet can be within the receive window. Each has one byte of data, because the kernel
+/// limits how often a socket answers segments without data.
 pub(super) fn build_stray_segments(client: SocketAddr, server: SocketAddr) -> [Vec<u8>; 2] {
     let ports = [client.port(), server.port()].map(u16::to_be_bytes).concat();
     // Five words of header, the flag ACK, no window, checksum or urgent pointer, and the data byte.

@@ -26,7 +26,9 @@ pub struct RouterReply {
     pub echo: Echo,
 }
 
-/// Returns a link-local address for a lock. Without `lockAddress`, the keeper sends from no others.
+/// Returns a link-local IP address that a pair can use as its lock: the address whose entry in the
+/// router's neighbour table the two nodes compete for. Apart from `lockAddress`, the keeper only
+/// accepts locks of this form.
 pub fn link_local_lock(number: u32) -> IpAddr {
     // 6b76:6970 is "kvip" in ASCII.
     let prefix = Ipv6Addr::new(0xfe80, 0, 0, 0, 0x6b76, 0x6970, 0, 0);
@@ -67,15 +69,15 @@ fn layout(is_ipv6: bool) -> Layout {
 
 /// Describes a whole echo reply from the router to the lock's address.
 ///
-/// The router also forwards packets of other networks, with its own MAC address. So only the IP
-/// header tells its replies from those.
+/// The pattern checks the IP addresses. The sender's MAC address wouldn't be enough, because
+/// packets that the router forwards from other networks have the router's MAC address too.
 pub(crate) fn reply_pattern(entry: &RouterEntry) -> FramePattern {
     let Layout { ethertype, reply_type, icmp_start } = layout(entry.lock.is_ipv6());
 
     let mut pattern = FramePattern::default();
     pattern.require(field::ETHERTYPE.start, &ethertype);
     if entry.lock.is_ipv6() {
-        // A fragment would name its own header here.
+        // This also excludes fragments, whose next header is the fragment header.
         pattern.require(field::IPV6_NEXT_HEADER, &[ICMPV6_PROTOCOL]);
     } else {
         pattern.require(ETHERNET_HEADER_LEN, &[PLAIN_IPV4_HEADER]);
@@ -101,7 +103,10 @@ pub fn listen_for_router(entry: &RouterEntry) -> std::io::Result<FrameListener> 
 /// Builds a frame from the interface with this `mac`. Returns `None` if the entry's addresses are of
 /// different families.
 ///
-/// A write asks for the router's own address. Routers may ignore an announcement, but not that.
+/// A write makes the router store `mac` for the IP address `entry.lock`. It asks for the router's
+/// MAC address with `entry.lock` as the sender, because routers may ignore a mere announcement. A
+/// read is a ping from `entry.lock`, whose reply goes to the MAC address that the router has
+/// stored.
 pub fn build_for_router(
     content: RouterFrame,
     mac: MacAddress,
@@ -135,11 +140,12 @@ pub fn build_for_router(
     Some(frame)
 }
 
-/// Builds the frame that follows a write. It tells the router that the entry is in use, which Linux would
-/// otherwise drop every 8 s, also in the middle of a node's wait.
+/// Builds a neighbour advertisement that tells the router that its neighbour entry for the IP
+/// address `entry.lock` is in use. It is sent after each write of the entry. A Linux router would
+/// otherwise drop the entry every 8 s, even while a node is waiting for the lock.
 ///
-/// It has no MAC address, so it can't change whom the entry names (RFC 4861 §7.2.5). ARP has no such
-/// message, and this returns `None` for IPv4.
+/// The advertisement has no option with a MAC address, so it can't change which node the entry
+/// names (RFC 4861 §7.2.5). Returns `None` for IPv4, because ARP has no such message.
 pub(crate) fn build_confirmation(mac: MacAddress, entry: RouterEntry) -> Option<EthernetFrame> {
     let (IpAddr::V6(lock), IpAddr::V6(_)) = (entry.lock, entry.router) else { return None };
 

@@ -49,7 +49,8 @@ impl Conntrack {
     /// Returns the address that the client of a socket has connected to. It differs from the local
     /// one if the connection was redirected. `None` if the kernel doesn't track it.
     pub(crate) fn requested_address(&mut self, connection: &Connection) -> Option<IpAddr> {
-        // The socket's own packets are the replies.
+        // Look the connection up by its reply direction, which goes from the local socket to the
+        // client.
         let question =
             request(IPCTNL_MSG_CT_GET, CTA_TUPLE_REPLY, connection.local, connection.remote);
         let tracked = self.0.list(question, parse).ok()?.pop()?;

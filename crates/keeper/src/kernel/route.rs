@@ -169,8 +169,9 @@ impl Route {
         self.0.ask(&[change_request(change, address)], &mut |_| {})
     }
 
-    /// Removes an address that may be the first one of its network. The kernel would remove the
-    /// others with it, unless `promote_secondaries` is on. So it is on for that moment.
+    /// Removes an address, and keeps the other addresses in its network. With the first IPv4
+    /// address of a network, the kernel removes all others too, unless `promote_secondaries` is on.
+    /// If needed, that setting is turned on during the removal.
     pub(crate) fn remove_alone(&mut self, address: &HostAddress) -> nix::Result<()> {
         let HostAddress { network, interface_index, .. } = *address;
         if network.addr().is_ipv6()
@@ -197,7 +198,8 @@ impl Route {
         let _ = self.0.ask(&[request], &mut |_| {}); // the address has to go in any case
     }
 
-    /// Returns true if this process may change addresses. It tries a change that can't succeed.
+    /// Returns true if this process may change addresses. It tries to remove an address from
+    /// interface 0, which never exists, and checks whether the error is about permissions.
     pub fn can_change(&mut self) -> bool {
         let network = IpNet::from(IpAddr::from(Ipv4Addr::LOCALHOST));
         let nowhere = HostAddress::ours(0, network, Duration::ZERO);
@@ -229,8 +231,8 @@ impl Route {
 
     /// Returns the default router on an interface, for packets from an address of this host.
     pub fn router(&mut self, index: u32, source: IpAddr) -> Option<IpAddr> {
-        // Ask for the route to a far address. A struct rtmsg begins with the family and the prefix
-        // lengths of destination and source.
+        // Ask for the route to an address that only the default route covers. A struct rtmsg begins
+        // with the family and the prefix lengths of destination and source.
         let bits = IpNet::from(source).prefix_len();
         let mut body = vec![family_of(source), bits, bits];
         body.resize(ROUTE_HEADER_LEN, 0);
@@ -260,7 +262,8 @@ fn change_request(change: AddressChange, address: &HostAddress) -> Request {
     body.extend(attribute(IFA_ADDRESS, &octets(ip)));
 
     if change != AddressChange::Remove {
-        // An IPv4 /32 gets no route anyway, and FRR 10 announces no address with this flag.
+        // Leave IFA_F_NOPREFIXROUTE out for an IPv4 /32. Such an address gets no route anyway, and
+        // the routing daemon FRR 10 doesn't announce addresses that have the flag.
         let is_single = ip.is_ipv4() && prefix_len == 32;
         let no_route = if address.has_route || is_single { 0 } else { IFA_F_NOPREFIXROUTE };
         let no_dad = if ip.is_ipv6() { IFA_F_NODAD } else { 0 };
@@ -319,7 +322,8 @@ fn parse_link(Message { body, .. }: Message<'_>) -> Option<Link> {
     let index = read_u32(body, 4)?;
     let flags = read_u32(body, 8)? as i32;
 
-    // Bridges send such messages about their ports, and Wi-Fi sends incomplete ones.
+    // Skip messages that don't describe a whole interface: those of a bridge about its ports, which
+    // have another family, and Wi-Fi events, which lack the MTU.
     if family != libc::AF_UNSPEC || find(attributes, &[IFLA_MTU]).is_none() {
         return None;
     }

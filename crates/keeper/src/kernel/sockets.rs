@@ -43,7 +43,8 @@ impl Sockets {
         Netlink::open(Protocol::NetlinkSockDiag, 0).map(Self)
     }
 
-    /// Returns false if the kernel lacks CONFIG_INET_DIAG_DESTROY. This also loads its module.
+    /// Returns true if the kernel can close sockets (CONFIG_INET_DIAG_DESTROY). The test is to
+    /// close a connection that doesn't exist, which also loads the kernel module.
     pub(crate) fn can_close(&mut self) -> bool {
         let no_connection = request(SOCK_DESTROY, NLM_F_ACK, AF_INET as u8, &[0; _]);
         matches!(self.0.ask(&[no_connection], &mut |_| {}), Ok(()) | Err(Errno::ENOENT))
@@ -55,12 +56,13 @@ impl Sockets {
             .iter()
             .map(|connection| request(SOCK_DESTROY, 0, connection.family, &connection.id))
             .collect();
-        // Only errors are answered.
+        // The kernel only answers requests that fail, for example because a connection has ended
+        // already. Such errors are ignored.
         let _ = self.0.ask(&requests, &mut |_| {});
     }
 
-    /// Returns at least the connections with these local addresses. The kernel can skip some if
-    /// others end meanwhile.
+    /// Returns the connections with these local addresses, or with any address if there are too
+    /// many for a filter. The kernel can skip connections if others end during the listing.
     pub(crate) fn list(&mut self, addresses: &[IpAddr]) -> Vec<Connection> {
         // A program that listens on `::` has IPv6 sockets for its IPv4 clients, too.
         let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
@@ -86,7 +88,9 @@ fn request(kind: u16, flags: i32, family: u8, id: &SocketId) -> Request {
     Request { kind, flags, body: body.concat() }
 }
 
-/// Builds a program that accepts a socket by reaching its end, and refuses it by jumping beyond that.
+/// Builds a filter program for the sockets that have one of these local addresses. The kernel
+/// accepts a socket if the program reaches exactly its end, and skips it after a jump beyond the
+/// end.
 fn build_filter(addresses: &[IpAddr]) -> Vec<u8> {
     // The program is built from its end, because each jump has to know how much follows.
     let mut program = Vec::new();

@@ -104,15 +104,17 @@ impl Keeper {
             }
 
             if let Err(e) = self.wait_for_events(wake_at) {
-                // No deadline can be kept. The loop continues without waiting until all are gone.
+                // A keeper that can't wait for events can't keep deadlines. Act as if the daemon
+                // had ended: the loop then removes all VIPs, without waiting, and exits.
                 self.exit.error = Some(e);
                 self.tell_all(KeeperInput::DaemonEnded);
             }
         }
     }
 
-    /// Returns 1 up to a thousand VIPs, and one more for each further thousand. Each turn looks
-    /// at all of them, so there have to be fewer turns, with more frames in each.
+    /// Returns the factor for the pause between turns and for the frames in each turn: the number
+    /// of VIPs in thousands, rounded up. Each turn looks at all VIPs, so many VIPs need fewer,
+    /// larger turns.
     fn scale(&self) -> u32 {
         self.rows.len().div_ceil(VIPS_PER_SCALE_STEP).max(1) as u32
     }
@@ -122,7 +124,8 @@ impl Keeper {
         loop {
             let rows_at = self.run_turn(&mut change_time);
 
-            // After each of these two steps, the VIPs may have more to do.
+            // Start another turn after a dump or news from the fence, because the VIPs may have to
+            // react.
             let has_dumped = self.dump_addresses();
             if has_dumped {
                 continue;
@@ -184,7 +187,8 @@ impl Keeper {
 
         // Configured VIPs get time and frames before those of Services.
         for is_service in [false, true] {
-            // After many orders more will follow, and one may be for a configured VIP.
+            // During a burst of orders, the VIPs of Services get no time for changes. More orders
+            // are probably on their way, and one may be for a configured VIP.
             let has_to_wait = is_service && self.daemon.order_count >= MANY_ORDERS;
             let mut no_time = Duration::ZERO;
             let time_left = if has_to_wait { &mut no_time } else { &mut *change_time };
@@ -250,7 +254,7 @@ impl Keeper {
         self.check_deadlines(); // the kernel may have taken long
         self.rows[row].tell(KeeperInput::KernelAnswer(errno_of(result)));
 
-        // The event about this change would end the next wait.
+        // Read the kernel's event about this change now, so that it doesn't wake the loop again.
         self.read_host_events(1);
     }
 
@@ -297,12 +301,13 @@ impl Keeper {
         }
     }
 
-    /// Adds those VIPs of a family again that come before the node address or have a wrong prefix.
+    /// Removes and adds each held VIP of a family that has a wrong prefix, or that the kernel lists
+    /// before the node address and would therefore use as the source of multicast.
     fn move_vips_back(&mut self, is_ipv6: bool) {
         for row in &mut self.rows {
             if row.vip.address.is_ipv6() == is_ipv6 && row.must_move_back() {
-                // Open connections don't notice this. If adding fails, the event about the removal
-                // makes the keeper restore the VIP.
+                // `Renew` adds the VIP again, and open connections survive the gap. If adding
+                // fails, the kernel's event about the removal makes the keeper restore the VIP.
                 let _ = row.change(&mut self.host.route, AddressChange::Remove);
                 let _ = row.change(&mut self.host.route, AddressChange::Renew);
             }

@@ -122,7 +122,8 @@ impl Keeper {
             self.read_router_replies();
         }
 
-        // Before the orders, because frames that have waited are no answers to a new probe.
+        // Read frames before orders. Otherwise an old frame could be taken for the answer to a
+        // probe that has only just been ordered.
         self.read_frames(ready.claims, until);
         self.daemon.order_count = if ready.daemon { self.read_orders() } else { 0 };
 
@@ -146,13 +147,13 @@ impl Keeper {
     pub(super) fn read_host_events(&mut self, count: usize) {
         let received = receive_events(&self.host.events, count, RouteEvent::parse);
 
-        let mut has_new_link = false;
+        let mut has_link_news = false;
         for event in received.events {
             match event {
                 RouteEvent::Address(address) => self.on_address_changed(&address, true),
                 RouteEvent::AddressRemoved(address) => self.on_address_changed(&address, false),
-                RouteEvent::Link(link) => has_new_link |= self.set_link(link.index, Some(link)),
-                RouteEvent::LinkRemoved(link) => has_new_link |= self.set_link(link.index, None),
+                RouteEvent::Link(link) => has_link_news |= self.set_link(link.index, Some(link)),
+                RouteEvent::LinkRemoved(link) => has_link_news |= self.set_link(link.index, None),
             }
         }
 
@@ -162,7 +163,7 @@ impl Keeper {
             self.host.needs_links = true;
             self.host.needs_addresses = PerFamily { ipv4: true, ipv6: true };
         }
-        if has_new_link || self.host.needs_links {
+        if has_link_news || self.host.needs_links {
             self.update_links();
         }
     }
@@ -220,7 +221,8 @@ impl Keeper {
 
     /// Tells all VIPs about their interfaces. Chooses those that the configuration doesn't name.
     pub(super) fn update_links(&mut self) {
-        // If listing the interfaces fails, they are changing, so there will be another event.
+        // A failure to list the interfaces is ignored. It means that they are changing, so another
+        // event will cause another attempt.
         if self.host.needs_links
             && let Ok(links) = self.host.route.links()
         {
@@ -254,13 +256,14 @@ impl Keeper {
             return;
         }
 
-        // Prefer the interface with the node address, unless `rp_filter` is strict. Then only the
-        // interface with the best route gets packets: the cable, even if the node address is on Wi-Fi.
+        // Prefer the interface with the node address, unless its `rp_filter` is strict. With a
+        // strict filter, only the interface with the best route accepts packets. That may be the
+        // cable although the node address is on Wi-Fi.
         let node_link = self.node_address().and_then(|address| self.host.known.link_with(address));
         let preferred =
             node_link.filter(|link| !filters_by_route(&link.name)).map(|link| link.index);
 
-        // Moving adds a held VIP again, so expired holds have to end first.
+        // End expired holds first, because moving a held VIP adds it to the new interface.
         self.check_deadlines();
 
         let mut has_changed = false;
@@ -306,7 +309,8 @@ impl Keeper {
 
     /// Handles the messages that the daemon has sent, and returns their number.
     fn read_orders(&mut self) -> usize {
-        // The socket may have space again. If not, the next report finds that out.
+        // Assume that a full socket has space again. If it hasn't, sending the next report fails
+        // and sets `is_full` again.
         if self.daemon.is_full {
             self.daemon.is_full = false;
             self.tell_all(KeeperInput::SocketFull(false));
@@ -314,7 +318,8 @@ impl Keeper {
 
         for count in 0..MAX_ORDERS_PER_TURN {
             let Some(socket) = &self.daemon.socket else { return count };
-            // The reply to an order for an unknown VIP must not be dropped.
+            // Stop reading while the queue of reports is nearly full. An order for an unknown VIP
+            // is answered through that queue, and the answer must not be dropped.
             if self.lifecycle.is_backed_up() {
                 return count;
             }
@@ -359,7 +364,7 @@ impl Keeper {
                 self.lifecycle.queue_report(FromKeeper::Vip(vip, refused));
                 KeeperReport::Removed { hold, why: RemovalReason::Refused, took: Duration::ZERO }
             }
-            // The keeper only forgets VIPs that are gone.
+            // Confirming the removal is safe, because the keeper only forgets VIPs that are gone.
             KeeperOrder::Release { hold } | KeeperOrder::Expire { hold } => {
                 KeeperReport::Removed { hold, why: RemovalReason::Released, took: Duration::ZERO }
             }
@@ -372,7 +377,8 @@ impl Keeper {
     pub(super) fn on_daemon_closed(&mut self) {
         self.daemon.socket = None;
 
-        // The kernel reports the end of a child. Any other daemon counts as ended now.
+        // If the daemon is a child process, SIGCHLD will tell when it has ended. Otherwise the
+        // closed socket is the only sign, so the daemon counts as ended now.
         let is_child = self.daemon.process.is_some();
         self.tell_all(if is_child { KeeperInput::DaemonClosed } else { KeeperInput::DaemonEnded });
         self.reap_children();
@@ -382,7 +388,7 @@ impl Keeper {
         while let Some(signal) = self.signals.next_signal() {
             match signal {
                 Signal::SIGCHLD => self.reap_children(),
-                // The daemon handles it, unless it has just ended.
+                // Pass SIGHUP on to the daemon. Sending fails if the daemon has just ended.
                 Signal::SIGHUP => {
                     if let Some(daemon) = self.daemon.process {
                         let _ = process::send_hangup(daemon.pid);
@@ -408,8 +414,9 @@ impl Keeper {
     }
 }
 
-/// Returns each VIP with the interfaces that may speak for it: its own, and those on top of that.
-/// Containers in a macvlan network only reach their host through such a one.
+/// Returns pairs of a VIP and the index of an interface that may answer ARP for it: the VIP's own
+/// interface, and each interface stacked on top of it. Containers in a macvlan network can only
+/// reach their host through a stacked interface.
 fn list_arp_interfaces(rows: &[VipRow], host: &Host) -> Vec<(IpAddr, u32)> {
     let stacked: Vec<&Link> = host.links.values().filter(|link| link.parent.is_some()).collect();
 

@@ -32,12 +32,12 @@ pub(super) struct Fence {
 
 impl Keeper {
     /// Prepares the fence. Its tables are named after a VIP that no other keeper can have.
-    pub(super) fn open_fence(&mut self, locked: IpAddr) {
+    pub(super) fn open_fence(&mut self, locked_vip: IpAddr) {
         // The kernel seeds `RandomState`. Five of the eight bytes make the token.
-        let random_bytes = RandomState::new().hash_one(locked).to_ne_bytes();
+        let random_bytes = RandomState::new().hash_one(locked_vip).to_ne_bytes();
         let [token @ .., _, _, _] = random_bytes;
         let rules = FenceRules {
-            name: table_name(locked),
+            name: table_name(locked_vip),
             token,
             sources: vec![HoldSource::Sessions],
             max_holds: self.config.max_holds(),
@@ -46,12 +46,13 @@ impl Keeper {
             services_except: None,
         };
 
-        // Without a renewer, each renewal needs a transaction.
+        // If the renewer can't be opened, the fence still works, but each renewal needs a
+        // transaction.
         self.deadlines.set_renewer(FenceRenewer::open(&rules).ok());
         self.fence = Some(Fence { rules, sent_rules: None, has_tables: false });
     }
 
-    /// Handles an order to hold a VIP. Its deadline is read afterwards.
+    /// Handles an order to hold a VIP, and reads the current deadline of the hold's source.
     pub(super) fn begin_hold(&mut self, row: usize, hold: HoldId, source: HoldSource) {
         if let Some(fence) = &mut self.fence
             && !fence.rules.sources.contains(&source)
@@ -125,7 +126,8 @@ impl Keeper {
     fn start_transaction(&mut self) {
         let Some(transaction) = self.next_transaction() else { return };
 
-        // A hold may have expired just now. Its VIP must not pass when the timer starts again.
+        // Refresh the limits before choosing the entries. If a hold has just expired, its VIP must
+        // be blocked, or it would pass the fence when this transaction restarts the source's timer.
         self.read_limits();
 
         let mut entries = Vec::new();

@@ -9,8 +9,8 @@ mod fencing; // connects the VIPs with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
-mod router;
-mod vip; // one VIP // frames to and from the router of a pair
+mod router; // frames to and from the router of a pair
+mod vip; // one VIP
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
 use crate::deadline_thread::DeadlineKeeper;

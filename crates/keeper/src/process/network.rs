@@ -65,7 +65,8 @@ impl ExitSender {
 }
 
 impl Keeper {
-    /// Errors are ignored: the notice is repeated, and without it the peers wait for the lease.
+    /// Tells the peers that the daemon has ended and its VIPs are gone. Errors are ignored: the
+    /// notice is repeated, and a peer that misses it just waits until the lease expires.
     pub(super) fn send_exit_notice(&self) {
         let Some(sender) = &self.exit_sender else { return };
         let Some(peers) = &self.config.peers else { return };
@@ -75,8 +76,9 @@ impl Keeper {
         }
     }
 
-    /// Sends a frame about a VIP. A router that ignores announcements still learns from
-    /// a question for its own address.
+    /// Sends a frame about a VIP. After an announcement, it also asks for the router's MAC address
+    /// in the VIP's name: a router that ignores announcements still learns the sender of such a
+    /// request.
     pub(super) fn send_row_frame(&mut self, row: usize, kind: FrameKind) {
         let index = self.rows[row].ownership.interface_index;
         let vip = self.rows[row].vip.address;
@@ -97,8 +99,9 @@ impl Keeper {
         }
     }
 
-    /// Asks for the MAC addresses of the peers, from the interface with the node address. That corrects
-    /// the entries on both sides, for which a lease is too short otherwise:
+    /// Asks for the MAC addresses of the peers, from the interface with the node address. This
+    /// corrects the neighbour tables here and on the peers after a link has gone up or down. Left
+    /// alone, the tables could stay wrong for longer than a lease:
     ///
     /// - The kernel forgets its neighbours with the link, and only asks again once a second.
     /// - Wi-Fi answers ARP for the cable's address too, so the peers may send to a link that has gone.
@@ -149,7 +152,8 @@ impl Keeper {
             frames.paused_until = Some(now + FRAME_READ_INTERVAL);
         }
 
-        // After a freeze, the claims may be from an earlier holder.
+        // Drop the claims if the loop has woken up much too late. They may be old frames from an
+        // earlier holder of the VIP.
         let was_frozen = now - due >= MAX_CLAIM_AGE;
         if !was_frozen {
             for claim in claims {
@@ -183,7 +187,8 @@ impl Keeper {
         }
         row.tell(KeeperInput::Claim(claim.mac));
 
-        // A repeater may send this host's own defence back, from another MAC address.
+        // The sender is a rival holder if its frame has a defence mark other than ours. Our own
+        // mark can arrive too, because a repeater may send our frame back from another MAC address.
         let Some(their_mark) = claim.mark else { return };
         let Some(own_mark) = self.host.known.mac_of(claim.index).map(DefenceMark::of) else {
             return;

@@ -151,7 +151,8 @@ impl Keeper {
         }
         let vips_removed = self.run_until_exit();
 
-        // Copies of the VIPs must not answer until the next start, which replaces the tables.
+        // Delete the tables only if all VIPs are gone and no other interface has a copy of one.
+        // Otherwise the fence must keep them silent until the next start replaces the tables.
         let deletes_tables = vips_removed && !self.rows.iter().any(|row| row.situation.has_copy);
         self.worker.jobs.push(Job::Stop { deletes_tables });
         if let Some(worker) = worker {
@@ -255,7 +256,8 @@ impl HostWatch {
             Err(_) => needs_links = true, // interfaces keep changing, so the loop tries again
         }
 
-        // Each VIP asks for a dump of its family, but the node address may be in the other one.
+        // Ask for a dump of the addresses in the node address's IP family. The VIPs only ask for
+        // dumps of their own families, which may not include this one.
         let mut needs_addresses = PerFamily::default();
         if let Some(peers) = &config.peers {
             *needs_addresses.of_mut(peers.node_address) = true;

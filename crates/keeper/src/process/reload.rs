@@ -91,8 +91,8 @@ impl Keeper {
             fence.rules.max_holds = max_holds;
         }
 
-        // The daemon didn't know the Services of the last run yet. With fresh decisions, it gets all
-        // reports about their VIPs again.
+        // Reset the state of the VIPs that Services had in the last run, so that all reports about
+        // them are sent again. The daemon didn't know these VIPs yet when it got the first reports.
         for vip in std::mem::take(&mut self.config.old_services) {
             let Some(row) = self.find_row(vip.address) else { continue };
             let fence = *self.rows[row].decisions.fence();
@@ -115,7 +115,8 @@ impl Keeper {
                 continue;
             }
 
-            // A VIP that is still being removed has a row, and needs its lock.
+            // Another keeper has this VIP, so release the locks taken so far. A VIP that has a row
+            // keeps its lock: it is still being removed after an earlier reload.
             for unused in new_vips.filter(|other| self.find_row(*other).is_none()) {
                 locks.unlock(unused);
             }
@@ -140,7 +141,8 @@ impl Keeper {
         }
         self.reloads.lock_retry_at = is_any_taken.then(|| clock::now() + LOCK_RETRY_INTERVAL);
 
-        // Another keeper may have had the new VIPs until now.
+        // Report each newly locked VIP as not foreign. It may have been reported as foreign before,
+        // while another keeper had its lock.
         let new: Vec<_> =
             locked.iter().filter(|vip| self.find_row(vip.address).is_none()).cloned().collect();
         for vip in &new {

@@ -63,7 +63,9 @@ impl RouterReplies {
 impl Keeper {
     /// Sends a frame on the interface with this index. One that can't be sent is like one that gets lost.
     pub(super) fn send_to_router(&mut self, index: u32, entry: RouterEntry, frame: RouterFrame) {
-        // A write for any other address than a lock's would let the daemon steal a host's traffic.
+        // Only send from an IP address that is reserved as the pair's lock. A write makes the
+        // router send that address's traffic here, so the daemon could otherwise steal any host's
+        // traffic.
         let configured = self.config.peers.as_ref().and_then(|peers| peers.lock_address);
         if !frames::is_link_local_lock(entry.lock) && configured != Some(entry.lock) {
             return;
@@ -102,7 +104,9 @@ impl Keeper {
                     continue;
                 };
 
-                // A switch that floods also delivers the other node's replies, which prove nothing.
+                // Only pass on replies to this interface's MAC address. A switch that floods frames
+                // also delivers replies meant for the other node, which don't show that this node
+                // has the lock.
                 let is_for_this_node = self.host.known.mac_of(index) == Some(reply.to);
                 if is_for_this_node && let Some(daemon) = &self.daemon.socket {
                     let _ = send_message(daemon, &FromKeeper::Router(reply));

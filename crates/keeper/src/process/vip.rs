@@ -43,6 +43,8 @@ impl VipRow {
         let old_index = self.ownership.interface_index;
         self.ownership.interface_index = index;
         if index != old_index {
+            // Report the old interface as gone, even if another has replaced it. This ends the
+            // hold.
             if old_index != NO_INTERFACE {
                 self.tell(KeeperInput::Link { present: false, up: false });
             }
@@ -113,12 +115,15 @@ impl VipRow {
         self.situation = host.situation(self.ownership);
 
         let Situation { ours, foreign, has_copy, .. } = self.situation;
-        // For IPv6, the kernel only answers for addresses of the interface that was asked.
+        // A copy of the VIP on another interface only matters for IPv4. For IPv6, the kernel only
+        // answers for addresses of the interface that was asked.
         let has_copy = has_copy && self.vip.address.is_ipv4();
         let presence = VipPresence { ours: ours.is_some(), foreign, has_copy };
         self.tell(KeeperInput::AddressesDumped(presence));
 
-        // With a prefix length, the VIP brings its own route. IPv6 can do with a link-local address.
+        // Report if the interface has lost its own address, which provided the route to the
+        // clients. A VIP with a prefix length brings its own route, and for IPv6 a link-local
+        // address is enough.
         self.has_had_own_address |= self.situation.own.is_some();
         let needs_address =
             self.has_had_own_address && self.uses_arp() && self.vip.prefix_len.is_none();
@@ -133,7 +138,8 @@ impl VipRow {
             return self.remove(route);
         }
 
-        // With another prefix, the kernel would add a second address instead of renewing ours.
+        // If the VIP is present, keep its current prefix. With another prefix, the kernel would add
+        // a second address instead of renewing ours.
         let mut address = self.wanted();
         if let Some(ours) = self.situation.ours {
             address.network = ours.network;
@@ -148,7 +154,9 @@ impl VipRow {
     fn remove(&mut self, route: &mut Route) -> nix::Result<()> {
         let address = self.situation.ours.unwrap_or_else(|| self.wanted());
 
-        // If the VIP has a route, other VIPs may depend on it.
+        // The kernel may remove later addresses of the same network along with the VIP, which
+        // `remove_alone` prevents. If the VIP brought the network's route, other VIPs may be among
+        // them.
         if address.has_route || self.situation.has_secondaries {
             route.remove_alone(&address)?;
         } else {
@@ -158,7 +166,7 @@ impl VipRow {
         Ok(())
     }
 
-    /// Returns the VIP as the kernel should have it. Usually it is in no network, and changes no route.
+    /// Returns the VIP as the kernel should have it. Usually that is a /32 or /128 without a route.
     fn wanted(&self) -> HostAddress {
         let vip = self.vip.address;
         let mut prefix_len = IpNet::from(vip).prefix_len();
@@ -167,8 +175,9 @@ impl VipRow {
         if let Some(own) = self.situation.own
             && own.contains(&vip)
         {
-            // With the same prefix, the VIP is a secondary address. Only then do local programs
-            // connect to it from the node address, so that their connections survive a move.
+            // If the keeper translates the VIP's `spread` ports, give the VIP the prefix of the
+            // node address, which makes it a secondary address. Only then do local programs connect
+            // to the VIP from the node address, so that their connections survive a move.
             let is_routable_ipv4 = matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local());
             if is_routable_ipv4 && has_own_nat(&self.vip.spread) {
                 prefix_len = own.prefix_len();

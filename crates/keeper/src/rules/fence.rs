@@ -111,8 +111,10 @@ impl PacketKind {
     }
 }
 
-/// Keeps SSH, the API server and the kubelet from answering at the VIPs of Services. By this hook,
-/// kube-proxy has translated or taken the packets for their own ports.
+/// Returns a chain that drops new TCP connections to this host at the VIPs of Services, so that
+/// SSH, the API server and the kubelet don't answer there. Packets for a Service's ports aren't
+/// affected, because kube-proxy has handled them before. `other_vips` belong to no Service, and
+/// stay open.
 fn close_host_ports(other_vips: &[IpAddr]) -> Chain {
     let mut chain = Chain::hooked("services", "filter", NF_INET_LOCAL_IN, LAST_PRIORITY);
     // Only new connections are refused. This also passes replies to clients on this host.
@@ -137,8 +139,9 @@ impl FenceRules {
         TableId { family, name: self.name.clone() }
     }
 
-    /// Returns the token of the frames that renew a timer. It contains the timeout, so that the rules
-    /// of an earlier lease can't choose a longer one.
+    /// Returns the token of the frames that renew a timer. The token contains the timeout itself,
+    /// so that rules written for an earlier lease duration can't renew the timer for longer than
+    /// requested.
     pub(crate) fn renewal_token(&self, source: HoldSource, timeout: Duration) -> RenewalToken {
         let timeout_millis = timeout.as_millis() as u32;
 
@@ -151,7 +154,8 @@ impl FenceRules {
 
     /// Returns the tables in the families `arp` and `inet`, without their timers.
     ///
-    /// The kernel doesn't let rules change packets in a container with its own users.
+    /// `can_change_packets` is false in a container with its own user namespace, where the kernel
+    /// refuses rules that change packets.
     pub fn tables(&self, entries: &[(IpAddr, FenceEntry)], can_change_packets: bool) -> [Table; 2] {
         [self.arp_table(entries, can_change_packets), self.inet_table(entries)]
     }
@@ -169,14 +173,16 @@ impl FenceRules {
         }
     }
 
-    /// "The kernel never answers ARP for a VIP that the node doesn't hold" (docs/safety.md).
+    /// Returns the chain for outgoing ARP packets. It ensures that the kernel never answers ARP for
+    /// a VIP that the node doesn't hold (docs/safety.md).
     fn leaving_arp(&self, can_change_packets: bool) -> Chain {
         let mut leaving = Chain::hooked("leaving", "filter", NF_ARP_OUT, FIRST_PRIORITY);
         let is_on_other_interface = in_set(&[ARP_SADDR_IP], "guarded")
             .and(in_set(&[ARP_SADDR_IP], "bound"))
             .and(not_in_set(&[ARP_SADDR_IP, OIF], "interfaces"));
-        // If the VIP or a copy of it sends something, the kernel asks for the receiver in its name.
-        // That host has to answer, but must not believe that the VIP is here.
+        // `hide_sender` replaces the sender of an ARP request with 0.0.0.0. To deliver a packet
+        // from the VIP, the kernel sends ARP requests with the VIP as their sender. The asked host
+        // has to answer, but must not learn that the VIP is here.
         let hide_sender =
             ARP_OPERATION.is(ARP_REQUEST).and(ARP_SADDR_IP.set(constant(IpAddr::from([0; 4]))));
 
@@ -264,7 +270,7 @@ impl FenceRules {
 
     /// Accepts the packets whose address needs no fence, or is a held VIP whose timer runs.
     fn accept_held(&self, chain: &mut Chain, kinds: &[PacketKind]) {
-        // First, because this is the end for most packets.
+        // The rules for addresses without a fence come first, because they accept most packets.
         for PacketKind { condition, address, version } in kinds {
             let guarded = format!("guarded{version}");
             chain.rule(&[condition.clone(), not_in_set(&[*address], &guarded), accept()]);

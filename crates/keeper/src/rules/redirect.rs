@@ -52,11 +52,12 @@ fn table(name: &str, ip: &Ip, vips: &[ServedVip]) -> Option<Table> {
 fn chains(ip: &Ip, zone: u16) -> Vec<Chain> {
     let to = [ip.daddr, META_L4PROTO, TH_DPORT];
     let from = [ip.saddr, META_L4PROTO, TH_DPORT];
-    // A frozen keeper leaves a VIP in the map after the kernel has removed it.
+    // Only translate while this host has the VIP. The map can't show that: for example, a frozen
+    // keeper leaves a VIP in the map after the kernel has removed it.
     let is_here = FIB_DADDR_TYPE.is(LOCAL);
 
-    // This node may have seen packets of a client before it redirected them. In another zone, their
-    // old conntrack entries don't apply.
+    // Track redirected UDP packets in a conntrack zone of their own. In the default zone, a client
+    // may have an entry from before the redirection, which would prevent the translation.
     let mut apart = Chain::hooked("apart", "filter", NF_INET_PRE_ROUTING, RAW_PRIORITY);
     let use_zone = CT_ORIGINAL_ZONE.set(constant(&zone.to_ne_bytes()[..]));
     apart.rule(&[META_L4PROTO.is(UDP), in_set(&to, "own"), is_here.clone(), use_zone]);
@@ -67,8 +68,9 @@ fn chains(ip: &Ip, zone: u16) -> Vec<Chain> {
     arriving.rule(&[META_L4PROTO.is(TCP), SOCKET_WILDCARD.is(1u8), accept()]);
     arriving.rule(&[is_here.clone(), dnat_to(ip, map(&to, "own"))]);
 
-    // Programs on this node have the VIP as their source. A UDP server on all addresses
-    // would answer from there, which NAT doesn't expect.
+    // For clients on this node, translate both the destination and the source, which is the VIP
+    // too. A UDP server bound to all addresses would otherwise reply from the VIP, which NAT
+    // doesn't expect.
     let mut leaving = Chain::hooked("leaving", "nat", NF_INET_LOCAL_OUT, DNAT_PRIORITY);
     leaving.rule(&[is_here.clone(), dnat_to(ip, map(&to, "own"))]);
     let mut looping = Chain::hooked("looping", "nat", NF_INET_POST_ROUTING, SNAT_PRIORITY);
@@ -77,8 +79,8 @@ fn chains(ip: &Ip, zone: u16) -> Vec<Chain> {
     vec![apart, arriving, leaving, looping]
 }
 
-/// Returns another zone after this node's address has changed, because the kernel would
-/// redirect the packets of known clients to the old one.
+/// Returns the conntrack zone for redirected UDP packets: a hash of this node's addresses. The zone
+/// has to change with them, or old entries would keep sending known clients to an old address.
 fn udp_zone(node_addresses: BTreeSet<IpAddr>) -> u16 {
     let mut hash = CONNTRACK_ZONE;
     for byte in node_addresses.into_iter().flat_map(octets) {

@@ -38,7 +38,8 @@ pub fn table(ending: &EndingConnections) -> Table {
     let vip = ending.address;
     let ip = Ip::of(vip);
 
-    // A firewall could drop the segments as invalid.
+    // Keep the keeper's stray segments, which provoke the answers, out of connection tracking. A
+    // firewall could otherwise drop them as invalid.
     let mut untracked = Chain::hooked("untracked", "filter", NF_INET_LOCAL_OUT, FIRST_PRIORITY);
     untracked.rule(&[META_L4PROTO.is(TCP), TCP_ACKSEQ.is(&STRAY_SEGMENT_ACK[..]), notrack()]);
 

@@ -50,8 +50,8 @@ pub fn table_id(vip: IpAddr) -> TableId {
     TableId { family: Ip::of(vip).family, name: table_name(vip) + SPREAD_SUFFIX }
 }
 
-/// Returns the addresses that packets may be passed on to. DHCPv6 gives addresses without the prefix
-/// of their network.
+/// Returns the network within which packets may be passed on: that of `own`, widened to a /64 if
+/// its prefix is longer. DHCPv6 assigns addresses as a /128, without their network's prefix.
 pub fn neighbours(own: IpNet) -> IpNet {
     IpNet::new(own.addr(), own.prefix_len().min(64)).unwrap_or(own)
 }
@@ -69,7 +69,8 @@ pub fn table(served: &ServedVip, orders: &SpreadOrders) -> Option<Table> {
         return None;
     }
 
-    // The daemon names the servers. It must not have packets sent beyond this node's network.
+    // Ignore servers outside this node's network. The list comes from the unprivileged daemon,
+    // which must not be able to send the clients' packets elsewhere.
     let slots = orders.state.table(served.address);
     let servers = slots.into_iter().flat_map(|slots| &slots.servers);
     let others = servers
@@ -185,7 +186,8 @@ impl Rules<'_> {
     /// Begins a chain that passes packets on. Those that have been passed on already stay here.
     fn passing_chain(&self, name: &'static str) -> Chain {
         let mut chain = Chain::new(name);
-        // The zone of `redirect` only applies on the holder.
+        // Track all these packets in the default conntrack zone. The separate zone that `redirect`
+        // uses only applies while this node holds the VIP.
         let use_main_zone = CT_ORIGINAL_ZONE.set(constant(0u16));
         chain.rule(&[use_main_zone, self.is_marked(FOR_OWNER), accept()]);
         chain.rule(&[from_elsewhere(), accept()]);
@@ -205,8 +207,8 @@ impl Rules<'_> {
 
     /// Passes a packet of a shared slot on to its owner, with copies for the next and former owners.
     ///
-    /// These also need the first packet: it ends what their connection tracking remembers of an
-    /// earlier connection with the same ports.
+    /// The next and former owners even get a copy of a connection's first packet. It clears what
+    /// their connection tracking remembers of an earlier connection with the same ports.
     fn shared(&self, shared: Slots) -> Chain {
         let mut chain = Chain::new("shared");
         chain.rule(&[self.mark_copies(COPY)]);
@@ -222,8 +224,8 @@ impl Rules<'_> {
 
         // This node takes new connections in its own slots, and treats all other packets as copies.
         let owned_by_others = self.others.iter().fold(0, |slots, server| slots | server.owned);
-        let own = shared & !owned_by_others;
-        chain.rule(&[has_tcp_flag(SYN), self.in_slots(own), accept()]);
+        let own_slots = shared & !owned_by_others;
+        chain.rule(&[has_tcp_flag(SYN), self.in_slots(own_slots), accept()]);
         chain.rule(&[self.ip.ttl.set(constant(COPY))]);
         chain
     }
@@ -261,7 +263,8 @@ impl Rules<'_> {
         chain
     }
 
-    /// Drops packets that nothing on this node has taken. It may have fewer ports than the holder.
+    /// Drops packets for the VIP that the kernel would route onwards because no rule here has taken
+    /// them. That can happen if this node is configured with fewer ports than the holder.
     fn forwarded(&self) -> Chain {
         let mut chain = Chain::hooked("forwarded", "filter", NF_INET_FORWARD, TRACKED_PRIORITY);
         chain.rule(&[self.ip.daddr.is_not(self.vip), accept()]);
@@ -278,8 +281,9 @@ impl Rules<'_> {
         chain
     }
 
-    /// Redirects connections to this node's address. NAT only looks at their first packet, which
-    /// has that address already when it reaches the rules that publish ports there.
+    /// Returns the chains that redirect connections from the VIP to this node's address. NAT only
+    /// looks at a connection's first packet. That packet gets the node address early, so that it
+    /// matches the rules with which Docker or kube-proxy publish ports at the node address.
     ///
     /// If this node `can_serve` the ports, it also serves its own programs, and clients on other
     /// interfaces. Otherwise their packets go to the holder.
@@ -304,7 +308,7 @@ impl Rules<'_> {
                     ip.ct_original_daddr.is(vip),
                     to_ports(),
                     from.clone(),
-                    // With IPv6, the kernel's own checksum is wrong until the VIP is back.
+                    // Undo the early rule first. With IPv6, the checksum would be wrong otherwise.
                     ip.daddr.set(constant(vip)),
                     dnat_to(ip, constant(own.addr())),
                 ]);
@@ -314,8 +318,9 @@ impl Rules<'_> {
         chains
     }
 
-    /// With IPv6, programs on the holder have the VIP as their source (RFC 6724, rule 1). After a
-    /// move, the replies would go to the next holder.
+    /// Returns the chains that keep replies to local IPv6 clients on this host. A program on the
+    /// holder connects to the VIP from the VIP itself (RFC 6724, rule 1: prefer the same address).
+    /// After the VIP has moved, replies to that program would otherwise go to the next holder.
     fn replies(&self) -> [Chain; 2] {
         let Self { ip, vip, own, .. } = *self;
         let is_reply = (CT_DIRECTION.is(REPLY))
@@ -338,7 +343,8 @@ impl Rules<'_> {
         self.ip.saddr.is(self.vip).and(is_probe(self.ip))
     }
 
-    /// Requires that the hop limit is a mark, and at most this one.
+    /// Requires a hop limit from `LOWEST_MARK` to `max`. Such hop limits mark the packets that a
+    /// node has passed on.
     fn is_marked(&self, max: u8) -> Statement {
         self.ip.ttl.is_between(LOWEST_MARK, max)
     }

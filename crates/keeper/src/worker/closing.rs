@@ -107,8 +107,8 @@ impl ConnectionCloser {
         let _ = nft.delete(&reset_tables.ids);
     }
 
-    /// Closes some of the connections for which there was no time. Their clients no longer get a reset,
-    /// but the program notices it. Returns true if more are left.
+    /// Closes one batch of the queued connections. Returns true if more are left. If the VIP is
+    /// gone already, the clients get no reset, but the local program still notices the end.
     pub(crate) fn close_queued(&mut self) -> bool {
         if self.queued.is_empty() {
             return false;
@@ -156,7 +156,7 @@ impl ConnectionCloser {
     ) -> Option<&'a EndingConnections> {
         let Connection { local, remote, .. } = connection;
 
-        // A program on this host is the client of a port that all nodes serve.
+        // Keep the connection if a local program is the client of a port that all nodes serve.
         if ending.get(&remote.ip()).is_some_and(|vip| vip.lasting_ports.contains(&remote.port())) {
             return None;
         }

@@ -67,8 +67,10 @@ impl Serving {
         self.vips.iter().filter(|served| !served.spread.ports.is_empty())
     }
 
-    /// Returns true if an outdated table should stay. For `spread`, rules of the last run or for a
-    /// node address that is gone are better than none.
+    /// Returns true if a table should stay although it isn't among the wanted ones. A table for
+    /// `spread` stays while its VIP has or may have such ports, because outdated rules serve
+    /// clients better than no rules. They may be from the last run, or for a node address that is
+    /// gone.
     fn may_need(&self, id: &TableId) -> bool {
         if !id.name.ends_with(SPREAD_SUFFIX) {
             return false;
@@ -167,7 +169,7 @@ impl Worker {
             Some((self.jobs.as_fd(), PollInterest::Read)),
             Some((self.timer.as_fd(), PollInterest::Read)),
         ]);
-        // If the kernel has no memory for poll(2), look at everything.
+        // If poll(2) fails for lack of memory, treat all descriptors as ready.
         let [has_events, has_orders, _has_jobs, has_timer_expired] = ready.unwrap_or([true; _]);
 
         if has_events {
@@ -206,7 +208,8 @@ impl Worker {
             .push(Outcome::Closed(ending.iter().map(|connections| connections.address).collect()));
     }
 
-    /// Does a small part of the other work. Returns when the next one is due.
+    /// Does a small part of the work between jobs: closes queued connections, writes a table, and
+    /// watches the servers of `spread`. Returns when the next step is due.
     fn step(&mut self) -> Instant {
         if let Some(closer) = &mut self.closer {
             let are_more_queued = closer.close_queued();
@@ -221,7 +224,8 @@ impl Worker {
         let Some(orders) = &self.orders else { return next_write };
         let next_look = self.spread.look(&self.serving, orders);
 
-        // The report says that the kernel has the rules for these orders, so it waits for all tables.
+        // Send no report while tables remain to be written, because the report tells the daemon
+        // that the kernel has the rules for its orders.
         if next_write <= clock::now() {
             return next_write;
         }

@@ -286,7 +286,8 @@ impl Search {
         })
     }
 
-    /// Looks at some more connections. Returns true if they were the last ones.
+    /// Reads the next part of the kernel's list of connections, and records those in slots that
+    /// this node has formerly owned. Returns true at the end of the list.
     fn advance(&mut self) -> nix::Result<bool> {
         let Self { conntrack, served, server, found, closed, .. } = self;
         conntrack.continue_list(|tracked| {
@@ -311,8 +312,9 @@ impl Search {
 
     /// Returns the result, and when to search again.
     fn finish(mut self) -> SearchResult {
-        // Another node may get a new connection with the same ports as a closed one. If this node
-        // still tracked that, it would answer the copies of the new packets.
+        // Make the kernel forget the closed connections. A client may reuse their ports for a new
+        // connection to another node. With the old entry, this node would answer its copies of the
+        // new packets.
         for tracked in &self.closed {
             self.conntrack.forget(*tracked);
         }

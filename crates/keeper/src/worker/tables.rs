@@ -166,7 +166,8 @@ impl Tables {
         let result =
             self.write(&tables, &|transaction| start_timers(transaction, job, can_set_expiration));
         match result {
-            // In a container with its own users, rules must not change packets.
+            // Try again without the rules that change packets. The kernel refuses such rules in a
+            // container with its own user namespace.
             Err(Errno::EPERM) if self.can_change_packets => {
                 self.can_change_packets = false;
                 self.commit_fence(job)
@@ -197,7 +198,8 @@ impl Tables {
             }
         }
 
-        // Before the fence's first job, any table may be the fence of the last run.
+        // Delete nothing before the fence's first job. Until then, the names of the fence's tables
+        // are unknown, and a table that seems unused may be the fence of the last run.
         if self.fence.is_empty() {
             return next_write;
         }
@@ -224,7 +226,8 @@ impl Tables {
         let last_result = self.result(&table.id);
         let Err(errno) = self.write(std::slice::from_ref(table), &|_| {}) else { return };
 
-        // The errors of `spread` are part of its own report.
+        // Report a new error of a `redirect` table. Errors of `spread` reach the daemon in the
+        // `SpreadReport` instead.
         let is_redirect = !table.id.name.ends_with(SPREAD_SUFFIX);
         if is_redirect && last_result != Some(Err(errno)) {
             self.outcomes.push(Outcome::RedirectFailed(errno));
@@ -244,8 +247,9 @@ impl Tables {
         finish(&mut update);
         let mut result = self.nft.commit(update);
 
-        // An unknown table may have chains or sets that conflict with the new ones. Replacing it
-        // repairs anything, but a packet can miss both the old chains and the new ones.
+        // If the update has failed and the tables' old content is unknown, delete them and write
+        // them anew: old chains or sets may conflict with the new ones. This is only the fallback,
+        // because during a replacement a packet can miss both the old chains and the new ones.
         if result.is_err() && tables.iter().all(|table| self.written(&table.id).is_none()) {
             let mut replacement = Transaction::default();
             for table in tables {
@@ -271,7 +275,8 @@ impl Tables {
 
     /// Deletes tables. Returns when to try again if some have to stay for now.
     fn delete(&mut self, mut tables: Vec<TableId>) -> Instant {
-        // An orphan may be the fence of a dead keeper, which has to stay until its VIPs are gone.
+        // An orphan is a table named after a VIP that this keeper hasn't locked. It may be the
+        // fence of a dead keeper, so orphans stay until the VIPs of dead keepers are gone.
         let mut must_wait = false;
         if tables.iter().any(|id| self.is_orphan(id)) {
             let had_vips = Route::open().and_then(|mut route| remove_abandoned_vips(&mut route));
@@ -321,12 +326,16 @@ fn start_timers(transaction: &mut Transaction, job: &FenceJob, can_set_expiratio
             transaction.flush_set(table, &set);
         }
 
-        // The kernel could round a shorter time to 0, which means for ever. The fence stays closed.
+        // With too little time left, start no timer, which leaves the fence closed. The kernel
+        // could round the time down to 0, and would then never end the timer.
         if left < MIN_TIMEOUT {
             continue;
         }
 
-        // A later renewal may exceed the timeout, and nft(8) can't load such an element.
+        // If the kernel allows it, give the element a nominal timeout of at least `MAX_TIMEOUT`,
+        // which no hold exceeds. The element still expires after `left`. A renewal could otherwise
+        // set an expiration beyond the timeout, and nft(8) can't load a saved rule set with such an
+        // element.
         let timeout = if can_set_expiration { left.max(MAX_TIMEOUT) } else { left };
         for (table, key) in &elements {
             transaction.add_expiring(table, &set, &key.to_be_bytes(), timeout, left);

@@ -35,7 +35,8 @@ impl ApiAccessSource {
         }
     }
 
-    /// Reads the credentials. Tokens and certificates on disk are replaced while kube-vip runs.
+    /// Reads the server's address and the credentials. Nothing is cached, because other programs
+    /// replace tokens and certificates on disk while kube-vip runs.
     pub(crate) async fn read(&self) -> Result<Config, ApiError> {
         match self {
             Self::Pod => read_service_account(),
@@ -52,7 +53,8 @@ fn read_service_account() -> Result<Config, ApiError> {
 
 async fn read_kubeconfig(path: &Path) -> Result<Config, ApiError> {
     let Ok(file) = Kubeconfig::read_from(path) else {
-        // kube's error may quote the file, which has a private key. So find the reason again.
+        // The error of the `kube` crate is dropped, because it may quote the file, which contains a
+        // private key. Read the file again to tell an unreadable file from an invalid one.
         let why = match read_to_string(path) {
             Ok(_) => "it is not valid".to_owned(),
             Err(error) => error.to_string(),
@@ -62,7 +64,8 @@ async fn read_kubeconfig(path: &Path) -> Result<Config, ApiError> {
     };
     let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
 
-    // Read the token here, because kube would take the line break for a part of it.
+    // Read and trim the token here, because the `kube` crate would treat the file's final line
+    // break as a part of the token.
     if let Some(token_file) = config.auth_info.token_file.take() {
         config.auth_info.token = Some(read_to_string(token_file)?.trim().into());
     }

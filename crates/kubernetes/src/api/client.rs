@@ -136,13 +136,15 @@ impl ApiClient {
         result
     }
 
-    /// A second attempt has a new connection, new credentials, and perhaps another server.
+    /// Sends `request`, and repeats it once if that may help. The second attempt uses a new
+    /// connection, freshly read credentials, and perhaps another server.
     async fn try_up_to_twice(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
         let first = self.try_request(request).await;
 
         let is_worth_repeating = match &first {
             Ok(response) => response.status == UNAUTHORIZED,
-            // After a closed port, only another server can help.
+            // If the port is closed, only another server can help. The client may only switch
+            // servers if it isn't tied to `own_server`.
             Err(error) if error.is_closed => self.own_server.is_none(),
             Err(_) => true,
         };
@@ -164,10 +166,11 @@ impl ApiClient {
         result
     }
 
-    /// Finds this machine's server again if the machine has got another address.
+    /// Points `own_server` to this machine's new address if the machine has lost the old one.
     fn follow_own_server(&mut self) -> Result<(), ApiError> {
         let Some(server) = &mut self.own_server else { return Ok(()) };
         let old = server.ip();
+        // The kernel uses a destination as its own source address only if this machine has it.
         let is_still_local = old.is_loopback() || host::source_address_for(old) == Some(old);
         if is_still_local {
             return Ok(());
@@ -198,6 +201,8 @@ impl ApiClient {
         config.proxy_url = None;
         config.default_retry = false; // callers have deadlines
 
+        // A configured server at a VIP is replaced by this machine's server, because the response
+        // may decide which node gets that VIP.
         let stays_on_this_machine =
             self.own_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await;
         if stays_on_this_machine {

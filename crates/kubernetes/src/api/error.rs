@@ -79,16 +79,17 @@ impl ApiError {
     pub fn is_refusal(&self) -> bool {
         let is_client_error = (400..500).contains(&self.status);
         let is_overloaded = self.status == TOO_MANY_REQUESTS;
-        // A server that has just started doesn't know the roles yet, and then mentions RBAC.
+        // A server that has just started denies requests until it has loaded the roles. Such a
+        // denial mentions RBAC, and doesn't count as a refusal, because it passes by itself.
         let is_starting = self.message.contains(": RBAC: ");
 
         is_client_error && !is_overloaded && !is_starting
     }
 
-    /// Logs that kube-vip can't do `task`, unless the same problem has lasted since it was logged.
+    /// Logs that kube-vip can't do `task`. A lasting problem is logged only once.
     ///
-    /// Each missing permission is one problem, and so is a server that doesn't answer, whatever the
-    /// task was.
+    /// Problems are told apart by their cause, not by `task`: each missing permission is a problem
+    /// of its own, and all outages of the server count as one problem.
     pub fn log_error(&self, task: &str) {
         let problem = if self.is_refusal() {
             grant_command(&self.message).unwrap_or_else(|| self.message.clone())
@@ -123,6 +124,7 @@ impl fmt::Display for ApiError {
 /// `… is forbidden: User "USER" cannot VERB resource "RESOURCE" in API group "GROUP" …`
 fn grant_command(refusal: &str) -> Option<String> {
     let details = refusal.split(" is forbidden: ").nth(1)?;
+    // After splitting at the quotation marks, every second piece is a quoted value.
     let mut quoted = details.split('"').skip(1).step_by(2);
     let user = quoted.next()?;
     let resource = quoted.next()?;

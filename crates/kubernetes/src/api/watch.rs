@@ -125,6 +125,8 @@ impl ApiClient {
                 Ok(version) => {
                     let listed_at = now();
                     let error = self.follow_changes(collection, version, &mut on_event).await;
+                    // Earlier failures are only forgotten once a whole watch request has worked. A
+                    // successful list isn't enough, because each watch may still fail.
                     let has_outlasted_a_watch = now() - listed_at > WATCH_TIME + ANSWER_TIMEOUT * 2;
                     if has_outlasted_a_watch {
                         failures = 0;
@@ -134,7 +136,8 @@ impl ApiClient {
                 Err(error) => error,
             };
 
-            // A single failure is normal: servers restart, and versions expire.
+            // A first failure is only reported if it is a refusal. Other single failures are
+            // normal, because servers restart and resource versions expire.
             failures = failures.saturating_add(1);
             if failures > 1 || error.is_refusal() {
                 on_error(&error);

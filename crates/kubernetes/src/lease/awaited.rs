@@ -30,7 +30,7 @@ struct LeaseList {
     items: Vec<LeaseObject>,
 }
 
-/// Returns when the Go program is gone, with the Leases that it has left.
+/// Waits until the Go program is gone, and returns the Leases that it has left behind.
 pub(super) async fn wait_until_abandoned(
     client: &mut ApiClient,
     awaited: &[GoLease],
@@ -52,7 +52,8 @@ pub(super) async fn wait_until_abandoned(
                 }
             }
             Err(error) => {
-                // The Go program may have been unable to write, too, so the wait begins again.
+                // Restart the wait for all Leases. The outage may have kept a running Go program
+                // from renewing, so an unchanged Lease proves nothing.
                 observers.clear();
                 error.log_error("see if the Go program is still running");
                 runtime::sleep(error.retry_after).await;
@@ -62,7 +63,8 @@ pub(super) async fn wait_until_abandoned(
     }
 }
 
-/// Shows all Leases to their observers. Returns one that may still be in use.
+/// Returns one of `leases` that may still be in use. The loop doesn't stop at the first one,
+/// because each Lease's observer has to track how long its Lease stays unchanged.
 fn find_taken(
     observers: &mut BTreeMap<LeaseName, LeaseObserver>,
     leases: &[Leftover],
@@ -140,6 +142,7 @@ impl OwnServices {
             ApiRequest::get(format!("/api/v1/namespaces/{}/services/{name}", lease.namespace));
         let response = client.send_request(&request, ANSWER_TIMEOUT).await?;
         let is_own = match response.status {
+            // The Service's class is unknown, so the safe choice is to wait for its Lease.
             status::FORBIDDEN | status::NOT_FOUND => true,
             _ => {
                 let service: serde_json::Value = response.parse()?;

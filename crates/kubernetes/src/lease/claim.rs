@@ -42,7 +42,8 @@ pub struct LeaseSettings {
 }
 
 impl LeaseSettings {
-    /// Returns how long the others must wait for a hold of this duration.
+    /// Returns how long other nodes must wait until the VIPs of a hold of `duration` are gone.
+    /// Without a fence, the wait includes the time that the kernel needs to remove an expired VIP.
     fn duration_for_others(&self, duration: Duration, is_fenced: bool) -> Duration {
         if is_fenced { duration } else { duration + time_to_outlast(self.kernel_removal_delay) }
     }
@@ -273,7 +274,8 @@ impl LeaseClaim {
             return wants.keep;
         }
 
-        // Rule 2: only the pauses between reads count, not the time on the clock.
+        // Rule 2: a standby takes the Lease only after the record has stayed unchanged for the
+        // required time (`wait`). Only the pauses between answered reads count (`waited`).
         let Some(extra_delay) = wants.take_after else { return false };
         seen.waited >= seen.wait + extra_delay
     }
@@ -296,7 +298,8 @@ impl LeaseClaim {
         let holder = Some(self.settings.holder_identity.clone());
         let record = self.next_record(seen.record, holder, promised, wants.vip_note);
 
-        // Rule 1: the hold counts from the sending, because nobody can see the write earlier.
+        // Rule 1: the hold counts from the moment at which the write is sent, because no other node
+        // can see the write and begin its wait any earlier.
         let until = now + usable_part(duration) - REMOVAL_TIME;
         let hold = Some(Deadline { until, is_fenced: wants.is_fenced });
         self.start_write(seen.version, PendingWrite { sent_at: now, record, hold })
@@ -322,8 +325,9 @@ impl LeaseClaim {
         needed.min(MAX_DURATION).max(self.settings.lease)
     }
 
-    /// Returns how long the next record must make the others wait, so that it covers a hold of
-    /// `duration` and all earlier holds (rule 4). Remembers that time for later records.
+    /// Returns the duration to write into the next record, which tells other nodes how long to
+    /// wait, and advances `promised_until`. Rule 4: the wait must outlast both a new hold of
+    /// `duration` and all earlier holds of this node.
     fn extend_promise(&mut self, now: Instant, duration: Duration, is_fenced: bool) -> Duration {
         let needed = self.settings.duration_for_others(duration, is_fenced);
         let promised = needed.max(self.promised_until - now);
@@ -351,6 +355,7 @@ impl LeaseClaim {
             classes: self.classes.clone(),
         };
 
+        // A write that takes the Lease, unlike a renewal or a release, starts a new tenure.
         if !self.is_mine() {
             record.acquired_at = record.renewed_at.clone();
             record.transitions = record.transitions.saturating_add(1);
@@ -361,7 +366,8 @@ impl LeaseClaim {
     fn start_write(&mut self, replaced: LeaseVersion, write: PendingWrite) -> NextStep {
         debug_assert!(self.pending_write.is_none(), "only one request is under way at a time");
 
-        // Of two writes that name the same version, the API server refuses one.
+        // The request names the version that it replaces. If two nodes try to replace the same
+        // version, the API server refuses the second write.
         let expected = replaced.exists().then_some(replaced);
         let request = LeaseRequest::Write { expected, record: write.record.clone() };
 
@@ -370,7 +376,7 @@ impl LeaseClaim {
         NextStep::Send(request)
     }
 
-    /// Takes the answer to the last request.
+    /// Processes the API server's answer to the last request, and schedules the next read.
     pub(crate) fn on_response(&mut self, now: Instant, response: LeaseResponse) {
         self.is_asking = false;
         self.read_at = now + READ_PAUSE;
@@ -406,11 +412,15 @@ impl LeaseClaim {
         self.answered_at = Some(now);
     }
 
+    /// Processes the result of a read. An unchanged record advances this node's wait for the Lease,
+    /// and a changed record restarts the wait.
     fn on_read(&mut self, now: Instant, found: FoundLease) {
         // The default version stands for a Lease that doesn't exist.
         let (version, record) = found.unwrap_or_default();
 
-        // Rule 2: each answer without a change counts as one pause.
+        // Rule 2: a read that finds the record unchanged adds only the fixed pause between two
+        // reads to `waited`, not the time that has really passed. While the API server stalls, the
+        // holder can't renew the Lease, and that time must not count against the holder.
         if let Some(seen) = &mut self.seen
             && seen.version == version
             && seen.record == record
@@ -424,7 +434,8 @@ impl LeaseClaim {
             self.hold = None;
             self.other_wrote_at = now;
 
-            // Without recent contact, this node can't tell how old the change is.
+            // The last holder is only noted if the API server's previous answer was recent. After a
+            // longer gap, this node can't tell how long ago the record was written.
             self.last_holder = if self.has_contact(now) {
                 self.find_last_holder(&record, now, wait)
             } else {
@@ -446,7 +457,7 @@ impl LeaseClaim {
         version: &LeaseVersion,
         record: &LeaseRecord,
     ) -> Duration {
-        // Rule 3: a process needn't wait for itself.
+        // Rule 3: a record that names this very process may be replaced at once.
         if self.is_named_in(record) {
             return Duration::ZERO;
         }
@@ -456,8 +467,9 @@ impl LeaseClaim {
             return Duration::ZERO;
         }
 
-        // Rule 6: the Lease was deleted, or the database was restored. The last holder may not know
-        // that yet, and may have the longest hold, without a fence.
+        // Rule 6: a version number that hasn't grown means that the Lease was deleted, or that the
+        // database was restored. The last holder may not have noticed yet, and its record is lost.
+        // So wait for the worst case: the longest possible hold, without a fence.
         if let Some(seen) = &self.seen
             && version.number <= seen.version.number
         {
@@ -490,12 +502,13 @@ impl LeaseClaim {
         };
 
         if let Some(holder) = &new.holder {
-            // If this node ever replaces the record, then because its holder has fallen silent.
+            // The holder may still be alive, but the reason is only used once this node has taken
+            // the Lease from it, which requires that the holder has stopped renewing.
             let node = node_of(holder)?;
             return Some(LastHolder { node, reason: Reason::Lost, until: now + wait });
         }
 
-        // A release names nobody, but the record before it does.
+        // `new` is a release, which names no holder. The previous record names the releasing node.
         let node = node_of(self.holder()?)?;
         Some(LastHolder { node, reason: release_reason, until: now })
     }
@@ -505,7 +518,8 @@ fn round_up_to_seconds(time: Duration) -> Duration {
     Duration::from_secs(time.as_secs() + u64::from(time.subsec_nanos() > 0))
 }
 
-/// Returns the node of a `holderIdentity`. This program appends its run to the name. Others don't.
+/// Returns the node that a `holderIdentity` names. This program writes `NODE_RUN`, while the Go
+/// program writes only `NODE`.
 pub(crate) fn node_of(identity: &str) -> Option<NodeId> {
     let name = identity.rsplit_once('_').map_or(identity, |(name, _run)| name);
     NodeId::new(name).ok()

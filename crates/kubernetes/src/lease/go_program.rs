@@ -41,7 +41,8 @@ impl LeaseObserver {
             return LeaseState::Closed;
         }
 
-        // The Go program's Pods also count from when they have seen the last change.
+        // The wait counts from when this node first saw the current record, not from the record's
+        // timestamp. The Go program's Pods measure the expiry of a Lease in the same way.
         let wait = record.time_until_abandoned();
         let unchanged_since = match &self.seen {
             Some((known, since)) if *known == found => *since,

@@ -78,7 +78,8 @@ impl LeaseHolds {
         }
     }
 
-    /// Takes news about a VIP. Of an offer, only the fitness counts.
+    /// Records that this node's offer to hold a VIP has changed, or that the VIP was added to or
+    /// removed from its interface. Of an offer's fields, only the fitness is used.
     pub fn handle(&mut self, input: HoldInput, now: Instant) {
         let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
         let vip = self.vips.entry(ip).or_insert_with(|| Vip::new(now));
@@ -90,6 +91,8 @@ impl LeaseHolds {
                     vip.release(ip, reason, &mut self.events);
                 }
             }
+            // `is_added` describes the current hold. If the VIP has no hold, the report is
+            // outdated, and `is_added` stays false.
             HoldInput::Added(_) => vip.is_added = vip.hold != Hold::Absent,
             HoldInput::Removed(_) => vip.on_removed(now, self.deadline),
         }
@@ -125,7 +128,7 @@ impl LeaseHolds {
         self.claim.has_holder_of_other_classes()
     }
 
-    /// Takes the answer to the last request.
+    /// Processes the API server's answer to the last request.
     pub fn handle_response(&mut self, now: Instant, response: LeaseResponse) {
         self.claim.on_response(now, response);
     }
@@ -143,8 +146,9 @@ impl LeaseHolds {
             self.step_aside_until = None;
         }
 
-        // A holder whose fitness becomes poor gives the Lease up. If the node gets the Lease
-        // while its fitness is poor, there was no fitter one, so it stays.
+        // A holder whose fitness becomes poor gives the Lease up, so that a fitter node can take
+        // over. But a node that was already poor when it got the Lease keeps the Lease, because
+        // fitter nodes had the first chance and didn't use it.
         let fitness = self.common_fitness();
         if fitness != Fitness::Poor {
             self.accepts_poor_fitness = false;
@@ -180,9 +184,10 @@ impl LeaseHolds {
         }
     }
 
-    /// Returns how well this node could serve all VIPs that it can have.
+    /// Returns this node's fitness for the Lease as a whole.
     ///
-    /// The VIPs move together, so the worst one counts.
+    /// The VIPs move together, so the worst fitness counts. VIPs that this node can't hold at all
+    /// (below [`Fitness::Poor`]) are left out.
     fn common_fitness(&self) -> Fitness {
         if self.step_aside_until.is_some() {
             return Fitness::Unable;
@@ -207,7 +212,8 @@ impl LeaseHolds {
     fn hold_all(&mut self, now: Instant, deadline: Deadline) {
         debug_assert!(now < deadline.until, "only an unexpired hold allows VIPs");
 
-        // A new deadline would bring the VIPs of an expired hold back to life.
+        // Wait until all VIPs of an expired hold are removed. The deadline applies to all VIPs, so
+        // a new deadline would make the expired VIPs answer again.
         if self.vips.values().any(|vip| vip.hold == Hold::Leaving(Reason::NoQuorum)) {
             return;
         }
@@ -218,7 +224,8 @@ impl LeaseHolds {
             self.events.push_back(HoldEvent::Deadline(deadline));
         }
 
-        // A hold outlives a deletion of the Lease, but gets no further VIPs.
+        // If somebody has deleted the Lease, the hold is still valid although no record names this
+        // node. The node then keeps its VIPs, but acquires no further ones.
         if !self.claim.is_mine() {
             return;
         }
@@ -345,7 +352,8 @@ impl Vip {
         let must_report = match self.hold {
             Hold::Absent | Hold::Leaving(Reason::NoQuorum) => false,
             Hold::Acquired => true,
-            // The end of the hold overrides an orderly release that is under way.
+            // A VIP that is already leaving is reported again only if its hold has now expired
+            // (`NoQuorum`), because the expiry overrides the orderly release.
             Hold::Leaving(_) => reason == Reason::NoQuorum,
         };
 
@@ -355,6 +363,7 @@ impl Vip {
         }
     }
 
+    /// Ends the hold of a VIP that is no longer on its interface, and notes when and why it left.
     fn on_removed(&mut self, now: Instant, deadline: Deadline) {
         let reason = match self.hold {
             Hold::Leaving(reason) => reason,
@@ -362,6 +371,7 @@ impl Vip {
             _ => Reason::Unable,
         };
         if self.is_added {
+            // The hold has ended by its deadline, even if the removal is reported later.
             self.last_removal = Some(Removal { at: now.min(deadline.until), reason });
         }
 
@@ -379,7 +389,8 @@ impl Vip {
             }
             _ => None,
         };
-        // A hold that ended before the VIP was offered here may not have included the VIP.
+        // Another node's hold only counts if it lasted until the VIP was offered here. An earlier
+        // hold may not have included this VIP.
         let other_node =
             claim.last_holder().filter(|other| self.offered_at <= other.until).cloned();
 

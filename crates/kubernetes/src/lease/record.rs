@@ -52,7 +52,8 @@ pub struct LeaseRecord {
 }
 
 impl LeaseRecord {
-    /// Returns a release by this program.
+    /// Returns a record without a holder. Its duration is longer than [`GO_RELEASE_DURATION`],
+    /// which tells readers that this program has released the Lease, and not the Go program.
     pub(crate) fn released() -> Self {
         Self { duration: GO_PROGRAM_MARGIN, ..Self::default() }
     }
@@ -60,7 +61,8 @@ impl LeaseRecord {
     /// Returns true if the Go program has written this record.
     pub(crate) fn is_of_go_program(&self) -> bool {
         match &self.holder {
-            // Names of nodes have no underscore, and the Go program adds nothing to them.
+            // This program writes `NODE_RUN` as the holder. The Go program writes only the name of
+            // the node, which never contains an underscore.
             Some(holder) => !holder.contains('_'),
             None => self.duration <= GO_RELEASE_DURATION,
         }

@@ -157,7 +157,8 @@ async fn try_request(
     let path = lease_path(name);
     let http = match request {
         LeaseRequest::Get => ApiRequest::get(path),
-        // Unlike POST, this only needs the right to create a Lease of this name.
+        // PUT is also used to create the Lease. A permission for this one name is enough for PUT,
+        // while POST needs the permission to create any Lease in the namespace.
         LeaseRequest::Write { expected, record } => {
             ApiRequest::with_body("PUT", path, lease_json(name, expected.as_ref(), record))
         }
@@ -184,9 +185,10 @@ fn parse_response(request: &LeaseRequest, response: &ApiResponse) -> Option<Leas
                 Some(LeaseResponse::Written(version))
             }
             status::CONFLICT => Some(LeaseResponse::Conflict),
-            // The Lease was deleted. For a new Lease, this status means a missing namespace.
+            // The Lease to be replaced was deleted. When creating a Lease, NOT_FOUND is an error
+            // instead, because it means that the namespace is missing.
             status::NOT_FOUND if expected.is_some() => Some(LeaseResponse::Conflict),
-            // The Lease exists, and the write names no version.
+            // This node tried to create the Lease, but somebody else has created it first.
             status::UNPROCESSABLE if expected.is_none() => Some(LeaseResponse::Conflict),
             _ => None,
         },
@@ -247,7 +249,9 @@ impl LeaseObject {
     }
 }
 
-/// Any text but a known reason counts as [`VipNote::Incomplete`], which only costs a probe.
+/// Parses the annotation [`VIP_NOTE`]. Any text but a known reason counts as
+/// [`VipNote::Incomplete`]. That is safe: the next holder then checks first whether another machine
+/// uses the VIPs.
 fn parse_vip_note(text: &str) -> VipNote {
     match serde_json::from_value(text.into()) {
         Ok(reason) => VipNote::Left(reason),
@@ -259,7 +263,8 @@ fn non_empty(text: &str) -> Option<&str> {
     if text.is_empty() { None } else { Some(text) }
 }
 
-/// Returns the JSON text of a Lease. `version`: the one that it replaces.
+/// Returns the JSON text of a Lease. `version` is the version to replace, or `None` for a new
+/// Lease.
 fn lease_json(name: &LeaseName, version: Option<&LeaseVersion>, record: &LeaseRecord) -> String {
     let mut annotations = match record.addresses {
         VipNote::Present => serde_json::json!({}),

@@ -153,8 +153,8 @@ fn parse_id(text: &str) -> Option<String> {
     NodeId::new(text).is_ok().then(|| text.to_owned())
 }
 
-/// Only accepts harmless characters, because the name becomes part of a request, and of a command
-/// that people copy.
+/// Returns `text` if it consists of letters, digits, dots and dashes. Other characters are refused
+/// because the name becomes part of a request, and of a command that people copy.
 fn parse_node_name(text: &str) -> Option<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
     (is_valid && !text.is_empty()).then(|| text.to_owned())

@@ -53,7 +53,8 @@ pub(crate) struct StateOwner {
 }
 
 impl StateOwner {
-    /// Returns true if the cluster has none of the authorities that it had when the state was saved.
+    /// Returns true if the saved state seems to belong to another Kubernetes cluster: none of the
+    /// saved certificate authorities is still in use. Returns false if either list is unknown.
     pub(crate) fn has_other_authority(&self) -> bool {
         let saved = read_owner(&self.state_dir);
         if saved.is_empty() {
@@ -61,7 +62,8 @@ impl StateOwner {
         }
         let Some(current) = self.read_authorities() else { return false };
 
-        // While an authority is replaced, the cluster has both the old and the new one.
+        // One common authority is enough, because a cluster that replaces its authority has both
+        // the old and the new one for a while.
         let has_common_authority = saved.lines().any(|line| current.contains(line));
         !has_common_authority
     }
@@ -73,7 +75,7 @@ impl StateOwner {
             return;
         }
 
-        // The Raft log is on the same disk, and reports its errors.
+        // An error is ignored: writing the Raft log to the same disk fails too, and is reported.
         let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), current.as_bytes());
     }
 

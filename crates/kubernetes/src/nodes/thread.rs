@@ -174,7 +174,8 @@ pub fn start_nodes_thread(
 }
 
 impl Registry {
-    /// Sets or clears the problem of a task. After a change, reports the most basic problem left.
+    /// Sets or clears the problem of a task. After a change, reports the problem with reading the
+    /// Secret if there is one, or else the problem with writing it.
     fn report_problem(&self, task: Task, problem: Option<String>) {
         let mut problems = self.problems.borrow_mut();
         let known = match task {
@@ -186,8 +187,8 @@ impl Registry {
         }
         *known = problem;
 
-        let most_basic = problems.reading.as_ref().or(problems.writing.as_ref());
-        self.out.push(NodesEvent::Problem(most_basic.cloned()));
+        let first_problem = problems.reading.as_ref().or(problems.writing.as_ref());
+        self.out.push(NodesEvent::Problem(first_problem.cloned()));
     }
 
     async fn receive_inputs(self: Rc<Self>, inbox: ThreadInbox<NodesInput>) {
@@ -291,7 +292,8 @@ impl Registry {
                 continue;
             }
 
-            // The watch may be late, and may lack a Node that is new.
+            // Confirm the deletion with the API server. `machines` comes from a watch, which may
+            // lag behind and lack a Node that was just created.
             let current = self.fetch_machine(name).await?;
             if !current.is_in_service(name) {
                 deleted.insert(id.clone());
@@ -323,8 +325,9 @@ impl Registry {
             source: client.source.clone(),
         };
 
-        // The node holds nothing before the first check of the Lease, so this wait keeps it from
-        // acting on saved nodes that are outdated.
+        // The list of nodes that the previous process has saved may be outdated, so try to read the
+        // Secret first. This wait postpones the first `go_lease.check` below, and the node holds no
+        // VIPs until that check has reported its result.
         if writer.last.is_complete() {
             self.wait_for_secret(&owner).await;
         }
@@ -387,7 +390,8 @@ impl Registry {
     fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
         let Some(seen) = self.secret.borrow().clone() else { return };
 
-        // While the Secret is incomplete, the last content stays, unless it is another cluster's.
+        // An incomplete Secret doesn't replace the last known list of nodes. That list is only
+        // dropped if it was saved in another Kubernetes cluster.
         let found = if seen.found.is_complete() {
             seen.found
         } else if owner.has_other_authority() {
@@ -403,7 +407,9 @@ impl Registry {
             writer.last = found.clone();
             self.out.push(NodesEvent::Found(found));
         } else if found.is_complete() && !FoundNodes::is_saved(&owner.state_dir) {
-            let _ = found.save(&owner.state_dir); // the daemon reports a missing directory
+            // The list is unchanged, but its file is missing. An error is ignored here, because the
+            // daemon reports a missing state directory.
+            let _ = found.save(&owner.state_dir);
         }
         owner.confirm();
     }
@@ -424,17 +430,20 @@ impl Registry {
         let obstacle = find_registration_obstacle(writer, &machines, &seen.found);
         writer.deleted = self.find_deleted(&machines, &seen.found).await?;
         if obstacle.is_some() {
+            // Counting this node as deleted keeps the writer from registering it.
             writer.deleted.insert(writer.me.clone());
         }
         writer.log = self.log.borrow().clone();
 
-        // Each bootstrap has a delay, which never ends while no time counts.
-        let unchanged = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
+        // The writer only bootstraps after the Secret has been unchanged for some time. To forbid a
+        // bootstrap, pretend that the Secret has just changed.
+        let unchanged_for = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
         let fresh = Fresh { bootstrap: runtime::random_u64(), secret };
-        let pause = match writer.next_write(&seen.found, unchanged, fresh) {
+        let pause = match writer.next_write(&seen.found, unchanged_for, fresh) {
             NextWrite::Now(new) => {
                 write_secret(client, &self.settings.installation, &seen, &new).await?;
-                RESPONSE_TIMEOUT // the watch shows the result earlier
+                // This pause is an upper limit. It ends when the watch reports the changed Secret.
+                RESPONSE_TIMEOUT
             }
             NextWrite::After(delay) => delay,
             NextWrite::Nothing => Duration::MAX,
@@ -464,7 +473,8 @@ impl Registry {
         writer.deleted.clear();
 
         loop {
-            // A node that has left needs an API server to return, so it only leaves if one answers.
+            // If no API server answers, give up before anything is saved. A node that is marked as
+            // having left can't take part again without an API server.
             let seen = read_secret(client).await?;
 
             // A node that leaves never bootstraps, so it needs no random values.
@@ -473,7 +483,8 @@ impl Registry {
                 return Ok(());
             };
 
-            // The disk comes first: the next process must not vote while the Secret says "left".
+            // Save "left" to the disk before writing it into the Secret. Otherwise, after a crash
+            // in between, the restarted node would vote while the others count it as gone.
             new.save(&self.settings.state_dir).map_err(ApiError::no_response)?;
             let outcome = write_secret(client, &self.settings.installation, &seen, &new).await?;
             if outcome == WriteOutcome::Written {
@@ -522,8 +533,9 @@ fn find_registration_obstacle(
     }
 }
 
-/// Returns true if machines have registered, and each has a Node. In some clusters no machine
-/// finds its Node, and they work together nevertheless.
+/// Returns true if this machine must find its Kubernetes Node before it registers. That is required
+/// if other machines have registered and each has a Node in service. It isn't always required,
+/// because in some working clusters no machine can find its Node.
 fn is_node_name_needed(machines: &Machines, found: &FoundNodes) -> bool {
     if found.nodes.is_empty() {
         return false;
@@ -556,14 +568,17 @@ impl LeaseChecks {
         if self.is_closed { CLOSED_LEASE_CHECK_INTERVAL } else { OPEN_LEASE_CHECK_INTERVAL }
     }
 
-    /// Reads the Lease if that is due, and closes an abandoned one. Reports if the result is new.
+    /// Reads the Go program's Lease if a check is due. If the Lease is abandoned, closes it, so
+    /// that the Go program can't take it again. Tells `out` whether the Go program may hold VIPs:
+    /// after the first check, and then after each change.
     async fn check(&mut self, client: &mut ApiClient, out: &Queue<NodesEvent>) {
         if self.last_check.is_some_and(|last| now() < last + self.interval()) {
             return;
         }
 
-        // The node's start waits for the first check. That one may give up soon, because without
-        // an API server nobody can have a Lease for long.
+        // The first check has a short timeout, because the node's start waits for it. Without an
+        // answer, that check reports the Lease as free: the Go program can't keep a Lease for long
+        // while no API server answers.
         let limit = if self.last_check.is_none() { FIRST_CHECK_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.last_check = Some(now());
 
@@ -572,7 +587,7 @@ impl LeaseChecks {
             None => Some(LeaseState::Closed),
         };
         if state.is_none() && self.reported.is_some() {
-            return; // no answer is no news
+            return; // without an answer, the last report stays valid
         }
 
         self.is_closed = state == Some(LeaseState::Closed);
@@ -647,8 +662,9 @@ async fn write_secret(
     }
 }
 
-/// Tries to create the Secret's namespace, which a static Pod may do. A refusal is no error,
-/// because the manifests of other Pods contain the namespace.
+/// Tries to create the Secret's namespace, and ignores a refusal. A static Pod has the permission
+/// to create it. Other Pods don't need the permission, because their manifests create the
+/// namespace.
 async fn create_namespace(client: &mut ApiClient) -> Result<(), ApiError> {
     let body = format!(r#"{{"metadata": {{"name": "{NAMESPACE}"}}}}"#);
     let request = ApiRequest::with_body("POST", "/api/v1/namespaces", body);

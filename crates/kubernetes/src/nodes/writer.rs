@@ -92,16 +92,23 @@ pub enum NextWrite {
 }
 
 impl NextWrite {
-    /// Writes `content` once the Secret, so far `unchanged`, has been so for the whole `delay`.
-    fn delayed(content: FoundNodes, delay: Duration, unchanged: Duration) -> Self {
-        if unchanged < delay { Self::After(delay - unchanged) } else { Self::Now(content) }
+    /// Decides to write `content` if the Secret has been unchanged for at least `delay`. Otherwise
+    /// returns the time that is left to wait.
+    fn delayed(content: FoundNodes, delay: Duration, unchanged_for: Duration) -> Self {
+        if unchanged_for < delay { Self::After(delay - unchanged_for) } else { Self::Now(content) }
     }
 }
 
 impl SecretWriter {
-    /// Decides what should replace `found`, which the Secret has said for the time `unchanged`.
-    pub fn next_write(&self, found: &FoundNodes, unchanged: Duration, fresh: Fresh) -> NextWrite {
-        // What this node knows better than the Secret is written at once.
+    /// Decides what to write into the Secret, and when. `found` is the Secret's current content,
+    /// and `unchanged_for` says how long the Secret has had this content.
+    pub fn next_write(
+        &self,
+        found: &FoundNodes,
+        unchanged_for: Duration,
+        fresh: Fresh,
+    ) -> NextWrite {
+        // Corrections are written at once: deleted content, outdated entries and newer voters.
         let mut new = self.restore_if_deleted(found);
         self.update_entries(&mut new);
         self.update_voters(&mut new);
@@ -119,17 +126,17 @@ impl SecretWriter {
             bootstrap_with(&mut new, choose_bootstrap_nodes(found), fresh);
             let has_preferred = found.nodes.values().any(|node| node.is_preferred);
             let delay = if has_preferred { BOOTSTRAP_DELAY } else { LONG_BOOTSTRAP_DELAY };
-            return NextWrite::delayed(new, delay, unchanged);
+            return NextWrite::delayed(new, delay, unchanged_for);
         }
 
         if self.has_this_bootstrap(found) && self.may_bootstrap_anew(found) {
             bootstrap_with(&mut new, BTreeSet::from([self.me.clone()]), fresh);
-            return NextWrite::delayed(new, self.delay_before_new_bootstrap(found), unchanged);
+            return NextWrite::delayed(new, self.delay_before_new_bootstrap(found), unchanged_for);
         }
 
         if found.nodes.values().any(|node| node.has_left) {
             new.nodes.retain(|_, node| !node.has_left);
-            return NextWrite::delayed(new, FORGET_DELAY, unchanged);
+            return NextWrite::delayed(new, FORGET_DELAY, unchanged_for);
         }
         NextWrite::Nothing
     }
@@ -179,17 +186,20 @@ impl SecretWriter {
         if had_log { LogState::Lost } else { written }
     }
 
-    /// Returns true if this node is a voter that must have had the Raft log.
+    /// Returns true if the Secret lists this node as a voter, and that proves that this node once
+    /// had the Raft log.
     fn vote_proves_log(&self, found: &FoundNodes) -> bool {
         if !found.voters.names.contains(&self.me) {
             return false;
         }
-        // Only a bootstrap node votes without the Raft log.
+        // Only the initial voters of a bootstrap are listed before they have the Raft log. Any
+        // later list of voters is therefore proof enough.
         if !found.voters.are_bootstrap_nodes() {
             return true;
         }
 
-        // A single bootstrap node has the Raft log before any other node.
+        // If this node is the only initial voter, only it can have created the Raft log. So if any
+        // node has the log, this node has had it, too.
         let log_exists = found.nodes.values().any(|node| node.log == LogState::Kept);
         found.voters.names.len() == 1 && log_exists
     }
@@ -210,24 +220,32 @@ impl SecretWriter {
         }
     }
 
-    /// Returns true if the cluster is stuck, and the voters that aren't gone can't be a quorum
-    /// without this node. The rules are at the top of this file.
+    /// Returns true if this node may replace a stuck cluster by a new one. That is only safe if the
+    /// old cluster's remaining voters can't form a quorum without this node.
+    ///
+    /// The voters in the Secret (`found`) are a copy. The real list, in the Raft log, may have one
+    /// voter more or one fewer. The top of this file has the whole proof.
     fn may_bootstrap_anew(&self, found: &FoundNodes) -> bool {
         let voters = found.voters.names.len();
         let remaining = found.voters.names.iter().filter(|id| found.can_vote(id)).count();
 
-        // Rule 2: less than half are no quorum, even of a list that differs by one.
+        // Rule 2: if fewer than half of the Secret's voters remain, the real list has no quorum
+        // either, even with one voter more or fewer. Any node may bootstrap.
         if remaining * 2 < voters {
             return true;
         }
 
-        // Rule 3: exactly half can only be a quorum all together, so one of them may go ahead.
+        // Rule 3: if exactly half remain, the real list may have a quorum: 2 of 4 in the Secret may
+        // really be 2 of 3. But such a quorum needs every remaining voter. So a remaining voter may
+        // bootstrap, because it thereby stops voting in the old cluster.
         let is_remaining = self.is_remaining_voter(found);
         if is_remaining && remaining * 2 == voters {
             return true;
         }
 
-        // The smallest majority needs this node, too. It is only stuck during a change of voters.
+        // If a bare majority remains, such as 2 of 3, each quorum again needs every remaining
+        // voter. But such a cluster normally works. It is only stuck if a change of voters is under
+        // way, and the new voters have no quorum.
         let is_needed = is_remaining && remaining * 2 == voters + 1;
         is_needed && self.is_change_stuck(found)
     }
@@ -239,16 +257,17 @@ impl SecretWriter {
     /// Returns how long the Secret must stay unchanged before this node bootstraps anew.
     fn delay_before_new_bootstrap(&self, found: &FoundNodes) -> Duration {
         let mut turn = Duration::ZERO;
-        // A voter goes first, because it can keep its VIPs.
+        // A node that isn't a remaining voter waits longer. A voter should bootstrap first, because
+        // a voter can keep its VIPs.
         if !self.is_remaining_voter(found) {
             turn += BOOTSTRAP_DELAY;
         }
-        // A node without the Raft log goes last, because the others may not reach it.
+        // A node without the Raft log waits longer, because the other nodes may not reach it.
         if self.log.voters.is_none() {
             turn += BOOTSTRAP_DELAY;
         }
 
-        // Rule 1: by then, no grant of a gone voter is left.
+        // Rule 1: wait for longer than any lease, so that all grants of gone voters have expired.
         time_to_outlast(self.log.longest_lease) + NOTICE_TIME + turn
     }
 
@@ -264,7 +283,8 @@ impl SecretWriter {
     }
 }
 
-/// A new voter only counts if it has the Raft log, because otherwise it accepts no leader.
+/// Returns true if the node `id` could vote after the pending change of voters. A node that the
+/// change adds only counts if it has the Raft log, because otherwise it accepts no leader.
 fn can_vote_after_change(found: &FoundNodes, id: &str) -> bool {
     let is_old_voter = found.voters.names.contains(id);
     let has_log = found.nodes.get(id).is_some_and(|node| node.log == LogState::Kept);
@@ -275,7 +295,8 @@ fn can_vote_after_change(found: &FoundNodes, id: &str) -> bool {
 fn bootstrap_with(new: &mut FoundNodes, bootstrap_nodes: BTreeSet<String>, fresh: Fresh) {
     debug_assert!(!bootstrap_nodes.is_empty(), "only a registered node bootstraps");
 
-    // An administrator may have chosen the secret for the first bootstrap.
+    // A secret that exists before the first bootstrap is kept, because an administrator may have
+    // chosen it. Each later bootstrap gets a new secret, which shuts out the old cluster.
     let has_chosen_secret = !new.is_complete() && !new.secrets.is_empty();
     if !has_chosen_secret {
         new.secrets = vec![fresh.secret];

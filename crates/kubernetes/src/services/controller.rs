@@ -169,9 +169,13 @@ struct FinishedWrite {
 }
 
 impl WrittenUpdate {
+    /// Records a successful write, and when to repeat it if the plan still contains the update.
     fn after_success(write: DueWrite) -> Self {
         let retry_at = match write.update {
+            // Another controller may overwrite the status.
             ServiceUpdate::SetStatus(..) => Some(now() + STATUS_REWRITE_INTERVAL),
+            // The first round reports nothing. It only starts the cloud provider's time to clean
+            // up.
             ServiceUpdate::ReportDeletion(_) if write.earlier_writes == 0 => {
                 Some(now() + CLEANUP_TIME)
             }
@@ -278,8 +282,9 @@ impl ServiceController {
             self.inventory_changed.notify();
         }
 
-        // The Go program's role can't read the pools. That is fine while a cloud provider chooses
-        // the VIPs, and kube-vip only serves requests.
+        // Errors about the ConfigMap of pools aren't logged if kube-vip only serves requested VIPs.
+        // A cloud provider then chooses the VIPs, and kube-vip may run with the RBAC role of the Go
+        // program, which isn't allowed to read the ConfigMap.
         let only_serves_requests =
             self.settings.allowed.iter().all(|pool| pool.range.requested_only);
         if collection == POOLS && only_serves_requests {
@@ -571,7 +576,8 @@ impl ServiceController {
 
     /// Queues an event for this machine's Node, and wakes the event writer.
     fn report_on_node(&self, notice: &Notice) {
-        // Like kubelets, `kubectl describe` takes the name of a Node for its uid.
+        // The Node's name also serves as its uid. Kubelets write their events that way, and
+        // `kubectl describe node` looks for events with that uid.
         let name = self.node_name();
         let node = ObjectMeta { uid: name.clone(), name, ..ObjectMeta::default() };
 

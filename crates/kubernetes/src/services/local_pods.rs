@@ -105,7 +105,8 @@ impl LocalPods {
         };
     }
 
-    /// Returns `None` if the Service with this key has a ready Pod here.
+    /// Returns why this machine's Pods make it a bad holder for `service` (`namespace/name`), or
+    /// `None` if the Service has a ready Pod here.
     pub fn find_obstacle(&self, service: &str) -> Option<Obstacle> {
         let first = SliceKey { service: service.to_owned(), slice: String::new() };
         let slices = self.0.range(first..).take_while(|(key, _)| key.service == service);

@@ -145,16 +145,17 @@ impl Machines {
         self.0.get(name).is_some_and(|machine| !machine.is_out_of_service)
     }
 
-    /// Returns true if the machine belongs to the control plane, or if there are no such Nodes. The
-    /// latter is the case while `kubeadm init` runs.
+    /// Returns true if the machine `name` is preferred as a voter, because it belongs to the
+    /// control plane. While no Node has the control plane's label, as during `kubeadm init`, every
+    /// machine is preferred.
     pub(crate) fn should_vote(&self, name: Option<&str>) -> bool {
         let machine = name.and_then(|name| self.0.get(name));
         let has_control_plane = self.0.values().any(|machine| machine.is_control_plane);
         !has_control_plane || machine.is_some_and(|machine| machine.is_control_plane)
     }
 
-    /// Returns why other machines are a better choice for Services than this one. Only `candidates`
-    /// run kube-vip.
+    /// Returns why other machines are a better choice for Services than the machine `name`. It is
+    /// only compared with `candidates`, the names of the other machines that run kube-vip.
     pub(crate) fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<Obstacle> {
         let machine = self.0.get(name)?;
         if !machine.is_ready {

@@ -25,8 +25,9 @@ fn local_networks() -> impl Iterator<Item = IpNet> {
     networks.filter(|network| !is_single_address(*network) && !network.addr().is_loopback())
 }
 
-/// Returns the first and the last address of this machine's networks. They are for the whole network
-/// (RFC 919; RFC 4291, section 2.6.1), unless it has only two (RFC 3021).
+/// Returns the first and the last address of each of this machine's networks. No machine can have
+/// these addresses (RFC 919; RFC 4291, section 2.6.1). Networks of only two addresses are skipped,
+/// because both of their addresses are usable (RFC 3021).
 pub(crate) fn reserved_addresses() -> Vec<IpAddr> {
     local_networks()
         .filter(|network| network.max_prefix_len() - network.prefix_len() > 1)

@@ -111,8 +111,8 @@ impl KubernetesService {
         format!("{}/{}", self.metadata.namespace, self.metadata.name)
     }
 
-    /// Returns the annotation with this name, after any of the known prefixes. MetalLB writes some
-    /// names with other capital letters.
+    /// Returns the value of the annotation `PREFIX/name`, for any known prefix. The case of `name`
+    /// is ignored, because MetalLB capitalizes some names differently.
     fn annotation(&self, name: &str) -> Option<&str> {
         for (key, text) in &self.metadata.annotations {
             let Some(found_name) = strip_known_prefix(key) else { continue };
@@ -228,7 +228,8 @@ impl KubernetesService {
 
     /// Returns the ports that all nodes with a ready Pod serve.
     pub fn spread_ports(&self) -> impl Iterator<Item = SpreadPort> {
-        // Spreading would break the affinity: a node that gets its first Pod takes over clients.
+        // A Service whose clients must stay with one Pod isn't spread over the nodes, because a
+        // node that gets its first Pod would take over clients from the other nodes.
         let is_sticky = self.spec.session_affinity == "ClientIP";
         let is_spread =
             self.needs_local_pod() && !is_sticky && self.annotation("spread") != Some("false");

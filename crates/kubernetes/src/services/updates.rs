@@ -42,7 +42,8 @@ pub(crate) fn describe_update(
     let current = join_all(service.status_addresses());
     match update {
         ServiceUpdate::SetStatus(_, vips) => describe_new_status(vips, earlier_writes),
-        // The cloud provider has time until the update is repeated.
+        // A pending deletion is only reported when the update is repeated, so that the cloud
+        // provider has time to finish the deletion.
         ServiceUpdate::ReportDeletion(_) if earlier_writes == 0 => None,
         ServiceUpdate::ReportDeletion(_) => Some(describe_stuck_deletion(&service.metadata)),
         ServiceUpdate::ReportRefusal(_, why) if current.is_empty() => {
@@ -69,6 +70,8 @@ pub(crate) fn describe_update(
     }
 }
 
+/// Returns what to tell the owner after `vips` were written to a Service's status. If the same
+/// status had to be written a second time, another program must have overwritten it.
 fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
     let list = join_all(vips);
     match earlier_writes {
@@ -166,8 +169,9 @@ pub(crate) async fn write_event(
     check_response(event, result).await
 }
 
-/// Checks the response to a write. It also succeeded if the object has been deleted or changed,
-/// because the watch reports that.
+/// Checks the response to a write. A write to an object that was deleted or changed meanwhile
+/// counts as done, because the watch reports the change, which leads to a new plan. After a
+/// failure, waits for as long as the server has asked.
 ///
 /// # Errors
 /// The request should be tried again.
@@ -187,7 +191,8 @@ async fn check_response(
     Err(error)
 }
 
-/// Creates the request for an event, which `kubectl describe` shows. `kind`: that of the object.
+/// Returns a request that creates an event, which `kubectl describe` shows for `object`. `kind` is
+/// the object's kind, such as `Service`.
 pub(crate) fn event_request(kind: &str, object: &ObjectMeta, notice: &Notice) -> ApiRequest {
     let event_type = if notice.level == Level::Warn { "Warning" } else { "Normal" };
     let namespace = if object.namespace.is_empty() { "default" } else { &object.namespace };

@@ -9,7 +9,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// With a long lease, a peer may take longer than `status` waits.
+/// The longest wait for a peer's report. The usual request timeout grows with the lease, and could
+/// be longer than `status` waits.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Cluster {

@@ -19,7 +19,8 @@ pub(crate) struct LoopDelay {
 }
 
 impl LoopDelay {
-    /// Returns true if a delay comes close to `margin`, with which a node loses its VIPs.
+    /// Returns true if `delay` is more than half of `margin`. The margin is how late this node can
+    /// react without losing its VIPs.
     pub(crate) fn is_risky(delay: Duration, margin: Duration) -> bool {
         delay > margin / 2
     }

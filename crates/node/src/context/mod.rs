@@ -106,7 +106,8 @@ impl Context {
         }
     }
 
-    /// Passes an input to the core. Never blocks: the loop carries out what follows from it.
+    /// Passes an input to the core, and wakes the driver, which carries out the resulting outputs
+    /// later. Never blocks.
     pub(crate) fn handle(&self, input: Input) {
         self.core.borrow_mut().handle(input, now());
         self.has_outputs.notify();
@@ -203,8 +204,8 @@ impl Context {
         true
     }
 
-    /// Starts a part that the others don't need. If that fails, `status` shows why, and it is tried again
-    /// until it works.
+    /// Calls `try_start` until it succeeds, for a part without which the rest of the node can run.
+    /// Meanwhile, `status` shows the last error.
     pub(crate) async fn start_part<T, E: Display>(
         &self,
         part: Part,
@@ -260,7 +261,8 @@ impl Context {
         let pinged_at = self.keeper_pinged_at.get();
         runtime::sleep(time).await;
 
-        // An answer clears the time, and a later ping sets another one.
+        // `keeper_pinged_at` is the time of the oldest unanswered ping. It only changes after an
+        // answer, which clears it. A later ping may have set it again since.
         self.keeper_pinged_at.get() != pinged_at
     }
 
@@ -281,11 +283,13 @@ impl Context {
             }
         }
 
-        // Nodes that find each other have no list to go by.
+        // The members aren't agreed yet, so the peers in the file are counted instead. Nodes that
+        // find each other through Kubernetes have no peers in their file, and hence no quorum yet.
         if matches!(self.inventory().voters, Voters::Chosen(_)) {
             return false;
         }
         let present = peers.iter().filter(|peer| peer.is_present).count();
+        // Half of the peers and this node together are more than half of all nodes.
         present * 2 >= peers.len()
     }
 

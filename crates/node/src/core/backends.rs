@@ -47,12 +47,13 @@ enum Disadvantage {
 }
 
 impl BackendComparison {
-    /// Returns true if there is nothing to compare, and nothing to take back.
+    /// Returns true if no pool is dead, and no VIP is still marked as better served by a peer.
     pub(super) fn is_idle(&self) -> bool {
         self.dead_pools.is_empty() && self.worse.is_empty()
     }
 
-    /// Compares this node's dead pools with what the peers say.
+    /// Marks each VIP with a load balancer whose backends all fail here, but work on a peer that
+    /// could hold the VIP. A mark becomes lasting after the `patience` of its pool.
     ///
     /// Returns the VIPs for which [`Self::counts`] may have changed.
     pub(super) fn update(

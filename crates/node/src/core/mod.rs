@@ -13,8 +13,8 @@
 pub(crate) mod backends; // whether a VIP should go where its backends can be reached
 pub(crate) mod event; // what becomes a log line
 mod sessions; // this node's voter and candidate
-mod story;
-pub(crate) mod vip; // the life of one VIP on this node // the lines of `--log debug`
+mod story; // the lines of `--log debug`
+pub(crate) mod vip; // the life of one VIP on this node
 
 use crate::core::backends::{BackendComparison, DeadPool};
 use crate::core::event::LogEvent;
@@ -201,14 +201,15 @@ impl Entry {
         }
     }
 
-    /// Runs `unable` when a fault begins to keep the VIP away, and `lost` when it ends. A holder isn't
-    /// unable, even if it only has the VIP because no other node is better.
+    /// Runs the `unable` hook when a fault begins to keep the VIP off this node, and the `lost`
+    /// hook when the fault ends. `unable` never runs on the holder, even if the holder has a fault.
     fn report_fault(&mut self, has_fault: bool, now: Instant) {
-        let is_away = self.vip.stage.is_standby();
-        let is_unable = has_fault && is_away && self.vip.settings.has_unable_hook;
+        let is_standby = self.vip.stage.is_standby();
+        let is_unable = has_fault && is_standby && self.vip.settings.has_unable_hook;
 
         match self.fault_report {
-            // A fault that is there from the start is no news.
+            // Run no hook for a fault that has been there since the VIP was configured: `unable`
+            // only reports a change.
             FaultReport::NoFault { counts_from } if is_unable && now < counts_from => {
                 self.fault_report = FaultReport::Untold;
             }
@@ -217,8 +218,9 @@ impl Entry {
                 self.fault_report = FaultReport::Told;
             }
             FaultReport::Told if !is_unable => {
-                // A VIP that is arriving has replaced `unable` with `gaining` already.
-                if is_away {
+                // The `unable` state is over. A standby reports that by running `lost` again. If
+                // the VIP is arriving instead, the `gaining` hook has already been called.
+                if is_standby {
                     self.vip.repeat_hook();
                 }
                 self.fault_report = FaultReport::NoFault { counts_from: now };
@@ -317,6 +319,8 @@ impl Core {
         self.settle(now);
         self.look_for_rivals(now);
 
+        // A voter is quiet (it grants nothing) only after its start, so a change means that the
+        // quiet time has ended.
         if was_quiet != self.is_quiet() {
             debug!("this node votes now: no grant of its last run can still be in use");
             self.version += 1;
@@ -466,14 +470,16 @@ impl Core {
                 let member = self.vip(ip)?;
                 Some((ip, self.obstacle(member)?))
             })
-            // No node can have a VIP that a stranger uses, so moving the others wouldn't help.
+            // Ignore a member whose address a machine outside the cluster uses. No node can hold
+            // that member, so moving the rest of the group wouldn't help.
             .filter(|(_, obstacle)| *obstacle != Obstacle::AddressConflict)
             .min_by_key(|(_, obstacle)| *obstacle)
     }
 
     /// Returns what is broken on this machine, so that another node should have the VIP.
     pub(crate) fn fault(&self, vip: &LocalVip) -> Option<Obstacle> {
-        // Of the obstacles that only prevent taking, `Foreign` alone counts as a fault.
+        // Normally, only obstacles that would also end a hold (`Scope::Always`) are faults. The
+        // exception is `Foreign`: another program has added the VIP to this machine.
         let foreign = self.obstacle(vip).filter(|worst| *worst == Obstacle::Foreign);
         self.obstacles(vip, Scope::Always)
             .chain(foreign)
@@ -491,7 +497,8 @@ impl Core {
             return;
         }
 
-        // The connection to a peer without power lasts longer than its acknowledgements.
+        // Compare only with peers that still acknowledge heartbeats. After a peer has lost power,
+        // its connection and its facts remain for a while.
         let alive = self.candidate().map(Candidate::usable_votes).unwrap_or_default();
         let mut peers = self.peer_facts.clone();
         peers.retain(|peer, _| alive.contains(peer));
@@ -552,7 +559,8 @@ impl Core {
     fn on_peer_event(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
         match event {
             PeerEvent::Connected => {
-                // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
+                // Drop the messages that are still queued for the peer's previous connection. A
+                // `Hello`, a grant or the return of a grant isn't valid on the new one.
                 self.outputs.retain(|output| !output.is_message_to(&peer));
             }
             PeerEvent::Disconnected => {
@@ -571,7 +579,8 @@ impl Core {
             self.set_duplicate(None, now);
         }
 
-        // Holds that have expired end first, so that no VIP goes on to its next stage.
+        // Handle the timeouts of the sessions before those of the VIPs. Otherwise, a VIP whose hold
+        // has expired could still go on to its next stage.
         if let Some(sessions) = &mut self.sessions {
             sessions.handle_timeout(now);
         }
@@ -598,8 +607,8 @@ impl Core {
             sessions.max_lease = timing.unfenced.lease;
         }
 
-        // An untried fence is expected to work. That is safe: the keeper adds no VIP that depends
-        // on a fence which it doesn't have.
+        // Use the shorter, fenced timing even before the keeper has tried to set up the fence. That
+        // is safe: if the fence fails, the keeper adds no VIP that depends on it.
         let own_timing = match fence {
             FenceState::Untried | FenceState::Armed => timing.fenced,
             FenceState::Unavailable { .. } => timing.unfenced,
@@ -607,7 +616,8 @@ impl Core {
         self.tell_candidate(CandidateInput::Timing(own_timing), now);
     }
 
-    /// Limits what this node's own vote is worth while a copy of the machine may cast it, too.
+    /// Records the machine that claims this node's address, or that there is none. Such a machine
+    /// may be a copy that votes under this node's name, so this node's own vote counts for less.
     ///
     /// docs/safety.md: "If another machine claims its node address, a node needs a quorum of the
     /// other voters".
@@ -647,8 +657,8 @@ impl Core {
 
     /// Probes for the held VIPs regularly while their holds rest only on the router.
     ///
-    /// A router also votes for a machine that was removed from its pair, and hasn't learned that. So
-    /// a holder that has no other vote keeps asking the network.
+    /// A router also votes for a machine that was removed from its pair and doesn't know it yet.
+    /// Such a machine could be a second holder, and its answer to a probe reveals it.
     fn look_for_rivals(&mut self, now: Instant) {
         if self.is_idle() || !self.rests_on_router() {
             self.rival_check_at = None;
@@ -680,13 +690,15 @@ impl Core {
             KeeperReport::Link { up: true } if !vip.has_link() => {
                 self.tell_candidate(CandidateInput::LinkUp, now)
             }
-            // A mere `Conflict` proves nothing: some devices answer ARP for all addresses.
+            // Only a `Rival` report shows a second holder. A `Conflict` report is ignored here,
+            // because some devices answer ARP for all addresses.
             KeeperReport::Rival(rival) if vip.is_held() => self.on_rival(ip, rival, now),
             _ => {}
         }
     }
 
-    /// Counts the keeper as frozen from a removal that says so, until any other report arrives.
+    /// Sets [`Obstacle::FrozenKeeper`] if the report says that a VIP was removed because the keeper
+    /// didn't respond. Any other report shows that the keeper runs, and clears the obstacle.
     fn track_frozen_keeper(&mut self, ip: IpAddr, report: KeeperReport) {
         let was_frozen = self.has_obstacle(Obstacle::FrozenKeeper);
         let is_frozen =
@@ -725,7 +737,8 @@ impl Core {
         for &settings in vips {
             let ip = settings.address;
             if let Some(entry) = self.entries.get_mut(&ip) {
-                // A known VIP keeps its source, which may have a hold under way.
+                // Update all settings except the source (the sessions or a Lease), because the old
+                // source may have granted a hold that it still has to end.
                 entry.vip.settings = VipSettings { source: entry.vip.settings.source, ..settings };
                 entry.is_configured = true;
             } else {
@@ -757,6 +770,8 @@ impl Core {
             }
             SessionOutput::SaveLease(lease) => self.outputs.push_back(Output::SaveLease(lease)),
             SessionOutput::Holder(ip, holder) => {
+                // Remember the longest lease, which limits how long the previous holder may have
+                // kept the VIP. The voter forgets a lease together with its session.
                 let lease = self.longest_lease();
                 if let Some(entry) = self.entries.get_mut(&ip) {
                     entry.last_lease = lease;
@@ -790,7 +805,8 @@ impl Core {
         departure: Option<Departure>,
         now: Instant,
     ) {
-        // The source may have decided before it got the newest offer.
+        // Check again that this node can hold the VIP. The source may have acquired the VIP before
+        // it learned of a new obstacle.
         let wanted =
             self.entries.get(&ip).filter(|entry| self.own_fitness(&entry.vip) >= Fitness::Poor);
         let Some(entry) = wanted else {
@@ -810,13 +826,14 @@ impl Core {
         }
     }
 
-    /// Passes on what a VIP has decided, notes its timer and stage, and has its offer checked.
+    /// Moves the pending actions of a VIP into the core's queues, records its next timer and
+    /// whether it is active, and marks its offer for recalculation.
     fn collect_actions(&mut self, ip: IpAddr) {
         let was_full = self.is_full();
         let Some(Entry { vip, .. }) = self.entries.get_mut(&ip) else { return };
 
-        // A daemon that was frozen learns late that a hold has expired. The VIP has been silent
-        // since the deadline at the latest.
+        // Move the start of the VIP's silence back to the deadline of its hold, if that is earlier.
+        // The VIP stopped answering then, even if a frozen daemon learned of it later.
         if let Some((since, _)) = &mut vip.silent_since {
             let deadline = self.deadlines.get(&vip.settings.source).copied().unwrap_or_default();
             *since = deadline.min(*since);
@@ -839,6 +856,7 @@ impl Core {
         }
 
         self.changed.insert(ip);
+        // `Obstacle::Full` has begun or ended, which can change the offers for other VIPs.
         if was_full != self.is_full() {
             self.changed.extend(self.entries.keys());
         }
@@ -868,7 +886,8 @@ impl Core {
         }
     }
 
-    /// Passes a VIP's worst obstacle on to its group and its hooks.
+    /// Recalculates the worst obstacle of a VIP. After a change, the offers of its whole group are
+    /// recalculated, too. Also tells the VIP's hooks when a fault begins or ends.
     fn update_obstacle(&mut self, ip: IpAddr, now: Instant) {
         let Some(vip) = self.vip(ip) else { return };
         let obstacle = self.obstacle(vip);
@@ -885,8 +904,8 @@ impl Core {
             }
         }
 
-        let takes_part = !matches!(obstacle, Some(Obstacle::Stopping | Obstacle::NoKeeper));
-        if takes_part {
+        let reports_faults = !matches!(obstacle, Some(Obstacle::Stopping | Obstacle::NoKeeper));
+        if reports_faults {
             entry.report_fault(has_fault, now);
         }
     }

@@ -108,7 +108,7 @@ impl Sessions {
 
     /// Collects the outputs of candidate and voter, until neither has any left.
     ///
-    /// An acknowledgement returns the way its heartbeat came.
+    /// Acknowledgements are sent by `ack_route`, the route by which their heartbeat has arrived.
     fn exchange(&mut self, ack_route: Route, now: Instant) {
         loop {
             if let Some(output) = self.candidate.poll_output() {
@@ -127,12 +127,14 @@ impl Sessions {
                 self.send(to, PeerMessage::Candidate(message), Route::Connection, now);
             }
             CandidateOutput::Heartbeat { to, mut heartbeat, is_repeat } => {
-                // A firewall may only have been opened for TCP, so a repeat goes both ways.
+                // Send a repeated heartbeat over the TCP connection as well as by UDP, because a
+                // firewall may block UDP.
                 if is_repeat && to != self.me {
                     let copy = PeerMessage::Heartbeat(heartbeat.clone());
                     self.send(to.clone(), copy, Route::Connection, now);
 
-                    // Backdate the datagram, so that the copy gets an answer even if it comes second.
+                    // Make the datagram look older than the TCP copy. A voter only answers a
+                    // heartbeat that is newer than the last one, and the copy may arrive second.
                     heartbeat.sent_at -= Duration::from_nanos(1);
                 }
                 self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
@@ -162,7 +164,8 @@ impl Sessions {
         if to == self.me {
             self.deliver(to, message, now);
         } else {
-            // A bid goes to all voters, and is logged when this node's own voter gets it.
+            // Log only the voter's messages here. The candidate sends each bid to all voters, so
+            // `deliver` logs the bid once, when this node's own voter gets it.
             if matches!(message, PeerMessage::Voter(_)) {
                 story::tell_message(&self.me, &to, &message);
             }

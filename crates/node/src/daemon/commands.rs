@@ -58,7 +58,8 @@ impl Daemon {
         }
     }
 
-    /// Returns `None` unless the node has clients, or may get some, that others could serve.
+    /// Returns the [`Spread`] on which to wait for the node `id` to drain. Returns `None` if there
+    /// is nothing to drain: the node serves no VIP whose clients another node could take.
     pub(crate) fn draining(&self, id: &NodeId) -> Option<Spread> {
         self.node.spread().filter(|spread| spread.must_drain(id))
     }
@@ -242,8 +243,9 @@ pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandEr
     Ok(cluster)
 }
 
-/// Repairs a Raft log in which the members can't agree on anything any more. Or goes on without a quorum,
-/// if it `is_promised` that the other nodes are off. Returns what was done.
+/// Repairs a Raft log in which the members can't agree on anything any more, or lets the cluster go
+/// on without the unreachable nodes. The latter needs `is_promised`: the user's promise that those
+/// nodes are off. Returns a description of what was done.
 ///
 /// # Errors
 /// The promise is missing, another machine answers for a VIP, or the recovery itself fails.
@@ -314,7 +316,8 @@ pub async fn hand_over(
     Ok(successor)
 }
 
-/// Returns the VIP and the others in the group of `anchor`, as far as the `successor` bids for them.
+/// Returns the VIPs that a handover moves: `vip` and the rest of its group, whose first VIP is
+/// `anchor`. VIPs for which the `successor` doesn't bid are left out.
 fn list_moving_vips(
     node: &Node,
     vip: IpAddr,
@@ -335,7 +338,8 @@ fn list_moving_vips(
     moving
 }
 
-/// Returns the process of the node `to`, or the best other one, if it bids for the VIP.
+/// Chooses the next holder among the standbys that bid for the VIP: the node `to` if given, or else
+/// the best bidder. Returns its node id and [`RunId`], or `None` without such a bid.
 fn choose_successor(
     node: &Node,
     vip: IpAddr,
@@ -353,7 +357,8 @@ fn choose_successor(
     }
     let Some(best) = Bidder::choose(&others) else { return Ok(None) };
 
-    // Fitness outranks a handover, so the voters wouldn't follow.
+    // Refuse a successor that is less fit than the holder. The voters rank bids by fitness first,
+    // so they would ignore the handover.
     if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) {
         return Err(HandoverError::LessFit(best.node.clone(), vip));
     }
@@ -439,7 +444,8 @@ enum Successor {
     AsFit,
 }
 
-/// Returns a VIP of `holder` that is known to have no such successor.
+/// Returns a VIP of `holder` for which this node knows that no successor of the `wanted` kind
+/// exists.
 fn find_unmovable(
     node: &Node,
     cluster: &Cluster,
@@ -447,7 +453,8 @@ fn find_unmovable(
     wanted: Successor,
 ) -> Option<IpAddr> {
     vips_held_by(node, holder).into_iter().find(|&vip| {
-        // A node without a vote gets no bids.
+        // Unless a Lease elects the holder, successors are known from their bids. A permanent
+        // learner has no vote and receives no bids, so it can't tell whether a successor exists.
         let can_know = is_leased(node, vip) || !cluster.consensus.is_permanent_learner();
         can_know && !has_successor(node, vip, holder, wanted)
     })

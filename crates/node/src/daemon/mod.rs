@@ -142,7 +142,7 @@ fn sleep_until_roughly(time: Instant) -> LocalFuture<()> {
     runtime::sleep_between(time, time + slack)
 }
 
-/// Hooks run on the forwarder's thread.
+/// Returns a function that runs the program of a hook on the load balancer's thread.
 fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
     Box::new(move |program, kill| {
         let balancer = balancer.clone();
@@ -150,7 +150,8 @@ fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
     })
 }
 
-/// Runs the executor's tasks forever. However many are ready, heartbeats are read in between.
+/// Runs the executor's tasks forever. Yields to the event loop after each [`TASK_TURN`], so that
+/// busy tasks can't keep heartbeats from being read.
 async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
     loop {
         executor.tick().await;
@@ -196,7 +197,8 @@ impl Daemon {
         let had_node_address =
             config.is_shared || host::list_addresses().contains(&own_address.ip());
 
-        // Nodes that find each other join later: a Lease doesn't need their port.
+        // Open the port for peers now only if the file lists the nodes. Nodes that find each other
+        // open it later, so that an occupied port doesn't stop the VIPs that a Lease elects.
         let is_listed = inventory.voters == Voters::Listed;
         let peer_sockets = if is_listed { Some(PeerSockets::open(own_address)?) } else { None };
 
@@ -322,7 +324,8 @@ impl Daemon {
     /// Reports a problem while this node has no quorum because its node address is gone.
     fn check_node_address(&self) {
         let address = self.node.inventory().local.address.ip();
-        // Network managers also remove the addresses of an interface without a link.
+        // A missing address isn't reported while a link is down. Network managers remove the
+        // addresses of such an interface, so the link is the real problem.
         let is_lost = self.had_node_address
             && !self.node.has_quorum()
             && !host::list_addresses().contains(&address)
@@ -444,7 +447,7 @@ impl Daemon {
         self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
     }
 
-    /// Lets the other node of a pair go on without this one.
+    /// Waits, for at most two leases, until the other node of a pair can go on without this one.
     async fn wait_for_partner(&self) {
         let limit = settings::longest_lease(&self.node.inventory()) * 2;
         if runtime::timeout(limit, self.node.pair.wait_for_partner(&self.node)).await.is_err() {
@@ -493,6 +496,7 @@ impl Daemon {
             if signal != Signal::SIGHUP {
                 return Ok(());
             }
+            // `self.has_terminal` is the state at the start of the daemon.
             if self.has_terminal && !process::has_terminal() {
                 info!("the terminal was closed");
                 return Ok(());

@@ -28,8 +28,8 @@ impl Daemon {
             }
         }
 
-        // The voters stay the same if only addresses change. One of a pair has no quorum until it
-        // knows the new address of the other.
+        // If only addresses change, require no quorum, because the voters stay the same. A node of
+        // a pair couldn't even have a quorum before it knows its partner's new address.
         if peer_ids(&old) == peer_ids(new) {
             return Ok(());
         }
@@ -39,7 +39,8 @@ impl Daemon {
             .cluster()
             .is_some_and(|cluster| !cluster.consensus.members().voters().is_empty());
         match cluster_with_quorum(&self.node) {
-            // A node without a Raft log may be refused because of a mistake in its list.
+            // Only a node with a Raft log needs a quorum. A node without a log must be able to
+            // correct its `nodes`, since a mistake there may be why its peers refuse it.
             Err(CommandError::NoQuorum(why)) if has_raft_log => Err(NodeChangeError::NoQuorum(why)),
             _ => Ok(()),
         }

@@ -38,8 +38,9 @@ impl Daemon {
 
     /// Sets [`Obstacle::NoRoute`] while the node address or the route is gone.
     ///
-    /// Network managers remove an address for a moment, so a holder bears that for a lease. A standby doesn't:
-    /// if both lose their addresses, it must not seem to be the better node in between.
+    /// A holder tolerates the loss for one lease, because network managers sometimes remove an
+    /// address for a moment. A standby sets the obstacle at once, so that it never seems fitter
+    /// than the holder when both lose their addresses.
     async fn keep_checking_route(&self) {
         let mut had_route_at = now();
         loop {
@@ -54,7 +55,9 @@ impl Daemon {
             let is_lost = !has_route && !is_bearable;
             self.set_route_lost(is_lost);
 
-            // When the route returns, the obstacle has to go before the partner can make use of it.
+            // While the route is lost, also check after each change of this node's state. If the
+            // route returns, the obstacle must be cleared before it makes a VIP move to the
+            // partner.
             let pause = runtime::sleep(CHECK_INTERVAL);
             if is_lost { changed.or(pause).await } else { pause.await }
         }
@@ -77,11 +80,12 @@ impl Daemon {
     }
 }
 
-/// Returns true if this machine has its node address, and its packets for peers in that network stay
-/// there. They may leave by another interface, such as Wi-Fi.
+/// Returns true if this machine has its node address and a route to each peer. For a peer in the
+/// network of the node address, the route's source address must be in that network, too. The route
+/// may use another interface, such as Wi-Fi.
 fn has_route_to_peers(config: &Config) -> bool {
     let node_address = config.local.address.ip();
-    // A failed query is no reason to give way.
+    // If the interfaces can't be listed, assume that the route exists, so that no VIP moves.
     let Some(interfaces) = host::list_interfaces() else { return true };
     let mut networks = interfaces.iter().flat_map(|interface| &interface.networks);
     let Some(network) = networks.find(|own| own.addr() == node_address) else {

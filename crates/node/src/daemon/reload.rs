@@ -35,8 +35,8 @@ const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LOGGED_LINES: usize = 5;
 
 impl Daemon {
-    /// Does the same as `kube-vip reload` on each SIGHUP. Signals that arrive during a reload cause
-    /// only one more: the keeper passes its own SIGHUP on to the daemon.
+    /// Does the same as `kube-vip reload` on each SIGHUP. All signals that arrive during a reload
+    /// cause only one more reload. Duplicates are normal, because the keeper forwards its SIGHUP.
     pub(super) async fn reload_on_sighup(self: Rc<Self>) {
         loop {
             self.sighup.wait().await;
@@ -62,7 +62,9 @@ impl Daemon {
         let running = Config::clone(&self.config());
         let has_secret = !self.node.inventory().secrets.is_empty();
 
-        // Writing votes to the disk needs the same few threads. They must not all hang here.
+        // Allow only one read at a time: the reading thread keeps the lock until it is done. If the
+        // file's disk hangs, repeated reloads would otherwise occupy all of the few threads for
+        // blocking work, which Raft needs to save its votes.
         let lock = self.read_lock.try_lock_arc();
         let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
         let loading = runtime::run_blocking(move || {
@@ -142,7 +144,8 @@ impl Daemon {
         }
     }
 
-    /// Lets the launcher read the new file, once the VIPs that have left it have run their last hook.
+    /// Tells the launcher, the process that starts hooks, to allow only the programs of the new
+    /// file. A background task first waits until all removed VIPs have run their last hook.
     fn forbid_old_programs(&self) {
         let node = self.node.clone();
         runtime::spawn(async move {
@@ -194,11 +197,14 @@ impl Daemon {
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
 
-        // The keeper is always asked: after an earlier timeout, it may have other VIPs than the daemon.
+        // Ask the keeper to reload even if none of its settings has changed: after an earlier
+        // timeout, it may have other VIPs than the daemon. But its failure only cancels this reload
+        // if its settings have changed.
         if let Err(why) = self.node.reload_keeper(ToKeeper::Reload).await
             && self.node.concerns_keeper(&new, &inventory)
         {
-            // Undo the first step. That works: the load balancer used the same ports a moment ago.
+            // Give the load balancer its old configuration back. No error is expected, because the
+            // load balancer had those ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
@@ -230,8 +236,8 @@ fn load_config(running: Running) -> Result<Runnable, ReloadError> {
     Ok(preflight::check_machine(loaded, Some(running))?)
 }
 
-/// Returns when the file and the secrets were last written. Both have just been read, so the kernel needs
-/// no disk for that.
+/// Returns when the configuration file and the file of secrets were last written. Call this right
+/// after reading them: their metadata is cached then, so the call doesn't wait for the disk.
 pub(super) fn read_change_times(config: &Config) -> ChangeTimes {
     let secret_file = config.secret_file.as_deref().unwrap_or(Path::new(DEFAULT_SECRET_PATH));
     ChangeTimes { file: read_change_time(&config.file), secrets: read_change_time(secret_file) }

@@ -30,7 +30,8 @@ impl Daemon {
         let had_directory = directory.is_dir();
 
         self.mark_secret().await;
-        // The voter only writes this file when its lease changes. The loop reports errors.
+        // Create the lease file if it is missing, because the voter only writes it when the longest
+        // lease changes. An error is ignored here: the loop below retries and logs it.
         let _ = self.node.restore_lease_file().await;
 
         let missing = format!("files are missing in {}", directory.display());
@@ -93,7 +94,8 @@ impl Daemon {
         !inventory.secrets.is_empty() && inventory.voters == Voters::Listed
     }
 
-    /// If this node has a secret, makes sure that it never starts without one.
+    /// If this node has a secret, writes a marker file that makes later starts without a secret
+    /// fail. A failure to write the marker is only logged.
     pub(super) async fn mark_secret(&self) {
         if let Err(why) = self.write_secret_marker().await {
             warn!("{why}. If this node loses its secret, it will start without one");

@@ -34,7 +34,9 @@ pub(crate) struct NextReport {
     pub latest: Instant,
 }
 
-/// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
+/// Returns true if systemd may be told that this node is ready. In a cluster, the node must vote,
+/// so that a rolling restart can go on to the next node, or hold a VIP without a quorum. A single
+/// node must hold a VIP, or be unable to hold any.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.vips.iter().any(|vip| vip.held);
     let can_hold = node.vips.iter().any(|vip| node.machine.can_hold(vip.address));

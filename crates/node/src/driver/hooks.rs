@@ -17,8 +17,9 @@ use std::rc::Rc;
 impl Node {
     /// Takes the programs from a new configuration, whose VIPs the core knows already.
     ///
-    /// A new `gained` or `lost` runs at once where it is true. So `lost` runs at the start, and
-    /// switches off what a crash has left on.
+    /// If a VIP's `gained` or `lost` program has changed, the holder runs `gained` at once, and a
+    /// standby runs `lost`. At the start all programs are new, so `lost` runs and switches off
+    /// whatever a crash has left on.
     pub(super) fn configure_hooks(&self, vips: &[VipConfig]) {
         let can_hold = self.parts.keeper.is_some();
         for vip in vips {
@@ -74,7 +75,8 @@ impl Node {
     async fn run_hook_program(self: Rc<Self>, vip: IpAddr, call: Call, kill: KillRequest) {
         let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
 
-        // The thread that runs the program may hang. The VIP must not wait for that thread.
+        // Apply a second timeout here. The thread that runs the program enforces the first one, but
+        // that thread may hang, and the VIP must not wait for it forever.
         let limit = call.program.timeout + KILL_TIMEOUT;
         let running = (self.parts.run_program)(call.program, kill);
         let result =

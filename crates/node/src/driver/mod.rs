@@ -77,7 +77,9 @@ impl Node {
 
     /// Reads the state directory, and starts nothing. Blocks.
     fn new(config: Config, inventory: Inventory, parts: NodeParts) -> Self {
-        // A voter that has lost its disk must expect that it has acknowledged any lease.
+        // After a restart, the voter grants nothing until all leases that it has acknowledged have
+        // expired. The file holds the duration of the longest one. If the file is missing or
+        // damaged, assume the longest duration that the configuration allows.
         let saved_lease = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
             .unwrap_or(settings::longest_lease(&inventory));
         let history = SharedHistory::read(&config.state_dir);
@@ -128,9 +130,10 @@ impl Node {
         let _ = runtime::timeout(LAST_SAVE_TIMEOUT, self.history.save(self)).await;
     }
 
-    /// Lets the hooks of a node that has stopped come to their end. No other node waits for that.
+    /// Waits, for a limited time, until the last hooks of this stopped node have ended. The VIPs
+    /// are released already, so this delays no other node.
     pub async fn finish_hooks(&self) {
-        // The last hooks may still be among the outputs.
+        // Let the driver empty the core's outputs first, which may contain orders to run hooks.
         while self.core().has_outputs() {
             yield_now().await;
         }
@@ -161,7 +164,8 @@ impl Node {
         self.notify_change();
     }
 
-    /// Returns true if the keeper must read its files again before this node can use the arguments.
+    /// Returns true if the new `config` or `inventory` differs from the running one in a setting
+    /// that the keeper uses.
     pub(crate) fn concerns_keeper(&self, config: &Config, inventory: &Inventory) -> bool {
         let old_config = self.config();
         let old_inventory = self.inventory();
@@ -193,16 +197,16 @@ impl Node {
         }
     }
 
-    /// Applies a change that the keeper knows already. It never waits, so no other change can come
-    /// between making the arguments and using them.
+    /// Switches to a new configuration and inventory, which the keeper must know already. This
+    /// function isn't async, so no other task can make the arguments outdated before they are used.
     pub(crate) fn configure(&self, config: Rc<Config>, inventory: Inventory) {
-        let is_bootstrapped = inventory.bootstrap() != self.inventory().bootstrap();
+        let has_new_bootstrap = inventory.bootstrap() != self.inventory().bootstrap();
         self.config.replace(config);
         self.inventory.replace(Rc::new(inventory));
         self.configure_core();
 
         if let Some(cluster) = self.cluster() {
-            if is_bootstrapped {
+            if has_new_bootstrap {
                 self.handle(Input::Bootstrapped);
             }
             peers::configure_network(self, cluster);
@@ -217,7 +221,8 @@ impl Node {
         self.handle(Input::Obstacle(Obstacle::Witness, config.witness));
         self.handle(Input::Timing(settings::timing(&inventory)));
         self.history.update_placements(self);
-        self.update_obstacles(); // first, so that no bid for a new VIP is too good
+        // Set the obstacles before the VIPs, so that the first bid for a new VIP reflects them.
+        self.update_obstacles();
 
         let vips = inventory.vips.iter().map(|vip| settings::vip_settings(&config, vip));
         self.handle(Input::Vips(vips.collect()));
@@ -268,6 +273,8 @@ impl Node {
 
             let now = now();
             if deadline <= now {
+                // Measure how late this task has woken up. If the deadline had passed before the
+                // wait began, only the wait counts.
                 let delay = now - deadline.max(waiting_since);
                 let margin = settings::hold_margin(&self.inventory.borrow());
                 self.loop_delay.borrow_mut().record(now, delay, margin);
@@ -321,6 +328,7 @@ impl Node {
                 }
             }
             Action::RecordArrival(hold, silence) => {
+                // Check the VIP's health at once, because its arrival may change the result.
                 if self.hooks.borrow().has_health_check(vip) {
                     let balancer = self.parts.balancer.clone();
                     runtime::spawn(async move { balancer.check_vips_now().await });
@@ -346,8 +354,9 @@ impl Node {
             return;
         };
 
-        // A longer lease may stay on the disk: it only makes the next start wait longer. But a write
-        // can fail after it has replaced the file, so look at what is there.
+        // The write has failed. Give up if it was only meant to shorten the saved lease: the old,
+        // longer value merely makes the next start wait longer. But read the file first to rule out
+        // that the new value is there, because a write can fail after replacing the file.
         let is_shorter = lease < self.core().longest_lease();
         let file = path.clone();
         let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
@@ -357,7 +366,8 @@ impl Node {
             return;
         }
 
-        // A single node has granted nothing to another one, so it goes on without its disk.
+        // A node of a cluster retries until the lease is on disk. A single node skips the loop and
+        // treats the lease as saved, because no other node relies on its grants.
         warn!("can't write {}: {error}. This node goes on", path.display());
         while self.inventory().has_cluster() {
             if stored::write(&path, &lease).await.is_ok() {
@@ -380,19 +390,19 @@ impl Node {
         stored::write(&file, &lease).await.map_err(|error| OsError::for_file("write", &file, error))
     }
 
-    /// Records an outage for each VIP of `source` that was held for all the `time` in which the fence
-    /// has just been closed.
-    fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, time: Duration) {
+    /// Handles the news that the fence has silenced the VIPs of `source` for `closed_for`, until
+    /// now. Records an outage for each such VIP that this node has held for all of that time.
+    fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, closed_for: Duration) {
         let silenced: Vec<IpAddr> = self
             .core()
             .vips()
             .filter(|vip| vip.settings.source == source)
-            .filter(|vip| vip.held_since().is_some_and(|since| since + time <= now()))
+            .filter(|vip| vip.held_since().is_some_and(|since| since + closed_for <= now()))
             .map(|vip| vip.settings.address)
             .collect();
 
         for vip in silenced {
-            self.history.record_silence(&self.context, vip, time, Silence::Stall);
+            self.history.record_silence(&self.context, vip, closed_for, Silence::Stall);
         }
     }
 

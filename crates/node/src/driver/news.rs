@@ -75,7 +75,8 @@ fn learn_holders(node: &Node) {
     }
 }
 
-/// Records each time that has just ended in which this node held a VIP, but couldn't serve it.
+/// Tracks the outages in which this node holds a VIP but can't serve it, and adds those that have
+/// just ended to the history.
 pub(super) fn record_outages(node: &Node) {
     let mut outages = node.outages.borrow_mut();
     let mut failing = BTreeMap::new();
@@ -90,8 +91,9 @@ pub(super) fn record_outages(node: &Node) {
             .release
             .as_ref()
             .is_some_and(|release| release.reason == Reason::Fitter && release.to.is_some());
-        // After such a move, the next holder records the outage, if this node can tell it when the
-        // failure began. Only health checks and load balancers know that time.
+        // If the VIP has moved to a fitter node, leave the outage to that node, which records it
+        // with the move. For that, this node must be able to report when the failure began, which
+        // it doesn't know for a missing Pod or address.
         let knows_start = !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
         if has_moved_to_fitter_node && knows_start {
             outages.forget(vip.address());

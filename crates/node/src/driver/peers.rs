@@ -98,7 +98,8 @@ async fn follow_raft_log(node: Rc<Node>, cluster: Rc<Cluster>) {
 /// connections.
 fn limit_connections(cluster: &Cluster, members: &Members) {
     let voters = members.voters();
-    // One or two voters soon become more, and then the holders need the new voter at once.
+    // Only limit the connections once there are three voters. With fewer, some node soon becomes a
+    // voter, and the holders must already be connected to it to get its vote in time.
     let has_enough_voters = voters.len() >= 3;
 
     if has_enough_voters && cluster.consensus.is_permanent_learner() {
@@ -108,7 +109,8 @@ fn limit_connections(cluster: &Cluster, members: &Members) {
     }
 }
 
-/// Looks regularly at what no event announces: a frozen keeper, a silent quorum, a peer's longer lease.
+/// Polls for three changes that cause no event: the keeper freezes, the quorum stops answering, or
+/// a peer begins to use a longer lease.
 async fn keep_checking(node: Rc<Node>, cluster: Rc<Cluster>) {
     loop {
         node.ping_keeper();
@@ -196,7 +198,9 @@ impl PeerHandler for Handler {
 
     fn has_no_log(&self) -> bool {
         let Some(node) = self.0.upgrade() else { return false };
-        // Only a node without a Raft log waits for its disk before it has a cluster.
+        // A node whose `cluster()` is still `None` counts as having no log. Peers can only see that
+        // state while the start waits for the disk, which only happens on a node without a Raft
+        // log.
         node.cluster().is_none_or(|cluster| cluster.consensus.raft_status().has_no_log)
     }
 
@@ -224,6 +228,7 @@ fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
 
 /// Does what the peer `from` asks for.
 async fn answer(node: &Node, from: &NodeId, request: PeerRequest) -> PeerResponse {
+    // `spread()` is `None` until this node has joined its cluster, and no request is served before.
     let Some(spread) = node.spread() else { return refuse_as_not_running() };
 
     match request {

@@ -105,6 +105,7 @@ impl HookQueues {
     pub(crate) fn is_busy_with_removed_vip(&self, config: &Config, core: &Core) -> bool {
         self.entries.iter().any(|(ip, entry)| {
             let is_configured = config.vips.iter().any(|vip| vip.address == *ip);
+            // Even after the core has forgotten the VIP, its last hook may be among the outputs.
             let may_call_hook = core.vip(*ip).is_some() || core.has_outputs();
             !is_configured && (may_call_hook || !entry.queue.may_stop())
         })

@@ -133,12 +133,14 @@ impl HookQueue {
 
         self.job = None;
         self.unable = None;
-        // An outdated `gained` would switch on a role that this node has lost. Others may finish.
+        // Kill a running `gained`, which could switch on a role that this node no longer has. The
+        // programs of all other hooks may finish.
         if self.running == Some(Hook::Gained) {
             self.actions.push(HookAction::Kill);
         }
 
-        // Nothing has been switched on during this hold, so the next holder has nothing to wait for.
+        // Skip `losing` if a `lost` or `unable` from before this hold is still running. No program
+        // of this hold has started then, so `losing` has nothing to switch off.
         let is_still_off = matches!(self.running, Some(Hook::Lost | Hook::Unable));
         let is_needless = call.hook == Hook::Losing && is_still_off;
         if has_program && !is_needless {
@@ -160,7 +162,8 @@ impl HookQueue {
         // If a newer call has replaced the program's job, the result no longer matters.
         let Some(mut job) = self.job.take_if(|job| job.state == JobState::Running) else { return };
 
-        // The next holder relies on `losing`, also if systemd has begun to stop this node meanwhile.
+        // Run `losing` once more if SIGTERM has ended it, as happens when systemd stops this node.
+        // The next holder relies on that hook having done its work.
         let was_cut_short =
             job.call.hook == Hook::Losing && result == Err(ProgramError::Terminated);
         if was_cut_short && job.failures == 0 {

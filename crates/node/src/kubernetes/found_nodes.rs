@@ -102,6 +102,7 @@ impl Registration {
     /// Returns the node of the control plane, if there is exactly one.
     pub(super) fn only_api_server(&self) -> Option<NodeId> {
         let found = self.found.borrow();
+        // The nodes of the control plane are the ones that are marked as preferred voters.
         let mut servers = found.nodes.iter().filter(|(_, node)| node.is_preferred);
         let (first, _) = servers.next()?;
         if servers.next().is_some() { None } else { NodeId::new(first).ok() }
@@ -113,7 +114,8 @@ impl Registration {
             return Err(StartError::NoNodeAddress);
         }
 
-        // Assume that the Go program holds the VIPs, until an API server has said otherwise.
+        // Take no VIP until an API server has confirmed that the older kube-vip, written in Go,
+        // doesn't hold the VIPs.
         daemon.node.set_source_obstacle(HoldSource::Sessions, Some(Obstacle::GoProgram));
         runtime::spawn(self.clone().join(daemon.clone()));
         Ok(())
@@ -123,9 +125,11 @@ impl Registration {
     async fn join(self: Rc<Self>, daemon: Rc<Daemon>) {
         let node = &daemon.node;
         let (outbox, inbox) = node.start_part(Part::NodeSearch, || start_thread(node)).await;
-        // A second installation must not take the port from the first one.
-        let is_new = !self.found.borrow().is_complete();
-        if is_new {
+        // A node that has saved no bootstrapped cluster from an earlier run may belong to a second
+        // installation of kube-vip on this machine, and must not take the first one's port. Before
+        // opening the port, it waits until the Secret is known not to be another installation's.
+        let knows_its_cluster = self.found.borrow().is_complete();
+        if !knows_its_cluster {
             wait_until_may_register(node, &inbox).await;
         }
 
@@ -146,7 +150,8 @@ impl Registration {
         self.follow_secret(&daemon, inbox).await;
     }
 
-    /// Handles the events of the thread. A change that fails is tried again, but logged only once.
+    /// Handles the events of the thread that watches the Secret. If a new list of nodes can't be
+    /// applied, it is tried again regularly, but the error is logged only once.
     async fn follow_secret(&self, daemon: &Daemon, inbox: ThreadInbox<NodesEvent>) {
         let node = &daemon.node;
         let mut has_failed = false;
@@ -203,7 +208,8 @@ impl Registration {
         Ok(())
     }
 
-    /// Wakes the thread, which then writes its files if they are missing.
+    /// Makes the thread that watches the Secret write its state files again if they are missing.
+    /// The message about the Raft log only serves to wake the thread.
     pub(super) fn save_again(&self, node: &Context) {
         let Some(outbox) = self.outbox.get() else { return };
         let Some(log) = own_log(node) else { return };
@@ -276,7 +282,7 @@ fn log_change(old: &Inventory, new: &Inventory) {
     }
 }
 
-/// Keeps the thread informed about this node's Raft log.
+/// Sends a summary of this node's Raft log to the thread that writes the Secret, after each change.
 async fn keep_reporting_log(node: Rc<Context>, outbox: Queue<NodesInput>) {
     let mut known = None;
     loop {
@@ -301,8 +307,9 @@ fn to_names(ids: &BTreeSet<NodeId>) -> BTreeSet<String> {
     ids.iter().map(NodeId::to_string).collect()
 }
 
-/// If no quorum is possible without this node's vote, gives it up before this node stops. The
-/// Lease of a pair would only help while an API server runs, which may stop with this machine.
+/// Before this node stops, passes its vote on if it is one of at most two voters, because the other
+/// nodes would have no quorum without it. They can't rely on their tiebreaker Lease instead: that
+/// needs an API server, which may stop with this machine.
 pub(super) async fn pass_on_only_vote(node: &Context) {
     let Some(cluster) = node.cluster() else { return };
     let consensus = &cluster.consensus;
@@ -312,7 +319,8 @@ pub(super) async fn pass_on_only_vote(node: &Context) {
     }
 
     let limit = consensus.give_up_vote();
-    // The query also wakes the leader.
+    // Ask the members whether one of them could take over the vote. The query also wakes the Raft
+    // leader, which has to change the voters.
     let answers = consensus.query_members().await;
     let has_successor = answers.values().any(|info| info.caught_up && !info.is_leaving);
     if !has_successor {

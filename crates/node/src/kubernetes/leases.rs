@@ -85,7 +85,8 @@ impl Leases {
         let services_source = config.services.is_some().then_some(services_source);
 
         let mut names = BTreeMap::from([(HoldSource::Lease, config.vip_lease.clone())]);
-        // Services may have a Lease of their own, or share that of the file.
+        // Add the Lease for Services. If they share the Lease of the file's VIPs, only merge the
+        // lists of the Go program's Leases that have to be awaited.
         if let Some(source @ (HoldSource::Lease | HoldSource::ServicesLease)) = services_source {
             names
                 .entry(source)
@@ -104,8 +105,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Takes the Lease that breaks ties whenever this node is one of two, and misses the other. It is
-    /// free otherwise, so that the loss of either node costs only one request.
+    /// Takes the tiebreaker Lease whenever this node is one of two voters, and the other doesn't
+    /// answer. At other times nobody holds the Lease, so either node can take it with one request.
     ///
     /// # Errors
     /// Its thread can't be started.
@@ -124,7 +125,8 @@ impl Leases {
                 needed_until = now() + TIEBREAKER_SPAN;
             }
 
-            // Keep the Lease until the kernel has removed the VIPs that relied on it.
+            // Keep the Lease beyond `needed_until`, for as long as the kernel may need to remove
+            // the VIPs that relied on it. A stopping node without VIPs releases the Lease at once.
             let is_unused = is_stopping && node.core().is_idle();
             let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_VIP_LIFETIME;
             let mut next = lease.want(is_wanted);
@@ -231,6 +233,8 @@ impl Lease {
             if source == HoldSource::Lease { find_own_api_server(&config) } else { None };
         let conditions = Conditions {
             awaits_go_program: !names.awaited.is_empty(),
+            // If the VIPs need a local API server, this machine counts as a worker until that
+            // server has answered.
             api_obstacle: own_server.is_some().then_some(Obstacle::Worker),
             allocates_services,
         };
@@ -257,7 +261,8 @@ impl Lease {
         let holds = RefCell::new(holds);
         let lease = Rc::new(Self { source, name, holds, outbox, changed: Notify::default() });
 
-        // The tiebreaker has no VIPs of its own.
+        // Set the first obstacle for the VIPs of this Lease. Skip the tiebreaker Lease, whose
+        // source is `Sessions`, because it has no VIPs of its own.
         if source != HoldSource::Sessions {
             lease.apply(node, &conditions);
         }
@@ -286,14 +291,14 @@ impl Lease {
         }
     }
 
-    /// Takes, keeps or releases a Lease without VIPs, which never counts on a kernel fence. Returns
-    /// when to call this again.
+    /// Takes or keeps the tiebreaker Lease if `is_wanted`, and otherwise releases it. This Lease
+    /// has no VIPs, and never relies on a kernel fence. Returns when to call this again.
     fn want(&self, is_wanted: bool) -> Instant {
         let mut holds = self.holds.borrow_mut();
         holds.is_always_wanted = is_wanted;
         let next = holds.tick(now());
 
-        // Without VIPs, the events concern nobody.
+        // Discard the events: they are meant for the VIPs of a Lease, and this Lease has none.
         while holds.poll_event().is_some() {}
         self.send_requests(&mut holds);
         next
@@ -313,6 +318,7 @@ impl Lease {
 
     fn holder(&self) -> Option<NodeId> {
         let holds = self.holds.borrow();
+        // `CLOSED_BY` is no node, but a placeholder that marks the Lease as no longer in use.
         if holds.holder() == Some(CLOSED_BY) {
             return None;
         }
@@ -363,7 +369,8 @@ impl Lease {
                 }
                 node.replace_problem(published.problem.as_ref(), state.problem.clone());
             }
-            // This runs after each change of any VIP, and there may be thousands.
+            // Only update the holder of all VIPs if the Lease or the inventory has changed. This
+            // loop wakes after each change of any VIP, and there may be thousands of VIPs.
             if state != published || !Rc::ptr_eq(&inventory, &node.inventory()) {
                 self.set_holder(node, state.other_holder.as_ref());
                 node.notify_change();
@@ -394,8 +401,8 @@ impl Lease {
         Some(Problem::SharedLease { lease: self.name.to_string(), holder, vips })
     }
 
-    /// Tells the core which other node has the VIPs of this Lease. A VIP that this holder doesn't
-    /// know has none.
+    /// Tells the core which other node has the VIPs of this Lease. An orphan, a VIP that the
+    /// Lease's holder isn't configured for, is reported as having no holder.
     fn set_holder(&self, node: &Context, holder: Option<&NodeId>) {
         let orphans = self.holds.borrow().vips_unknown_to_holder();
         let has_other_classes = self.holds.borrow().has_holder_of_other_classes();
@@ -441,8 +448,8 @@ impl Lease {
     }
 }
 
-/// Returns this machine's API server, if it is the health check of the VIPs. It is at the machine's
-/// node address, because workers may have a proxy at 127.0.0.1.
+/// Returns the address of this machine's API server, if the VIPs depend on that server. The node
+/// address is preferred to 127.0.0.1, where a worker may have a proxy to other machines' servers.
 fn find_own_api_server(config: &Config) -> Option<SocketAddr> {
     let port = config.api_server_port?;
     let address = find_node_address(&listed_vips(config)).unwrap_or(Ipv4Addr::LOCALHOST.into());

@@ -96,7 +96,8 @@ impl Extension for Kubernetes {
             registration.extend(inventory);
         }
         if config.has_lease() {
-            // A Lease grows while writes are slow.
+            // Allow for the longest possible Lease: its holder raises the duration while writes to
+            // the API server are slow.
             inventory.longest_lease = inventory.longest_lease.max(MAX_DURATION);
         }
         let vips = self.service_vips.borrow();
@@ -151,7 +152,8 @@ impl Extension for Kubernetes {
     }
 
     fn obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
-        // With a Lease, one node holds all VIPs.
+        // Report no obstacles if a Lease elects the holder of Services. One node then holds all
+        // their VIPs, so a single VIP can't move to a better node.
         if self.services_source != HoldSource::Sessions {
             return Vec::new();
         }
@@ -195,7 +197,8 @@ fn next_inventory(node: &Context) -> Inventory {
 /// disk was full, or the keeper was busy.
 const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Waits for the messages of a thread. If none comes for a while, returns `failed` once more.
+/// Waits for the messages of a thread. `failed` is an earlier message that couldn't be applied. It
+/// is returned for another attempt if nothing arrives within [`APPLY_RETRY_INTERVAL`].
 async fn receive_or_retry<T>(inbox: &ThreadInbox<T>, failed: Option<T>) -> Vec<T> {
     let Some(failed) = failed else { return inbox.receive().await };
     let retry = async {

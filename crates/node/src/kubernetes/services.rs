@@ -72,7 +72,8 @@ impl ServiceFollower {
             self.update_obstacles(&newest);
             self.save(&newest).await;
 
-            // After an error, nobody knows which VIPs the keeper has.
+            // Compare again, because `update_obstacles` may have removed the only difference. After
+            // a failed attempt, apply even an unchanged list: the keeper may have another one.
             if *self.kubernetes.service_vips.borrow() != newest || unapplied.is_some() {
                 self.try_to_apply(newest, &mut unapplied).await;
             }
@@ -152,7 +153,8 @@ impl ServiceFollower {
         let path = service_list::path(&self.node.config(), VipList::Current);
         let text = service_list::format(vips);
         runtime::run_blocking(move || {
-            // The keeper may be another user, and may be reading it for another change.
+            // Make the file readable for all, because the keeper may run as another user. Replace
+            // it atomically, because the keeper may be reading it right now.
             file::replace_public_file(&path, text.as_bytes())
                 .map_err(|error| OsError::for_file("write", &path, error))
         })
@@ -174,6 +176,8 @@ impl ServiceFollower {
     /// have never answered.
     fn find_port_problem(&self, silent_since: &mut BTreeMap<NodeId, Instant>) -> Option<String> {
         let port = self.node.config().local.address.port();
+        // A node that finds its peers through Kubernetes joins the cluster once it has opened its
+        // port. If it still has no cluster after a while, the port is the likely cause.
         if self.kubernetes.registration.is_some() && self.node.cluster().is_none() {
             if now() < self.daemon.started + FIRST_CONTACT_TIME {
                 return None;
@@ -209,7 +213,8 @@ impl ServiceFollower {
     fn find_quorum_problem(&self, lost_at: &mut Option<Instant>) -> Option<String> {
         let found = self.kubernetes.registration.as_ref()?.found.borrow();
         let peers = self.node.peers();
-        // By the names that `kubectl` knows.
+        // List the voters that don't answer by their Kubernetes Node names, because the message
+        // puts them into a `kubectl` command.
         let silent_voters: Vec<&str> = peers
             .iter()
             .filter(|peer| !peer.is_present)
@@ -258,7 +263,9 @@ impl ServiceFollower {
             controller.set_held(self.held_service_vips());
             controller.set_claims(self.claimed_vips());
 
-            // Only the allocator reports on Pods. A VIP that has once lacked one stays in the map.
+            // Only the node that assigns VIPs to Services reports which VIPs lack a Pod. Each VIP
+            // that was reported before is set to true first, so that the return of its Pod is
+            // reported, too.
             let mut has_pod = BTreeMap::new();
             if controller.is_allocator {
                 for &vip in controller.has_pod.keys() {
@@ -314,8 +321,9 @@ impl ServiceFollower {
             .collect()
     }
 
-    /// Returns the machines that claim a VIP which this node holds, or which no node takes
-    /// because of that machine.
+    /// Returns the VIPs that another machine claims, each with that machine's MAC address. A node
+    /// reports the VIPs that it holds. The allocator also reports all others, because a claim may
+    /// keep every node from taking a VIP.
     fn claimed_vips(&self) -> BTreeMap<IpAddr, MacAddress> {
         let is_allocator = self.is_service_allocator();
         let core = self.node.core();

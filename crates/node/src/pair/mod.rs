@@ -110,20 +110,22 @@ fn find_interface(node: &Context, router: &Router) -> Option<u32> {
 
 /// Returns true if this node is ready for a new epoch.
 ///
-/// While the epoch changes, each holder needs both votes. So both nodes must be ready to give theirs.
+/// An epoch is a period with one agreed tiebreaker. During a change of the epoch, a holder needs
+/// the votes of both nodes. This node must therefore reach its partner, vote, and not be stopping.
 fn is_steady(node: &Context) -> bool {
     let core = node.core();
     core.can_acquire() && !core.is_quiet() && !core.has_obstacle(Obstacle::Stopping)
 }
 
 impl Pair {
-    /// Keeps the agreement on the disk, in force, and in line with the tests.
+    /// Negotiates the tiebreaker with the partner, forever: exchanges reports, revises the
+    /// agreement, and saves each new agreement before using it.
     pub(crate) async fn keep_agreeing(&self, node: &Context) {
         let path = node.config().state_dir.join(FILE_NAME);
         self.use_saved(node, stored::read(&path));
 
         let mut last_sent = None;
-        let mut calm_since = now();
+        let mut report_changed_at = now();
         loop {
             let partner = node.wait_for(|| self.partner_to_inform(node, last_sent.as_ref())).await;
             let changed = node.next_change();
@@ -134,7 +136,7 @@ impl Pair {
             if let Some(PeerResponse::Pair(their_report)) = response {
                 self.on_report(node, *their_report);
                 if last_sent.as_ref() != Some(&report) {
-                    calm_since = now();
+                    report_changed_at = now();
                 }
                 last_sent = Some(report);
             }
@@ -147,9 +149,10 @@ impl Pair {
                 }
             }
 
+            // The longer this node's report has stayed the same, the longer the pause.
             let (shortest, longest) = REPORT_INTERVAL.into_inner();
             runtime::sleep(shortest).await;
-            let pause = (now() - calm_since) / REPORT_BACKOFF_DIVISOR;
+            let pause = (now() - report_changed_at) / REPORT_BACKOFF_DIVISOR;
             changed.or(runtime::sleep(pause.min(longest))).await;
         }
     }
@@ -196,8 +199,9 @@ impl Pair {
             .map_err(|error| OsError::for_file("write", &file, error))
     }
 
-    /// For a node that stops: waits until its partner has the VIPs and an epoch in force. The
-    /// partner needs this node for both.
+    /// Before this node stops, waits until its partner holds the VIPs and has agreed on a
+    /// tiebreaker. The partner can achieve neither alone. Doesn't wait for a partner that is
+    /// disconnected.
     pub(crate) async fn wait_for_partner(&self, node: &Context) {
         node.wait_until(|| !self.is_needed_by_partner(node)).await
     }
@@ -258,7 +262,8 @@ impl Pair {
             return negotiator.saved().cloned();
         };
         if !is_steady(node) {
-            // The proposal has to wait until this node can give its vote.
+            // Ignore the partner's proposal for now. While the tiebreaker changes, the holder needs
+            // this node's vote, which this node can't promise at the moment.
             theirs.statement.proposal = None;
         }
         negotiator.revise(&theirs.statement, &members_version(node))
@@ -319,7 +324,8 @@ impl Pair {
         }
     }
 
-    /// Forgets the partner's report, because that node may have lost its disk since.
+    /// Forgets the partner's report when a connection begins or ends. The partner may have
+    /// restarted and lost the agreement that it has reported.
     pub(crate) fn on_connection_changed(&self) {
         self.their_report.take();
     }
@@ -335,6 +341,7 @@ impl Pair {
 
     /// Handles a reply that claims to be from a router.
     pub(crate) fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
+        // The pings that test the router carry no rank, unlike those that ask for its vote.
         let is_for_test = echo.rank.is_none();
         if is_for_test {
             self.count_reply(node, echo);
@@ -369,13 +376,14 @@ fn awaits_other_holder(node: &Context, vip: IpAddr) -> bool {
     !bidders.is_empty() && !is_held_elsewhere
 }
 
-/// Sends a request that keeps the other node busy for the time of `work`.
+/// Sends a request, and returns the response if it arrives in time. `work_time` is how long the
+/// other node needs to carry out the request, and is added to the usual timeout.
 async fn ask(
     node: &Context,
     to: &NodeId,
     request: PeerRequest,
-    work: Duration,
+    work_time: Duration,
 ) -> Option<PeerResponse> {
     let network = &node.cluster()?.network;
-    network.ask(to, request, work + network.request_timeout()).await.ok()
+    network.ask(to, request, work_time + network.request_timeout()).await.ok()
 }

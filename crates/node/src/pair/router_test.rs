@@ -56,14 +56,15 @@ impl TestFailure {
     }
 }
 
-/// Returns the address whose entry in the router is the lock.
+/// Returns the IP address that the pair uses as a lock. The node to which the router's neighbor
+/// table maps this address has the router's vote.
 fn lock_address(node: &Context) -> IpAddr {
     if let Some(configured) = node.config().lock_address {
         return configured;
     }
 
-    // A pair with other nodes gets another lock, so a former partner doesn't get in its way. A sum
-    // is the same on both nodes, although each lists itself first.
+    // Derive the address from both node addresses, so that a replaced partner uses another lock and
+    // can't disturb this one. The hashes are summed, because each node lists them in another order.
     let pair_hash = node
         .inventory()
         .nodes()
@@ -159,7 +160,7 @@ impl Pair {
         }
 
         match self.test_routers(node, &situation.partner).await {
-            // One disturbance of the network is no reason to alarm anybody.
+            // Test once more before reporting a failure that a few lost frames could have caused.
             Err(failure) if failure.may_be_bad_luck() => {
                 self.test_routers(node, &situation.partner).await
             }
@@ -206,6 +207,8 @@ impl Pair {
 
         let Roles { standby, holder } = Roles::new(node, partner);
         let trial = self.run_trial(node, router, holder, standby, TestStep::ReadOnce).await;
+        // The router must send its reply only to the node that has written the lock, although the
+        // other node has sent the ping.
         trial.is_ok_and(|trial| trial.at_writer > 0 && trial.at_reader == 0)
     }
 
@@ -365,12 +368,14 @@ impl Pair {
         let reader_after = self.count_after(node, reader, read(router.clone())).await?;
         let writer_after = self.count_after(node, writer, TestStep::Count).await?;
 
-        // The reader may have needed the lock meanwhile, and written it.
+        // Discard the trial if the reader has written the lock meanwhile, to get the router's vote
+        // for real. That write has changed where the router sends its replies.
         if reader_after.writes != reader_before.writes {
             return Err(TestFailure::Disturbed);
         }
 
-        // A count goes down if its node has restarted.
+        // Count the replies that each node got during the trial. A subtraction only fails if a node
+        // has restarted and lost its counters.
         let at_writer = writer_after.other_replies.checked_sub(writer_before.other_replies);
         let at_reader = reader_after.own_replies.checked_sub(reader_before.own_replies);
         Ok(Trial {
@@ -411,7 +416,8 @@ impl Pair {
         if node.parts.keeper.is_none() {
             return PeerResponse::RouterLocated(Err(RouterProblem::Witness));
         }
-        // Without the fence, a VIP needs longer to go than the lock lasts.
+        // Refuse to use a router if this node has no fence. After a crash, its VIPs would still
+        // answer when the router's vote has already passed to the partner.
         if matches!(node.core().fence, FenceState::Unavailable { .. }) {
             return PeerResponse::RouterLocated(Err(RouterProblem::NoFence));
         }
@@ -442,7 +448,8 @@ impl Pair {
             TestStep::Read(_) | TestStep::Count => {}
         }
 
-        // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
+        // Wait for the last replies, and check that the keeper runs. The keeper sends and receives
+        // the frames, so the router would otherwise be blamed for a frozen keeper.
         if !node.is_keeper_alive_during(FRAME_TIME).await {
             return PeerResponse::Refused("its keeper process is late".to_owned());
         }

@@ -87,11 +87,13 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
     let local = core.vip(vip.address())?;
     let is_holder = local.is_held();
 
-    // A keeper that is only late changes no bid, because new bids would add to an overload.
+    // Report a standby's keeper that doesn't answer pings. The core has no obstacle for this case:
+    // the machine may just be overloaded, and changing all bids would add to the load.
     if !is_holder && node.is_keeper_silent() {
         return Some(Obstacle::FrozenKeeper.into());
     }
-    // The holder bears a missing link for a while, but its clients get no answer already.
+    // Report a holder's missing link at once, because clients get no answer. The core only makes it
+    // an obstacle after a while.
     if is_holder && !local.has_link() {
         return Some(add_detail(node, vip, Obstacle::NoLink));
     }
@@ -104,7 +106,8 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
         return Some(add_detail(node, vip, obstacle));
     }
 
-    // It matters more that clients get no answer than that the holder is cordoned.
+    // Report a failure that clients notice in preference to the remaining obstacles, such as a
+    // cordon.
     if let Some(failure) = list_failures(node, vip, local).into_iter().next() {
         return Some(failure.cause);
     }
@@ -149,7 +152,8 @@ fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     node.health.borrow().list_failures(&node.config(), vip, local.is_held())
 }
 
-/// Returns the failures of a VIP, counted from the start of this node's current or last hold at the earliest.
+/// Returns the current failures of a VIP, or none if this node's latest hold hasn't added the VIP.
+/// A failure that began before the VIP was added is dated to that moment.
 pub(crate) fn list_failures_of_hold(node: &Node, vip: &Vip) -> Vec<Failure> {
     let core = node.core();
     let Some(local) = core.vip(vip.address()) else { return Vec::new() };
@@ -235,7 +239,9 @@ fn find_node_change(node: &Node, cluster: &Cluster) -> Option<Problem> {
     }
     let listed = settings::configured_nodes(&inventory).ids;
 
-    // The change needs a quorum with the same `nodes`, and a file always lists its own node.
+    // The voters only change when more than half of them have the new `nodes` in their files. A
+    // leaving voter never has, because each file must list its own node. So the change is
+    // impossible if half of the voters or more leave at once.
     let leaving: Vec<NodeId> = voters.difference(&listed).cloned().collect();
     if leaving.len() * 2 >= voters.len() {
         return Some(Problem::TooFewVotersStay(leaving));

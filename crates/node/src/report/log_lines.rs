@@ -157,7 +157,8 @@ impl VipLog {
             self.window_end = now() + LINE_WINDOW;
         }
 
-        // A VIP that is forgotten already counts as that of a Service.
+        // If the core has already forgotten the VIP, its origin is unknown. Apply the lower limit,
+        // which is the one for Services.
         let is_service = node.core().vip(vip).is_none_or(|local| local.settings.is_service);
         let is_within_limit = if is_service {
             self.service_events = self.service_events.saturating_add(1);

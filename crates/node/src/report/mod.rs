@@ -120,7 +120,8 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         raft.role
     };
 
-    // After a restart, raft names the last leader, even if nobody follows that one.
+    // Only show a leader that is in office. After a restart, `raft.leader` still names the last
+    // known leader, even if no node follows it any more.
     if status.quorum && cluster.consensus.has_leader() {
         status.leader = raft.leader;
     }
@@ -174,7 +175,8 @@ fn vip_status(
         return status;
     };
 
-    // The holder's own measure is right even if this node has started later.
+    // Prefer the duration that the holder reports. `known_since` is only when this node learned of
+    // the hold, which is too late if this node has started after the hold began.
     let reported_secs =
         reports.get(&holder).and_then(|report| report.held_secs.get(&address).copied());
     let held_secs = reported_secs.unwrap_or(seconds_since(known_since));
@@ -183,7 +185,8 @@ fn vip_status(
     status.holder = Some(holder);
 
     if conflicts == 0 {
-        // It was the holder that has answered a probe.
+        // Show no conflict. No claim was counted while this node held the VIP, so a recorded MAC
+        // address is taken to be that of the holder, which has answered a probe.
         status.last_conflict = None;
     }
     if !vip.config.spread.is_empty()

@@ -93,14 +93,17 @@ async fn read_balancers(node: &Node) -> Vec<BalancerStatus> {
             .balancers
             .iter()
             .any(|other| other.name == balancer.name && !other.health_checks.is_empty());
-        let has_clients = balancer.serving && (!is_standby || balancer.open > 0);
+        // A standby expects no new clients, so it only uses the load balancer while connections are
+        // open. On any other node, a serving load balancer is in use even without connections.
+        let is_in_use = balancer.serving && (!is_standby || balancer.open > 0);
 
         for backend in &mut balancer.backends {
             let Some(address) = backend.address else { continue };
             backend.is_local = address.ip().is_loopback() || own_addresses.contains(&address.ip());
 
-            // Without checks and clients, nothing would ever show that a backend works again.
-            if !has_checks && !has_clients && backend.state != BackendState::Draining {
+            // Show the state as unknown if neither health checks nor client connections keep it up
+            // to date. Otherwise a backend that has recovered would still appear to be down.
+            if !has_checks && !is_in_use && backend.state != BackendState::Draining {
                 backend.state = BackendState::Unknown;
                 backend.why = None;
             }

@@ -207,12 +207,16 @@ fn serve_requests(
 
             let request = encoding::decode::<LaunchRequest>(&buffer[..length]).ok();
             let Some((request, caller)) = request.zip(caller) else {
-                // Any other message is that of `reload_programs`.
+                // A launch request always comes with a socket for the answer. The daemon's only
+                // other message is the single byte from `reload_programs`. That byte says that the
+                // previous configuration's programs are no longer needed, so the list is replaced.
                 allowed = read_programs().unwrap_or(allowed);
                 continue;
             };
 
-            // A reload may have added the program. Those of the old file may still be needed.
+            // An unknown program may come from a reload that the daemon hasn't reported yet, so
+            // read the file again. The list only grows here: until that report, the daemon may
+            // still run the hooks of VIPs that the reload has removed.
             if !allowed.contains_key(&request.program)
                 && let Some(current) = read_programs()
             {

@@ -93,7 +93,8 @@ pub enum ProgramError {
 pub type KillRequest = oneshot::Receiver<()>;
 
 impl ProgramSpec {
-    /// Runs the program, and returns when it has ended. That is also so if it had to be killed.
+    /// Runs the program and waits for its end. After its timeout or a request through `kill`, the
+    /// program is killed, and this waits up to [`KILL_TIMEOUT`] more.
     ///
     /// # Errors
     /// It can't be started, exits with another code than 0, takes too long, or was killed on request.
@@ -213,7 +214,8 @@ fn start(
     if let Some(login) = login {
         login.configure_command(&mut process)?;
     }
-    // Otherwise a hook of a daemon that was killed could undo a hook of the next one.
+    // The program must not outlive a daemon that is killed. A hook that ran on could undo the work
+    // of a hook that the next daemon starts.
     process::end_with_this_thread(&mut process);
 
     Ok(RunningProgram { child: Some(process.spawn()?), pipe: reader, output: Vec::new() })
@@ -269,7 +271,9 @@ impl Drop for RunningProgram {
     fn drop(&mut self) {
         self.kill();
         if let Some(mut child) = self.child.take() {
-            // A process that hangs in the kernel ends later, so another thread waits for it.
+            // A killed process may hang in the kernel for a long time, so another thread waits for
+            // it. The process counts as hanging from `HANGING_TIME` until its end. If it has ended
+            // by then, `wait` returns at once, and the count goes right back down.
             let _ = std::thread::Builder::new().spawn(move || {
                 std::thread::sleep(HANGING_TIME);
                 HANGING_PROGRAMS.fetch_add(1, Ordering::Relaxed);

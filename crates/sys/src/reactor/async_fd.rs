@@ -154,7 +154,8 @@ impl<T: AsFd> AsyncFd<T> {
         self.poll_with(&self.source.writing, cx, op)
     }
 
-    /// Tries `op` while `direction` may be ready, and otherwise has the next event wake the task.
+    /// Tries `op` as long as `direction` may be ready. If `op` would block, registers the task to
+    /// be woken by the next event.
     fn poll_with<R>(
         &self,
         direction: &Direction,
@@ -192,8 +193,8 @@ impl<T: AsFd> AsyncFd<T> {
 impl<T: AsFd> Drop for AsyncFd<T> {
     fn drop(&mut self) {
         self.reactor.sources.borrow_mut().remove(self.source_index);
-        // Closing the descriptor isn't enough if another process has a copy. This fails if the
-        // descriptor was never added.
+        // Remove the descriptor from epoll explicitly: closing it doesn't do that while another
+        // process has a copy. The call fails harmlessly if the descriptor was never added.
         let _ = self.reactor.epoll.borrow().remove(&self.inner);
     }
 }
@@ -260,6 +261,9 @@ where
         buf: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let read = self.poll_read_with(cx, |mut io| io.read(buf));
+        // A read that doesn't fill the buffer has emptied the socket, so the next read can wait for
+        // an event. The exception is `read_until_blocked`: the end of the stream, an error or
+        // urgent data may still be pending, and causes no further event.
         if let Poll::Ready(Ok(length)) = read
             && length < buf.len()
             && !self.source.read_until_blocked.get()

@@ -138,7 +138,7 @@ impl Reactor {
         let mut context = Context::from_waker(&waker);
         let mut future = pin!(future);
 
-        // The first poll doesn't wait for any event.
+        // Start with a notification, so that the loop polls `future` once before it waits.
         self.waker.notify();
         loop {
             if self.waker.take_notification() {
@@ -148,7 +148,8 @@ impl Reactor {
                 }
 
                 if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
-                    // An outer `run` uses the same waker, and may have missed a notification.
+                    // Calls of `run` can be nested, and share one waker. This call may have taken a
+                    // notification that was meant for an outer call, so it leaves a new one.
                     self.waker.notify();
                     return Ok(value);
                 }

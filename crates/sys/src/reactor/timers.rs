@@ -18,11 +18,12 @@ pub fn sleep_until(deadline: Instant) -> Sleep {
     sleep_between(deadline, deadline)
 }
 
-/// Completes when this thread is awake anyway after `deadline`, but no later than `latest`.
+/// Completes between `earliest` and `latest`: as soon as something else wakes this thread in that
+/// time, or else at `latest`.
 ///
 /// Use it for work that isn't urgent, to avoid an extra wake-up.
-pub fn sleep_between(deadline: Instant, latest: Instant) -> Sleep {
-    Sleep { deadline, latest: latest.max(deadline), timer: None }
+pub fn sleep_between(earliest: Instant, latest: Instant) -> Sleep {
+    Sleep { deadline: earliest, latest: latest.max(earliest), timer: None }
 }
 
 /// A future that completes at a certain time. Its timer starts when it is first polled.
@@ -129,12 +130,15 @@ impl TimerQueue {
         self.pending.remove(&(deadline, key)).map(|timer| timer.waker)
     }
 
-    /// Returns when the thread has to wake up: at the earliest `latest` of all timers.
+    /// Returns when the thread has to wake up, or `None` without timers. Each timer may fire at any
+    /// time in a window from `earliest` to `latest`. The thread can sleep until the first window
+    /// ends.
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let mut wakeup: Option<Instant> = None;
-        for ((deadline, _), timer) in &self.pending {
-            // No timer from here on can need an earlier wake-up, because they are sorted by deadline.
-            if wakeup.is_some_and(|wakeup| wakeup <= *deadline) {
+        for ((earliest, _), timer) in &self.pending {
+            // The timers are sorted by the start of their windows. If this window starts at
+            // `wakeup` or later, neither it nor any following one can end before `wakeup`.
+            if wakeup.is_some_and(|wakeup| wakeup <= *earliest) {
                 break;
             }
             if wakeup.is_none_or(|wakeup| timer.latest < wakeup) {

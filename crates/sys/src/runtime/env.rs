@@ -96,7 +96,8 @@ pub fn random_jitter(max: Duration) -> Duration {
 /// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and
 /// smol's threads for blocking work.
 pub fn real_env(executor: Rc<LocalExecutor<'static>>) -> Rc<dyn RuntimeEnv> {
-    // The kernel seeds RandomState once per thread, and each instance differs.
+    // RandomState serves as a source of a random seed: its keys come from the kernel, and differ
+    // for each instance.
     fastrand::seed(RandomState::new().hash_one(0));
     Rc::new(RealEnv { executor })
 }

@@ -16,7 +16,8 @@ use std::process::Command;
 const VARIABLE_PREFIXES: [&str; 9] =
     ["vip_", "bgp_", "lb_", "cp_", "svc_", "control_plane_", "enable", "zebra_", "mpbgp_"];
 
-/// `manager`: starts a node with the settings of the Go program. As there, Leases choose all holders.
+/// `manager`: starts a node with the settings of the Go program. As in the Go program, Kubernetes
+/// Leases choose all holders.
 ///
 /// The process replaces itself by `kube-vip start`, so the rest of the program doesn't know about
 /// these settings, and a list of processes shows what they mean.
@@ -51,7 +52,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Failure> {
     Err(OsError::new("start itself", error).into())
 }
 
-/// Returns `None` if the Pod has to use its service account, as the Go program would.
+/// Returns the configured kubeconfig if it exists, or else kubeadm's. With `None`, neither exists,
+/// and the Pod uses its service account, as the Go program would.
 fn find_kubeconfig(values: &GoValues) -> Option<&Path> {
     let configured = values.get("k8s_config_file").map(String::as_str);
     let candidates = configured.into_iter().chain([ADMIN_KUBECONFIG]);
@@ -88,7 +90,8 @@ fn build_start_command(flags: &[String], values: &GoValues) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("kube-vip").arg("start").args(flags);
 
-    // `start` would read some of these variables again, with their meaning of 2020.
+    // Remove the Go program's variables, which `flags` already express. `start` would read some of
+    // them again, with the meaning that they had in the Go program's version of 2020.
     for setting in settings() {
         command.env_remove(setting.variable);
     }

@@ -163,16 +163,17 @@ struct Surroundings<'a> {
 
 /// Returns the flags for `leaseName` and `servicesLeaseName`, unless they are the defaults.
 ///
-/// The Go program has its Leases in the namespace of its Pod, or else in `cp_namespace`. But until February
-/// 2026, the control plane's was always in `cp_namespace`. If these differ, this program uses one and
-/// waits for the other.
+/// The Go program keeps its Leases in the namespace of its Pod, or else in `cp_namespace`. But its
+/// versions until February 2026 always kept the control plane's Lease in `cp_namespace`. Either
+/// version may still run on other nodes, so `leaseName` lists both Leases if they differ.
 fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String> {
     let cp_namespace = get(values, "cp_namespace");
     let earlier_namespace = cp_namespace.unwrap_or(DEFAULT_NAMESPACE);
     let namespace = surroundings.pod_namespace.unwrap_or(earlier_namespace);
 
     let name = get(values, "vip_leasename").unwrap_or(DEFAULT_LEASE_NAME);
-    // This program takes the first Lease of a list, and waits for the others.
+    // This program takes the first Lease of a list, and waits for the others to be free. If
+    // `cp_namespace` is set explicitly, the Lease in that namespace comes first.
     let mut for_vip = vec![qualify(name, namespace), qualify(name, earlier_namespace)];
     if cp_namespace.is_some() {
         for_vip.reverse();
@@ -198,8 +199,11 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
     flags
 }
 
-/// With `svc_election`, the Go program has no Lease for all Services. So two installations for
-/// different classes may both have left the default name in their manifests.
+/// Returns the name of the one Lease for the VIPs of all Services.
+///
+/// With `svc_election`, the Go program has a Lease per Service and ignores this name. Two
+/// installations for different load balancer classes may therefore both have the default name. The
+/// class is appended then, so that they don't compete for one Lease.
 fn name_services_lease(values: &GoValues) -> String {
     let name = get(values, "svc_leasename").unwrap_or(DEFAULT_SERVICES_LEASE_NAME);
     let class = get(values, "lb_class_name").unwrap_or(DEFAULT_CLASS);
@@ -213,7 +217,8 @@ fn name_services_lease(values: &GoValues) -> String {
     format!("{name}-{}", class.to_ascii_lowercase().replace(['/', '_', '.'], "-"))
 }
 
-/// Returns the name of a Lease as this program's keys need it.
+/// Returns `namespace/name` for a Lease. The name stays as it is if it has a namespace already, or
+/// if `namespace` is the default.
 fn qualify(name: &str, namespace: &str) -> String {
     if name.contains('/') || namespace == DEFAULT_NAMESPACE {
         return name.to_owned();
@@ -292,7 +297,8 @@ fn choose_interface(values: &GoValues) -> Option<&str> {
     for_services.or(for_vip)
 }
 
-/// Returns the flags that forward `lb_port` to this node's API server, unless that listens there itself.
+/// Returns the flags that forward `lb_port` to this node's API server. There are none if the load
+/// balancer is off, or if the API server itself listens on `lb_port`.
 fn translate_load_balancer(values: &GoValues) -> Vec<String> {
     let api_port = get(values, "port").unwrap_or(API_PORT);
     let Some(port) = get(values, "lb_port") else { return Vec::new() };
@@ -311,13 +317,13 @@ fn translate_lease_duration(values: &GoValues) -> Option<String> {
     let text = get(values, "vip_leaseduration").filter(|text| *text != "0")?;
     match text.parse::<u32>() {
         Ok(seconds) => Some(format!("{}s", seconds.min(MAX_LEASE_SECONDS))),
-        // The check of the configuration judges any other text.
+        // Any other text is passed on. If it is invalid, the configuration's check reports it.
         Err(_) => Some(format!("{text}s")),
     }
 }
 
-/// Translates the arguments of `kubeadm init`, `manifest pod` and similar commands, without these
-/// words, into those of `sample manifest`.
+/// Translates the flags that follow `kubeadm init`, `manifest pod` or a similar command of the Go
+/// program into flags for `sample manifest`.
 ///
 /// # Errors
 /// As in [`translate`].

@@ -115,7 +115,8 @@ impl AsyncRuntime for SmolRuntime {
     }
 
     fn sleep_until(RaftInstant(deadline): RaftInstant) -> LocalFuture<()> {
-        // A short timer gets less slack, so that it stays short.
+        // The timer may fire up to `slack` late, to share a wake-up with other timers. The slack is
+        // at most twice the remaining time, so that a short timer stays short.
         let slack = RAFT_TIMER_SLACK.min((deadline - now()) * 2);
         sleep_between(deadline, deadline + slack)
     }

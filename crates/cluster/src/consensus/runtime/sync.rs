@@ -92,7 +92,7 @@ impl rt::Mpsc for MpscChannel {
         (sender.into(), MpscReceiver(receiver))
     }
 
-    /// smol allocates the whole buffer at once.
+    /// Limits the size of a queue, because smol allocates the whole buffer at once.
     fn buffer_size_range() -> RangeInclusive<usize> {
         1..=1 << 16
     }
@@ -110,6 +110,7 @@ impl<T> rt::MpscSender<MpscChannel, T> for Rc<Sender<T>> {
 
 impl<T> rt::MpscWeakSender<MpscChannel, T> for Weak<Sender<T>> {
     fn upgrade(&self) -> Option<Rc<Sender<T>>> {
+        // This is no recursion: `Weak`'s own `upgrade` takes precedence over the trait's method.
         self.upgrade()
     }
 }

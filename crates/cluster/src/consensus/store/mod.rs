@@ -83,18 +83,18 @@ impl RaftStore {
         self.0.change_in_background(|saved| saved.create_log(members, unix_secs));
     }
 
-    /// Replaces the Raft log by its result, committed or not, with these members. It then counts as
-    /// newer than the logs of all other nodes.
+    /// Replaces the Raft log by a snapshot of all its entries, committed or not, in which `members`
+    /// are the voters. The new log counts as newer than the logs of all other nodes.
     ///
     /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub(crate) async fn continue_log(&self, members: &BTreeSet<NodeId>) {
-        // `save_all` reports an error
+        // A disk error is ignored here. The caller's `save_all` reports a disk that still fails.
         let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
     }
 
     /// Like [`Self::continue_log`], for `voters` that are no quorum.
     pub(crate) async fn go_on_with(&self, voters: &BTreeSet<NodeId>) {
-        // `save_all` reports an error
+        // A disk error is ignored here. The caller's `save_all` reports a disk that still fails.
         let _ = self.0.change_durably(|saved| saved.go_on_with(voters)).await;
     }
 
@@ -153,7 +153,8 @@ impl RaftStore {
         if borrowed.last > own.last { borrowed.clone() } else { own.clone() }
     }
 
-    /// Uses the result of another member's Raft log, until this node's own has got as far.
+    /// Keeps the `decisions` of another member in memory, if they are newer and valid.
+    /// [`Self::decisions`] returns them until this node's own Raft log has got as far.
     pub(crate) fn borrow_decisions(&self, decisions: AppliedState) {
         if decisions.last > self.decisions().last && decisions.is_valid() {
             self.0.borrowed.replace(decisions);
@@ -185,20 +186,21 @@ impl RaftStore {
     /// Records permanently that the Raft log has contained all committed entries.
     pub(crate) async fn mark_caught_up(&self) {
         if !self.has_caught_up() {
-            // after an error, the next heartbeat tries again
+            // A disk error is ignored, because this function is called again at the next heartbeat.
             let _ = self.0.change_durably(|saved| saved.caught_up = true).await;
         }
     }
 
-    /// Returns the newest list of members for holds. It is empty until the Raft log has caught up,
-    /// because the lists in it are outdated before.
+    /// Returns the newest list of members, by which VIPs are granted and held. It is empty until
+    /// the Raft log has caught up, because an incomplete log may only have outdated lists.
     pub fn members(&self) -> Members {
         // docs/safety.md, "A node that has lost its disk grants nothing".
         if !self.has_caught_up() {
             return Members::default();
         }
 
-        // The committed list is the newer one if it was borrowed from another member.
+        // The list in this node's own log is usually the newest. But while this node can't write to
+        // its disk, it may have fetched a newer committed list from another member.
         let committed = self.decisions().members;
         let newest = match self.newest_membership() {
             Some(own) if own.log_id() > committed.log_id() => own,
@@ -207,7 +209,8 @@ impl RaftStore {
         let Some(id) = newest.log_id() else { return Members::default() };
 
         Members {
-            // Each bootstrap node may have written the first list itself.
+            // The first list (index 0) gets no version. Several nodes may each have written that
+            // list, so the id of its entry can differ between them.
             version: (id.index > 0).then(|| entry_id(id)),
             voter_sets: newest.membership().get_joint_config().clone(),
             others: newest.membership().non_write_voter_ids().collect(),
@@ -230,7 +233,8 @@ impl RaftStore {
             return Err(WriteError::NoMember(node.clone()));
         }
 
-        // Try the command on a copy of the state.
+        // Try the command on a copy of the state. The command has no log id yet, so the id of the
+        // last entry stands in: only the size of the result matters.
         let saved = self.saved();
         let Some(last) = saved.log.last() else { return Ok(()) };
         let mut state = saved.newest_state();
@@ -361,22 +365,24 @@ impl StoreInner {
 
     /// Changes the state on the disk first, then in memory.
     ///
-    /// For what determines which members this node accepts: that must be the same after a power
-    /// failure.
+    /// Use this for changes that affect which members this node accepts. The node must not act on
+    /// such a change while a power failure could still undo it.
     async fn change_durably(&self, change: impl Fn(&mut SavedRaftState)) -> io::Result<()> {
         let _guard = self.written_count.lock().await;
         let mut copy = self.saved().clone();
         change(&mut copy);
         self.replace_file(copy.encode()).await?;
 
-        // The state may have changed during the write, so the copy can't replace it.
+        // Apply the change a second time, now to the state in memory. Storing `copy` instead would
+        // undo what other tasks have changed during the write.
         change(&mut self.saved.borrow_mut());
 
         self.changed.notify();
         Ok(())
     }
 
-    /// Logs the first of several write errors. Raft stops after an error.
+    /// Returns `result` unchanged. If it is the first error since the disk last worked, logs it and
+    /// marks the disk as not writable.
     fn log_write_error(&self, result: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &result
             && self.is_writable.get()

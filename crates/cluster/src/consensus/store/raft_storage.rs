@@ -33,8 +33,9 @@ impl RaftLogReader<TypeConfig> for RaftStore {
         range: RB,
     ) -> io::Result<Vec<LogEntry>> {
         let entries = self.0.saved().log.range(range);
-        // openraft sends entries while this node is still writing them. But a leader must not
-        // forget a list of members that others already have.
+        // Wait for the disk before returning a list of members. openraft sends entries to other
+        // nodes while this node is still writing them, and a leader that crashes must not forget a
+        // list that the others already have.
         if entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_))) {
             self.0.flush().await?;
         }
@@ -113,7 +114,8 @@ impl RaftStateMachine<TypeConfig> for RaftStore {
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            // No need to wait: until this is on the disk, the Raft log there still has the entry.
+            // Don't wait for the disk. If a crash loses the result, the saved Raft log still has
+            // the entry, which is then applied again.
             self.0.change_in_background(|saved| saved.applied.apply_entry(entry));
             if let Some(responder) = responder {
                 responder.send(());

@@ -211,12 +211,14 @@ impl SavedRaftState {
         }
     }
 
-    /// Deletes everything, as if the disk were new.
+    /// Deletes everything except the node's name and the number of the bootstrap.
     pub fn forget(&mut self) {
         *self = Self { bootstrap: self.bootstrap, ..Self::new(self.node.clone()) };
     }
 
-    /// Returns true unless this node's Raft log has overtaken the evidence.
+    /// Returns true if `evidence` shows that this node was removed from its cluster. A node without
+    /// a Raft log has no cluster to be removed from. Another node's list of members only counts if
+    /// it is from a later term than this node's last entry.
     pub(crate) fn is_convincing(&self, evidence: RemovalEvidence) -> bool {
         let Some(last) = self.log.last() else { return false };
         match evidence {
@@ -262,17 +264,18 @@ impl SavedRaftState {
 
     /// Returns the last entry that can't be replaced any more.
     pub(crate) fn last_committed(&self) -> Option<LogId> {
-        // A new list is written only after the previous one was committed.
-        let before_last = self.log.memberships().nth(1).and_then(|list| list.log_id().clone());
-        self.applied.last.clone().max(before_last)
+        // The second newest list of members is committed even if it isn't applied yet, because a
+        // leader only writes a new list after the previous one was committed.
+        let previous_list = self.log.memberships().nth(1).and_then(|list| list.log_id().clone());
+        self.applied.last.clone().max(previous_list)
     }
 
     /// Starts a Raft log with these members, of which the bootstrap nodes vote. A leader still has
     /// to commit it.
     ///
-    /// The term of the first election comes from the clock, and its last digits are random. Raft
-    /// takes entries with the same term and index for the same entry, and a node that kept its disk
-    /// may still have the log of an earlier cluster.
+    /// The term of the first election comes from the clock, and its lowest bits are random, so that
+    /// it differs from the terms of any earlier cluster. A node may still have the log of such a
+    /// cluster, and Raft would mistake entries with equal terms and indexes for the same entry.
     pub(crate) fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
         let clock_part = u64::from(unix_secs as u32) << RANDOM_TERM_BITS;
         let random_part = runtime::random_u64() >> (u64::BITS - RANDOM_TERM_BITS);
@@ -285,8 +288,8 @@ impl SavedRaftState {
         self.vote = Some(Vote::new(term, self.node.clone()));
     }
 
-    /// Replaces the Raft log by its result, committed or not, with these members. It then counts as
-    /// newer than the logs of all other nodes.
+    /// Replaces the Raft log by a snapshot of all its entries, committed or not, in which `members`
+    /// are the voters. The new log counts as newer than the logs of all other nodes.
     pub(crate) fn continue_log(&mut self, members: &BTreeSet<NodeId>) {
         self.continue_at(members, self.term() + 1, self.index_after_gap());
     }
@@ -300,8 +303,9 @@ impl SavedRaftState {
         };
         let term = self.term().max(removal_term) + RECOVERY_TERM_GAP;
 
-        // A node that never had the whole Raft log can't know its length. Terms come from the
-        // clock, and grow faster than any log.
+        // The new index must lie beyond the end of every other node's log. A node that never had
+        // the whole log doesn't know where that is, and uses the term as the index. The term is
+        // derived from the clock, which makes it far larger than any log's number of entries.
         let least_index = if self.caught_up { 0 } else { term };
         self.continue_at(voters, term, self.index_after_gap().max(least_index));
         self.caught_up = true;

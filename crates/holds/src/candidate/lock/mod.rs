@@ -59,7 +59,8 @@ pub struct Echo {
 }
 
 impl Echo {
-    /// Returns the content of a ping in a test of the router.
+    /// Returns the content of a ping that tests whether a router is suitable as a tiebreaker.
+    /// `asker` identifies the sender in the reply.
     pub fn for_test(asker: u64, sent_at: Instant) -> Self {
         Self { asker, sent_at, keep_until: Instant::LONG_AGO, rank: None }
     }
@@ -158,14 +159,15 @@ impl Lock {
         self.attempt = Attempt::default();
     }
 
-    /// Lets a node write again that has taken itself for deaf, but only had no link.
+    /// Ends the pause that follows unanswered writes. Called when a link comes back, because the
+    /// missing link explains why no answers have arrived.
     pub(crate) fn end_pause(&mut self) {
         self.attempt.no_writes_until = Instant::LONG_AGO;
         self.attempt.unanswered_since = None;
     }
 
-    /// Returns the interval at which the lock still counts after one missed read. It only counts
-    /// while it outlasts the next heartbeat.
+    /// Returns the longest heartbeat interval at which the router's vote survives one missed read.
+    /// The interval matters because a vote only counts while it outlasts the next heartbeat.
     pub(crate) fn longest_heartbeat_interval(&self) -> Duration {
         self.router.lease * 3 / 10
     }
@@ -217,7 +219,8 @@ impl Lock {
 
         let is_outranked = partner_rank.is_some_and(|theirs| theirs > rank);
         if is_outranked {
-            // Rule "Listen" needs the reads of a holder. Those of a standby would tell nothing.
+            // Leave the lock to the partner, and don't write. A holder still reads, because the
+            // replies tell the partner how long the holder may keep its VIPs (rule "Listen").
             return if rank.tenure == Rank::HOLDER { vec![read] } else { Vec::new() };
         }
 
@@ -242,7 +245,8 @@ impl Lock {
 
         let unanswered_since = *attempt.unanswered_since.get_or_insert(now);
         if now >= unanswered_since + lease {
-            // This node may be deaf, and would block its partner for ever.
+            // Pause after a whole lease without an answer. This node may be able to send but not to
+            // receive, and its writes would then keep the lock from its partner for ever.
             attempt.no_writes_until = now + lease * PAUSE_LEASES;
             attempt.unanswered_since = None;
             return false;
@@ -270,11 +274,13 @@ impl Lock {
         }
 
         let sent_at = echo.sent_at;
+        // Ignore a time in the future, and a read from before this lock was created, which may have
+        // gone to another router.
         if !(self.created_at..=now).contains(&sent_at) {
             return;
         }
 
-        // Rule "Keep".
+        // Rule "Keep": an answered read extends this node's holds, counted from when it was sent.
         self.keep_until = self.keep_until.max(sent_at + self.hold_time());
 
         let follows_write = self.attempt.written_at.is_some_and(|written_at| written_at <= sent_at);
@@ -291,7 +297,8 @@ impl Lock {
             attempt.read = ReadState::Answered;
         }
 
-        // Rule "Watch". Reads that a frozen process has never sent are missing too.
+        // Rule "Watch": the wait begins again after a gap in the answered reads, because the entry
+        // may have named the partner meanwhile. A frozen process causes such a gap, too.
         let has_gap = sent_at >= attempt.answered_read_at + self.router.read_interval() * 2;
         if has_gap {
             attempt.named_since = None;
@@ -302,7 +309,8 @@ impl Lock {
             debug!("lock: the router names this node, which may keep its VIPs");
         }
 
-        // Rules "Take" and "Listen".
+        // This node wins the lock once the entry has named it for a whole lease (rule "Take"), and
+        // the holds that the partner has announced have ended (rule "Listen").
         let named_since = *attempt.named_since.get_or_insert(now);
         let has_waited = sent_at >= named_since + self.router.lease;
         if has_waited && now >= self.partner_keeps_until {

@@ -133,6 +133,7 @@ impl Chain {
 
     /// Adds a rule, unless it can never apply.
     pub fn rule(&mut self, statements: &[Statement]) {
+        // No packet meets a condition that requires one of an empty list of values.
         let never_applies =
             statements.iter().any(|statement| statement.one_of.as_ref().is_some_and(Vec::is_empty));
         if !never_applies {
@@ -202,7 +203,8 @@ impl Transaction {
 
     /// Deletes a table, whether or not it exists.
     pub fn delete(&mut self, id: &TableId) {
-        // Deleting a missing table would fail, but creating an existing one doesn't.
+        // Create the table first, because deleting a missing table would fail the transaction.
+        // Creating a table that exists is no error.
         self.0.push(id.request(libc::NFT_MSG_NEWTABLE, 0, &[]));
         self.0.push(id.request(libc::NFT_MSG_DELTABLE, 0, &[]));
     }
@@ -211,7 +213,8 @@ impl Transaction {
         self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
     }
 
-    /// Adds an element with this `timeout` to a set. It expires when the time `left` has passed.
+    /// Adds an element to a set. The element expires after the time `left`. `timeout` is its
+    /// nominal full lifetime, and must be at least as long as `left`.
     pub(crate) fn add_expiring(
         &mut self,
         id: &TableId,
@@ -240,7 +243,7 @@ impl Transaction {
         self.0.push(id.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, &attributes));
     }
 
-    /// Returns the number that identifies the set within this transaction.
+    /// Adds a set without its elements. Returns the number that identifies it in this transaction.
     fn add_set(&mut self, id: &TableId, set: &Set) -> i32 {
         let number = self.0.len() as i32;
         let flags = if set.value.is_some() { set.flags | libc::NFT_SET_MAP } else { set.flags };
@@ -393,8 +396,8 @@ impl Nft {
         Ok(events)
     }
 
-    /// The kernel handles one transaction at a time. While another program loads thousands of rules,
-    /// this waits for a second.
+    /// Applies a transaction. This can block for a second while another program loads thousands of
+    /// rules, because the kernel handles one transaction at a time.
     pub fn commit(&mut self, transaction: Transaction) -> nix::Result<()> {
         self.send(transaction, Ending::Commit)
     }
@@ -422,7 +425,8 @@ impl Nft {
         self.netlink()?.list(netfilter_request(kind, libc::NLM_F_DUMP, 0, &[]), TableId::parse)
     }
 
-    /// Returns `None` if the element doesn't exist. Waits for no transaction, and allocates no memory.
+    /// Returns the time until an element of a set expires, or `None` if the element doesn't exist
+    /// or the request fails. Waits for no transaction, and allocates no memory.
     pub(crate) fn time_left(&mut self, question: &ExpiryQuestion) -> Option<Duration> {
         let netlink = self.netlink().ok()?;
 
@@ -432,7 +436,8 @@ impl Nft {
     }
 
     fn send(&mut self, Transaction(mut requests): Transaction, ending: Ending) -> nix::Result<()> {
-        // Only the last request is confirmed. An earlier success would hide a later error.
+        // Ask the kernel to acknowledge only the last request. The acknowledgement of an earlier
+        // request would be taken for the result, and hide a later error.
         let Some(last) = requests.last_mut() else { return Ok(()) };
         last.flags |= libc::NLM_F_ACK;
 

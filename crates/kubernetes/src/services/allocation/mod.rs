@@ -179,7 +179,8 @@ pub(crate) fn plan_allocation(
         plan: AllocationPlan::default(),
     };
 
-    // Each round ends for all Services before the next begins, so no weaker claim takes a VIP away.
+    // The three loops go from the strongest claim on a VIP to the weakest. They are separate so
+    // that no Service takes a VIP on which a later Service in the list has a stronger claim.
     for applicant in &mut applicants {
         planner.keep_established_vips(applicant);
     }
@@ -252,8 +253,9 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// Lets a Service keep the VIPs in its status, and those that the nodes hold for it.
     ///
-    /// It needs no permission to share them any more. So nothing breaks if the permission can't be
-    /// read for a while, or in a cluster that used another program before.
+    /// The permission to share these VIPs with other Services isn't checked again. Running Services
+    /// therefore keep working if the permission can't be read for a while, or if another program
+    /// has assigned their VIPs.
     fn keep_established_vips(&mut self, applicant: &mut Applicant<'a>) {
         for vip in applicant.service.status_addresses() {
             self.try_to_keep(applicant, vip);
@@ -304,8 +306,9 @@ impl<'a> Planner<'a> {
             self.hold(applicant, &self.established_vips(applicant, &in_status));
         }
 
-        // Former VIPs leave the status before a refusal is reported, because clients would reach
-        // the next Service that gets them. Another controller's status is never cleared.
+        // A Service gets one update per plan, and correcting its status goes before any report: a
+        // former VIP in the status would lead clients to the next Service that gets this VIP. But a
+        // status is only emptied if kube-vip has written it, and not another controller.
         let may_write = !assigned.is_empty() || self.inventory.is_ours_to_clear(applicant.service);
         let key = applicant.key;
         if !is_written && may_write {
@@ -319,7 +322,8 @@ impl<'a> Planner<'a> {
         self.plan.assigned.insert(key.clone(), assigned);
     }
 
-    /// Returns the VIPs that a Service has kept, without those that were only chosen so far.
+    /// Returns the kept VIPs of a Service that are already in use: those in its status, and those
+    /// that the nodes hold.
     fn established_vips(&self, applicant: &Applicant, in_status: &[IpAddr]) -> Vec<IpAddr> {
         let kept = applicant.kept.iter().copied();
         kept.filter(|vip| in_status.contains(vip) || self.previous.holds(*vip)).collect()
@@ -329,11 +333,13 @@ impl<'a> Planner<'a> {
     fn hold(&mut self, applicant: &Applicant<'a>, vips: &[IpAddr]) {
         let needs_pod = applicant.service.needs_local_pod();
         let obstacle = match &self.inventory.local_pods {
-            // Being where the Pods are counts more than a label of the Node.
+            // If the Service needs a local Pod, only its Pods decide whether this node is a good
+            // holder. The state and the labels of the Node (`own_obstacle`) are ignored.
             Some(pods) if needs_pod => pods.find_obstacle(applicant.key),
             _ => self.inventory.own_obstacle,
         };
-        // A node that doesn't know its Pods would drop its share of the clients.
+        // Spreading clients over all nodes with a Pod requires that this node knows its own Pods.
+        // Otherwise it would drop its share of the clients.
         let can_spread = needs_pod && self.inventory.local_pods.is_some();
 
         for &vip in vips {
@@ -440,7 +446,8 @@ impl ServiceInventory {
 
     /// Returns true if a Service that already has `vip` may keep it.
     fn may_keep(&self, vip: IpAddr, previous: &AllocationPlan) -> bool {
-        // A kubelet may mistake a VIP that its node holds for the node address.
+        // A VIP that the nodes already hold is kept even if it is listed as a machine's address
+        // (`taken`), because the holder's kubelet may mistake the VIP for its node address.
         let is_taken = self.taken.contains(&vip) && !previous.holds(vip);
         self.is_in_ranges(vip) && !is_taken
     }
@@ -639,7 +646,9 @@ impl<'a> Allocations<'a> {
             return Err(Refusal::OtherFamily(vip));
         }
 
-        // The VIP of another Service is on a node already, which may report it as its own.
+        // Only a VIP that no Service has yet is checked against the ranges and the addresses of
+        // machines. A VIP that another Service has could fail that check wrongly, because the
+        // holder's kubelet may report the VIP as an address of its machine.
         if !self.services.contains_key(&vip) {
             self.inventory.check_allowed(vip)?;
         }
@@ -705,7 +714,8 @@ impl<'a> Allocations<'a> {
             .entry(ranges)
             .or_insert_with_key(|ranges| self.inventory.addresses_by_preference(ranges).peekable());
 
-        // The result stays among the candidates, because its Service may still be refused.
+        // Peek, so that the returned address remains a candidate. The Service may still be refused
+        // for another reason, and then the next Service can have the address.
         while let Some(&address) = candidates.peek() {
             if !self.services.contains_key(&address) {
                 return Some(address);
@@ -719,7 +729,8 @@ impl<'a> Allocations<'a> {
     fn find_refusal(&self, service: &KubernetesService, vip: IpAddr) -> Option<Refusal> {
         let others = self.services.get(&vip)?;
 
-        // The ports and Pods of a Service must not affect a VIP that other people use.
+        // Sharing a VIP across namespaces needs a permission. Otherwise the ports and Pods of one
+        // owner's Service could disturb the VIP of another owner.
         for other in others {
             let is_stranger = service.metadata.namespace != other.metadata.namespace;
             if is_stranger && !self.inventory.can_share(service, other) {

@@ -280,7 +280,8 @@ pub(crate) struct LocalVip {
 }
 
 impl LocalVip {
-    /// Orders a probe at once, which usually ends before the voters have chosen the first holder.
+    /// Creates an idle VIP, and orders a probe for other machines that use its address. The probe
+    /// usually ends before the voters have chosen the first holder, and then causes no delay.
     pub(crate) fn new(settings: VipSettings, now: Instant) -> Self {
         Self {
             settings,
@@ -332,7 +333,8 @@ impl LocalVip {
         }
     }
 
-    /// Makes this node ask the network before it takes the VIP, until the VIP has had a new holder.
+    /// Requires a probe before this node takes the VIP, even if the VIP had a holder a moment ago.
+    /// This only applies to an idle VIP that no Lease elects, and ends when the VIP gets a holder.
     pub(crate) fn require_probe(&mut self) {
         self.must_probe = self.stage == Stage::Idle && !self.is_leased();
     }
@@ -369,20 +371,22 @@ impl LocalVip {
         self.link_lost_at.is_none()
     }
 
-    /// Returns true if the obstacle is there, even if the holder's patience keeps it from counting.
+    /// Returns true if the obstacle counts already, or if the holder still tolerates it until
+    /// [`Timer::Patience`] expires.
     fn has_or_bears(&self, obstacle: Obstacle) -> bool {
         self.obstacles.contains_key(&obstacle)
             || self.timers.contains_key(&Timer::Patience(obstacle))
     }
 
-    /// Reports a hook, unless the VIP has no programs at all.
+    /// Queues a hook for the driver to run, unless the VIP has no program for any hook.
     pub(crate) fn run_hook(&mut self, hook: Hook) {
         if self.settings.has_hooks {
             self.actions.push(Action::RunHook(hook, self.hold.clone().into()));
         }
     }
 
-    /// Runs `gained` or `lost`, whichever is true. A move that is under way ends with one of them anyway.
+    /// Runs the `gained` hook if this node holds the VIP, or `lost` if it is a standby. Does
+    /// nothing during a move, which ends with one of these hooks anyway.
     pub(crate) fn repeat_hook(&mut self) {
         let action = match self.stage {
             Stage::Idle | Stage::Probing => Action::RunHook(Hook::Lost, Box::default()),
@@ -460,7 +464,8 @@ impl LocalVip {
     fn add(&mut self) {
         debug_assert!(self.hold.release.is_none(), "a released hold never adds its VIP");
 
-        // The load balancer comes first, because clients arrive with the first announcement.
+        // Start the load balancer before the VIP is added, because clients arrive as soon as the
+        // keeper announces the VIP.
         if self.clients == Clients::None {
             self.actions.push(Action::StartServing);
         }
@@ -487,7 +492,8 @@ impl LocalVip {
 
     // The way out. The hold continues until the VIP is gone.
 
-    /// Sets an obstacle, which makes the source of the hold release the VIP.
+    /// Gives the VIP up because a rival holds it too. This sets a temporary obstacle, which makes
+    /// the source of the hold release the VIP.
     ///
     /// docs/safety.md: "A holder that has only a router's vote gives way to another holder".
     fn give_way(&mut self, rival: Rival, now: Instant) {
@@ -498,6 +504,8 @@ impl LocalVip {
         self.must_probe = true;
         self.probe = Probe::Void;
 
+        // The rival may give way, too. Different pauses keep both from taking the VIP again at
+        // once.
         let pause = if rival.goes_first { SECOND_RIVAL_PAUSE } else { FIRST_RIVAL_PAUSE };
         self.obstruct_until(Obstacle::AddressConflict, now + pause);
     }
@@ -523,7 +531,8 @@ impl LocalVip {
         }
 
         match self.stage {
-            // Without a link, `losing` is skipped: no client reaches the VIP anyway.
+            // Run the `losing` hook first, but only if the interface has a link. Otherwise no
+            // client reaches the VIP, and the hook would only prolong the outage.
             Stage::Held if self.settings.has_hooks && self.has_link() => {
                 self.run_hook(Hook::Losing);
                 self.enter(Stage::Losing, None);
@@ -568,7 +577,8 @@ impl LocalVip {
 
     /// Ends the hold, now that the VIP is gone from this machine.
     fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
-        // The keeper acts without an order at the deadline, or if it can't keep the VIP.
+        // If this node hasn't ordered the removal, fill in a reason for it. The keeper removes a
+        // VIP by itself when the deadline passes, or when it can't keep the VIP.
         if self.hold.release.is_none() {
             let reason =
                 if why == RemovalReason::Deadline { Reason::NoQuorum } else { Reason::Unable };
@@ -587,6 +597,8 @@ impl LocalVip {
         }
 
         self.keep_or_close_connections(why);
+        // The keeper has read a configuration without this VIP. Don't take the VIP again while this
+        // process catches up with that reload.
         if why == RemovalReason::NotConfigured {
             self.obstruct_until(Obstacle::Refused, now + KEEPER_RELOAD_TIME);
         }
@@ -625,6 +637,8 @@ impl LocalVip {
     fn finish(&mut self) {
         debug_assert!(self.stage != Stage::Idle, "a hold ends only once");
 
+        // A holder tolerates some obstacles for a while, such as a lost link. They count from now
+        // on, unless the hold has only ended for lack of a quorum and may soon resume.
         let may_resume = self.hold.has_lost_quorum();
         if !may_resume {
             self.end_patience();
@@ -642,7 +656,8 @@ impl LocalVip {
     /// Records which other node has the VIP, if any.
     fn on_holder(&mut self, holder: Option<NodeId>, now: Instant) {
         if holder.is_some() && self.stage == Stage::Idle {
-            // The host that answers probes is that node, and no stranger.
+            // Forget any address conflict: answers to this node's probes are now explained by the
+            // other node that holds the VIP.
             self.tally.conflicting_mac = None;
             self.obstacles.remove(&Obstacle::AddressConflict);
 
@@ -697,7 +712,8 @@ impl LocalVip {
             KeeperReport::InterfaceChosen(name) => self.on_interface_chosen(name),
             KeeperReport::Foreign { present } => self.on_foreign_copy(present),
             KeeperReport::Restored { took } => {
-                // The kernel has deleted the routes that depended on the VIP.
+                // The VIP was deleted, and the keeper has added it again. Repeat `gained`, so that
+                // the hook can restore the routes that the kernel deleted with the VIP.
                 self.run_hook(Hook::Gained);
                 self.actions.push(Action::RecordSilence(took, Silence::Removed));
             }
@@ -731,7 +747,8 @@ impl LocalVip {
 
         self.actions.push(Action::Log(LogEvent::NewInterface { old }));
         if self.stage == Stage::Held {
-            // The kernel has deleted the routes that depended on the VIP.
+            // Repeat `gained`, so that the hook can restore its routes. The kernel deleted them
+            // when the VIP left the old interface.
             self.run_hook(Hook::Gained);
         }
     }
@@ -742,7 +759,8 @@ impl LocalVip {
     fn on_refused(&mut self, why: RefusalReason, now: Instant) {
         self.actions.push(Action::Log(LogEvent::Refused(why)));
         let pause = match why {
-            // The keeper may merely be ahead of this process in a reload.
+            // Pause only briefly: during a reload, the keeper applies the new configuration a
+            // moment before this process does.
             RefusalReason::NotConfigured => KEEPER_RELOAD_TIME,
             _ => backoff(REFUSAL_BACKOFF, self.tally.refusals),
         };
@@ -756,7 +774,8 @@ impl LocalVip {
         let wait = if was_answered_before { LONG_PROBE_TIME } else { PROBE_TIME };
         let end = now + wait;
 
-        // Without a link, silence proves nothing.
+        // The probe only counts if the interface has a link. Otherwise no answer could arrive, and
+        // the VIP would wrongly seem free.
         self.probe = if self.has_link() { Probe::Unanswered(end) } else { Probe::Void };
         if self.stage == Stage::Probing {
             self.enter(Stage::Probing, Some(end));
@@ -765,17 +784,19 @@ impl LocalVip {
 
     /// Handles a frame in which another host says that it has the VIP.
     fn on_claimed(&mut self, mac: MacAddress, now: Instant) {
-        // A claim from before the probe was sent is no answer to that probe.
+        // After this claim, the last probe no longer shows that the VIP is free. A probe that is
+        // ordered but not yet sent stays valid, because the claim can't be an answer to it.
         if self.probe != Probe::Ordered {
             self.probe = Probe::Void;
         }
 
         if self.stage == Stage::Probing && self.probe == Probe::Void {
-            // While this node may hold the VIP, no other node does. So the host is a stranger.
+            // Leave the VIP alone for a while. It is granted to this node and to no other, so the
+            // host that has answered must be outside the cluster.
             self.tally.conflicting_mac = Some(mac);
             self.obstruct_until(Obstacle::AddressConflict, now + IN_USE_PAUSE);
         } else if self.is_held() {
-            // A mere claim doesn't end a hold.
+            // Count and log the claim, but keep the VIP: some devices answer for all addresses.
             self.tally.conflicts += 1;
             self.tally.last_conflict_at = Some(now);
             self.tally.conflicting_mac = Some(mac);
@@ -798,6 +819,7 @@ impl LocalVip {
                     self.obstacles.insert(obstacle, Scope::Always);
                 }
                 Timer::Stage if self.stage == Stage::Resetting => self.remove(),
+                // `Probing` is the only other stage that has a timer.
                 Timer::Stage => self.on_probe_ended(now),
             }
         }
@@ -833,7 +855,8 @@ impl LocalVip {
 
     /// Sets or removes an obstacle that often ends by itself, like a link that flaps.
     ///
-    /// On a standby it counts at once. A holder bears it as long as any other loss of frames.
+    /// On a standby, the obstacle counts at once. On the holder, it only counts after
+    /// `settings.patience`, so that a short interruption doesn't move the VIP.
     fn set_bearable_obstacle(&mut self, obstacle: Obstacle, is_there: bool, now: Instant) {
         if is_there == self.has_or_bears(obstacle) {
             return;
@@ -858,7 +881,8 @@ impl LocalVip {
             return;
         }
 
-        // The voters have seen no gap in this hold, so only the holder can tell the history.
+        // The link is back. If this node has kept the VIP meanwhile, record the outage here,
+        // because no move will show it in the history.
         let lost_at = self.link_lost_at.take();
         if let Some(since) = lost_at
             && self.stage == Stage::Held
@@ -867,7 +891,8 @@ impl LocalVip {
         }
     }
 
-    /// Lets all obstacles count that this node has borne as the holder.
+    /// Makes the obstacles that this node has tolerated as the holder count at once, without
+    /// waiting for their [`Timer::Patience`].
     fn end_patience(&mut self) {
         for timer in self.timers.keys() {
             if let Timer::Patience(obstacle) = timer {
