@@ -44,6 +44,18 @@ fn assert_private_is_untouched() {
 
 #[test]
 #[needs(Namespaces, Root)]
+fn a_script_that_anybody_can_change_is_found_in_the_directory_of_its_own_user() {
+    let script = "/run/lab/home/hook";
+    sh(&format!("install -d -o nobody /run/lab/home; install -o nobody /dev/null {script}"));
+    let find = || kube_vip_preflight::find_replaceable_program(&[script.to_owned()], "nobody");
+    assert!(find().is_none());
+
+    sh(&format!("chmod o+w {script}"));
+    assert!(find().is_some_and(|place| place.path == Path::new(script)));
+}
+
+#[test]
+#[needs(Namespaces, Root)]
 fn root_refuses_a_file_that_another_user_can_change() {
     let (host, config) = machine();
     let assert_refused = |place: &str| {

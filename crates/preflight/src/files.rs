@@ -4,7 +4,7 @@
 
 use kube_vip_config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use kube_vip_sys::capabilities;
-use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
+use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, Gid, Uid, access};
 use std::collections::BTreeSet;
@@ -54,27 +54,23 @@ fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str
 pub fn find_replaceable_program(command: &[String], user: &str) -> Option<OpenPlace> {
     let (name, arguments) = command.split_first()?;
     let file = if name.contains('/') { Some(name.into()) } else { find_executable(name).ok() };
-    let (uid, _) = capabilities::find_user(user).ok()?;
+    // The user gains nothing by changing its own program.
+    let trusted = Some(capabilities::find_user(user).ok()?);
 
     if let Some(file) = file
-        && let Some(place) = find_place_open_to_others(&file, uid)
+        && let Some(place) = find_open_place(&file, trusted)
     {
         return Some(place);
     }
 
     for path in arguments.iter().map(Path::new).filter(|path| path.is_absolute()) {
-        if let Some(place) = find_place_open_to_others(path, uid)
+        if let Some(place) = find_open_place(path, trusted)
             && may_become_script(path, &place.path)
         {
             return Some(place);
         }
     }
     None
-}
-
-/// Like [`find_open_place`], but returns `None` if the place that it finds belongs to `user`.
-fn find_place_open_to_others(path: &Path, user: Uid) -> Option<OpenPlace> {
-    find_open_place(path, None).filter(|place| place.writer != Writer::Owner(user))
 }
 
 /// Returns true if other users could put a script at `path`, the argument of a command. `place` is
@@ -241,6 +237,7 @@ fn try_write(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kube_vip_sys::writers::Writer;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::PermissionsExt;
 
