@@ -475,7 +475,7 @@ impl Registry {
         loop {
             // If no API server answers, give up before anything is saved. A node that is marked as
             // having left can't take part again without an API server.
-            let seen = read_secret(client).await?;
+            let seen = read_secret(client, &self.settings.installation).await?;
 
             // A node that leaves never bootstraps, so it needs no random values.
             let unused = Fresh { bootstrap: 0, secret: ClusterSecret::new([0; 32]) };
@@ -629,11 +629,14 @@ fn secret_path() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/secrets/{SECRET_NAME}")
 }
 
-async fn read_secret(client: &mut ApiClient) -> Result<SeenSecret, ApiError> {
+async fn read_secret(client: &mut ApiClient, installation: &str) -> Result<SeenSecret, ApiError> {
     let request = ApiRequest::get(secret_path());
     let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
 
     let object: SecretObject = response.parse().map_err(|_| ApiError::from_response(&response))?;
+    if object.installation().is_some_and(|owner| owner != installation) {
+        return Err(ApiError::no_response("the list of nodes belongs to another installation"));
+    }
     Ok(object.into_seen())
 }
 
