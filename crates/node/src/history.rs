@@ -24,6 +24,9 @@ use std::time::Duration;
 
 const FILE_NAME: &str = "history";
 
+/// How long the entry for a move waits for the last holder's explanation. That node may be cut off.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long events are collected, so that VIPs that move together are one change. Thousands of Services
 /// take longer than the VIPs of the file.
 fn collecting_time(origin: Origin) -> Duration {
@@ -192,7 +195,7 @@ impl SharedHistory {
         let events = self.pending.borrow_mut().remove(&origin);
         for mut event in events.into_iter().flatten() {
             if let Event::Moved { vips, arrival } = &mut event {
-                add_cause(&node, vips, arrival).await;
+                let _ = runtime::timeout(CAUSE_TIMEOUT, add_cause(&node, vips, arrival)).await;
             }
             self.record(&node, event);
         }
@@ -286,10 +289,12 @@ impl SharedHistory {
 /// to `arrival`. Also extends the outage back to the start of the fault, such as the first failed
 /// health check, because clients have had no answers since then.
 async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
-    let Arrival { from: Some(from), reason: Some(Reason::Unable | Reason::Fitter), .. } = &arrival
-    else {
+    // A holder without a link loses its quorum, often before it gives up for the link.
+    if !matches!(arrival.reason, Some(Reason::Unable | Reason::Fitter | Reason::NoQuorum)) {
         return;
-    };
+    }
+
+    let Some(from) = &arrival.from else { return };
     let Some(cluster) = node.cluster() else { return };
     let Some(report) = cluster.ask_for_report(from).await else { return };
 

@@ -67,7 +67,8 @@ fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
 
         let failing_since =
             facts::list_failures_of_hold(node, vip).into_iter().next().map(|failure| failure.since);
-        if let Some(since) = local.link_lost_at.or(failing_since) {
+        let link_lost_at = local.hold.ended_without_link_since.or(local.link_lost_at);
+        if let Some(since) = link_lost_at.or(failing_since) {
             report.failing_ms.insert(vip.address(), to_millis(now() - since));
         }
     }

@@ -183,6 +183,8 @@ pub(crate) struct Hold {
     pub previous: Option<PreviousHolder>,
     pub added_at: Option<Instant>,
     pub release: Option<Release>,
+    /// If the hold ended without a link: since when its clients had got no answer.
+    pub ended_without_link_since: Option<Instant>,
 }
 
 impl Hold {
@@ -589,6 +591,7 @@ impl LocalVip {
             let held_for = now - added_at;
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for }));
 
+            self.hold.ended_without_link_since = self.link_lost_at;
             let last_answered_at = self.link_lost_at.unwrap_or(now - took);
             self.silent_since = Some((last_answered_at, self.explain_silence(why)));
             if self.holder.node.is_none() {

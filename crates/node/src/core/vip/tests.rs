@@ -241,6 +241,11 @@ fn without_a_link_nothing_waits_and_connections_stay_open() {
         (4, release(Reason::Unable), "remove 1"),
         (5, removed(1, RemovalReason::Released), "Lost 1, is gone"),
     ]);
+
+    // The next holder can only ask for the start of the outage when the link is back.
+    let lost_at = vip.link_lost_at.expect("it has no link");
+    vip.handle(link(true), lost_at + Duration::from_secs(1));
+    assert_eq!(vip.hold.ended_without_link_since, Some(lost_at));
 }
 
 #[test]
