@@ -147,5 +147,5 @@ pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage}
 pub use tiebreaker::{
     Agreement, Epoch, Negotiator, Router, RouterEntry, RouterProblem, Statement, Tiebreaker, Trial,
 };
-pub use time::{Instant, MAX_LEASE, Timing, time_to_outlast, usable_part};
+pub use time::{Instant, MAX_LEASE, REMOVAL_TIME, Timing, time_to_outlast, usable_part};
 pub use voter::{Voter, VoterInput, VoterOutput};

@@ -7,6 +7,10 @@ use std::time::Duration;
 /// No voter acknowledges a longer lease.
 pub const MAX_LEASE: Duration = Duration::from_secs(90);
 
+/// A hold ends this much earlier than it must, because the kernel fence may let a VIP answer for so
+/// long after its deadline.
+pub const REMOVAL_TIME: Duration = Duration::from_millis(10);
+
 /// Returns how long this machine may rely on a `lease` that another machine times.
 ///
 /// Each clock may be 10 % fast or slow. At worst the other machine's lease ends when

@@ -6,14 +6,12 @@ use crate::inventory::{Inventory, Origin, Vip, Voters};
 use kube_vip_cluster::consensus::ConfiguredNodes;
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_config::{Config, TiebreakerChoice, VipConfig};
-use kube_vip_holds::{RunId, Timing, time_to_outlast, usable_part};
+use kube_vip_holds::{REMOVAL_TIME, RunId, Timing, time_to_outlast, usable_part};
 use kube_vip_keeper::{InterfaceVip, KeeperConfig, MAX_UNFENCED_VIP_LIFETIME, Peers};
 use kube_vip_spread::SpreadPorts;
 use std::time::Duration;
 
 const HEARTBEATS_PER_LEASE: u32 = 5;
-/// How long after its deadline the kernel fence may still let a VIP answer.
-const REMOVAL_TIME: Duration = Duration::from_millis(10);
 
 /// Returns the nodes that should belong to the cluster.
 pub(crate) fn configured_nodes(inventory: &Inventory) -> ConfiguredNodes {

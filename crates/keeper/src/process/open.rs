@@ -348,7 +348,7 @@ fn create_record(KeeperConfig { state_file, .. }: &KeeperConfig) -> Option<Owner
         Ok(record) => Some(record),
         Err(e) => {
             log::warn!(
-                "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its node addresses after a crash",
+                "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its VIPs after a crash",
                 state_file.display()
             );
             None

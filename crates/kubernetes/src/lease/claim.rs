@@ -3,15 +3,13 @@
 //! The numbers of the rules refer to the proof in [`crate::lease`].
 
 use super::{FoundLease, LeaseRecord, LeaseVersion, VipNote};
-use kube_vip_holds::{Deadline, NodeId, Reason, time_to_outlast, usable_part};
+use kube_vip_holds::{Deadline, NodeId, REMOVAL_TIME, Reason, time_to_outlast, usable_part};
 use kube_vip_sys::clock::Instant;
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// The least time between two writes that name this node (rule 1).
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// A hold ends this much earlier than it must, to leave time for removing the VIPs (rule 1).
-const REMOVAL_TIME: Duration = Duration::from_millis(10);
 /// The time between an answer and the next read (rule 2).
 const READ_PAUSE: Duration = Duration::from_millis(500);
 /// The duration of a Lease grows up to this while writes are slow.
