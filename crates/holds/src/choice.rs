@@ -120,10 +120,10 @@ struct Priority {
 /// What all bids for a VIP together say about it.
 #[derive(Clone, Copy)]
 struct Occupancy {
-    /// Some bidder holds the VIP.
+    /// Some bidder is the holder, even if it is still adding the VIP or already removing it.
     is_held: bool,
     /// Some bidder has the VIP on its interface.
-    is_added: bool,
+    is_on_an_interface: bool,
 }
 
 impl Reason {
@@ -187,27 +187,31 @@ impl<'a> Bidder<'a> {
     pub fn choose(bidders: &[Self]) -> Option<Self> {
         let occupancy = Occupancy {
             is_held: bidders.iter().any(|bidder| bidder.bid.has_tenure()),
-            is_added: bidders.iter().any(|bidder| bidder.bid.stance == Stance::Holding),
+            is_on_an_interface: bidders.iter().any(|bidder| bidder.bid.stance == Stance::Holding),
         };
         bidders.iter().copied().max_by_key(|bidder| bidder.priority(occupancy))
     }
 
+    /// Returns this bidder's rank among all bidders for a VIP. The greatest rank wins the VIP.
     fn priority(&self, occupancy: Occupancy) -> Priority {
         let bid = self.bid;
 
-        // A bid from an expired session may still say `Acquiring` when another node has the VIP.
-        let is_outdated = occupancy.is_added && bid.stance == Stance::Acquiring;
+        // An `Acquiring` bidder doesn't count as the holder if another node has the VIP on its
+        // interface. Such a bid is left over from an expired session.
+        let is_outdated = occupancy.is_on_an_interface && bid.stance == Stance::Acquiring;
         let is_holder = bid.has_tenure() && !is_outdated;
 
-        // `prefer` only takes a VIP from its holder for a fit node that has passed its probation.
+        // While another node holds the VIP, this bidder's preference counts as 0, unless the bidder
+        // is `Fit` and a `Standby`. A node only bids as `Standby` after it has been ready for a
+        // while, so a flapping node can't displace the holder.
         let may_displace = bid.stance == Stance::Standby && bid.fitness == Fitness::Fit;
-        let has_to_wait = occupancy.is_held && !is_holder && !may_displace;
+        let ignores_preference = occupancy.is_held && !is_holder && !may_displace;
 
         Priority {
             fitness: bid.fitness,
             has_anchor: bid.has_anchor,
             handover: bid.handover,
-            preference: if has_to_wait { 0 } else { bid.preference },
+            preference: if ignores_preference { 0 } else { bid.preference },
             is_holder,
             is_incumbent: bid.is_incumbent(),
             hash: rendezvous(bid.anchor, self.node),

@@ -105,8 +105,8 @@ impl Members {
         !self.is_empty() && self.voter_sets.iter().flatten().chain(&self.others).all(agrees)
     }
 
-    /// Returns the latest time that a quorum of the voters has reached, or `None` if too few of
-    /// them have a time.
+    /// Returns the latest instant T for which `time_of` is T or later for a quorum of the voters.
+    /// Returns `None` if the voters that have a time are no quorum.
     pub(crate) fn quorum_time(
         &self,
         time_of: impl Fn(&NodeId) -> Option<Instant>,
@@ -120,7 +120,8 @@ impl Members {
             let mut times: Vec<Instant> = set.iter().filter_map(&time_of).collect();
             times.sort_unstable();
 
-            // Of the majority with the latest times, the earliest one counts.
+            // The last `majority(set)` entries of the sorted times form a quorum. All voters of
+            // that quorum have reached the time in the first of these entries.
             let first_of_majority = times.len().checked_sub(majority(set))?;
             reached_in_all_sets = reached_in_all_sets.min(times[first_of_majority]);
         }

@@ -225,7 +225,8 @@ impl Tiebreaker {
         self.router().is_none_or(Router::is_valid)
     }
 
-    /// Returns what to propose after a test, if there has been one.
+    /// Returns the tiebreaker to propose to the partner. `test` is the result of testing a router,
+    /// or `None` if no test has been made.
     ///
     /// If the test found no router, or got too few answers, the `current` router is kept. It may
     /// only be rebooting, and restoring its vote would take both nodes, one of which may have
@@ -251,7 +252,8 @@ impl Statement {
         epoch.tiebreaker.is_valid().then_some(epoch)
     }
 
-    /// Returns the epoch after `newest`, if the sender proposes a valid change.
+    /// Turns the sender's proposal into the epoch that follows `newest`. Returns `None` if the
+    /// proposal is missing or invalid, or if `newest` already says the same.
     fn proposed_epoch(&self, newest: Option<&Epoch>) -> Option<Epoch> {
         let proposal = self.proposal.as_ref()?;
         let is_unchanged = newest
@@ -284,17 +286,22 @@ impl Negotiator {
         self.saved().map(|saved| &saved.epoch)
     }
 
-    /// Returns what should be on the disk after a statement of the partner. `members` is the version of
-    /// this node's list.
+    /// Returns the agreement that this node should save after its partner has sent the statement
+    /// `theirs`. `None` means that no agreement should be on the disk. `members` is the version of
+    /// this node's list of members.
     pub fn revise(&self, theirs: &Statement, members: &Option<EntryId>) -> Option<Agreement> {
-        // A partner with a newer list may have gone on alone, so no agreement holds any more.
+        // Drop the agreement if the partner has a newer list of members. The partner may have
+        // become a single node, which doesn't respect any tiebreaker.
         if theirs.members > *members {
             return None;
         }
+        // Ignore the statement of a partner with an older list of members.
         if theirs.members < *members {
             return self.saved.clone();
         }
 
+        // Adopt the partner's proposal, or else the newer of the epochs that the two nodes have
+        // saved.
         let their_epoch = theirs.valid_epoch();
         let newest = self.saved_epoch().max(their_epoch);
         let epoch = match theirs.proposed_epoch(newest) {
@@ -307,8 +314,8 @@ impl Negotiator {
         Some(Agreement { epoch, is_in_force })
     }
 
-    /// Uses what is on the disk now. `lease` is the longest one that this node's voter allows: no hold
-    /// outlasts this node's own vote.
+    /// Records the agreement that is now on the disk. `lease` is the longest lease that this node's
+    /// voter allows, which also limits how long this node's current holds last.
     pub fn use_saved(&mut self, saved: Option<Agreement>, lease: Duration, now: Instant) {
         let new_epoch = saved.as_ref().map(|saved| &saved.epoch);
         if new_epoch != self.saved_epoch() {

@@ -25,6 +25,7 @@ const KINDS: [(Kind, &str); 3] = [
 /// # Errors
 /// The file can't be converted. The text says what to do instead.
 pub fn recognize(SourceFile { name, text }: &SourceFile) -> Result<Kind, String> {
+    // Templates, e.g. those of Ansible, contain Jinja expressions or tags.
     let has_expression = text.contains("{{") && text.contains("}}");
     let has_tag = text.contains("{% ") && text.contains(" %}");
     if has_expression || has_tag {
@@ -36,7 +37,8 @@ pub fn recognize(SourceFile { name, text }: &SourceFile) -> Result<Kind, String>
     if let Some(kind) = text.lines().find_map(recognize_line) {
         return Ok(kind);
     }
-    // The main file of keepalived can have nothing but includes. nginx ends them with a semicolon.
+    // The main file of keepalived may consist of `include` lines only. Lines with a semicolon don't
+    // count, because those are nginx's includes.
     let has_includes = regex!(r"(?m)^\s*include [^;\n]+$").is_match(text);
     if has_includes {
         return Ok(Kind::Keepalived);

@@ -74,7 +74,8 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     let (blocks, nginx) = nginx::read(&nginx_files, &mut config);
     config.finish_addresses();
 
-    // Hooks and health checks come last: those for a replaced program are left out.
+    // Find out whether kube-vip replaces HAProxy or nginx completely. keepalived's hooks and health
+    // checks are read afterwards, because those for a replaced program are left out.
     let old = [haproxy, nginx];
     let replaced: Vec<_> = old.iter().filter(|old| old.is_replaced(&config)).collect();
     keepalived::read_vip_settings(&instances, &replaced, &mut config);
@@ -83,6 +84,7 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
         config.notes.extend(old.explain(&config));
     }
 
+    // The empty section name stands for the top level of a file.
     let mut report = Report::default();
     for machine in &machines {
         report.collect(&machine.statements, "", keepalived::ROWS);

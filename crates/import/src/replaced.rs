@@ -51,10 +51,11 @@ impl OldBalancer {
         }
     }
 
-    /// Returns true if the check asks for this program: for its unit, for one of its ports, or with
-    /// a script like `check_haproxy.sh`.
+    /// Returns true if `check` tests this old load balancer: its systemd unit, one of its ports, or
+    /// by a command that contains its name, like `check_haproxy.sh`.
     pub fn is_checked_by(&self, check: &Check) -> bool {
         if check.kind == CheckKind::Unit {
+            // In a unit check, the field `host` holds the name of the unit.
             return check.host.as_deref() == Some(self.name);
         }
 
@@ -62,7 +63,7 @@ impl OldBalancer {
         let port_in_command = line.split(['/', ' ']).find_map(parse_local_port);
         match check.port.or(port_in_command) {
             Some(port) => self.ports.contains(&port),
-            // A command with `&&` checks something else, too.
+            // A command with `&&` doesn't count, because it also tests something else.
             None => line.contains(self.name) && !line.contains("&&"),
         }
     }
@@ -90,7 +91,9 @@ impl Balancer {
     ) {
         match ssl {
             Some(ssl) if starts_tls => {
-                ssl.changed("TLS passes through now: clients see the certificates of the servers.");
+                ssl.report_changed(
+                    "TLS passes through now: clients see the certificates of the servers.",
+                );
             }
             Some(_) => {
                 let why = format!(
@@ -109,8 +112,12 @@ impl Balancer {
 
         let Some(accepts) = accepts_proxy else { return };
         if self.send_proxy.is_some() {
+            // The old program read the client's PROXY header and sent a new one. Now the client's
+            // header passes through, so kube-vip must not add a second one.
             self.send_proxy = None;
-            accepts.changed("The servers get the PROXY header that the client sends, unchanged.");
+            accepts.report_changed(
+                "The servers get the PROXY header that the client sends, unchanged.",
+            );
         } else {
             self.obstacles.push(format!("{program} removed the PROXY header of the clients. Use this only if the servers understand that header."));
         }

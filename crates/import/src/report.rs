@@ -32,10 +32,13 @@ pub fn find_message(rows: &[Row], section: &str, statement: &Statement) -> Optio
 pub struct Report<'a>(BTreeMap<(Fate, String), Vec<&'a Statement>>);
 
 impl<'a> Report<'a> {
-    /// Adds the messages about the statements in `section`.
+    /// Collects the messages about the statements in `block`, recursively. `section` is the keyword
+    /// of the enclosing block, or empty at the top level.
     pub fn collect(&mut self, block: &'a [Statement], section: &str, rows: &[Row]) {
         for statement in block {
             let mut outcomes = statement.outcomes();
+            // A statement without an outcome was never converted. `rows` has the messages for such
+            // statements.
             if outcomes.is_empty() {
                 let message = find_message(rows, section, statement).unwrap_or(UNKNOWN);
                 outcomes.insert((Fate::Lost, message.to_owned()));
@@ -47,7 +50,8 @@ impl<'a> Report<'a> {
             // Look inside converted blocks only. For any other block, the message about the block
             // itself covers its content.
             if statement.is_converted() {
-                // Parameters of a line belong to the section of that line.
+                // If `rows` has a section for this statement's keyword, look up the inner
+                // statements there. Otherwise, look them up in the current section.
                 let name = statement.name();
                 let is_section = rows.iter().any(|row| has_section(row, name));
                 self.collect(&statement.block, if is_section { name } else { section }, rows);

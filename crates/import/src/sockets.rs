@@ -41,10 +41,11 @@ pub fn parse_listen(text: &str) -> Option<(Option<IpAddr>, RangeInclusive<u16>)>
 
 /// Parses the address of a server: `web1`, `web1:80`, `10.0.0.1:80`, `[2001:db8::1]:80`.
 pub fn parse_target(text: &str) -> Target {
-    // The last colon of an IPv6 address doesn't start a port.
+    // Split off a port at the last colon, unless the whole text is an IPv6 address.
     let is_only_ipv6 = text.ends_with(']') || text.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
     if !is_only_ipv6 && let Some((host, digits)) = text.rsplit_once(':') {
         let port = parse_port(digits);
+        // `web1:` is a host without a port. An invalid port stays part of the host.
         if port.is_some() || digits.is_empty() {
             return Target { host: strip_brackets(host).to_owned(), port };
         }

@@ -37,6 +37,7 @@ impl SourceFile {
     /// # Errors
     /// The file can't be read, or is too large for a configuration.
     pub fn read(name: &str) -> Result<Self, String> {
+        // Read one byte more than allowed, to detect a file that is too large.
         let mut bytes = Vec::new();
         fs::File::open(name)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
@@ -79,9 +80,10 @@ pub fn parse_time(text: &str, usual_unit: &str) -> Option<Duration> {
         return None;
     }
 
+    // If the text ends with a digit, its last number lacks a unit.
     let unit = if regex!(r"\d$").is_match(text) { usual_unit } else { "" };
     let micros = humantime::parse_duration(&format!("{text}{unit}")).ok()?.as_micros();
-    // The configuration has whole milliseconds.
+    // Round up, because kube-vip's configuration only has whole milliseconds.
     Some(Duration::from_millis(micros.div_ceil(1000).try_into().ok()?))
 }
 
@@ -153,7 +155,7 @@ pub fn take_all<'a>(
 ) -> Vec<&'a Statement> {
     let found = find_all(statements, patterns);
     for statement in &found {
-        statement.used();
+        statement.mark_used();
     }
     found
 }
@@ -223,7 +225,8 @@ impl Statement {
         take_all(lines, "*")
     }
 
-    /// Returns the statement for a message, without what can be a password.
+    /// Returns the statement's text for use in a message. Anything after a keyword that may
+    /// introduce a password is replaced by `…`.
     pub fn quote(&self) -> String {
         let text = regex!(r"\s+").replace_all(self.text.trim(), " ");
         let secret = regex!(
@@ -240,7 +243,7 @@ impl Statement {
     /// Passes on a parsed `value` of the statement. Reports the statement if parsing has failed.
     pub fn report_if_invalid<T>(&self, value: Option<T>) -> Option<T> {
         if value.is_none() {
-            self.lost("This value can't be read. Write the right one.");
+            self.report_lost("This value can't be read. Write the right one.");
         }
         value
     }
@@ -256,17 +259,17 @@ impl Statement {
     }
 
     /// Marks the statement as converted. The report then looks at the statements in its block.
-    pub fn used(&self) {
+    pub fn mark_used(&self) {
         self.outcomes.borrow_mut().insert((Fate::Used, String::new()));
     }
 
     /// Reports that the statement is converted, but works differently now.
-    pub fn changed(&self, what: &str) {
+    pub fn report_changed(&self, what: &str) {
         self.outcomes.borrow_mut().insert((Fate::Changed, what.to_owned()));
     }
 
     /// Reports that the statement isn't converted. `why` ends with what to do instead.
-    pub fn lost(&self, why: &str) {
+    pub fn report_lost(&self, why: &str) {
         self.outcomes.borrow_mut().insert((Fate::Lost, why.to_owned()));
     }
 

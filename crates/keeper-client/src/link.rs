@@ -66,7 +66,7 @@ pub struct KeeperLink {
     kernel_removals: RefCell<VecDeque<FromKeeper>>,
     /// Wakes `receive` when a hold may end without the keeper, or when it has to wait for space in
     /// the socket.
-    receiver_news: Notify,
+    wake_receiver: Notify,
 }
 
 impl KeeperLink {
@@ -80,11 +80,12 @@ impl KeeperLink {
             view: RefCell::new(KeeperView::new(deadlines)),
             unsent: RefCell::default(),
             kernel_removals: RefCell::default(),
-            receiver_news: Notify::default(),
+            wake_receiver: Notify::default(),
         })
     }
 
-    /// Tells the view about an order. Returns true if the order has to be sent.
+    /// Records an order that begins or ends a hold. Returns false if the order should be dropped
+    /// instead of being sent to the keeper.
     fn record_order(&self, vip: IpAddr, order: KeeperOrder) -> bool {
         let mut view = self.view.borrow_mut();
         match order {
@@ -93,9 +94,11 @@ impl KeeperLink {
                 true
             }
             KeeperOrder::Release { .. } | KeeperOrder::Expire { .. } => {
+                // The result is false if the VIP has no hold left to release.
                 view.order_release(vip, clock::now())
             }
             KeeperOrder::Probe | KeeperOrder::CloseConnections => {
+                // No hold depends on these orders, so they are dropped if the queue is full.
                 self.unsent.borrow().len() < MAX_UNSENT_MESSAGES
             }
         }
@@ -108,6 +111,7 @@ impl KeeperLink {
             pending::<()>().await;
         }
 
+        // A closed socket, an invalid message and a read error all count as the keeper's end.
         let Ok(Some(message)) = poll_fn(|cx| self.poll_report(cx)).await else {
             self.view.borrow_mut().on_keeper_ended();
             return None;
@@ -122,17 +126,20 @@ impl KeeperLink {
         Some(message)
     }
 
-    /// Waits until the kernel may have ended holds without the keeper, and queues the reports.
-    async fn watch_holds(&self) {
+    /// Sleeps until the next check of the holds is due, or forever if there are no holds. Then
+    /// queues a report for each hold that the kernel has ended because the keeper didn't respond.
+    async fn check_holds_when_due(&self) {
         let Some(due) = self.view.borrow().next_check() else { return pending().await };
         reactor::sleep_until(due).await;
 
-        // Only holds without a fence need the host's addresses.
+        // The closure tells whether a VIP is still on this host. It is only called for holds
+        // without a fence, so the host's addresses are listed lazily.
         let addresses = LazyCell::new(list_host_addresses);
         let removals =
             self.view.borrow_mut().take_kernel_removals(clock::now(), |vip| match &*addresses {
                 Ok(addresses) => addresses.contains(&vip),
-                Err(_) => true, // the VIP may still be present
+                // Without the list, it is safer to assume that the VIP is present.
+                Err(_) => true,
             });
 
         let reports = removals.into_iter().map(|(vip, report)| FromKeeper::Vip(vip, report));
@@ -149,6 +156,7 @@ impl KeeperLink {
         self.fd.poll_read_with(cx, receive_message)
     }
 
+    /// Sends the queued messages in order. After an error, the remaining ones stay queued.
     fn flush_unsent(&self, fd: &OwnedFd) -> io::Result<()> {
         let mut unsent = self.unsent.borrow_mut();
         while let Some(first) = unsent.front() {
@@ -160,15 +168,16 @@ impl KeeperLink {
 }
 
 impl KeeperClient for KeeperLink {
-    /// If the socket is full because the keeper doesn't read, the order is sent by the next call of
-    /// `send` or [`KeeperClient::receive`].
+    /// Queues a message, and sends as much of the queue as fits into the socket. The rest is sent
+    /// by later calls of `send` or [`KeeperClient::receive`].
     fn send(&self, message: ToKeeper) -> io::Result<()> {
         if let ToKeeper::Vip(vip, order) = message {
             let must_send = self.record_order(vip, order);
             if !must_send {
                 return Ok(());
             }
-            self.receiver_news.notify();
+            // Wake `receive`, which watches whether the keeper answers the order in time.
+            self.wake_receiver.notify();
         } else {
             // A message that isn't about a VIP replaces any unsent message of the same kind.
             self.unsent.borrow_mut().retain(|older| discriminant(older) != discriminant(&message));
@@ -177,7 +186,8 @@ impl KeeperClient for KeeperLink {
         self.unsent.borrow_mut().push_back(message);
         match self.flush_unsent(self.fd.get_ref()) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                self.receiver_news.notify();
+                // Wake `receive`, which sends the rest when the socket has space again.
+                self.wake_receiver.notify();
                 Ok(())
             }
             result => result,
@@ -185,11 +195,15 @@ impl KeeperClient for KeeperLink {
     }
 
     fn set_deadline(&self, source: HoldSource, deadline: Deadline) {
-        let may_check_earlier = self.view.borrow_mut().set_deadline(source, deadline, clock::now());
-        if may_check_earlier {
-            self.receiver_news.notify();
+        let were_holds_given_up =
+            self.view.borrow_mut().set_deadline(source, deadline, clock::now());
+        if were_holds_given_up {
+            // Wake `receive`, which has to report the end of these holds.
+            self.wake_receiver.notify();
         }
-        let _ = self.new_deadline.write(1); // it only fails if the counter is full
+        // Wake the keeper through its eventfd. The write only fails if the eventfd's counter is
+        // full, and then a wake-up is pending anyway.
+        let _ = self.new_deadline.write(1);
     }
 
     fn receive(&self) -> Pin<Box<dyn Future<Output = io::Result<FromKeeper>> + '_>> {
@@ -199,7 +213,8 @@ impl KeeperClient for KeeperLink {
                     return Ok(report);
                 }
 
-                // After the keeper's end, the remaining holds are reported before the error.
+                // Fail only when the keeper has ended and the end of every hold has been reported.
+                // `next_check` is `None` once no hold is left.
                 if self.view.borrow().has_keeper_ended()
                     && self.view.borrow().next_check().is_none()
                 {
@@ -207,12 +222,15 @@ impl KeeperClient for KeeperLink {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
                 }
 
+                // Restart the loop without a report after a check of the holds, or when `send` or
+                // `set_deadline` has changed what to wait for.
                 let wake_up = async {
-                    or(self.watch_holds(), self.receiver_news.wait()).await;
+                    or(self.check_holds_when_due(), self.wake_receiver.wait()).await;
                     None
                 };
-                // Poll for a report before the timeout. If the daemon itself was frozen, the
-                // timeout has passed although the keeper has answered in time.
+                // `or` polls its first argument first, so waiting reports are read before the holds
+                // are checked. Otherwise a daemon that was itself frozen would take the keeper for
+                // unresponsive, although the keeper has answered in time.
                 if let Some(report) = or(self.receive_report(), wake_up).await {
                     return Ok(report);
                 }

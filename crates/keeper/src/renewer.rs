@@ -29,21 +29,25 @@ impl FenceRenewer {
         Ok(Self { rules: rules.clone(), sender: FrameSender::open()?, nft: Nft::open(), questions })
     }
 
-    /// Sends the frames, and returns when the timer ends according to the kernel. `None` if it
-    /// doesn't run.
+    /// Renews a source's timer in the fence by sending special frames over `lo`. Then asks the
+    /// kernel when the timer ends. Returns `None` if the timer isn't running.
     pub(crate) fn renew(&mut self, renewal: Renewal) -> Option<TimerEnd> {
         let Renewal { source, timeout, families } = renewal;
-        // These three arrays are for ARP, IPv4 and IPv6.
-        let are_used = [families.ipv4, families.ipv4, families.ipv6];
+        // The fence has a separate timer for each protocol. Each array below has one element per
+        // protocol, in the order ARP, IPv4, IPv6.
+        let uses_arp = families.ipv4;
+        let are_used = [uses_arp, families.ipv4, families.ipv6];
         let frames = build_renewals(self.rules.renewal_token(source, timeout));
         let questions = &self.questions[source as usize];
 
         for (frame, is_used) in frames.iter().zip(are_used) {
             if is_used {
-                let _ = self.sender.send(LO, frame.as_bytes()); // `lo` may be down
+                // Sending fails if `lo` is down. The timer's end, read below, shows any failure.
+                let _ = self.sender.send(LO, frame.as_bytes());
             }
         }
 
+        // Find the earliest and the latest time at which any of the used timers may end.
         let mut end = TimerEnd { earliest: Instant::NEVER, latest: Instant::default() };
         for (question, is_used) in questions.iter().zip(are_used) {
             if is_used {

@@ -50,7 +50,7 @@ fn find_other_bidder(node: &Context, vip: IpAddr) -> Option<NodeId> {
     node.core().bidders(vip).iter().map(|bidder| bidder.node).find(|id| **id != node.me).cloned()
 }
 
-/// Asks at the ports of a VIP from this machine.
+/// Tests the ports of a VIP, or only `chosen_port`, by connecting from this machine as a client.
 ///
 /// # Errors
 /// The first port that doesn't answer, and why.
@@ -61,11 +61,11 @@ pub(crate) async fn ask_as_client(
 ) -> Result<(), String> {
     let config = node.config();
     let inventory = node.inventory();
-    let Some(known) = inventory.vip(vip) else {
+    let Some(entry) = inventory.vip(vip) else {
         return Err("a VIP that its configuration lacks".to_owned());
     };
 
-    for port in ClientPort::list(&config, &known.config, chosen_port) {
+    for port in ClientPort::list(&config, &entry.config, chosen_port) {
         ask_patiently(&port, vip).await.map_err(|why| format!("{port} ({why})"))?;
     }
     visit_balancers(node, &config.balancers, vip, chosen_port).await
@@ -88,6 +88,8 @@ async fn visit_balancers(
         }
     }
 
+    // `visit.await` has two results. The inner one is the outcome of the connection. An outer error
+    // only means that the task gave no result, which says nothing about the port.
     for (BalancerConfig { port, name, .. }, visit) in visits {
         if let Ok(Err(why)) = visit.await {
             return Err(format!("TCP port {port} (the load balancer finds no backend: {why})"));
@@ -101,7 +103,8 @@ async fn visit_balancers(
     Ok(())
 }
 
-/// Asks the holder about a load balancer. Returns the error of a backend if none of them is up.
+/// Asks the VIP's holder about the load balancer `name`. If no backend takes clients, returns the
+/// first error that a backend has. Returns `None` otherwise, or if the holder can't be asked.
 async fn find_backend_failure(node: &Context, vip: IpAddr, name: &str) -> Option<String> {
     let holder = node.holder_of(vip)?;
     let report = node.cluster()?.ask_for_report(&holder).await?;

@@ -28,6 +28,8 @@ pub(crate) struct Failure {
 }
 
 impl Health {
+    /// Stores the newest results, and records since when each load balancer has had no working
+    /// backend.
     pub(crate) fn update(&mut self, summary: HealthSummary, now: Instant) {
         let before = std::mem::take(&mut self.without_backend);
         for (name, pool) in &summary.pools {
@@ -41,32 +43,36 @@ impl Health {
 
     /// Returns the obstacles that come from health checks of the VIPs.
     pub(crate) fn obstacles(&self) -> BTreeMap<IpAddr, Obstacles> {
-        let mut all = BTreeMap::<IpAddr, Obstacles>::new();
+        let mut by_vip = BTreeMap::<IpAddr, Obstacles>::new();
         for failing in &self.summary.failing {
+            // A doubtful check only keeps this node from taking the VIP. A pending or failed check
+            // also counts while this node holds the VIP.
             let scope = match failing.result {
                 CheckResult::InDoubt => Scope::Taking,
                 CheckResult::Pending | CheckResult::Fails { .. } => Scope::Always,
             };
 
             // If several health checks cause one obstacle, the wider scope wins.
-            let of_vip = all.entry(failing.address).or_default();
-            let known = of_vip.entry(failing.obstacle).or_insert(scope);
-            *known = scope.max(*known);
+            let of_vip = by_vip.entry(failing.address).or_default();
+            let widest_scope = of_vip.entry(failing.obstacle).or_insert(scope);
+            *widest_scope = scope.max(*widest_scope);
         }
-        all
+        by_vip
     }
 
-    /// Returns each load balancer whose backends all fail, once for each VIP that could move.
-    ///
-    /// Without health checks, a standby doesn't know its backends, so such a load balancer moves no VIP.
+    /// Returns an entry for each combination of a load balancer whose backends all fail and a VIP
+    /// that the load balancer serves. The core may move such a VIP to a node with working backends.
     pub(crate) fn dead_pools(&self, config: &Config, inventory: &Inventory) -> Vec<DeadPool> {
         let mut pools = Vec::new();
         for balancer in &config.balancers {
+            // Skip a load balancer without health checks: no standby would know whether its own
+            // backends work any better.
             let Some(check) = balancer.health_checks.first() else { continue };
             let Some(PoolState::Dead(_)) = self.summary.pools.get(&balancer.name) else { continue };
 
-            let with_bids = inventory.vips.iter().filter(|vip| vip.source == HoldSource::Sessions);
-            for vip in with_bids.filter(|vip| vip.is_served_by(balancer)) {
+            // Only the VIPs that the nodes vote on (`Sessions`) move because of their backends.
+            let voted_on = inventory.vips.iter().filter(|vip| vip.source == HoldSource::Sessions);
+            for vip in voted_on.filter(|vip| vip.is_served_by(balancer)) {
                 pools.push(DeadPool {
                     vip: vip.address(),
                     balancer: balancer.name.clone(),
@@ -112,6 +118,7 @@ impl Health {
         vip: &Vip,
         is_holder: bool,
     ) -> Vec<Failure> {
+        // The VIPs of Kubernetes Services have neither health checks nor load balancers.
         if vip.origin != Origin::File {
             return Vec::new();
         }
@@ -132,6 +139,7 @@ impl Health {
         None
     }
 
+    /// Returns a failure if the load balancer `name` has no working backend.
     fn find_pool_failure(&self, name: &str, is_holder: bool) -> Option<Failure> {
         let pool = self.summary.pools.get(name)?;
         // Ignore `Refusing` on a standby. That state comes from failed client connections, and may
@@ -150,8 +158,9 @@ impl Health {
         })
     }
 
-    /// Returns the end of a failure that is over. That is `now`, unless the failure's load balancer
-    /// knows an earlier time until which its backends refused clients.
+    /// Returns when a failure has ended, which is normally `now`. But a load balancer without
+    /// health checks only notices a recovery with its next client, maybe hours later. Its failure
+    /// counts only for as long as the backends are known to have refused clients.
     pub(crate) fn end_of(&self, failure: &Failure, now: Instant) -> Instant {
         match failure.balancer.as_ref().and_then(|name| self.summary.refused_until.get(name)) {
             Some(&end) if end > failure.since => end.min(now),

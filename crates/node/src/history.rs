@@ -64,7 +64,7 @@ impl SharedHistory {
         }
     }
 
-    /// Writes the file whenever the history has changed. If that fails, only the history is lost.
+    /// Writes the history file whenever the history has changed.
     pub(crate) async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
         loop {
             self.must_save.wait().await;
@@ -76,7 +76,8 @@ impl SharedHistory {
                 .changes()
                 .last()
                 .is_some_and(|last| matches!(last.event, Event::Outage { .. }));
-            // Pause, so that a backend that fails over and over doesn't wear out an SD card.
+            // Pause after saving an outage. A backend that fails over and over would otherwise
+            // cause enough writes to wear out an SD card.
             if was_outage {
                 runtime::sleep(SAVE_PAUSE).await;
             }
@@ -93,6 +94,8 @@ impl SharedHistory {
         // Set the flag before the write, so that a change during the write clears it again.
         self.is_saved.set(true);
         let history = self.recorded.borrow().clone();
+        // A write error is ignored: the node works without the file, and the next change of the
+        // history causes another attempt.
         let _ = stored::write(&node.config().state_dir.join(FILE_NAME), &history).await;
     }
 
@@ -104,6 +107,8 @@ impl SharedHistory {
 
     /// Returns how a VIP has come to this node.
     pub(crate) fn describe_arrival(&self, node: &Context, vip: IpAddr, hold: &Hold) -> Arrival {
+        // If the hold names no previous holder, take the last holder from the history. The reason
+        // for the move and the length of the outage are unknown then.
         let Some(PreviousHolder { node: from, reason, left_at }) = hold.previous.clone() else {
             let from = self.recorded.borrow().last_holder(vip).cloned();
             return Arrival { from, ..Arrival::default() };
@@ -117,6 +122,8 @@ impl SharedHistory {
             .and_then(|cluster| cluster.consensus.state().handovers.get(&anchor).cloned())
             .filter(|handover| handover.to == node.run);
 
+        // The outage lasts until this node has added the VIP, or until now if that is still to
+        // come.
         let outage = hold.added_at.unwrap_or_else(now) - left_at;
         // A normal failover takes one lease. If this node only got its quorum more than two leases
         // after the previous holder left, blame the outage on the missing quorum.
@@ -131,9 +138,9 @@ impl SharedHistory {
         }
     }
 
-    /// Queues a history entry for the arrival of a VIP on this node. `silence` says for how long
-    /// and why the VIP was gone from here. If no other node has held the VIP meanwhile, the entry
-    /// is that outage instead of a move.
+    /// Queues a history entry for a VIP that this node has just added. The entry is normally a
+    /// move. It is an outage if the VIP hasn't come from another node, and `silence` says for how
+    /// long and why the VIP was gone from this node.
     pub(crate) fn record_arrival(
         self: &Rc<Self>,
         node: &Rc<Context>,
@@ -160,9 +167,9 @@ impl SharedHistory {
         silent_for: Duration,
         why: Silence,
     ) {
-        // Blame a lost quorum on a stall of this node, if the stall ended during the silence or
-        // shortly before it. A stalled node misses the voters' answers, although the voters are
-        // fine.
+        // Change the reason from `NoQuorum` to `Stall` if this node's event loop was stalled during
+        // the silence or shortly before it. A stalled node reads the voters' answers too late, and
+        // loses its quorum although the voters are fine.
         let silent_since = now() - silent_for;
         let stalls_count_from = silent_since - settings::hold_margin(&node.inventory());
         let has_stalled =
@@ -184,17 +191,21 @@ impl SharedHistory {
         let origin = if is_service { Origin::Service } else { Origin::File };
 
         let mut pending = self.pending.borrow_mut();
+        // The first event of a batch starts the task that will record the whole batch.
         if !pending.contains_key(&origin) {
             runtime::spawn(self.clone().record_pending(node.clone(), origin));
         }
         collect(pending.entry(origin).or_default(), event);
     }
 
+    /// Waits for more events to be queued, and then records all queued events of this `origin`.
     async fn record_pending(self: Rc<Self>, node: Rc<Context>, origin: Origin) {
         runtime::sleep(collecting_time(origin)).await;
         let events = self.pending.borrow_mut().remove(&origin);
         for mut event in events.into_iter().flatten() {
             if let Event::Moved { vips, arrival } = &mut event {
+                // If the previous holder doesn't answer in time, the move is recorded without a
+                // cause.
                 let _ = runtime::timeout(CAUSE_TIMEOUT, add_cause(&node, vips, arrival)).await;
             }
             self.record(&node, event);
@@ -236,7 +247,8 @@ impl SharedHistory {
         self.update_placements(node);
     }
 
-    /// Logs a move or an outage, unless a later one has concerned the same VIP.
+    /// Logs a move or an outage, but only if it is the newest entry in the history for its first
+    /// VIP. Peers also send old entries, which would be misleading in the log.
     fn log_change(&self, change: &Change) {
         let Some(vip) = change.event.vips().first() else { return };
         let history = self.recorded.borrow();
@@ -256,7 +268,8 @@ impl SharedHistory {
         }
     }
 
-    /// Tells the core what the Raft log and the history say about the VIPs.
+    /// Tells the core two facts about each VIP: which handover command in the Raft log has sent the
+    /// VIP to this process, and how often the history says that the VIP has failed on this node.
     pub(crate) fn update_placements(&self, node: &Context) {
         let history = self.recorded.borrow();
         let state = node.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
@@ -265,6 +278,8 @@ impl SharedHistory {
         for vip in &node.inventory().vips {
             let mut placement = Placement::default();
 
+            // A handover is stored under the anchor: the first VIP of a group, or else the VIP
+            // itself.
             let anchor = vip.config.group.unwrap_or(vip.address());
             if let Some(handover) = state.handovers.get(&anchor)
                 && handover.to == node.run
@@ -289,7 +304,8 @@ impl SharedHistory {
 /// to `arrival`. Also extends the outage back to the start of the fault, such as the first failed
 /// health check, because clients have had no answers since then.
 async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
-    // A holder without a link loses its quorum, often before it gives up for the link.
+    // Return unless the reason can stem from a fault of the previous holder. `NoQuorum` can: a
+    // holder whose link is down often loses its quorum before it reacts to the link itself.
     if !matches!(arrival.reason, Some(Reason::Unable | Reason::Fitter | Reason::NoQuorum)) {
         return;
     }
@@ -298,6 +314,7 @@ async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
     let Some(cluster) = node.cluster() else { return };
     let Some(report) = cluster.ask_for_report(from).await else { return };
 
+    // If the VIPs have different causes, take the one that comes first in the order of `Obstacle`.
     let causes = vips.iter().filter_map(|vip| report.facts.obstacles.get(vip));
     arrival.cause = causes.min_by_key(|cause| cause.obstacle).cloned();
 
@@ -309,7 +326,7 @@ async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
 
         // `failing_ms` counts until now, but the clients' outage ended when this node added the
         // VIP. Subtract the time since then.
-        let waited = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
-        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(waited)));
+        let outage = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
+        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(outage)));
     }
 }

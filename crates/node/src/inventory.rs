@@ -77,7 +77,8 @@ impl Vip {
 }
 
 impl Inventory {
-    /// Returns what the file says.
+    /// Builds the inventory from the configuration file alone, without nodes or VIPs from
+    /// Kubernetes.
     pub fn from_file(config: &Config, secrets: Vec<ClusterSecret>) -> Self {
         let choice = &config.holder_choice;
         let voters = match choice {
@@ -86,7 +87,8 @@ impl Inventory {
             HolderChoice::FoundNodes => Voters::Chosen(VoterChoice::default()),
             HolderChoice::Lease => Voters::Nobody,
         };
-        // Nodes that find each other only vote on the VIPs of Services.
+        // Choose who elects the holders of the file's VIPs. With `FoundNodes`, a Kubernetes Lease
+        // does, although there are voters: those only vote on the VIPs of Services.
         let source = match choice {
             HolderChoice::ListedNodes | HolderChoice::SingleNode => HoldSource::Sessions,
             HolderChoice::FoundNodes | HolderChoice::Lease => HoldSource::Lease,

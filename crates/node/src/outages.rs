@@ -11,7 +11,8 @@ use std::net::IpAddr;
 pub(crate) struct Outages(BTreeMap<IpAddr, Vec<Failure>>);
 
 impl Outages {
-    /// Takes the held VIPs that fail now, and returns the outages that have ended.
+    /// Replaces the stored failures with `failing`, the current failures of the VIPs that this node
+    /// holds. Returns a history event for the stored failures that have ended.
     pub(crate) fn update(
         &mut self,
         mut failing: BTreeMap<IpAddr, Vec<Failure>>,
@@ -21,9 +22,12 @@ impl Outages {
         let mut ended = Vec::new();
         for (vip, failures) in std::mem::take(&mut self.0) {
             for earlier in failures {
+                // Two failures of a VIP are the same outage if they concern the same load balancer,
+                // or if both concern the whole VIP (`balancer` is `None`).
                 let mut current = failing.get_mut(&vip).into_iter().flatten();
                 if let Some(same) = current.find(|failure| failure.balancer == earlier.balancer) {
-                    // The outage goes on, and keeps its first cause and its start.
+                    // The outage goes on. Overwrite the current failure with the earlier one, to
+                    // keep the original cause and start time.
                     *same = earlier;
                     continue;
                 }

@@ -35,6 +35,7 @@ pub(crate) fn peer_network_settings(inventory: &Inventory, run: RunId) -> PeerNe
     }
 }
 
+/// Returns what the core needs to know about a VIP.
 pub(crate) fn vip_settings(config: &Config, vip: &Vip) -> VipSettings {
     let VipConfig { address, prefer, group, hooks, .. } = &vip.config;
     let place = prefer.0.iter().position(|id| *id == config.local.id);
@@ -47,6 +48,7 @@ pub(crate) fn vip_settings(config: &Config, vip: &Vip) -> VipSettings {
         anchor: *group,
         preference: preference_at(place),
         needs_partner: config.tiebreaker == TiebreakerChoice::Off,
+        // A holder keeps the VIP for one lease after its interface has lost its link or address.
         patience: config.lease,
     }
 }
@@ -64,14 +66,15 @@ fn hold_time(lease: Duration) -> Duration {
     usable_part(lease).saturating_sub(REMOVAL_TIME)
 }
 
-/// Returns the timing with and without a kernel fence.
-///
-/// Without a fence, the next holder has to wait until the kernel has removed the VIPs of a dead one.
+/// Returns the timing of heartbeats and leases, both with and without a kernel fence.
 pub(crate) fn timing(inventory: &Inventory) -> Timings {
     let lease = inventory.shortest_lease;
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
 
+    // Without a fence, the VIPs of a crashed holder answer until the kernel removes them. The lease
+    // grows by this delay, so that the next holder waits long enough. (`time_to_outlast` adds a
+    // margin for clock drift.) Without a cluster, no peer waits, so no delay is added.
     let kernel_delay =
         if inventory.has_cluster() { MAX_UNFENCED_VIP_LIFETIME } else { Duration::ZERO };
     let unfenced = Timing {
@@ -107,7 +110,8 @@ pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
         text: config.text.to_string(),
         addresses: inventory.vips.iter().map(keeper_vip).collect(),
         max_hold: hold_time(inventory.longest_lease),
-        // Like the VIPs that it records, this file must not survive a reboot.
+        // The keeper records its VIPs in this file. A reboot removes the VIPs, so the file lies
+        // next to the control socket, in a directory that a reboot clears too.
         state_file: config.control_socket.with_extension("vip"),
         peers,
         has_services: config.services.is_some(),

@@ -61,7 +61,8 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Stops or continues to take new clients.
+    /// Starts or ends a drain, during which this node takes no new clients. No drain starts if the
+    /// cluster has no spread VIP.
     pub(crate) fn set_draining(&self, is_draining: bool) {
         let has_spread_vips = !self.cluster.consensus.state().spread.tables.is_empty();
         self.work.is_draining.set(is_draining && has_spread_vips);
@@ -73,6 +74,7 @@ impl Spread {
         let Ok(socket) = AsyncFd::new(socket) else { return };
         let link = self.work.link.get_or_init(|| socket);
         loop {
+            // Wake the other tasks: in the first round the link is new, and later the report is.
             self.node.notify_change();
             let received =
                 link.read_with(|link| receive_spread_message::<SpreadReport>(link)).await;
@@ -83,19 +85,22 @@ impl Spread {
         }
     }
 
-    /// Keeps the Raft log and the kernel up to date. Sleeps while no VIP is served by all nodes.
+    /// Runs forever, and keeps the slots up to date, which divide a spread VIP's clients among the
+    /// nodes. Each round sends the slots to the keeper, and writes the needed changes to the Raft
+    /// log.
     pub(crate) async fn maintain_slots(self) {
         let Self { node, cluster, work } = &self;
         let mut inventory = node.inventory();
         let mut configured = list_spread_vips(&inventory);
-        // The changes that mark servers as lost. Each is kept until the Raft log contains it.
+        // A loss is a change that marks a server as unreachable. `plan_own_changes` adds losses to
+        // this list, and removes them once the Raft log contains them.
         let mut losses = Vec::new();
         let mut sent_orders = None;
         let mut leading_since = now();
         let mut logged_lines = Vec::new();
 
         loop {
-            // Only rebuild the list if the inventory was replaced. This loop wakes after each
+            // Only rebuild `configured` if the inventory was replaced. This loop wakes after each
             // change of any VIP, and there may be thousands of VIPs.
             if !Rc::ptr_eq(&inventory, &node.inventory()) {
                 inventory = node.inventory();
@@ -113,11 +118,14 @@ impl Spread {
             if cluster.is_leader() {
                 self.plan_as_leader(state, &configured, leading_since, &mut changes);
             } else {
+                // A follower keeps resetting this time, so it stops at about the moment of
+                // election.
                 leading_since = now();
             }
             self.start_writing(changes);
             log_servers(state, &mut logged_lines);
 
+            // Without a spread VIP in the Raft log or the kernel, no periodic check is needed.
             let is_unused = state.tables.is_empty() && work.report.borrow().addresses.is_empty();
             if is_unused {
                 node.next_change().await;
@@ -144,6 +152,7 @@ impl Spread {
         }
 
         let Some(link) = self.work.link.get() else { return };
+        // After an error, `last_sent` stays as it is, so the next call sends the orders again.
         if send_message(link.get_ref(), &orders).is_ok() {
             *last_sent = Some(orders);
         }
@@ -182,7 +191,9 @@ impl Spread {
         }
     }
 
-    /// Returns what the Raft log has yet to learn from this node, and the orders for its kernel.
+    /// Plans this node's part in each spread VIP. Returns the changes to write to the Raft log, and
+    /// the orders for the keeper. Also updates `losses`, the changes that mark servers as
+    /// unreachable and aren't in the Raft log yet.
     fn plan_own_changes(
         &self,
         state: &SpreadState,
@@ -194,6 +205,7 @@ impl Spread {
         let new_vips = configured.iter().copied().filter(|vip| state.table(*vip).is_none());
         let known_vips = state.tables.iter().map(|table| table.address);
 
+        // Plan on a scratch copy of the state. Only the resulting `changes` are used.
         let mut planned = state.clone();
         let mut changes = Vec::new();
         let mut held = Vec::new();
@@ -205,14 +217,17 @@ impl Spread {
             if facts.is_holder {
                 held.push(vip);
             }
-            // A draining standby tells its kernel that it has no service for the VIP. The nftables
-            // rules outlast the daemon, and the program behind the VIP may be stopped next.
+            // Leave the VIP out of `with_service` on a draining standby, even if the program behind
+            // the VIP still works. That program may be stopped next, and the nftables rules that
+            // are made from these orders stay after the daemon has exited.
             let is_leaving = self.work.is_draining.get() && !facts.is_holder;
             if facts.has_service && !is_leaving {
                 with_service.push(vip);
             }
         }
 
+        // The keeper gets the losses at once, without waiting for the Raft log, because the Raft
+        // leader may be unreachable too.
         let state = state.with_losses(losses, &changes);
         (changes, SpreadOrders { me: me.clone(), state, held, with_service })
     }
@@ -227,11 +242,13 @@ impl Spread {
         let server = state.table(vip).and_then(|table| table.server(&self.node.me));
         let is_serving = server.is_some_and(|server| server.weight > 0);
 
-        // A node that already serves ignores the obstacles that only prevent taking a VIP, such as
-        // a doubtful health check. Any other node has to be free of those, too.
+        // Choose which obstacles count. For a node that already serves, only those of
+        // `Scope::Always` do. `Scope::Taking` adds the milder ones, such as a doubtful health
+        // check.
         let scope = if is_serving { Scope::Always } else { Scope::Taking };
         let core = self.node.core();
         let local = core.vip(vip);
+        // The service is the program behind the VIP. It works unless an obstacle concerns it.
         let has_service =
             local.is_some_and(|local| !core.obstacles(local, scope).any(Obstacle::is_behind_vip));
         let is_hindered = local.is_some_and(|local| {
@@ -251,7 +268,8 @@ impl Spread {
         }
     }
 
-    /// Writes changes in the background. During another write they are dropped, and planned again later.
+    /// Writes changes to the Raft log in a background task. If an earlier write is still running,
+    /// the changes are dropped: the caller plans them again after that write.
     fn start_writing(&self, changes: Vec<SpreadChange>) {
         if changes.is_empty() || self.work.is_writing.get() {
             return;
@@ -271,13 +289,15 @@ impl Spread {
         let command = ClusterCommand::ChangeSlots(changes);
         let error = self.cluster.consensus.write_command(command).await.err();
 
+        // After an error, pause before the retry. After a success, give this node's copy of the
+        // Raft log time to receive the changes, so that they aren't planned twice.
         let pause = if error.is_some() { CHECK_INTERVAL } else { LOG_DELAY };
         runtime::sleep(pause).await;
         self.work.write_error.replace(error);
     }
 
-    /// For the leader: waits until these peers and this node know a version of the slots, and then
-    /// marks the version as known in the Raft log.
+    /// For the leader: waits until `peers` and this node have applied this `version` of the slots,
+    /// or have timed out. In both cases, it then marks the version as known in the Raft log.
     async fn confirm_with_all(self, version: u64, peers: Vec<NodeId>) {
         let mut answers = Vec::with_capacity(peers.len());
         for peer in &peers {
@@ -299,6 +319,7 @@ impl Spread {
     pub(crate) async fn wait_for_slots(&self, version: u64) {
         let applied = self.node.wait_until(|| {
             let report = self.work.report.borrow();
+            // A kernel without any spread VIP has no slots to update.
             report.version >= version || report.addresses.is_empty()
         });
         let _ = runtime::timeout(CONFIRM_TIMEOUT, applied).await;
@@ -316,8 +337,8 @@ impl Spread {
         self.cluster.consensus.state().spread.tables.iter().any(applies)
     }
 
-    /// Waits until a node that takes no new clients has no connections left, at most for `limit`.
-    /// Returns false if it still has some.
+    /// Waits until `node` has no clients left that other nodes could serve, and returns true.
+    /// Returns false if the wait times out, normally after `limit`.
     pub(crate) async fn wait_until_drained(&self, node: &NodeId, limit: Duration) -> bool {
         let started = now();
         loop {
@@ -326,9 +347,11 @@ impl Spread {
                 return true;
             }
 
+            // If the Raft log doesn't mark the node as draining, the drain hasn't begun, and the
+            // node still gets new clients. Wait only for `DRAIN_START_TIMEOUT` in that case.
             let is_draining = self.any_table(&|table| table.is_draining(node));
-            let patience = if is_draining { limit } else { DRAIN_START_TIMEOUT };
-            if now() - started >= patience {
+            let max_wait = if is_draining { limit } else { DRAIN_START_TIMEOUT };
+            if now() - started >= max_wait {
                 // Before giving up, wait until the kernel has the newest slots. Its nftables rules
                 // outlast a stopping daemon, and must not send new clients to the draining node.
                 self.wait_for_slots(self.cluster.consensus.state().spread.version).await;
@@ -337,7 +360,8 @@ impl Spread {
         }
     }
 
-    /// Returns how far this node's drain has come.
+    /// Returns the open connections and the remaining time of this node's drain, or `None` if the
+    /// node isn't draining. `open` is `None` until the keeper has counted the connections.
     pub(crate) fn drain_status(&self) -> Option<DrainStatus> {
         let since = self.work.draining_since.get()?;
         if !self.must_drain(&self.node.me) {
@@ -367,7 +391,8 @@ impl Spread {
         self.cluster.consensus.state().spread.table(vip).map(server_status).unwrap_or_default()
     }
 
-    /// Returns why this node isn't among the servers of a VIP, if that is a problem.
+    /// Explains why this node gets no share of a spread VIP's clients. In the texts, "it" is this
+    /// node. Returns `None` if no problem is known.
     pub(crate) fn find_problem(&self, vip: &VipConfig) -> Option<String> {
         if vip.spread.is_empty() {
             return None;
@@ -375,6 +400,7 @@ impl Spread {
 
         let core = self.node.core();
         let obstacle = core.vip(vip.address).and_then(|local| core.obstacle(local));
+        // Report a drain that a command has started. The drain of a stopping daemon is normal.
         if self.work.is_draining.get() && obstacle != Some(Obstacle::Stopping) {
             return Some("it was drained. `kube-vip uncordon` on this node ends that".into());
         }
@@ -382,6 +408,7 @@ impl Spread {
         let state = &self.cluster.consensus.state().spread;
         let table = state.table(vip.address);
         let is_server = table.is_some_and(|table| table.server(&self.node.me).is_some());
+        // Nothing is wrong if this node serves the VIP, or has no keeper and isn't meant to serve.
         if is_server || self.node.parts.keeper.is_none() {
             return None;
         }
@@ -413,11 +440,13 @@ fn keeps_clients_away(obstacle: Obstacle, is_serving: bool) -> bool {
         return true;
     }
 
-    // A node that can't hold the VIP doesn't begin to serve, but may continue.
+    // A fitness below `Poor` means that the node can't hold the VIP. Such an obstacle keeps a node
+    // from starting to serve, but a node that already serves continues.
     !is_serving && obstacle.fitness() < Fitness::Poor
 }
 
-/// Warns of the unreachable servers and the refused rules that the report `before` didn't have.
+/// Logs a warning for each problem that is in the keeper's `report`, but wasn't in the report
+/// `before`.
 fn log_new_problems(before: &SpreadReport, report: &SpreadReport) {
     for (server, contact) in &report.contacts {
         if *contact == Contact::Gone && !before.contacts.contains(&(*server, Contact::Gone)) {
@@ -425,19 +454,23 @@ fn log_new_problems(before: &SpreadReport, report: &SpreadReport) {
         }
     }
 
+    // A nonzero `errno` means that the kernel has refused the nftables rules for spreading a VIP.
+    // Without the rules, this node gets no share of the clients from another holder: it serves the
+    // VIP only while it holds the VIP itself.
     for refused in report.addresses.iter().filter(|result| result.errno != 0) {
-        let is_known = before
+        let was_logged = before
             .addresses
             .iter()
             .any(|old| old.address == refused.address && old.errno == refused.errno);
-        if !is_known {
+        if !was_logged {
             let reason = describe_spread_refusal(refused.errno);
             warn!("this node only serves {} while it has it: {reason}", refused.address);
         }
     }
 }
 
-/// Logs which nodes serve each VIP, once all nodes know the slots. Leaves out what hasn't changed.
+/// Logs which nodes serve each VIP, except for the lines that are in `logged_lines` already. Logs
+/// nothing until all nodes have confirmed the slots of all tables (`is_known`).
 fn log_servers(state: &SpreadState, logged_lines: &mut Vec<String>) {
     if state.tables.iter().any(|table| !table.is_known) {
         return;
@@ -471,6 +504,7 @@ fn list_spread_vips(inventory: &Inventory) -> Vec<IpAddr> {
 fn server_status(table: &SlotTable) -> Vec<ServerStatus> {
     let mut sorted: Vec<ServerStatus> = Vec::new();
     for server in &table.servers {
+        // `owned` has one bit for each slot in which the server accepts new clients.
         let slots = server.owned.count_ones();
         let rounded_percent = (slots * 100 + SLOT_COUNT / 2) / SLOT_COUNT;
         let status = ServerStatus {

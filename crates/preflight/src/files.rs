@@ -147,10 +147,8 @@ fn check_executable(file: &Path) -> Result<(), Errno> {
     if file.is_dir() { Err(Errno::EISDIR) } else { Ok(()) }
 }
 
-/// Reports if the daemon can't write to its state directory or to that of its control socket.
-/// `start` creates missing directories, and makes the daemon's user their owner.
-///
-/// The node also works while these disks are full or read-only.
+/// Reports if a daemon that runs as `uid` and `gid` can't write to its state directory, or to the
+/// directory of its control socket. The state directory isn't checked for a single node.
 pub(super) fn check_directories(
     resolved: &ResolvedConfig,
     uid: Uid,
@@ -167,7 +165,9 @@ pub(super) fn check_directories(
 }
 
 /// Reports if a daemon that runs as `uid` and `gid` can't write to `directory`. If the directory
-/// doesn't exist yet, its nearest existing ancestor is tested.
+/// doesn't exist yet, its nearest existing ancestor is tested, because `start` will create it.
+///
+/// A full or read-only disk only causes a warning, because the node still works with such a disk.
 fn check_directory(
     directory: &Path,
     usage: DirectoryUse,

@@ -7,6 +7,8 @@ const INITIAL_VALUE: u32 = 0xdead_beef;
 
 /// Returns what the nftables expression `jhash` computes for an address, before it is scaled.
 pub(crate) fn hash_address(address: IpAddr, seed: u32) -> u32 {
+    // The hash starts from the input's length in bytes. It takes blocks of three 32-bit words, and
+    // the last block is padded with zeros.
     match address {
         IpAddr::V4(address) => {
             let mut state = State::new(4, seed);
@@ -17,7 +19,7 @@ pub(crate) fn hash_address(address: IpAddr, seed: u32) -> u32 {
             let bits = u128::from_le_bytes(address.octets());
             let words = [0, 32, 64, 96].map(|shift| (bits >> shift) as u32);
 
-            // The hash takes three words at a time.
+            // The four words of the address need two blocks, with a mixing step between them.
             let mut state = State::new(16, seed);
             state.add(words[0], words[1], words[2]);
             state.mix();

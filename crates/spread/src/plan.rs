@@ -38,7 +38,8 @@ impl ProbeHistory {
         }
     }
 
-    /// Returns `None` if it is too early to tell. A server is gone after `gone_after` missed probes.
+    /// Returns what the probes say about the server, or `None` if too few in a row have had the
+    /// same result. A server counts as gone after `gone_after` missed probes.
     pub fn contact(self, gone_after: i16) -> Option<Contact> {
         if self.streak < CERTAIN_PROBES {
             None
@@ -83,15 +84,18 @@ pub struct VipFacts<'a> {
 }
 
 impl VipFacts<'_> {
-    /// Returns the node address and the weight that this node should have in the table.
+    /// Returns the offer that this node (`me`) should make: its node address, and its weight, which
+    /// is its share of new clients. Returns `None` if it can't serve and isn't in the table.
     fn offer(&self, me: &NodeId, table: &SlotTable) -> Option<SlotChange> {
         let Some(node_address) = self.node_address else {
-            // Without rules in its kernel, this node can't serve. It withdraws an earlier offer.
+            // A missing node address means that the kernel isn't set up to serve the VIP. If this
+            // node is in the table, withdraw its offer by setting the weight to 0.
             let listed = table.server(me)?;
             return Some(SlotChange::Offer(listed.address, 0));
         };
 
-        // If no other node takes new clients, the holder does, even if it wants none.
+        // If no other server is open for new clients, a holder whose service works offers a weight
+        // of at least 1, even if it wants no clients.
         let is_other_open =
             table.servers.iter().any(|server| server.node != *me && server.is_open());
         let is_needed = self.is_holder && self.has_service && !is_other_open;
@@ -104,13 +108,16 @@ impl VipFacts<'_> {
     fn probe_result(&self, holder: &NodeId, server: &Server, version: u64) -> Option<SlotChange> {
         let (_, contact) = self.contacts.iter().find(|(address, _)| *address == server.address)?;
 
+        // Report the result if it differs from the table. Also repeat the report if a silent server
+        // still owns slots, because applying the report gives these slots to the holder.
         let answers = *contact == Contact::Answers;
         let has_stranded_slots = !answers && server.owned != 0;
         if answers != server.is_reachable || has_stranded_slots {
             return Some(SlotChange::Reach(holder.clone(), answers));
         }
 
-        // A server that is gone can't report the end of its connections itself.
+        // If a server is gone and takes no new clients (weight 0), declare its connections in all
+        // slots finished. The server can't report that itself.
         if *contact == Contact::Gone && server.weight == 0 {
             return Some(SlotChange::Finish(version, ALL_SLOTS));
         }
@@ -126,12 +133,14 @@ impl SpreadState {
         table.is_known && table.server(me).is_some_and(|server| server.former != 0)
     }
 
-    /// Applies the facts that the Raft log doesn't have yet, and adds them to `changes`.
+    /// Works out what this node (`me`) has to write to the Raft log so that a VIP's table matches
+    /// the `facts`. Each change is applied to `self` and appended to `changes`.
     pub fn plan_vip(&mut self, me: &NodeId, facts: &VipFacts, changes: &mut Vec<SpreadChange>) {
         let vip = facts.address;
         let before = self.table(vip).cloned().unwrap_or_else(|| SlotTable::new(vip));
 
-        // Every node reports about itself.
+        // Every node reports in which slots its connections have finished, and which share of the
+        // clients it offers to serve.
         if let Some(busy) = facts.busy {
             let idle_slots = !busy.slots;
             self.plan(vip, me, SlotChange::Finish(busy.version, idle_slots), changes);
@@ -140,7 +149,8 @@ impl SpreadState {
             self.plan(vip, me, offer, changes);
         }
 
-        // The holder also reports which servers it reaches, beginning with itself.
+        // The rest is only for a holder that is set up to serve the VIP, and so has a node address.
+        // It reports which servers it reaches. It always reaches itself.
         if !facts.is_holder || facts.node_address.is_none() {
             return;
         }
@@ -186,10 +196,11 @@ impl SpreadState {
 
             for server in table.servers.iter().filter(|server| is_silent(&server.node)) {
                 let change = if server.weight > 0 {
-                    // A silent node takes no new clients.
+                    // Set the silent node's weight to 0, so that it gets no new clients.
                     SlotChange::Offer(server.address, 0)
                 } else if server.former != 0 && is_removed(&server.node) {
-                    // A removed node gets no more packets for its old connections.
+                    // The node has left the cluster, but still gets packets for slots that it
+                    // formerly owned. Declare its connections finished, which stops these packets.
                     SlotChange::Finish(table.version, ALL_SLOTS)
                 } else {
                     continue;
@@ -211,14 +222,19 @@ impl SpreadState {
                 losses.push(change.clone());
             }
         }
-        losses.retain(|loss| self.lacks_loss(loss));
+        // Keep only the losses whose server the Raft log still lists as reachable. Once the log has
+        // recorded a loss, applying the loss again could move slots a second time.
+        losses.retain(|loss| self.is_listed_as_reachable(loss));
 
-        // Apply the losses, and forget those that make no difference.
+        // Apply the remaining losses to a copy. `apply` returns false for a loss that changes
+        // nothing, for example because an earlier loss names the same server. Such a loss is
+        // dropped.
         let mut state = self.clone();
         losses.retain(|loss| state.apply(loss));
 
-        // Only the Raft log assigns versions. A table that was changed here gets version 0, so that
-        // nothing that this node reports about it counts for a table in the Raft log.
+        // `apply` has given new versions to the changed tables, but the Raft log may use the same
+        // numbers for other contents. Set these versions to 0, so that this node's reports about
+        // the local tables are never mistaken for reports about the tables in the log.
         for table in &mut state.tables {
             if table.version > self.version {
                 table.version = 0;
@@ -229,7 +245,7 @@ impl SpreadState {
     }
 
     /// Returns true if the server that a `loss` names is still listed as reachable.
-    fn lacks_loss(&self, loss: &SpreadChange) -> bool {
+    fn is_listed_as_reachable(&self, loss: &SpreadChange) -> bool {
         let SpreadChange::Server(vip, node, _) = loss else { return false };
         let server = self.table(*vip).and_then(|table| table.server(node));
         server.is_some_and(|server| server.is_reachable)

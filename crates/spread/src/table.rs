@@ -69,7 +69,8 @@ impl Server {
 
     /// Returns true if the server keeps a `slot` that it owns, when it should have `share` slots.
     fn keeps(&self, slot: Slots, share: u32) -> bool {
-        // A server that owns too many slots keeps its lowest ones.
+        // A server that owns too many slots keeps its lowest ones. `slot` has a single bit set, so
+        // `slot - 1` is the set of all lower slots.
         let lower_slots = self.owned & (slot - 1);
         lower_slots.count_ones() < share
     }
@@ -163,10 +164,14 @@ impl SpreadState {
         for table in self.tables.iter_mut().filter(|table| table.is_affected_by(change)) {
             let before = table.clone();
             table.apply(change);
+            // Skip a table that stays as it was. A table without servers doesn't stay: it is
+            // removed after the loop. A table that was just added has got its first server by now.
             if *table == before && !table.servers.is_empty() {
                 continue;
             }
 
+            // Rebalance the slots. If packets now have to go to other servers, the table gets a new
+            // version, which the nodes don't know yet.
             table.choose_next_owners();
             table.servers.retain(Server::is_in_use);
             if table.has_new_routes(&before) {
@@ -240,6 +245,7 @@ impl SlotTable {
         match change {
             SpreadChange::Server(_, node, change) => self.change_server(node, change),
             SpreadChange::Known(_) => {
+                // All nodes have this table now, so the planned moves of slots can be completed.
                 self.is_known = true;
                 self.change_owners();
             }
@@ -247,6 +253,7 @@ impl SlotTable {
         }
     }
 
+    /// Applies a change to the entry of the server `node`.
     fn change_server(&mut self, node: &NodeId, change: &SlotChange) {
         match change {
             SlotChange::Offer(address, weight) => self.record_offer(node, *address, *weight),
@@ -254,8 +261,9 @@ impl SlotTable {
                 self.record_reach(node, holder, *is_reachable)
             }
             SlotChange::Finish(version, slots) => {
-                // Accept the report only for the current version of the table. If the table has
-                // changed since, the server may have got new connections in these slots.
+                // The server has no connections left in `slots`, so it stops being their former
+                // owner. Ignore a report about another version of the table: the server may have
+                // got new connections in these slots since.
                 if *version == self.version
                     && let Some(server) = self.server_mut(node)
                 {
@@ -275,10 +283,13 @@ impl SlotTable {
         }
     }
 
-    /// Records whether the holder reaches a server. The holder gets all slots that then have no owner.
+    /// Records whether the VIP's `holder` reaches the server `node`. An unreachable server loses
+    /// its slots. In either case, the holder takes all slots that have no owner.
     fn record_reach(&mut self, node: &NodeId, holder: &NodeId, is_reachable: bool) {
         let Some(server) = self.server_mut(node) else { return };
         server.is_reachable = is_reachable;
+        // Slots are sets of bits. The lost slots are all those in which an unreachable server may
+        // have had connections, as their owner or as a former owner.
         let lost_slots = if is_reachable { 0 } else { server.owned | server.former };
         server.give_up(lost_slots);
 
@@ -286,8 +297,9 @@ impl SlotTable {
         let without_owner = ALL_SLOTS & !owned;
         if let Some(holder) = self.server_mut(holder) {
             holder.take(without_owner);
-            // The holder has served the lost slots since it noticed the loss. So it may have
-            // connections even in those that another server owns by now.
+            // Make the holder a former owner of the lost slots that it doesn't own, so that it
+            // still gets their packets. The holder has stood in for the unreachable server since
+            // the probes failed, and may have accepted connections in these slots.
             holder.former |= lost_slots & !holder.owned;
         }
     }
@@ -302,12 +314,14 @@ impl SlotTable {
         }
     }
 
-    /// Names a next owner for as few slots as possible, so that the shares will follow the weights:
-    /// the first step of a move.
+    /// Plans which slots move to which server, so that each server's number of slots matches its
+    /// weight. As few slots as possible move. The plan is stored in each server's `next`, and
+    /// `change_owners` carries it out later.
     fn choose_next_owners(&mut self) {
         for server in &mut self.servers {
             server.next = 0;
         }
+        // If no server takes new clients, there are no shares, and all slots stay where they are.
         let Some(shares) = self.fair_shares() else { return };
 
         for number in 0..SLOT_COUNT {
@@ -320,8 +334,8 @@ impl SlotTable {
         }
     }
 
-    /// Returns how many slots each server should have, in the order of `servers`. `None` if no server
-    /// is open.
+    /// Returns how many slots each server should have, in the order of `servers`. Returns `None` if
+    /// no server is open for new clients.
     fn fair_shares(&self) -> Option<Vec<u32>> {
         // Hand out one slot at a time, to the open server with the greatest claim.
         let mut shares = vec![0; self.servers.len()];
@@ -333,7 +347,8 @@ impl SlotTable {
         Some(shares)
     }
 
-    /// Returns a server that has fewer slots than its share.
+    /// Chooses the server that should get `slot`, among those whose owned and planned slots are
+    /// fewer than their share. `shares` has the number of slots that each server should have.
     fn find_next_owner(&mut self, slot: Slots, shares: &[u32]) -> Option<&mut Server> {
         debug_assert_eq!(shares.len(), self.servers.len());
         let below_share = self.servers.iter_mut().zip(shares).filter_map(|(server, share)| {
@@ -341,7 +356,8 @@ impl SlotTable {
             (slot_count < *share).then_some(server)
         });
 
-        // A former owner goes first, because it gets the slot's packets anyway.
+        // Prefer a former owner of the slot (`true` is the greater key), because it still gets the
+        // slot's packets anyway.
         below_share.max_by_key(|server| server.former & slot != 0)
     }
 }

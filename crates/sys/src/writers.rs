@@ -59,11 +59,18 @@ pub fn quote_path(path: &Path) -> String {
 /// Later places aren't examined, because whoever can change the first one controls the rest of the
 /// path. `administrator` is a user, with that user's own group, who is trusted like root.
 pub fn find_open_place(path: &Path, administrator: Option<(Uid, Gid)>) -> Option<OpenPlace> {
-    walk(&std::path::absolute(path).ok()?, administrator, &mut 0)
+    first_open_place(&std::path::absolute(path).ok()?, administrator, &mut 0)
 }
 
-/// Checks each step from the root down to the absolute `path`. `links` counts the links followed so far.
-fn walk(path: &Path, administrator: Option<(Uid, Gid)>, links: &mut usize) -> Option<OpenPlace> {
+/// Goes from `/` down to the absolute `path`, and returns the first file or directory that somebody
+/// other than root and the `administrator` can change. `None` if there is no such place.
+///
+/// The targets of symbolic links are searched too. `links` counts the links followed so far.
+fn first_open_place(
+    path: &Path,
+    administrator: Option<(Uid, Gid)>,
+    links: &mut usize,
+) -> Option<OpenPlace> {
     let steps: Vec<&Path> = path.ancestors().collect();
     for step in steps.into_iter().rev() {
         let Some(parent) = step.parent() else { continue };
@@ -80,10 +87,11 @@ fn walk(path: &Path, administrator: Option<(Uid, Gid)>, links: &mut usize) -> Op
 
         if let Ok(target) = step.read_link() {
             *links += 1;
+            // The links probably form a loop. The path can't be verified, so assume the worst.
             if *links > MAX_LINKS {
                 return Some(OpenPlace { path: step.to_owned(), writer: Writer::Anyone });
             }
-            if let Some(place) = walk(&parent.join(target), administrator, links) {
+            if let Some(place) = first_open_place(&parent.join(target), administrator, links) {
                 return Some(place);
             }
         }

@@ -175,7 +175,10 @@ fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
         overrides.pop();
 
         let checked = check_new_file(&text_with_lock);
-        let located = locate_router(router, lock_address, "");
+        // Locating the router also verifies that the lock address is in the router's network, and
+        // that no machine uses it.
+        let no_preferred_interface = "";
+        let located = locate_router(router, lock_address, no_preferred_interface);
         if let Err(why) = checked {
             print(&why.to_string());
         } else if let Err(why) = located {

@@ -166,9 +166,12 @@ impl VoterFacts<'_> {
             return Some(MembershipChange::RemoveVoter(surplus.clone()));
         }
 
-        // Only silent nodes still lack a vote. As long as the voters differ from the configured
-        // nodes, a voter that has lost its disk accepts no leader, and can't get the Raft log.
-        // Remove such a voter: it is added again as a learner, and a learner accepts any leader.
+        // The remaining nodes are silent and can't be made voters, so the voters may differ from
+        // the configured nodes for a long time.
+        //
+        // That would strand a voter that has lost its Raft log: it only accepts a leader whose
+        // voters equal the configured nodes, so it would never get the log back. Remove such a
+        // voter. A later call adds it as a learner, and a learner accepts any leader.
         let without_log = self.voters.iter().find(|id| !self.is_silent(id) && !self.has_log(id))?;
         Some(MembershipChange::RemoveVoter(without_log.clone()))
     }

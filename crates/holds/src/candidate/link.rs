@@ -48,18 +48,23 @@ impl Link {
         matches!(self.state, LinkState::Opening | LinkState::Open(_))
     }
 
-    /// Returns how often the acknowledged lease has to be renewed, if the link is open.
+    /// Returns the time between heartbeats that is needed to renew the lease that the voter has
+    /// acknowledged. Returns `None` if the link isn't open, or nothing has been acknowledged yet.
     pub(crate) fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
         let LinkState::Open(_) = self.state else { return None };
         let lease = self.lease?;
 
-        let time_to_hold = lease.saturating_sub(time_to_outlast(removal_time));
+        // The end of the lease is reserved for removing the VIPs, so all renewals have to fit into
+        // the rest. The reserve includes a margin for clocks that run at different speeds.
+        let removal_reserve = time_to_outlast(removal_time);
+        let time_to_hold = lease.saturating_sub(removal_reserve);
         let interval = time_to_hold / RENEWALS_PER_LEASE;
         if interval >= MIN_INTERVAL {
             return Some(interval);
         }
 
-        // The lease is too short to hold a VIP with, so the session is only kept alive.
+        // Too little of the lease is left to hold a VIP. Ignore the reserve, and renew just often
+        // enough to keep the session alive.
         Some(MIN_INTERVAL.max(lease / RENEWALS_PER_LEASE))
     }
 

@@ -213,6 +213,8 @@ impl Candidate {
         self.record_input(input, now);
         self.update_view(now);
 
+        // Review the VIPs that the input has marked. If all VIPs need a review, the sweep adds a
+        // few of them on each call, so that heartbeats aren't delayed.
         self.changed.extend(self.sweep.next_batch(&self.vips));
         while let Some(ip) = self.changed.pop_first() {
             self.review_vip(ip, now);
@@ -222,7 +224,8 @@ impl Candidate {
         self.use_lock(now);
         self.extend_deadline();
 
-        // The voters only count this node's bids while its heartbeats say that it can acquire.
+        // Send a heartbeat at once if this node has gained or lost the ability to acquire VIPs.
+        // Heartbeats report that ability, and voters ignore the bids of a standby that lacks it.
         if self.can_acquire() != could_acquire || self.could_take_alone() != could_take_alone {
             self.pace = Pace::AtOnce;
         }
@@ -238,8 +241,9 @@ impl Candidate {
 
     /// Returns when the caller has to pass `Timeout`. That may be in the past.
     pub fn next_deadline(&self) -> Instant {
-        // When the last VIP has just been removed, the view's urgency still refers to the old
-        // deadline. Update the view at once, because no VIP is acquired until the urgency is calm.
+        // Ask for an immediate timeout if VIPs still wait for their review, or if the view is
+        // outdated. The view is outdated if it reports an urgent deadline that has gone with the
+        // last VIP. No VIP could be acquired until the view is updated.
         let is_view_outdated =
             self.fence.deadline().is_none() && self.view.urgency != Urgency::Calm;
         if self.sweep.is_running() || is_view_outdated {
@@ -259,6 +263,8 @@ impl Candidate {
     /// Returns when the [`QuorumView`] changes if nothing arrives.
     fn next_view_change(&self) -> Instant {
         let interval = self.heartbeat_interval();
+        // The urgency becomes `Near` one heartbeat before the deadline, and `Expired` at the
+        // deadline.
         let mut next = match (self.fence.deadline(), self.view.urgency) {
             (Some(deadline), Urgency::Calm) => deadline.until - interval,
             (Some(deadline), Urgency::Near) => deadline.until,
@@ -282,7 +288,8 @@ impl Candidate {
             && self.acquiring.has_quorum(|voter| self.view.fresh.contains(voter))
     }
 
-    /// Returns the voters whose grants would count now if this node were to acquire a VIP.
+    /// Returns the voters whose grants would count now if this node were to acquire a VIP. No voter
+    /// counts while this node's list of members is superseded by that of a voter.
     pub fn usable_votes(&self) -> BTreeSet<NodeId> {
         if self.superseded_by.is_some() {
             return BTreeSet::new();
@@ -305,6 +312,7 @@ impl Candidate {
     fn record_input(&mut self, input: CandidateInput, now: Instant) {
         match input {
             CandidateInput::Connected(node) => {
+                // The link is unused until `greet_voters` sends `Hello` over it.
                 self.links.entry(node).or_default().state = LinkState::Unused;
             }
             CandidateInput::Disconnected(node) => self.record_disconnect(&node),
@@ -338,8 +346,11 @@ impl Candidate {
                 if let Some(lock) = &mut self.lock {
                     lock.handle_echo(echo, now);
                 }
+                // The reply may have won the lock, so review the VIPs that wait for the router's
+                // vote.
                 self.changed.extend(&self.wanted);
             }
+            // Like any write of the lock, a test's write restarts the wait to win the lock.
             CandidateInput::TestWrite => self.reset_lock(),
             CandidateInput::LinkUp => {
                 self.pace = Pace::AtOnce;
@@ -351,13 +362,15 @@ impl Candidate {
         }
     }
 
+    /// Marks the link to a node as closed.
     fn record_disconnect(&mut self, node: &NodeId) {
         if let Some(link) = self.links.get_mut(node) {
             link.state = LinkState::Closed;
         }
 
-        // Forget the closed links that have never had a session. The other links are still needed:
-        // their voters' grants count on, and the next `Hello` must not claim to be a newcomer's.
+        // Forget the closed links that have never had a session. A link that has had one is kept,
+        // because it records how long the voter's grants remain valid, and that this process is no
+        // newcomer to the voter.
         self.links.retain(|_, link| link.was_welcomed || link.state != LinkState::Closed);
     }
 
@@ -376,6 +389,7 @@ impl Candidate {
     /// docs/safety.md: "If another machine claims its node address, a node needs a quorum of the
     /// *other* voters".
     fn update_quorums(&mut self) {
+        // `doubting` returns a list that also requires a quorum without this node's own vote.
         self.keeping = match self.own_vote {
             OwnVote::Counts | OwnVote::OnlyKeeps => self.members.clone(),
             OwnVote::Void => self.members.doubting(&self.node),
@@ -395,7 +409,8 @@ impl Candidate {
         self.compare_lists();
     }
 
-    /// Looks for a voter that has gone on with other members.
+    /// Updates `superseded_by`: a voter whose list of members supersedes this node's list. If the
+    /// result changes, all VIPs are marked for review.
     ///
     /// docs/safety.md: "A node takes no VIP while a voter has a list of members whose quorums
     /// needn't overlap with its own".
@@ -411,17 +426,20 @@ impl Candidate {
         }
     }
 
-    /// Sends `Hello` once per connection. A second `Welcome` could arrive after a `Return`, and bring
-    /// back a grant that the voter has given to another node.
+    /// Sends `Hello`, with all current bids, to each voter whose connection is still unused.
     fn greet_voters(&mut self) {
         for (voter, link) in &mut self.links {
             if link.state != LinkState::Unused || !self.members.has_vote(voter) {
                 continue;
             }
+            // Never greet twice on one connection. The voter's second reply could list a grant that
+            // this node has returned meanwhile, and that another node has by now.
             link.state = LinkState::Opening;
 
             let bids =
                 self.vips.iter().filter_map(|(ip, vip)| Some((*ip, vip.sent_bid?))).collect();
+            // A starting voter may grant at once if all nodes are newcomers: they have never had a
+            // session with it, and use the cluster's first list of members, which has no version.
             let is_newcomer = !link.was_welcomed && self.members.version.is_none();
             let hello = CandidateMessage::Hello { run: self.run, is_newcomer, bids };
             self.outputs.push_back(CandidateOutput::Message(voter.clone(), hello));
@@ -435,6 +453,7 @@ impl Candidate {
         vip.set_offer(offer);
         let new_anchor = vip.anchor();
 
+        // Leave the old group. A group is stored under its first VIP, the anchor.
         if let Some(anchor) = old_anchor
             && let Some(group) = self.groups.get_mut(&anchor)
         {
@@ -444,6 +463,7 @@ impl Candidate {
             }
         }
 
+        // Join the new group. The anchor itself isn't listed in its group.
         if let Some(anchor) = new_anchor
             && anchor != ip
         {
@@ -453,10 +473,11 @@ impl Candidate {
 
     /// Records that a VIP is gone from this machine.
     fn record_removal(&mut self, ip: IpAddr, now: Instant) {
+        // Take the VIP out of the map until the end, so that both it and `self` can be changed.
         let Some(mut vip) = self.vips.remove(&ip) else { return };
 
-        // A VIP that is gone without a release counts as removed by its deadline. Record the
-        // release now, so that the bid tells the voters the reason.
+        // If this node hasn't asked for the removal, assume that the deadline has passed for lack
+        // of a quorum. Start a release anyway, so that a bid tells the voters this reason.
         if vip.is_held() {
             self.start_release(&mut vip, Reason::NoQuorum, now);
             self.send_bid(ip, &mut vip, now);
@@ -475,7 +496,8 @@ impl Candidate {
         }
     }
 
-    /// Begins to release a VIP. If the deadline has only just passed, this node may still resume.
+    /// Begins to release a VIP. If the VIP was on its interface and the deadline has only just
+    /// passed, this also records a lapse: a short time in which this node may resume the hold.
     fn start_release(&mut self, vip: &mut Vip, reason: Reason, now: Instant) {
         if vip.state == VipState::Added
             && let Some(lapse) = self.current_lapse(now)
@@ -490,13 +512,17 @@ impl Candidate {
     /// that period. Within the period, the node may still resume its holds.
     fn current_lapse(&self, now: Instant) -> Option<Lapse> {
         let since = self.fence.deadline()?.until;
+        // This node only relies on a part of each lease. The voters keep its sessions for the rest,
+        // which is lengthened here by a margin for clock drift.
         let unused_part = self.timing.lease - usable_part(self.timing.lease);
         let until = since + time_to_outlast(unused_part);
         (since..until).contains(&now).then_some(Lapse { since, until })
     }
 
+    /// Stores the session, grants, recalls or list of members that a voter has sent.
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
         let Some(link) = self.links.get_mut(&voter) else { return };
+        // Ignore the message unless this node has sent `Hello`, with its bids, on this connection.
         if !link.has_bids() {
             return;
         }
@@ -512,14 +538,16 @@ impl Candidate {
                 if has_expired && now < link.valid_until {
                     self.on_clock_stopped(now);
                 }
-                // A second `Welcome` on one connection means that the session has expired.
+                // A `Welcome` on a link that was open already means that the voter has ended the
+                // old session. Tell the voter again which VIPs this node has.
                 if was_open {
                     self.repeat_holding_bids();
                 }
                 self.pace = Pace::AtOnce;
                 self.record_list(voter.clone(), members);
 
-                // Heartbeats of this session must not renew the grants of an earlier one.
+                // Replace all grants of this voter with those in the message. Otherwise, heartbeats
+                // of a new session would seem to renew the grants of an earlier session.
                 self.forget_grants(&voter);
                 for (grant, recall) in grants {
                     self.record_grant(voter.clone(), grant, recall, now);
@@ -539,8 +567,9 @@ impl Candidate {
 
     /// Ends all holds, because a voter has expired a session that is still valid by this clock.
     ///
-    /// So the machine was paused together with its clock, as a VM can be, and another node may have
-    /// the VIPs. docs/safety.md: "A holder that learns that its clock has stopped doesn't resume".
+    /// That happens if the machine was paused together with its clock, as a VM can be. Another node
+    /// may have the VIPs by now. docs/safety.md: "A holder that learns that its clock has stopped
+    /// doesn't resume".
     fn on_clock_stopped(&mut self, now: Instant) {
         for link in self.links.values_mut() {
             link.valid_until = now;
@@ -635,12 +664,14 @@ impl Candidate {
     ///
     /// docs/safety.md: "The holder stops first".
     fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
+        // Find the last instant at which the grants of `voters` still form a quorum.
         let by_quorum = self
             .keeping
             .quorum_time(|voter| voters.contains(voter).then(|| self.grant_limit(voter)));
         let mut until = by_quorum.unwrap_or(Instant::LONG_AGO);
 
-        // The tiebreaker is only one vote, so it counts no longer than this node's own grant.
+        // In a pair, the tiebreaker and this node's own grant form a quorum too, until either of
+        // them ends. Use whichever quorum lasts longer.
         if voters.contains(&self.node) {
             let by_tiebreaker = self.tiebreaker_limit().min(self.grant_limit(&self.node));
             until = until.max(by_tiebreaker);
@@ -651,6 +682,7 @@ impl Candidate {
 
     /// Recomputes the [`QuorumView`]. If it has changed, all VIPs get a review.
     fn update_view(&mut self, now: Instant) {
+        // A vote only counts ("is fresh") if it lasts beyond the next heartbeat.
         let soon = now + self.heartbeat_interval();
         let mut fresh = self.members.voters();
         fresh.retain(|voter| self.grant_limit(voter) > soon);
@@ -660,6 +692,8 @@ impl Candidate {
         let urgency = match self.fence.deadline() {
             Some(deadline) if deadline.until <= now => Urgency::Expired,
             Some(deadline) if deadline.until <= soon => Urgency::Near,
+            // The kernel fence has come or gone, so the deadline allows for the wrong removal time.
+            // `Near` keeps this node from acquiring VIPs until the deadline is replaced.
             Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
@@ -673,11 +707,12 @@ impl Candidate {
 
     /// Acquires or releases a VIP, and sends what the voters need to know about it.
     fn review_vip(&mut self, ip: IpAddr, now: Instant) {
-        // The VIP is out of the map meanwhile, so that both it and `self` can change.
+        // Take the VIP out of the map until the end, so that both it and `self` can be changed.
         let Some(mut vip) = self.vips.remove(&ip) else { return };
         vip.update_lapse(now);
 
         let was_held = vip.is_held();
+        // The cohort of a VIP is the list of voters that grant it.
         let cohort: Vec<NodeId> = vip.grants.keys().cloned().collect();
         if let Some(release) = vip.find_release(self.quorum_to_keep(), &self.view) {
             self.start_release(&mut vip, release.reason, now);
@@ -693,6 +728,8 @@ impl Candidate {
         vip.update_handover(now);
         self.send_bid(ip, &mut vip, now);
 
+        // Decide anew whether the VIP is `wanted`, which means that it lacks only the tiebreaker's
+        // vote. Only a VIP that may be on this machine counts towards the fence's deadline.
         self.wanted.remove(&ip);
         if vip.state == VipState::Idle {
             self.return_grants(ip, &mut vip);
@@ -719,7 +756,8 @@ impl Candidate {
     ///
     /// docs/safety.md: "A quorum of grants makes a node the holder".
     fn should_acquire(&self, vip: &Vip, now: Instant) -> bool {
-        // A quorum of a superseded list proves nothing.
+        // Acquire nothing while a voter has a list of members that supersedes this node's list.
+        // Another node could get a separate quorum from that list.
         if self.superseded_by.is_some() {
             return false;
         }
@@ -758,6 +796,9 @@ impl Candidate {
 
     /// Sends the bid for a VIP to the voters, if it has changed.
     fn send_bid(&mut self, ip: IpAddr, vip: &mut Vip, now: Instant) {
+        // The bid says whether this node holds the anchor (the first VIP of the group), but only if
+        // the anchor is another VIP. The caller has taken `vip` out of `self.vips`, so the lookup
+        // below can't find `vip` itself.
         debug_assert!(!self.vips.contains_key(&ip), "a VIP must not find itself as its anchor");
         let anchor = vip.anchor().and_then(|anchor| self.vips.get(&anchor));
         let has_anchor = anchor.is_some_and(Vip::is_held);
@@ -785,7 +826,9 @@ impl Candidate {
                 return true;
             }
 
-            // Without an open link, the grant is only forgotten. The next `Welcome` brings it back.
+            // Without a session, forget the grant without telling the voter. If the grant still
+            // exists after reconnecting, the voter's `Welcome` lists it, and it can be returned
+            // then.
             if let Some(session) = self.links.get(voter).and_then(Link::session) {
                 let message = CandidateMessage::Return { vip: ip, session };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
@@ -801,6 +844,8 @@ impl Candidate {
             return;
         }
 
+        // All VIPs share one deadline, so the earliest limit counts. VIPs that are granted by the
+        // same voters (a cohort) have the same limit.
         let limits = self.fence.cohorts().map(|cohort| self.hold_limit(cohort));
         let Some(earliest) = limits.min_by_key(|limit| limit.until) else { return };
         let deadline = self.fence.extend_to(earliest);
@@ -822,8 +867,10 @@ impl Candidate {
         // A voter is late if it has acknowledged no heartbeat that was sent after this instant.
         let overdue = now - self.ack_timeout();
         let can_acquire = self.can_acquire();
-        // With a tiebreaker, this node's own grant is enough.
+        // With a tiebreaker, the grant of this node's own voter is enough to take a VIP. That voter
+        // is then told that this node can acquire, even without a quorum.
         let own_is_enough = self.view.urgency != Urgency::Expired && self.could_take_alone();
+        // This node is a standby if it has no VIP (and so no deadline), and no hold to resume.
         let is_standby = self.fence.deadline().is_none() && self.may_resume_until <= now;
 
         for (voter, link) in &mut self.links {
@@ -852,6 +899,7 @@ impl Candidate {
             });
         }
 
+        // Send heartbeats more often while the acknowledgements of a quorum are overdue.
         let is_late = self.quorum_acked_at().is_some_and(|acked_at| acked_at <= overdue);
         self.pace = if is_late { Pace::Repeating } else { Pace::Regular };
         self.last_heartbeat = now;

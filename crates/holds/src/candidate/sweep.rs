@@ -30,7 +30,7 @@ impl Sweep {
         self.passes > 0
     }
 
-    /// Returns the next VIPs to review.
+    /// Returns the next few VIPs to review, continuing the current pass over the keys of `all`.
     pub(crate) fn next_batch<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
         if !self.is_running() {
             return Vec::new();

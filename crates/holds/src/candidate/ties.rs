@@ -13,6 +13,7 @@ impl Candidate {
             return;
         }
 
+        // Fold this process's random id into one number, by which it recognizes its own pings.
         let asker = self.run.0[0] ^ self.run.0[1];
         let router = epoch.as_ref().and_then(|epoch| epoch.tiebreaker.router());
         self.lock = router.map(|router| Lock::new(router.clone(), asker, now));
@@ -48,24 +49,27 @@ impl Candidate {
         self.lock().is_some() && !self.view.has_quorum
     }
 
-    /// Returns until when this node's own vote is enough to keep a VIP.
+    /// Returns until when this node has the tiebreaker's vote for keeping VIPs. Until then, the
+    /// grant of its own voter is enough.
     pub(super) fn tiebreaker_limit(&self) -> Instant {
         if let Some(lock) = self.lock() {
             return lock.keep_until - self.timing.removal_time;
         }
 
-        // In an epoch without a router, the partner never takes a VIP alone.
+        // A tiebreaker without a lock is `NoRouter`: the pair has agreed that neither node takes a
+        // VIP alone. So this node may keep its VIPs without a time limit.
         if self.tiebreaker().is_some() {
             return Instant::NEVER;
         }
 
-        // Without an epoch, only a Kubernetes Lease can break the tie.
+        // The pair has no usable agreement, so only a Kubernetes Lease can break the tie.
         if self.may_break_ties() { self.lease_until } else { Instant::LONG_AGO }
     }
 
     /// Returns true if this node's own vote is enough to take VIPs, or may soon be.
     pub(super) fn could_take_alone(&self) -> bool {
-        // An epoch without a router lets a node keep VIPs, but never take one.
+        // If this node has a tiebreaker's vote although the pair hasn't agreed on a tiebreaker, the
+        // vote comes from a Kubernetes Lease.
         let has_kubernetes_lease = self.tiebreaker().is_none() && self.view.has_tiebreaker;
         self.lock().is_some() || has_kubernetes_lease
     }
@@ -79,6 +83,8 @@ impl Candidate {
         if self.own_vote != OwnVote::Counts {
             return false;
         }
+        // This node needs the tiebreaker's vote now, and the tiebreaker must be of a kind that
+        // allows taking VIPs: a router or a Kubernetes Lease.
         if !self.view.has_tiebreaker || !self.could_take_alone() {
             return false;
         }
@@ -91,8 +97,10 @@ impl Candidate {
             return false;
         }
 
-        // Rule "Take" in lock/mod.rs: the router has named this node for a whole lease, and this
-        // node's vote was no longer its partner's when the last read was sent.
+        // `won_at` is when this node last sent a read that proved a whole lease with the router's
+        // lock. The proof must not have expired. And this node must have had its own voter's grant
+        // by then, so that the partner could no longer rely on that voter (rule "Take" in
+        // lock/mod.rs).
         let Some(won_at) = lock.won_at else { return false };
         let Some(own_grant) = vip.grants.get(&self.node) else { return false };
         let expires_at = won_at + lock.hold_time() - self.timing.removal_time;
@@ -107,8 +115,9 @@ impl Candidate {
             return;
         }
 
-        // Advancing `own_vote_since` can bring the next read of the lock forward. Do so only for
-        // the first wanted VIP, so that a thousand VIPs don't flood the router with reads.
+        // Tell the lock when the grant arrived. Only a later read of the lock can take the VIP, so
+        // the lock schedules an early read. Do this only for the first wanted VIP, so that a
+        // thousand VIPs don't flood the router with reads.
         if self.wanted.is_empty()
             && let Some(lock) = &mut self.lock
         {
@@ -117,7 +126,8 @@ impl Candidate {
         self.wanted.insert(ip);
     }
 
-    /// Returns from when on the partner's vote counts as missing, so that this node asks the router.
+    /// Returns the time at which the partner's vote counts as missing, and this node begins to ask
+    /// the router. `LONG_AGO` means that the vote is missing already.
     fn alone_at(&self) -> Instant {
         let partner =
             self.links.iter().find(|(node, _)| **node != self.node && self.members.has_vote(node));
@@ -134,6 +144,8 @@ impl Candidate {
 
     /// Returns true if the partner grants every VIP that this node has or wants.
     fn is_granting(&self, partner: &NodeId) -> bool {
+        // `wanted` contains only VIPs that lack the partner's grant. Each cohort lists the voters
+        // that grant some VIP on this machine.
         self.wanted.is_empty() && self.fence.cohorts().all(|voters| voters.contains(partner))
     }
 
@@ -144,6 +156,7 @@ impl Candidate {
 
     /// Sends the frames that are due to the router, while the partner's vote is missing.
     pub(super) fn use_lock(&mut self, now: Instant) {
+        // Stop trying to get the router's lock if no router votes, or if the partner still votes.
         if self.lock().is_none() || now < self.alone_at() {
             self.reset_lock();
             return;
@@ -179,7 +192,8 @@ impl Candidate {
 
 /// Returns what a VIP adds to [`Rank::fitness`].
 fn weight_in_rank(vip: &Vip) -> u32 {
-    // The lock wouldn't let this node take such a VIP.
+    // A VIP that can only be taken with the partner's vote adds nothing, unless this node has it
+    // already. Winning the router's lock wouldn't help this node to get that VIP.
     if vip.needs_partner() && !vip.is_held() {
         return 0;
     }

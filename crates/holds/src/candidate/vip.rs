@@ -136,15 +136,17 @@ impl Vip {
             && self.is_granted(quorum, view, |grant| grant.recall.is_none())
     }
 
-    /// Returns why the VIP has to be released now. Returns `None` if the VIP may stay, isn't here,
-    /// or is being released already and the reason remains the same.
+    /// Returns the release that has to begin now, or `None` if the VIP may stay or isn't here. For
+    /// a VIP that is being released already, only the loss of the quorum is returned, and only
+    /// once.
     pub(crate) fn find_release(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
         if matches!(self.state, VipState::Idle | VipState::Releasing(Reason::NoQuorum)) {
             return None;
         }
 
-        // Even a recalled grant is valid until it is returned.
+        // Count all grants, including recalled ones: a grant is valid until this node returns it.
         let is_granted = self.is_granted(quorum, view, |_| true);
+        // The urgency says how close the deadline is at which this node has to remove its VIPs.
         let is_lost = match view.urgency {
             Urgency::Calm => false,
             // All VIPs share one deadline. If a quorum answers but doesn't grant this VIP, give the
@@ -156,13 +158,15 @@ impl Vip {
             return Some(Release { reason: Reason::NoQuorum, to: None });
         }
 
-        // No other reason replaces that of a release in progress.
+        // The remaining reasons only start a release. They don't replace one that is in progress.
         if matches!(self.state, VipState::Releasing(_)) {
             return None;
         }
         if let Some(reason) = self.own_reason_to_release() {
             return Some(Release { reason, to: None });
         }
+        // Only consider a handover while a quorum grants the VIP. Otherwise, missing grants would
+        // be mistaken for recalled ones.
         if is_granted { self.find_successor(quorum, view) } else { None }
     }
 
@@ -176,7 +180,8 @@ impl Vip {
         }
     }
 
-    /// Returns a handover once so many voters have recalled their grants that the rest are no quorum.
+    /// Returns a release in favour of the node to which the voters want to move the VIP. Returns
+    /// `None` while the grants that aren't recalled for a move still form a quorum.
     fn find_successor(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
         if self.is_granted(quorum, view, |grant| !grant.is_recalled_for_move()) {
             return None;
@@ -199,6 +204,7 @@ impl Vip {
         }
     }
 
+    /// Marks the VIP as being removed, and remembers a failure for this node's later bids.
     pub(crate) fn start_release(&mut self, reason: Reason) {
         if self.is_held() {
             self.was_cut_off = reason == Reason::NoQuorum;
@@ -209,6 +215,7 @@ impl Vip {
         self.state = VipState::Releasing(reason);
     }
 
+    /// Records that the VIP is gone from this machine.
     pub(crate) fn finish_release(&mut self) {
         if self.state == VipState::Idle {
             return;
@@ -222,7 +229,9 @@ impl Vip {
         }
     }
 
-    /// Ends the lapse if its time is over, or if this node couldn't resume anyway.
+    /// Ends the lapse, which is the short time after a missed deadline in which this node keeps its
+    /// grants in order to resume its hold. The lapse ends when its time is over, or when this node
+    /// is no longer fit enough to take the VIP.
     pub(crate) fn update_lapse(&mut self, now: Instant) {
         let Some(lapse) = self.lapse else { return };
         if now < lapse.until && self.is_eligible() {
@@ -248,7 +257,8 @@ impl Vip {
         self.ready_since = None;
     }
 
-    /// Returns the newest departure that a voter knows, or that of this node (`me`) if it resumes.
+    /// Returns how the most recent hold of the VIP has ended, according to the voters' grants. If a
+    /// hold of this node (`me`) has just lapsed, that hold is considered too.
     ///
     /// Only the grants of fresh voters count. Another grant may have been queued while this process
     /// was frozen, which would make its departure look too recent.
@@ -267,7 +277,8 @@ impl Vip {
         known.chain(own).min_by_key(|departure| departure.ago)
     }
 
-    /// Lets the probation run while this node is eligible and reaches a quorum.
+    /// Starts or resets the probation: the time for which this node must be eligible and reach a
+    /// quorum before its preference can displace a holder.
     pub(crate) fn update_probation(&mut self, view: &QuorumView, now: Instant) {
         let is_ready = view.has_quorum && self.is_eligible();
         if !is_ready {
@@ -276,6 +287,7 @@ impl Vip {
             self.ready_since = Some(now);
         }
 
+        // A former holder that was cut off goes first among equals, but only during its probation.
         if self.has_passed_probation(now) {
             self.was_cut_off = false;
         }
@@ -287,6 +299,8 @@ impl Vip {
             self.spent_handover = self.handover();
         }
 
+        // The timer runs while the VIP is on its interface and the handover isn't spent yet.
+        // Handovers are numbered, and all numbers up to `spent_handover` no longer count.
         let has_arrived = self.state == VipState::Added && self.handover() > self.spent_handover;
         if !has_arrived {
             self.handover_end = None;
@@ -312,7 +326,8 @@ impl Vip {
         self.offer = offer;
     }
 
-    /// Returns when the probation ends, if that changes the bid.
+    /// Returns when the probation ends. Returns `None` if no probation is running, or if its end
+    /// wouldn't change the bid.
     fn probation_end(&self) -> Option<Instant> {
         let offer = self.offer?;
         let ready_since = self.ready_since?;
@@ -331,17 +346,20 @@ impl Vip {
             VipState::Added => Stance::Holding,
             VipState::Releasing(reason) => Stance::Leaving(reason),
             VipState::Idle if !self.is_eligible() => return None,
+            // The hold has only just lapsed. Go on bidding as its holder, in order to resume it.
             VipState::Idle if self.lapse.is_some() => Stance::Leaving(Reason::NoQuorum),
             VipState::Idle if self.has_passed_probation(now) => Stance::Standby,
             VipState::Idle if self.was_cut_off => Stance::Returning,
             VipState::Idle => Stance::Probation,
         };
 
-        // A VIP that has left the configuration bids as unable until it is gone.
+        // A VIP that has left the configuration has no offer. The default offer says `Unable`.
         let Offer { fitness, anchor, handover, preference, .. } = self.offer.unwrap_or_default();
+        // Leave out a handover that no longer counts. The number 0 means that there is none.
         let handover = if handover > self.spent_handover { handover } else { 0 };
         Some(Bid {
             fitness,
+            // A VIP that is in no group is its own anchor.
             anchor: anchor.unwrap_or(ip),
             has_anchor,
             handover,

@@ -50,7 +50,8 @@ impl Holders {
         tenure.has_ended() && matches!(tenure.reason, Reason::Lost | Reason::NoQuorum)
     }
 
-    /// Follows the bids for a VIP. If two contradict, the node that was heard last is right.
+    /// Records which node has a VIP, according to the bids. If several bidders claim to have the
+    /// VIP, the one that was heard most recently is believed.
     pub(crate) fn update(
         &mut self,
         vip: IpAddr,
@@ -64,7 +65,8 @@ impl Holders {
             return;
         };
 
-        // `reason` says why the hold will have ended. It is `Lost` until the holder names another.
+        // The hold hasn't ended yet. `Lost` is the reason to report if the holder later vanishes
+        // without announcing that it is leaving.
         let mut tenure = Tenure {
             node: holder.node.clone(),
             run: holder.run,
@@ -73,7 +75,8 @@ impl Holders {
         };
         if let Stance::Leaving(reason) = holder.bid.stance {
             tenure.reason = reason;
-            // The VIP stops answering at the deadline, however long its removal takes.
+            // Without a quorum, the hold counts as ended at once. The holder's deadline silences
+            // the VIP, even if the removal takes longer.
             if reason == Reason::NoQuorum {
                 tenure.ended_at = Some(now);
             }
@@ -92,7 +95,8 @@ impl Holders {
         }
     }
 
-    /// Records that no node has a VIP. One that has left the configuration is forgotten.
+    /// Records that no node has the VIP any more. If the VIP was removed from the configuration,
+    /// its record is deleted instead.
     fn end_hold(&mut self, vip: IpAddr, now: Instant) {
         let Some(tenure) = self.tenures.get_mut(&vip) else { return };
         if tenure.has_ended() {

@@ -132,7 +132,10 @@ impl Voter {
             VoterInput::Message(from, message) => self.handle_message(from, message, now),
             VoterInput::Heartbeat(from, heartbeat) => self.handle_heartbeat(from, &heartbeat, now),
             VoterInput::Disconnected(node) => self.handle_disconnect(&node),
-            VoterInput::Exited(run) => self.end_session(run, now, now),
+            VoterInput::Exited(run) => {
+                let last_seen = now;
+                self.end_session(run, last_seen, now);
+            }
             VoterInput::Members(members) => self.set_members(members),
             VoterInput::Saved => self.ledger.finish_saving(),
             VoterInput::NotSaved => self.ledger.cancel_saving(),
@@ -140,6 +143,8 @@ impl Voter {
         }
 
         self.update_quiet_start(now);
+        // Review only a few VIPs, so that heartbeats don't have to wait. If more are left,
+        // `next_deadline` asks for another call at once.
         for _ in 0..REVIEWS_PER_INPUT {
             let Some(vip) = self.changed.pop_first() else { break };
             self.review_vip(vip, None, now);
@@ -200,6 +205,7 @@ impl Voter {
         }
     }
 
+    /// Stores a changed list of members, and sends it to all connected candidates.
     fn set_members(&mut self, members: Members) {
         if members == self.members {
             return;
@@ -212,7 +218,9 @@ impl Voter {
         self.members = members;
     }
 
-    /// Lets this voter begin to grant, once no node can be using a grant of an earlier process.
+    /// Ends the quiet start, the time after a restart in which this voter grants nothing. It ends
+    /// when all grants from before the restart have expired, or earlier if all nodes are newcomers,
+    /// which have never had a grant from this node.
     ///
     /// docs/safety.md: "A restarted voter has forgotten its grants".
     fn update_quiet_start(&mut self, now: Instant) {
@@ -251,6 +259,8 @@ impl Voter {
         }
     }
 
+    /// Handles the first message of a connection: opens or resumes the session of the process
+    /// `run`.
     fn handle_hello(
         &mut self,
         from: NodeId,
@@ -259,15 +269,18 @@ impl Voter {
         bids: Vec<(IpAddr, Bid)>,
         now: Instant,
     ) {
-        // A node has only one connection at a time.
+        // Forget the node's previous connection, if any. The new connection replaces it.
         self.handle_disconnect(&from);
 
+        // Don't let a node take over the session of another node by naming its process.
         let is_run_of_other_node =
             self.sessions.get(&run).is_some_and(|session| session.node != from);
         if is_run_of_other_node {
             return;
         }
 
+        // After its start, this voter is quiet: it grants nothing until its earlier grants have
+        // expired. Newcomers have no such grants, so the wait ends once all nodes are newcomers.
         if is_newcomer && self.is_quiet() {
             self.newcomers.insert(from.clone());
         }
@@ -280,7 +293,8 @@ impl Voter {
     /// Frees a VIP whose grant the candidate has returned.
     fn handle_return(&mut self, from: &NodeId, vip: IpAddr, session_id: SessionId, now: Instant) {
         let Some((run, session)) = self.connected_session(from) else { return };
-        // A late return must not end a grant of the next session.
+        // Ignore a return from an earlier session. The current session may have a new grant for the
+        // VIP.
         if session.id != session_id {
             return;
         }
@@ -299,24 +313,31 @@ impl Voter {
         }
 
         let Some(session) = self.sessions.get_mut(&run) else { return };
+        // Ignore a heartbeat that belongs to another session, is a duplicate, or has been
+        // overtaken.
         if heartbeat.session != session.id || heartbeat.sent_at <= session.newest_heartbeat {
             return;
         }
 
-        // Start a new session if the first heartbeat comes more than a lease after the opening.
-        // This process may have been frozen, and then the heartbeat and the bids are outdated.
+        // End the session if its first heartbeat comes more than a lease after it was opened
+        // (`heard_at`). This voter may have been frozen, and then the heartbeat and the bids are
+        // outdated. `end_session` opens a new session for the candidate, which is still connected.
         let is_first = session.validity.is_none();
         if is_first && now > session.heard_at + heartbeat.lease {
-            self.end_session(run, now, now);
+            let last_seen = now;
+            self.end_session(run, last_seen, now);
             return;
         }
 
-        // Neither extend nor acknowledge the session of a standby that has grants but no quorum, so
-        // that its grants expire. It may be unable to receive, and would never return them.
+        // A standby that has grants but can't acquire blocks these VIPs for other nodes. If it
+        // can't receive, it never returns the grants. Let them expire: renew with a lease of zero,
+        // which extends nothing, and send no acknowledgement.
         let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);
         let lease = if is_blocking { Duration::ZERO } else { self.ledger.admit(heartbeat.lease) };
+        // The ledger has the lease that is saved on disk. After a restart, this voter only waits
+        // that long before it grants again (the quiet start), so it must not promise more.
         debug_assert!(lease <= self.ledger.lease(), "the next quiet start outlasts every lease");
 
         // Review the session's VIPs if its bids may have become valid or invalid. A bid only counts
@@ -332,6 +353,7 @@ impl Voter {
         let ack = Ack { session: session.id, sent_at: heartbeat.sent_at, lease };
         self.outputs.push_back(VoterOutput::Ack(from, ack));
 
+        // The heartbeat proves that the candidate is alive, so VIPs may now be moved to it.
         for vip in mem::take(&mut session.pending_moves) {
             self.review_vip(vip, Some(run), now);
         }
@@ -366,8 +388,9 @@ impl Voter {
     ) {
         self.connections.insert(node.clone(), run);
 
-        // If the process has no session here, tell it that earlier acknowledgements have expired.
-        // The quiet start is an exception: those from before this voter's restart still count then.
+        // A process without a session is told that all earlier acknowledgements have expired. But
+        // not while this voter is quiet after a restart: it has then forgotten its sessions, and
+        // still honours their acknowledgements.
         let has_expired = !self.sessions.contains_key(&run) && !self.is_quiet();
         let session = match self.sessions.entry(run) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -377,6 +400,7 @@ impl Voter {
             }
         };
 
+        // Review the VIPs of both the old and the new bids.
         self.changed.extend(session.bids.keys().chain(bids.keys()));
         session.bids = bids;
 
@@ -388,6 +412,7 @@ impl Voter {
         };
         self.outputs.push_back(VoterOutput::Message(node, welcome));
 
+        // Free memory: forget the past holders of VIPs for which no session bids any more.
         self.holders.retain_departures(|vip| {
             self.sessions.values().any(|session| session.bids.contains_key(vip))
         });
@@ -402,12 +427,15 @@ impl Voter {
             .collect()
     }
 
-    /// Forgets a node's connection. Its session keeps its grants until it expires, but gets no new ones.
+    /// Forgets a node's connection. The node's session keeps its grants until it expires, but can't
+    /// acquire more VIPs.
     fn handle_disconnect(&mut self, node: &NodeId) {
         let Some((run, session)) = self.connected_session(node) else { return };
         session.can_acquire = false;
 
-        // Before its first heartbeat, a session has no grants, and would never expire.
+        // Remove a session that has had no heartbeat (no `validity`): it has no grants, and would
+        // never expire. For any other session, review its VIPs, because its bids may no longer
+        // count.
         if session.validity.is_none() {
             self.sessions.remove(&run);
         } else {
@@ -416,7 +444,9 @@ impl Voter {
         self.connections.remove(node);
     }
 
-    /// Ends a session with all its grants. A process that is still connected gets a new one.
+    /// Ends the session of the process `run`, with all its grants. The holds of the process are
+    /// recorded as having ended at `last_seen`. If the process is still connected, it gets a new
+    /// session.
     fn end_session(&mut self, run: RunId, last_seen: Instant, now: Instant) {
         let Some(Session { node, mut bids, .. }) = self.sessions.remove(&run) else { return };
         self.changed.extend(bids.keys());
@@ -434,8 +464,9 @@ impl Voter {
         }
 
         if self.connections.get(&node) == Some(&run) {
-            // Carry the bids over, but without the claim to have the VIPs, which may be long gone
-            // when the process is heard again. A process that still has its VIPs repeats its bids.
+            // Copy the bids to the new session, but downgrade `Holding` to `Acquiring` and clear
+            // the handover (0 means none). The VIPs may be long gone when the process is heard
+            // again. A process that still has its VIPs sends its `Holding` bids again.
             for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
                 bid.stance = Stance::Acquiring;
                 bid.handover = 0;
@@ -444,7 +475,8 @@ impl Voter {
         }
     }
 
-    /// Grants a free VIP to the best bidder, or recalls it from another one.
+    /// Grants a free VIP to the best bidder. If the VIP is granted to a process that isn't the best
+    /// bidder, asks that process to return the grant.
     ///
     /// `alive` is the process from which something has just arrived.
     fn review_vip(&mut self, vip: IpAddr, alive: Option<RunId>, now: Instant) {
@@ -452,12 +484,15 @@ impl Voter {
 
         let bidders = list_bidders(&self.sessions, vip);
         let best = Bidder::choose(&bidders);
+        // The first bid for a VIP opens a time window in which other nodes can bid too. Calling
+        // `open` again has no effect until the VIP has lost all its bids.
         match best {
             Some(best) => self.windows.open(vip, now + self.window_length(vip, best.run)),
             None => self.windows.forget(vip),
         }
 
-        // Only a free VIP is granted (docs/safety.md, "The idea", point 1).
+        // Grant the VIP only if no session has a grant for it. This is what prevents two holders
+        // (docs/safety.md, "The idea", point 1).
         let Some(granted) = self.grants.get(&vip) else {
             if let Some(best) = best
                 && self.may_grant()
@@ -468,6 +503,7 @@ impl Voter {
             return;
         };
 
+        // The VIP is granted already. `holder` is the process with the grant, if it holds the VIP.
         let holder =
             bidders.iter().find(|bidder| bidder.run == granted.to && bidder.bid.is_holding());
         let recall = match (best, holder) {
@@ -479,6 +515,7 @@ impl Voter {
             // Wait for the better bidder's next heartbeat. If that bidder has died, recalling the
             // VIP from its holder would cause an outage.
             (Some(best), Some(_)) => return self.postpone_move(vip, best.run),
+            // The process with the grant is not the best bidder, and doesn't hold the VIP.
             _ => Some(Recall::Unused),
         };
         self.set_recall(vip, recall);
@@ -487,6 +524,7 @@ impl Voter {
     /// Returns how long other candidates get to bid for a VIP against the process `best`.
     fn window_length(&self, vip: IpAddr, best: RunId) -> Duration {
         let lease = self.sessions[&best].requested_lease().unwrap_or(MAX_WINDOW);
+        // Allow more time after a network outage, because the nodes may come back one by one.
         if self.holders.was_cut_off(vip) {
             lease.min(MAX_WINDOW_AFTER_OUTAGE)
         } else {
@@ -496,6 +534,8 @@ impl Voter {
 
     /// Returns true if a free VIP should wait, because a better bid than `best` may still come.
     fn awaits_more_bids(&self, vip: IpAddr, best: &Bidder, bidders: &[Bidder]) -> bool {
+        // Don't wait if the time for bidding is over, or if the best bidder is the incumbent: it
+        // holds the VIP, or did so until it was cut off.
         if !self.windows.is_open(vip) || best.bid.is_incumbent() {
             return false;
         }
@@ -573,8 +613,9 @@ impl Voter {
         let leases = self.sessions.values().filter_map(Session::requested_lease);
         let Some(mut longest) = leases.max() else { return };
 
-        // Don't shorten the saved lease without a quorum: the absent nodes may need the longer one,
-        // and the disk may be full when they return.
+        // Don't shorten the saved lease while fewer than a quorum are connected. The absent nodes
+        // may need the longer lease, and saving it again when they return could fail on a full
+        // disk.
         if !self.members.has_quorum(|node| self.connections.contains_key(node)) {
             longest = longest.max(self.ledger.lease());
         }

@@ -14,33 +14,36 @@ const NO_TIMEOUT: Duration = kube_vip_config::values::limits::IDLE_TIMEOUT.max;
 
 const SAME_SERVER: &str = "Each client address gets the same server now, as long as that works.";
 
-/// Returns a load balancer for each port on which `front` listened.
-pub fn read(front: &Proxy<'_>, all: &[Proxy<'_>]) -> Vec<Balancer> {
+/// Returns a load balancer for each address and port on which the frontend `front` listened.
+/// `proxies` are all sections, including the backend with the frontend's servers.
+pub fn read(front: &Proxy<'_>, proxies: &[Proxy<'_>]) -> Vec<Balancer> {
     let section = front.section;
     if front.is_off() {
         return Vec::new();
     }
 
-    let back = find_servers(front, all);
+    let back = find_servers(front, proxies);
     let servers = back.map_or(Vec::new(), Proxy::servers);
     let Some(back) = back.filter(|back| !back.is_off() && !servers.is_empty()) else {
         report_missing_servers(section);
         return Vec::new();
     };
-    section.used();
-    back.section.used();
+    section.mark_used();
+    back.section.mark_used();
 
     // `|` instead of `||`, so that `mode` of both sections is marked as used.
     let is_http = front.is_http() | back.is_http();
-    let mut model = read_settings(front, back, &servers, is_http, all);
-    let limit = find_limit(front, is_http).or_else(|| find_limit(back, is_http));
-    if let Some(rule) = limit {
+    // `model` has the settings that all listeners share. Each listener gets a copy below.
+    let mut model = read_settings(front, back, &servers, is_http, proxies);
+    let access_rule = find_limit(front, is_http).or_else(|| find_limit(back, is_http));
+    // kube-vip can't refuse clients by rules. An obstacle disables the load balancer.
+    if let Some(rule) = access_rule {
         model
             .obstacles
             .push(format!("It would accept the clients that `{}` refused.", rule.quote()));
     }
     if model.idle_timeout == Some(NO_TIMEOUT) {
-        section.changed("Idle connections had no limit. Now they end after 30 days.");
+        section.report_changed("Idle connections had no limit. Now they end after 30 days.");
     }
 
     let mut balancers = Vec::new();
@@ -68,7 +71,7 @@ pub fn read(front: &Proxy<'_>, all: &[Proxy<'_>]) -> Vec<Balancer> {
     if is_http {
         for proxy in [front, back] {
             for line in proxy.find_all(NEEDS_HTTP) {
-                line.lost(KEEP_HAPROXY);
+                line.report_lost(KEEP_HAPROXY);
             }
         }
     }
@@ -79,70 +82,73 @@ fn report_missing_servers(section: &Statement) {
     let is_stats_page =
         section.block.iter().any(|line| line.is("stats") || line.has_word("prometheus-exporter"));
     if is_stats_page {
-        section.lost(NO_STATS);
+        section.report_lost(NO_STATS);
     } else {
-        section.lost("No servers were found that all its clients can get. If you need it, keep HAProxy behind the address.");
+        section.report_lost("No servers were found that all its clients can get. If you need it, keep HAProxy behind the address.");
     }
 }
 
-/// Returns the name of the section, with as much of the listener as tells it apart from `all` others.
-fn name_balancer(front: &Proxy<'_>, listener: &Listener<'_>, all: &[Listener<'_>]) -> String {
+/// Names the load balancer of `listener` after its section. Appends the port if the section has
+/// several `listeners`, and also the address if several of them have that port.
+fn name_balancer(front: &Proxy<'_>, listener: &Listener<'_>, listeners: &[Listener<'_>]) -> String {
     let mut name = front.name().to_owned();
-    if all.len() > 1 {
+    if listeners.len() > 1 {
         name += &format!("-{}", listener.port);
     }
 
-    let shares_port = all.iter().filter(|other| other.port == listener.port).count() > 1;
+    let shares_port = listeners.iter().filter(|other| other.port == listener.port).count() > 1;
     if shares_port && let Some(address) = listener.address {
         name += &format!("-{address}");
     }
     name
 }
 
-/// Returns the section with the servers for all clients.
-fn find_servers<'a, 's>(front: &'a Proxy<'s>, all: &'a [Proxy<'s>]) -> Option<&'a Proxy<'s>> {
+/// Returns the section whose servers will get all clients of `front`. kube-vip can't choose between
+/// several backend sections, as `use_backend` rules do.
+fn find_servers<'a, 's>(front: &'a Proxy<'s>, proxies: &'a [Proxy<'s>]) -> Option<&'a Proxy<'s>> {
     let rules = front.find_all("use_backend");
     let unconditional = rules
         .iter()
         .copied()
         .find(|rule| !rule.has_word("if") && !rule.has_word("unless") && !is_computed(rule));
     if let Some(rule) = unconditional.or(front.take("default_backend")) {
-        rule.used();
-        return find_backend(rule, all);
+        rule.mark_used();
+        return find_backend(rule, proxies);
     }
     if front.section.is("listen") && !front.servers().is_empty() {
         return Some(front);
     }
 
-    // If all rules lead to one backend, and none asks who the client is, all clients can go there.
+    // Only conditional or computed rules remain. Use their backend for all clients, unless the
+    // rules name different backends, or restrict access by the client's identity.
     let first = rules.first()?;
     for rule in &rules {
-        let asks_who = list_criteria(front, rule).into_iter().any(is_identity);
-        if rule.word(1) != first.word(1) || asks_who {
+        let depends_on_identity = list_criteria(front, rule).into_iter().any(is_identity);
+        if rule.word(1) != first.word(1) || depends_on_identity {
             return None;
         }
     }
 
     for rule in &rules {
-        rule.changed("All clients get these servers now, not only some of them.");
+        rule.report_changed("All clients get these servers now, not only some of them.");
     }
-    find_backend(first, all)
+    find_backend(first, proxies)
 }
 
 /// Returns the section that `use_backend` or `default_backend` names.
-fn find_backend<'a, 's>(rule: &Statement, all: &'a [Proxy<'s>]) -> Option<&'a Proxy<'s>> {
-    all.iter().find(|proxy| proxy.name() == rule.word(1) && !proxy.section.is("frontend"))
+fn find_backend<'a, 's>(rule: &Statement, proxies: &'a [Proxy<'s>]) -> Option<&'a Proxy<'s>> {
+    proxies.iter().find(|proxy| proxy.name() == rule.word(1) && !proxy.section.is("frontend"))
 }
 
-/// Returns true if rules sent some clients of `front` to other servers.
-pub fn loses_rules(front: &Proxy<'_>, all: &[Proxy<'_>]) -> bool {
+/// Returns true if `front` has a `use_backend` rule that wasn't converted and may lead to servers.
+/// HAProxy is still needed for such a rule.
+pub fn loses_rules(front: &Proxy<'_>, proxies: &[Proxy<'_>]) -> bool {
     for rule in front.find_all("use_backend") {
-        // A converted rule leads to the servers that all clients get now.
         if rule.is_converted() {
             continue;
         }
 
-        let target = all.iter().find(|proxy| proxy.name() == rule.word(1));
+        let target = proxies.iter().find(|proxy| proxy.name() == rule.word(1));
         if is_computed(rule) || target.is_some_and(|proxy| !proxy.servers().is_empty()) {
             return true;
         }
@@ -161,18 +167,19 @@ fn read_settings(
     back: &Proxy<'_>,
     servers: &[Server<'_>],
     is_http: bool,
-    all: &[Proxy<'_>],
+    proxies: &[Proxy<'_>],
 ) -> Balancer {
     let client = front.take_time("timeout client, clitimeout");
     let server = back.take_time("timeout server, srvtimeout");
     let tunnel = back.take_time("timeout tunnel");
-    let both = [client, server].into_iter().flatten();
+    let side_timeouts = [client, server].into_iter().flatten();
     // Choose one idle timeout. For HTTP, take the longest, because HAProxy only applied the timeout
     // of the side that it waited for. For TCP, the shorter timeout of the two sides ended an idle
     // connection, unless `timeout tunnel` replaced both.
-    let idle = if is_http { both.chain(tunnel).max() } else { tunnel.or(both.min()) };
+    let idle =
+        if is_http { side_timeouts.chain(tunnel).max() } else { tunnel.or(side_timeouts.min()) };
 
-    let check = checks::read(back, servers, all);
+    let check = checks::read(back, servers, proxies);
     let closes = servers.iter().any(|server| server.take("on-marked-down").is_some());
     Balancer {
         connect_timeout: back.take_time("timeout connect, contimeout"),
@@ -187,9 +194,12 @@ fn read_settings(
 fn list_backends(servers: &[Server<'_>], port: u16) -> Vec<Backend> {
     let mut backends: Vec<_> = servers.iter().map(|server| read_backend(server, port)).collect();
 
-    // Only the ratio of the weights matters, so equal weights are left out.
-    let first = backends.first().and_then(|backend| backend.weight).unwrap_or(1);
-    if first > 0 && backends.iter().all(|backend| backend.weight.unwrap_or(1) == first) {
+    // Remove the weights if all are equal, because only their ratio matters. Weights of 0 stay,
+    // because they disable a server.
+    let first_weight = backends.first().and_then(|backend| backend.weight).unwrap_or(1);
+    if first_weight > 0
+        && backends.iter().all(|backend| backend.weight.unwrap_or(1) == first_weight)
+    {
         for backend in &mut backends {
             backend.weight = None;
         }
@@ -199,6 +209,8 @@ fn list_backends(servers: &[Server<'_>], port: u16) -> Vec<Backend> {
 
 /// Reads a server of the load balancer that listens on `listen_port`.
 fn read_backend(server: &Server<'_>, listen_port: u16) -> Backend {
+    // A port like `:+1000` is an offset from `listen_port`. The offset is ignored if the sum is no
+    // port number.
     let mut port = server.target.port;
     if server.port_offset != 0
         && let Ok(shifted) = u16::try_from(i32::from(listen_port) + server.port_offset)
@@ -217,12 +229,14 @@ fn read_backend(server: &Server<'_>, listen_port: u16) -> Backend {
     }
 }
 
-/// Reads how a server is chosen.
+/// Sets `balancer.balance` to the method that is nearest to HAProxy's. `None` is round robin.
 fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balancer) {
+    // kube-vip always behaves like `option allbackups`. That is a change if the option was missing
+    // and there is a second backup server.
     if back.take("option allbackups").is_none()
         && let Some(second) = servers.iter().filter(|server| server.has("backup")).nth(1)
     {
-        second.statement.changed("HAProxy only used the first backup that worked. Now all backups are used at the same time.");
+        second.statement.report_changed("HAProxy only used the first backup that worked. Now all backups are used at the same time.");
     }
 
     if let Some(balance) = back.take("balance") {
@@ -232,29 +246,33 @@ fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balance
             "leastconn" | "random" => Some("leastConnections"),
             "source" => Some("sourceHash"),
             "rdp-cookie" => {
-                balance.changed(SAME_SERVER);
+                balance.report_changed(SAME_SERVER);
                 Some("sourceHash")
             }
             "first" => {
+                // HAProxy filled the servers in order. To come close, make all servers but the
+                // first backups.
                 for backend in balancer.backends.iter_mut().skip(1) {
                     backend.backup = true;
                 }
                 if servers.len() > 2 {
-                    balance.changed("The first server gets all connections. If it can't take any, the others share them.");
+                    balance.report_changed("The first server gets all connections. If it can't take any, the others share them.");
                 }
                 None
             }
             _ => {
-                balance.lost(KEEP_HAPROXY);
+                balance.report_lost(KEEP_HAPROXY);
                 None
             }
         };
     }
 }
 
-/// Reads the rules that kept a client with its server. Only the client's address can do that now.
+/// Converts the rules that kept a client with its server to `sourceHash`, which chooses the server
+/// by the client's address. A `stick` rule with another key than `src` is reported as lost.
 fn read_stickiness(back: &Proxy<'_>, balancer: &mut Balancer, is_http: bool) {
-    // Take the statement in any mode, to mark it as used. Cookies only have an effect with HTTP.
+    // A cookie statement only has an effect with HTTP. `take` is called without HTTP too, because
+    // it marks the statement as used, which keeps it out of the report.
     let cookie = back.take("cookie, appsession");
     let cookie = if is_http { cookie } else { None };
     let table = back.take("stick on, stick match, stick store-request");
@@ -262,10 +280,10 @@ fn read_stickiness(back: &Proxy<'_>, balancer: &mut Balancer, is_http: bool) {
     for rule in [cookie, back.take("persist rdp-cookie"), table].into_iter().flatten() {
         let is_by_address = rule.word(2).split([',', '(']).next() == Some("src");
         if rule.is("stick") && !is_by_address {
-            rule.lost(KEEP_HAPROXY);
+            rule.report_lost(KEEP_HAPROXY);
         } else {
             balancer.balance = Some("sourceHash");
-            rule.changed(SAME_SERVER);
+            rule.report_changed(SAME_SERVER);
         }
     }
 }
@@ -275,18 +293,20 @@ fn read_stickiness(back: &Proxy<'_>, balancer: &mut Balancer, is_http: bool) {
 fn read_limit(front: &Proxy<'_>, balancer: &mut Balancer) {
     let Some(limit) = front.section.take("maxconn") else { return };
     match &mut balancer.backends[..] {
+        // The backend's own limit takes precedence.
         [only] => only.max_connections = only.max_connections.or(limit.parse_value()),
-        _ => limit.lost("The only limit is `maxConnections` of each server."),
+        _ => limit.report_lost("The only limit is `maxConnections` of each server."),
     }
 }
 
-/// Returns the version of the PROXY header that the servers get.
+/// Returns the PROXY header version of the first server, which all servers get now. Reports each
+/// server that had another setting.
 fn read_send_proxy(servers: &[Server<'_>]) -> Option<&'static str> {
-    let usual = proxy_version(servers.first()?);
-    for server in servers.iter().filter(|server| proxy_version(server) != usual) {
-        server.statement.lost("All servers of a load balancer get the same PROXY header. Give this one its own load balancer.");
+    let first_version = proxy_version(servers.first()?);
+    for server in servers.iter().filter(|server| proxy_version(server) != first_version) {
+        server.statement.report_lost("All servers of a load balancer get the same PROXY header. Give this one its own load balancer.");
     }
-    usual
+    first_version
 }
 
 fn proxy_version(server: &Server<'_>) -> Option<&'static str> {
@@ -300,7 +320,8 @@ fn proxy_version(server: &Server<'_>) -> Option<&'static str> {
     }
 }
 
-/// Reads what HAProxy did to the data of a connection.
+/// Adds obstacles to `balancer` if HAProxy redirected to HTTPS, ended or began TLS, or removed a
+/// PROXY header. kube-vip can only forward data unchanged.
 fn read_encryption(
     front: &Proxy<'_>,
     listener: &Listener<'_>,
@@ -314,8 +335,8 @@ fn read_encryption(
         balancer.obstacles.push("HAProxy sent its clients to HTTPS.".to_owned());
     }
 
-    // TLS can only be passed through if the clients and all servers agree on using it. If even one
-    // server disagrees with the clients, `starts_tls` says what that server does.
+    // If only some servers use TLS, assume the worse case, so that `pass_through` adds an obstacle:
+    // the servers count as plain for TLS clients, and as using TLS for plain clients.
     let starts_tls = if client_tls.is_some() {
         servers.iter().all(|server| server.has("ssl"))
     } else {

@@ -14,33 +14,38 @@ const USUAL_INTERVAL: Duration = Duration::from_secs(2);
 const ONLY_TEXT: &str = "A check only knows plain text, and a range of HTTP status codes. Write them by hand, or use `command`.";
 const ONLY_GREETING: &str = "The check only expects a TLS greeting now. `kube-vip-kubernetes` can also ask for a path: `{http: https:///healthz}`.";
 
-/// Returns the health check for all `servers`, which belong to `proxy`. `None`: HAProxy didn't check
-/// them.
-pub fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], all: &[Proxy<'_>]) -> Option<Check> {
-    let Some(first) = servers.iter().find(|server| server.has("check")) else {
-        return servers.iter().find_map(|server| read_tracked(server, all));
+/// Returns one health check for all `servers` of `proxy`, modelled on the first checked server.
+/// Returns `None` if HAProxy didn't check the servers.
+pub fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], proxies: &[Proxy<'_>]) -> Option<Check> {
+    let Some(first_checked) = servers.iter().find(|server| server.has("check")) else {
+        // No server has its own check, but a server can `track` the check of another one.
+        return servers.iter().find_map(|server| read_tracked(server, proxies));
     };
 
     let method = proxy.take(METHODS);
     let steps = list_steps(proxy, method);
     let connect = steps.iter().find(|step| step.word(1) == "connect");
 
+    // If HAProxy sent its checks to other machines than the servers, the method and port of those
+    // checks don't apply to the servers. Keep a plain TCP check in that case.
     let mut check = Check::new(CheckKind::Tcp);
-    let asks_others = report_other_hosts(servers);
-    if !asks_others {
-        check = read_method(proxy, method, &steps, first);
+    let checks_other_hosts = report_other_hosts(servers);
+    if !checks_other_hosts {
+        check = read_method(proxy, method, &steps, first_checked);
         let connect_port = connect.and_then(|step| step.values("port").find_map(parse_port));
-        let server_port = first.take("port").and_then(|port| port.read_value(parse_port));
+        let server_port = first_checked.take("port").and_then(|port| port.read_value(parse_port));
         check.port = connect_port.or(server_port);
     }
 
-    check.pace = read_pace(proxy, first);
+    check.pace = read_pace(proxy, first_checked);
+    // A check that only connects gets kube-vip's default timeout. HAProxy's `timeout check` is the
+    // time to wait for an answer.
     let only_connects = check.kind == CheckKind::Tcp && check.text.is_empty();
     if only_connects {
         check.pace.timeout = None;
     }
 
-    compare_servers(servers, first);
+    report_differing_checks(servers, first_checked);
     Some(check)
 }
 
@@ -51,7 +56,7 @@ fn report_other_hosts(servers: &[Server<'_>]) -> bool {
         if let Some(addr) = server.take("addr")
             && addr.word(1) != server.target.host
         {
-            addr.lost(
+            addr.report_lost(
                 "The check only connects to the server itself. `command` can ask another machine.",
             );
             asks_others = true;
@@ -60,8 +65,8 @@ fn report_other_hosts(servers: &[Server<'_>]) -> bool {
     asks_others
 }
 
-/// Returns what the check asks. `steps` are only read for kinds of checks that use them, because
-/// reading a step can add messages to the report.
+/// Converts a check `method`, such as `option httpchk`, and its `steps` to a check without port and
+/// timing.
 fn read_method(
     proxy: &Proxy<'_>,
     method: Option<&Statement>,
@@ -75,9 +80,10 @@ fn read_method(
     }
 
     let connect = steps.iter().find(|step| step.word(1) == "connect");
+    // The daemon has no TLS library, so any check over TLS becomes a check of the TLS greeting.
     if uses_tls(server) || connect.is_some_and(|step| step.has_word("ssl")) {
         if let Some(method) = method {
-            method.changed(ONLY_GREETING);
+            method.report_changed(ONLY_GREETING);
         }
         return Check::new(CheckKind::Tls);
     }
@@ -89,7 +95,7 @@ fn read_method(
         "redis-check" => ask_and_expect(Some("PING\r\n"), "+PONG"),
         "smtpchk" => ask_and_expect(None, "220"),
         _ => {
-            method.changed("The check only connects now, without a login. `command` can run a client of this service.");
+            method.report_changed("The check only connects now, without a login. `command` can run a client of this service.");
             Check::new(CheckKind::Tcp)
         }
     }
@@ -115,31 +121,33 @@ fn ask_and_expect(question: Option<&str>, answer: &str) -> Check {
     }
 }
 
-/// Returns the check of the server that `track` names.
-fn read_tracked(server: &Server<'_>, all: &[Proxy<'_>]) -> Option<Check> {
+/// If `server` has `track [SECTION/]NAME`, returns the check of the server with that name.
+fn read_tracked(server: &Server<'_>, proxies: &[Proxy<'_>]) -> Option<Check> {
     let track = server.take("track")?;
     let (section, name) = track.word(1).rsplit_once('/').unwrap_or(("", track.word(1)));
 
-    for proxy in all.iter().filter(|proxy| section.is_empty() || proxy.name() == section) {
+    for proxy in proxies.iter().filter(|proxy| section.is_empty() || proxy.name() == section) {
         let tracked = proxy
             .servers()
             .into_iter()
             .find(|other| other.statement.word(1) == name && other.has("check"));
         if let Some(tracked) = tracked {
             let port = tracked.target.port;
+            // `read` only needs other sections to follow `track`. Pass none, because the tracked
+            // server has its own check.
             let check = read(proxy, &[tracked], &[])?;
             return Some(Check { port: check.port.or(port), ..check });
         }
     }
 
-    track.lost("There is no such server with a check. Write a `healthCheck`.");
+    track.report_lost("There is no such server with a check. Write a `healthCheck`.");
     None
 }
 
-/// Returns true if the server was checked with TLS. The daemon has no TLS library, so it only checks
-/// the greeting then.
+/// Returns true if HAProxy's health check of the server used TLS.
 fn uses_tls(server: &Server<'_>) -> bool {
-    // A check with a port of its own doesn't inherit `ssl`.
+    // Without `check-ssl` or `no-check-ssl`, the check inherits the server's `ssl` setting, unless
+    // the check has its own `port`.
     let mut inherited = server.take("ssl, no-ssl");
     if inherited.is_some() && server.take("port").is_some() {
         inherited = None;
@@ -171,28 +179,29 @@ impl CheckSettings {
 }
 
 /// Reports servers that HAProxy checked in another way than the first one.
-fn compare_servers(servers: &[Server<'_>], first: &Server<'_>) {
+fn report_differing_checks(servers: &[Server<'_>], first: &Server<'_>) {
     let usual = CheckSettings::read(first);
     for server in servers.iter().filter(|server| CheckSettings::read(server) != usual) {
         server
             .statement
-            .changed(&format!("It gets the same check as {} now.", first.statement.word(1)));
+            .report_changed(&format!("It gets the same check as {} now.", first.statement.word(1)));
     }
 }
 
-/// Returns the steps of a check that are in force, up to a second connection. Own ones replace those of
-/// `defaults`.
+/// Returns the `http-check` or `tcp-check` lines that are the steps of the check `method`.
 fn list_steps<'a>(proxy: &Proxy<'a>, method: Option<&'a Statement>) -> Vec<&'a Statement> {
     let is_http = method.is_some_and(|method| method.is("option httpchk"));
     let mut steps = proxy.find_all(if is_http { "http-check" } else { "tcp-check" });
+    // If the section itself has a step or the method, drop the steps inherited from `defaults`.
     if steps.iter().chain(&method).any(|line| proxy.is_own(line)) {
         steps.retain(|line| proxy.is_own(line));
     }
 
+    // kube-vip's check makes one connection, so drop all steps from the second `connect` on.
     let mut connects = (0..steps.len()).filter(|index| steps[*index].word(1) == "connect");
     if let Some(second) = connects.nth(1) {
         for step in steps.drain(second..) {
-            step.lost("Only the first connection is checked.");
+            step.report_lost("Only the first connection is checked.");
         }
     }
     steps
@@ -221,7 +230,7 @@ impl<'a> Request<'a> {
             }
         }
 
-        // Old files write headers after the version.
+        // Old files append headers to the version, as in `HTTP/1.1\r\nHost:\ example.org`.
         let version = option.word(4);
         for line in version.split("\r\n").skip(1) {
             if let Some((name, value)) = line.split_once(':') {
@@ -248,7 +257,7 @@ impl<'a> Request<'a> {
         }
 
         if ["body", "body-lf", "uri-lf"].iter().any(|word| send.has_word(word)) {
-            send.changed("The check only sends a path and a host now.");
+            send.report_changed("The check only sends a path and a host now.");
         }
     }
 }
@@ -266,18 +275,19 @@ fn read_http(method: &Statement, steps: &[&Statement]) -> Check {
     }
 
     let Request { source, verb, path, headers } = request;
+    // The target `*` of `OPTIONS *` is no path, so the default path is used instead.
     check.path = path.filter(|path| *path != "*").map(str::to_owned);
     if verb != "GET" {
-        source.changed(&format!("The check asks with GET instead of {verb}."));
+        source.report_changed(&format!("The check asks with GET instead of {verb}."));
     }
 
     for (name, value) in headers {
         match name.to_ascii_lowercase().as_str() {
             "host" if value.is_empty() => check.host = None,
             "host" => check.host = Some(value.to_owned()),
-            // The absence of these headers rarely changes the answer.
+            // These headers are dropped without a message, because they rarely affect the answer.
             "user-agent" | "connection" | "accept" | "content-length" => {}
-            _ => source.changed(&format!("The check doesn't send the header {name}.")),
+            _ => source.report_changed(&format!("The check doesn't send the header {name}.")),
         }
     }
     check
@@ -292,8 +302,9 @@ struct Pattern<'a> {
     is_negative: bool,
 }
 
+/// Parses `http-check expect [OPTION VALUE]… [!] KIND TEXT`, or the same for `tcp-check`.
 fn read_pattern(statement: &Statement) -> Pattern<'_> {
-    // Options come before the pattern, each with one value.
+    // Skip the first two words, and then each option with its value.
     let option =
         regex!("^(min-recv|comment|(ok|error|tout)-status|on-(success|error)|status-code)$");
     let mut at = 2;
@@ -301,7 +312,7 @@ fn read_pattern(statement: &Statement) -> Pattern<'_> {
         at += 2;
     }
 
-    // The `!` is a word of its own, or the start of the kind.
+    // A negation is written as `! string` or as `!string`.
     let is_negative = statement.word(at).starts_with('!');
     if statement.word(at) == "!" {
         at += 1;
@@ -313,7 +324,8 @@ fn read_pattern(statement: &Statement) -> Pattern<'_> {
     }
 }
 
-/// Returns the text that a step `expect` looks for, if it has no wildcards.
+/// Returns the literal text that an `expect` step requires in the answer. Returns `None` for any
+/// other pattern, such as a negation, a status, or an expression with wildcards.
 fn read_text(statement: &Statement) -> Option<String> {
     let Pattern { kind, text, is_negative } = read_pattern(statement);
     if text.is_empty() || is_negative {
@@ -328,6 +340,7 @@ fn read_text(statement: &Statement) -> Option<String> {
     }
 }
 
+/// Sets the text or status that `check` expects, from an `http-check expect` statement.
 fn read_expectation(statement: &Statement, check: &mut Check) {
     if let Some(text) = read_text(statement) {
         // HAProxy only looked for the text, so accept any status unless a step has set one.
@@ -336,7 +349,7 @@ fn read_expectation(statement: &Statement, check: &mut Check) {
     } else if let Some(status) = read_status(statement) {
         check.status = Some(status);
     } else {
-        statement.lost(ONLY_TEXT);
+        statement.report_lost(ONLY_TEXT);
     }
 }
 
@@ -350,24 +363,25 @@ fn is_listed(code: u16, list: &str) -> bool {
     })
 }
 
-/// Returns one range for all status codes that a statement accepts. If it excludes codes, that is the
-/// range with 200.
+/// Converts the status codes that an `expect` statement accepts to one range, like `200-399`. If
+/// the accepted codes have gaps, the range is an approximation, which is reported.
 fn read_status(statement: &Statement) -> Option<String> {
     let pattern = read_pattern(statement);
     let accepted = list_accepted_codes(&pattern)?;
     let mut first = *accepted.first()?;
     let mut last = *accepted.last()?;
 
-    let is_exact = accepted.len() == (first..=last).len();
-    // If the excluded codes leave gaps, narrow the range to the unbroken run of codes around 200.
-    if pattern.is_negative && !is_exact {
+    let has_no_gaps = accepted.len() == (first..=last).len();
+    // For a negated pattern, a range across the gaps would accept the very codes that were
+    // excluded. Narrow the range to the consecutive accepted codes below and above 200.
+    if pattern.is_negative && !has_no_gaps {
         first = (first..=200).rev().take_while(|code| accepted.contains(code)).last()?;
         last = (200..=last).take_while(|code| accepted.contains(code)).last()?;
     }
 
     let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
-    if !is_exact {
-        statement.changed(&format!("The check accepts the status {range} now."));
+    if !has_no_gaps {
+        statement.report_changed(&format!("The check accepts the status {range} now."));
     }
     Some(range)
 }
@@ -390,27 +404,28 @@ fn list_accepted_codes(pattern: &Pattern<'_>) -> Option<Vec<u16>> {
     Some(matching)
 }
 
-/// Reads the steps `tcp-check`. All their questions are sent at once.
+/// Converts `tcp-check` steps. The texts of all `send` steps are joined into one request, because
+/// kube-vip's check only sends once.
 fn read_tcp(steps: &[&Statement]) -> Check {
     let mut check = Check::new(CheckKind::Tcp);
-    let mut question = String::new();
+    let mut request = String::new();
     for statement in steps {
         match statement.word(1) {
-            "send" => question += statement.word(2),
+            "send" => request += statement.word(2),
             "send-binary" => match decode_hex(statement.word(2)) {
-                Some(text) => question += &text,
-                None => statement.lost(ONLY_TEXT),
+                Some(text) => request += &text,
+                None => statement.report_lost(ONLY_TEXT),
             },
             "expect" => match read_text(statement) {
                 Some(text) => check.text.push(text),
-                None => statement.lost(ONLY_TEXT),
+                None => statement.report_lost(ONLY_TEXT),
             },
             _ => {}
         }
     }
 
-    if !question.is_empty() {
-        check.send = Some(question);
+    if !request.is_empty() {
+        check.send = Some(request);
     }
     check
 }
@@ -433,9 +448,11 @@ fn read_program(proxy: &Proxy<'_>) -> Check {
     let Some(program) = proxy.take("external-check command") else {
         return Check::new(CheckKind::Tcp);
     };
-    program.changed("The program still gets the server's address and port as arguments, but no HAPROXY_ variables.");
+    program.report_changed("The program still gets the server's address and port as arguments, but no HAPROXY_ variables.");
 
-    let start = r#"exec "$0" NOT_USED NOT_USED "$KUBE_VIP_BACKEND" "$KUBE_VIP_BACKEND_PORT""#;
-    let command = ["/bin/sh", "-c", start, program.word(2)].map(str::to_owned).to_vec();
+    // HAProxy passed four arguments: the address and port of the proxy, for which `NOT_USED`
+    // stands, and those of the server. `$0` is the program, which follows the script in `command`.
+    let script = r#"exec "$0" NOT_USED NOT_USED "$KUBE_VIP_BACKEND" "$KUBE_VIP_BACKEND_PORT""#;
+    let command = ["/bin/sh", "-c", script, program.word(2)].map(str::to_owned).to_vec();
     Check { command, ..Check::new(CheckKind::Command) }
 }

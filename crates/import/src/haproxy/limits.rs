@@ -30,12 +30,15 @@ fn is_refusal(line: &Statement, is_http: bool) -> bool {
 fn limits_access(proxy: &Proxy<'_>, refusal: &Statement) -> bool {
     let mut criteria = list_criteria(proxy, refusal);
     if criteria.is_empty() {
-        // Without a condition, the rule refuses whatever the other rules haven't accepted.
+        // A refusal without a condition hits all clients that no other rule has accepted. The
+        // criteria of the other rules with the same keyword therefore decide who gets in.
         for other in proxy.find_all(refusal.name()) {
             criteria.extend(list_criteria(proxy, other));
         }
     }
 
+    // A TCP refusal only counts if it depends on who the client is. An HTTP refusal always counts,
+    // unless all its criteria are rates.
     if refusal.is("tcp-request") {
         return criteria.iter().any(|name| is_identity(name));
     }
@@ -43,7 +46,7 @@ fn limits_access(proxy: &Proxy<'_>, refusal: &Statement) -> bool {
     !only_limits_rate
 }
 
-/// Returns what a condition looks at, e.g. `src` or `path_beg`.
+/// Returns the criteria, e.g. `src` or `path_beg`, that `rule` tests after `if` or `unless`.
 pub fn list_criteria<'a>(proxy: &Proxy<'a>, rule: &'a Statement) -> Vec<&'a str> {
     let mut criteria = Vec::new();
     let mut words = rule.words.iter().skip_while(|word| *word != "if" && *word != "unless").skip(1);
@@ -51,7 +54,8 @@ pub fn list_criteria<'a>(proxy: &Proxy<'a>, rule: &'a Statement) -> Vec<&'a str>
     while let Some(word) = words.next() {
         match word.trim_start_matches('!') {
             "{" => {
-                // `{ src 10.0.0.0/8 }`: only the first word is the criterion.
+                // In an inline condition like `{ src 10.0.0.0/8 }`, the first word is the
+                // criterion. Skip the other words, up to the closing brace.
                 if let Some(criterion) = words.next() {
                     criteria.push(criterion.as_str());
                 }
@@ -62,7 +66,7 @@ pub fn list_criteria<'a>(proxy: &Proxy<'a>, rule: &'a Statement) -> Vec<&'a str>
                 }
             }
             name => {
-                // `acl NAME CRITERION …` defines the condition.
+                // Any other word may be the name of a line `acl NAME CRITERION …`.
                 let named = proxy.find_all("acl").into_iter().filter(|line| line.word(1) == name);
                 criteria.extend(named.map(|line| line.word(2)));
             }

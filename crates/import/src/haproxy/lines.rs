@@ -16,12 +16,14 @@ pub type Variables = BTreeMap<String, String>;
 /// Returns the sections of a file, with their statements as blocks.
 pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
     let mut sections: Vec<Statement> = Vec::new();
-    // For each open `.if`: true while its lines count.
+    // There is one entry for each open `.if`. The entry is true in the first branch, which is the
+    // only one that is converted, and false after `.elif` or `.else`.
     let mut conditions: Vec<bool> = Vec::new();
     for (index, line) in file.text.trim_start_matches(BYTE_ORDER_MARK).lines().enumerate() {
         let (words, text) = split_words(line, variables);
         let Some(first) = words.first() else { continue };
-        let is_used = first.starts_with('.') || conditions.iter().all(|counts| *counts);
+        // Directives such as `.else` and `.endif` start with a dot, and apply in any branch.
+        let is_active = first.starts_with('.') || conditions.iter().all(|counts| *counts);
         apply_condition(first, &mut conditions);
         if let [_, name, value] = &words[..]
             && matches!(first.as_str(), "setenv" | "presetenv")
@@ -32,12 +34,15 @@ pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
         let place = Place { file: file.name.clone(), line: index + 1 };
         // A line after `.elif` or `.else` becomes a statement without words. Such a statement
         // appears in the report, but is never converted.
-        let mut statement = Statement::new(&place, if is_used { words } else { Vec::new() }, text);
+        let mut statement =
+            Statement::new(&place, if is_active { words } else { Vec::new() }, text);
         statement.block = split_parameters(&statement);
-        if !is_used {
-            statement.lost("It follows `.elif` or `.else`. Add it by hand if it applies.");
+        if !is_active {
+            statement.report_lost("It follows `.elif` or `.else`. Add it by hand if it applies.");
         }
 
+        // A statement joins the current section. It goes to the top level if it begins a new
+        // section, or if no section has begun yet.
         match sections.last_mut() {
             Some(section) if section.is(SECTIONS) && !statement.is(SECTIONS) => {
                 section.block.push(statement)
@@ -66,6 +71,7 @@ fn apply_condition(word: &str, conditions: &mut Vec<bool>) {
 
 /// Makes a statement of each parameter of `bind` and `server`.
 fn split_parameters(line: &Statement) -> Vec<Statement> {
+    // The parameters follow the fixed words, e.g. the three of `server NAME ADDRESS`.
     let (first_parameter, name) = match line.name() {
         "bind" => (2, line.word(1)),
         "server" => (3, line.word(1)),
@@ -78,6 +84,8 @@ fn split_parameters(line: &Statement) -> Vec<Statement> {
     let mut words = line.words_from(first_parameter).iter().cloned();
     while let Some(first) = words.next() {
         let mut parameter = Statement::new(&line.place, vec![first], "");
+        // `ROWS` lists all known parameters. Each of them takes the next word as its value, unless
+        // it is in `FLAGS`. An unknown parameter is assumed to have no value.
         let is_known = find_message(ROWS, line.name(), &parameter).is_some();
         let has_value = is_known && !parameter.is(FLAGS);
         if has_value && let Some(value) = words.next() {
@@ -93,36 +101,37 @@ fn split_parameters(line: &Statement) -> Vec<Statement> {
 /// comment.
 fn split_words<'a>(line: &'a str, variables: &Variables) -> (Vec<String>, &'a str) {
     let mut words = Vec::new();
+    // `word` is the unfinished word, or `None` between two words.
     let mut word: Option<String> = None;
-    let mut quote = None;
+    let mut open_quote = None;
     let mut rest = line;
     while let Some(character) = rest.chars().next() {
-        let mut length = character.len_utf8();
-        match (character, quote) {
+        let mut consumed_bytes = character.len_utf8();
+        match (character, open_quote) {
             ('#', None) => break,
             ('\'' | '"', None) => {
-                quote = Some(character);
-                // Empty quotes are a word, too.
+                open_quote = Some(character);
+                // Start a word now, so that `""` yields an empty word.
                 word.get_or_insert_default();
             }
-            _ if quote == Some(character) => quote = None,
+            _ if open_quote == Some(character) => open_quote = None,
             (_, None) if character.is_whitespace() => words.extend(word.take()),
             _ => {
-                let special = match (character, quote) {
+                let replacement = match (character, open_quote) {
                     ('\\', None | Some('"')) => unescape(rest),
                     ('$', None | Some('"')) => expand(rest, variables),
                     _ => None,
                 };
                 let word = word.get_or_insert_default();
-                if let Some((text, replaced_bytes)) = special {
+                if let Some((text, replaced_bytes)) = replacement {
                     word.push_str(&text);
-                    length = replaced_bytes;
+                    consumed_bytes = replaced_bytes;
                 } else {
                     word.push(character);
                 }
             }
         }
-        rest = &rest[length..];
+        rest = &rest[consumed_bytes..];
     }
 
     words.extend(word);
@@ -136,6 +145,7 @@ fn unescape(text: &str) -> Option<(String, usize)> {
         "n" => '\n',
         "r" => '\r',
         "t" => '\t',
+        // Any other single character stands for itself. The last arm is for `xHH`.
         _ if escape.len() == 1 => escape.parse().ok()?,
         _ => u8::from_str_radix(&escape[1..], 16).ok()?.into(),
     };

@@ -55,7 +55,7 @@ fn read_listeners<'a>(line: &'a Statement, list: &str) -> Vec<Listener<'a>> {
     let mut listeners = Vec::new();
     for text in list.split(',').filter(|text| !text.is_empty()) {
         let Some((address, ports)) = parse_listen(&tcp_prefix.replace(text, "")) else {
-            line.lost(CANNOT_LISTEN);
+            line.report_lost(CANNOT_LISTEN);
             continue;
         };
         listeners.extend(ports.map(|port| Listener { line, address, port }));

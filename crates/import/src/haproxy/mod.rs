@@ -22,7 +22,8 @@ use crate::sockets::parse_target;
 use crate::source::{SourceFile, Statement, find_all, take_all};
 use std::net::IpAddr;
 
-/// Reads all files together, as HAProxy does, and adds what they mean to `config`.
+/// Reads all files together, as HAProxy does, and adds their load balancers and peers to `config`.
+/// Returns the parsed sections for the report, and a summary of what HAProxy did.
 pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let mut variables = lines::Variables::default();
     let mut sections = Vec::new();

@@ -21,23 +21,25 @@ pub struct Server<'a> {
     parameters: Vec<&'a Statement>,
 }
 
-/// Returns all sections that balance connections.
+/// Returns each `frontend`, `listen` and `backend` section, with the lines that it inherits.
 pub fn list(sections: &[Statement]) -> Vec<Proxy<'_>> {
     let mut proxies = Vec::new();
     let mut defaults: Vec<Proxy<'_>> = Vec::new();
     for section in find_all(sections, "defaults, frontend, listen, backend") {
-        // A section inherits the `defaults` that `from` names. Otherwise, a proxy inherits the latest.
+        // A section with `from NAME` inherits from the `defaults` section of that name. Failing
+        // that, it inherits from the latest `defaults` section, unless it is a `defaults` section
+        // itself.
         let is_defaults = section.is("defaults");
-        let named = section.values("from").next();
-        let mut origin = defaults.iter().rfind(|other| Some(other.name()) == named);
-        if origin.is_none() && !is_defaults {
-            origin = defaults.last();
+        let parent_name = section.values("from").next();
+        let mut parent = defaults.iter().rfind(|other| Some(other.name()) == parent_name);
+        if parent.is_none() && !is_defaults {
+            parent = defaults.last();
         }
 
-        let mut lines = origin.map_or(Vec::new(), |origin| origin.lines.clone());
+        let mut lines = parent.map_or(Vec::new(), |parent| parent.lines.clone());
         lines.extend(&section.block);
         if is_defaults {
-            section.used();
+            section.mark_used();
             defaults.push(Proxy { section, lines });
         } else {
             proxies.push(Proxy { section, lines });
@@ -84,13 +86,13 @@ impl<'a> Proxy<'a> {
 
     /// Returns the servers that can be converted, and reports the others.
     pub fn servers(&self) -> Vec<Server<'a>> {
-        let mut usual: Vec<&Statement> = Vec::new();
+        let mut default_parameters: Vec<&Statement> = Vec::new();
         let mut servers = Vec::new();
         for &line in &self.lines {
             let address = match line.name() {
                 "default-server" => {
-                    line.used();
-                    usual.extend(&line.block);
+                    line.mark_used();
+                    default_parameters.extend(&line.block);
                     continue;
                 }
                 "server" => line.word(2),
@@ -103,21 +105,22 @@ impl<'a> Proxy<'a> {
                 continue;
             }
 
-            line.used();
+            line.mark_used();
             let Some((target, port_offset)) = read_server_address(address) else {
-                line.lost(
+                line.report_lost(
                     "A server needs an IP address or a host name, with TCP. Add it to `backends`.",
                 );
                 continue;
             };
-            let parameters = usual.iter().copied().chain(&line.block).collect();
+            let parameters = default_parameters.iter().copied().chain(&line.block).collect();
             servers.push(Server { statement: line, target, port_offset, parameters });
         }
         servers
     }
 }
 
-/// Reads the address of a server, and what it adds to the client's port.
+/// Parses the address of a server. Also returns the offset of a relative port like `:+1000`, or 0
+/// without a valid one. Returns `None` unless the server is a fixed host that is reached by TCP.
 fn read_server_address(text: &str) -> Option<(Target, i32)> {
     // E.g. `ipv4@10.0.0.7:80` or `web1:+1000`.
     let (family, address) = text.rsplit_once('@').unwrap_or(("", text));
@@ -127,9 +130,9 @@ fn read_server_address(text: &str) -> Option<(Target, i32)> {
 
     let is_tcp = matches!(family, "" | "ip" | "ipv4" | "ipv6" | "tcp" | "tcp4" | "tcp6")
         && !address.starts_with('/');
-    // These hosts stand for the address that the client used.
-    let is_any = matches!(&*target.host, "" | "*" | "0.0.0.0" | "::");
-    if !is_tcp || is_any {
+    // With a wildcard host, HAProxy forwarded to whichever address the client had connected to.
+    let is_wildcard = matches!(&*target.host, "" | "*" | "0.0.0.0" | "::");
+    if !is_tcp || is_wildcard {
         return None;
     }
 

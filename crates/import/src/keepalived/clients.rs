@@ -45,7 +45,8 @@ fn find_options(program: &str) -> Option<&'static str> {
     Some(options)
 }
 
-/// Returns the longest of the `known` options that is `sign` followed by the start of `text`.
+/// Returns the longest option in `known` with which `text` begins. `text` lacks the option's `sign`
+/// (`-` or `+`). `known` is separated by spaces, and a final `=` marks an option with a value.
 fn match_option(known: &'static str, sign: &str, text: &str) -> Option<&'static str> {
     known
         .split(' ')
@@ -54,14 +55,16 @@ fn match_option(known: &'static str, sign: &str, text: &str) -> Option<&'static 
         .max_by_key(|option| option.len())
 }
 
-/// Returns true if the words only call a client, and name no file: that needs no privileges.
+/// Returns true if a command is assumed to need no privileges: it calls a known client, such as
+/// curl, and no argument is an absolute path other than /dev/null.
 pub fn is_harmless(words: &[String]) -> bool {
     let [program, arguments @ ..] = words else { return false };
     let names_file = arguments.iter().any(|word| word.starts_with('/') && word != "/dev/null");
     find_options(program).is_some() && !names_file
 }
 
-/// Translates a call, or a call whose output goes to grep. It must ask one of `hosts`.
+/// Converts `CLIENT …` or `CLIENT … | grep TEXT` to a built-in check. Returns `None` if the
+/// pipeline isn't understood, or if the client contacts a host that isn't in `hosts`.
 pub fn translate(pipeline: &[Vec<String>], hosts: &[&str]) -> Option<Check> {
     let calls: Vec<_> = pipeline.iter().map(|words| Call::parse(words)).collect::<Option<_>>()?;
     let (call, text) = match &calls[..] {
@@ -82,7 +85,8 @@ pub fn translate(pipeline: &[Vec<String>], hosts: &[&str]) -> Option<Check> {
 }
 
 impl<'a> Call<'a> {
-    /// Returns `None` for an unknown program or option.
+    /// Splits a command into its program, options and operands. Returns `None` for an unknown
+    /// program or option, and for a missing value.
     fn parse(words: &'a [String]) -> Option<Self> {
         let mut words = words.iter().map(String::as_str);
         let mut call = Self { program: base_name(words.next()?), ..Self::default() };
@@ -101,6 +105,8 @@ impl<'a> Call<'a> {
                 let name = option.trim_end_matches('=');
                 rest = &rest[name.len() - sign.len()..];
 
+                // A final `=` in `known` marks an option with a value. The value is the rest of
+                // this word, or else the next word.
                 let has_value = option.ends_with('=');
                 if !has_value {
                     call.options.push((name, ""));
@@ -137,7 +143,9 @@ impl<'a> Call<'a> {
 
     /// Returns the host that the client asks, and the check. `text` is what grep looks for.
     fn read_check(&self, text: Option<&str>) -> Option<(String, Check)> {
+        // These grep patterns match any successful DNS answer.
         let accepts_any_answer = matches!(text, None | Some("." | "NOERROR" | "status: NOERROR"));
+        // `nc -z HOST PORT` connects without sending data.
         let only_connects = text.is_none() && self.find("-z").is_some();
 
         match (self.program, &self.operands[..]) {
@@ -164,6 +172,7 @@ impl<'a> Call<'a> {
         if !path.is_empty() {
             check.path = Some(path.to_owned());
         }
+        // A check can only send the `Host` header, so any other header ends the conversion.
         for header in self.values("-H --header") {
             check.host = Some(parse_target(header.strip_prefix("Host:")?.trim()).host);
         }
@@ -175,7 +184,8 @@ impl<'a> Call<'a> {
             check.status = Some(ANY_STATUS.to_owned());
         }
         match text {
-            // The client only prints the status, or the head of the response.
+            // With these options, curl prints the status, so grep's text is taken as the expected
+            // status, like `200` or `200 OK`.
             Some(text) if self.find("-w --write-out -I --head").is_some() => {
                 check.status = Some(text.trim_end_matches(" OK").to_owned());
             }
@@ -187,11 +197,13 @@ impl<'a> Call<'a> {
 
         let only_reads =
             self.values("-X --request").all(|verb| matches!(verb, "GET" | "HEAD" | "OPTIONS"));
-        let mut refused = Vec::new();
-        check.remove_invalid(&mut refused);
+        // `remove_invalid` adds a note for each value that the daemon would refuse.
+        let mut invalid_notes = Vec::new();
+        check.remove_invalid(&mut invalid_notes);
         match scheme {
-            "http" if only_reads && refused.is_empty() => {}
-            // The daemon has no TLS library, so it can't ask for a status or a text.
+            "http" if only_reads && invalid_notes.is_empty() => {}
+            // HTTPS is only converted if any response was good enough. The daemon has no TLS
+            // library, and can only check the TLS greeting.
             "https" if !checks_status && text.is_none() => {
                 check = Check { port: port.or(Some(HTTPS_PORT)), ..Check::new(CheckKind::Tls) };
             }
@@ -202,6 +214,8 @@ impl<'a> Call<'a> {
 
     /// Returns the DNS server that is asked, and the check.
     fn read_query(&self) -> Option<(String, Check)> {
+        // Without record types, two operands must remain: `NAME SERVER` for nslookup and host, or
+        // `NAME` and `@SERVER` in any order for dig.
         let record_type = regex!("(?i)^(A|AAAA|NS|SOA|MX|TXT|IN)$");
         let operands: Vec<_> =
             self.operands.iter().filter(|word| !record_type.is_match(word)).collect();

@@ -56,7 +56,8 @@ impl Program<'_> {
         self.event.hook
     }
 
-    /// Returns the unit, if this program does one of `verbs` with it.
+    /// Returns the systemd unit if the command is `systemctl VERB UNIT` or `service UNIT VERB`,
+    /// with one of `verbs`.
     fn controlled_unit(&self, verbs: &[&str]) -> Option<&str> {
         let [program, first, second] = &self.command[..] else { return None };
         let (verb, unit) = match base_name(program) {
@@ -77,13 +78,16 @@ pub fn read(instances: &[&Instance<'_>], replaced: &[&OldBalancer]) -> Hooks {
     for program in instances.iter().flat_map(|instance| list_programs(instance)) {
         let unit = program.controlled_unit(&["start", "restart", "reload", "stop"]);
         if let Some(old) = replaced.iter().find(|old| Some(old.name) == unit) {
-            program.statement.changed(&format!("It was left out: kube-vip replaces {}.", old.name));
+            program
+                .statement
+                .report_changed(&format!("It was left out: kube-vip replaces {}.", old.name));
         } else {
             all.push(program);
         }
     }
 
-    // Keep the first program for each event. `notify_backup` of any machine comes before `notify_stop`.
+    // Keep only the first program for each event. `notify_backup` and `notify_stop` are the same
+    // event here. Sort `notify_stop` last, so that `notify_backup` wins.
     all.sort_by_key(|program| program.statement.is("notify_stop"));
     let mut events = BTreeSet::new();
     let mut used: Vec<_> = all.iter().collect();
@@ -116,23 +120,25 @@ fn join_commands(used: &[&Program<'_>], hook: &str) -> Vec<String> {
     programs::join(of_hook.map(|program| &program.command).collect(), "; ")
 }
 
-/// Says what has become of a program. `used` are the programs in `hooks`.
+/// Adds messages about `program` to the report. `used` are the programs that were chosen for
+/// `hooks`.
 fn report(program: &Program<'_>, used: &[&Program<'_>], hooks: &Hooks) {
     let statement = program.statement;
     let hook = program.hook();
     let is_used = used.iter().any(|other| other.hook() == hook && other.line == program.line);
     if !is_used {
-        statement
-            .lost(&format!("`{hook}` has another program for this event. Call it from there."));
+        statement.report_lost(&format!(
+            "`{hook}` has another program for this event. Call it from there."
+        ));
         return;
     }
 
-    statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
+    statement.report_changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
     programs::report_user(statement, &program.user, &hooks.user);
     if let Some(own) = program.instance.own
         && programs::list_addresses(&program.command).contains(&own)
     {
-        statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
+        statement.report_changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
     }
 }
 
@@ -145,7 +151,8 @@ fn stops_started_unit(program: &Program<'_>, all: &[&Program<'_>]) -> bool {
         && gained.any(|other| other.controlled_unit(&["start", "restart"]) == Some(unit))
 }
 
-/// Reads the programs of an instance, and those of its `vrrp_sync_group` if it is the first member.
+/// Reads the notify programs of an instance. The first instance of a `vrrp_sync_group` also gets
+/// the group's programs, so that they only run once.
 fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
     let mut list = read_programs(instance, instance.statement, "INSTANCE");
     if instance.is_first_member
@@ -165,6 +172,8 @@ fn read_programs<'a>(
     let mut list = Vec::new();
     for (name, hook, state) in EVENTS {
         let event = Event { kind, hook, gets_state: state.is_some() };
+        // Only the generic `notify` statement has a `state`. keepalived appended four arguments to
+        // its program, e.g. `INSTANCE VI_1 MASTER 100`.
         let arguments = match state {
             Some(state) => {
                 programs::to_shell(&[kind, source.word(1), state, PRIORITY].map(str::to_owned))
@@ -175,7 +184,7 @@ fn read_programs<'a>(
         for statement in take_all(&source.block, name) {
             let (line, user) = read_line(statement);
             if line.trim().is_empty() {
-                statement.lost("It names no program.");
+                statement.report_lost("It names no program.");
                 continue;
             }
 
@@ -192,8 +201,8 @@ fn read_line(statement: &Statement) -> (String, Option<&str>) {
     let user = statement.words.get(2).filter(|word| looks_like_user(word));
     match user {
         Some(user) => (statement.word(1).to_owned(), Some(user)),
-        // No user follows, so treat all words as a command whose quotes were forgotten. keepalived
-        // itself would take the first argument for a user, and refuse the program.
+        // The word after the program is missing or doesn't look like a user. Take all words as the
+        // command, in case its quotes were forgotten.
         None => (statement.words_from(1).join(" "), None),
     }
 }

@@ -68,7 +68,8 @@ impl<'a> LineReader<'a> {
         let mut waiting = vec![line];
         while let Some(line) = waiting.pop() {
             let Some(left) = self.text_left.checked_sub(line.len() + 1) else {
-                // Only the first line that doesn't fit gets a message.
+                // The budget for expanded text is used up. Setting it to 0 ensures that later lines
+                // don't repeat the message.
                 if self.text_left > 0 {
                     self.text_left = 0;
                     let why = "Its lists and variables make the file too long. Everything after it is missing.";
@@ -83,13 +84,15 @@ impl<'a> LineReader<'a> {
         }
     }
 
-    /// Applies the first rule that fits a line. Returns the lines that must be read in its place.
+    /// Does one step of preprocessing: applies a condition, definition, list, variable or include.
+    /// Returns the resulting lines that need further steps. A finished line goes to `self.lines`.
     fn expand_line(&mut self, place: &Place, line: String) -> Vec<String> {
         if let Some((name, value)) = self.open_variable.take() {
-            self.continue_variable(name, value, &line);
+            self.append_to_variable(name, value, &line);
             return Vec::new();
         }
 
+        // `@host rest` applies only on that host, and `@^host rest` on all other hosts.
         if let Some([negation, host, rest]) = find_groups(regex!(CONDITION), &line) {
             self.hosts.insert(host.to_owned());
             let is_this_host = self.host == Some(host);
@@ -97,10 +100,12 @@ impl<'a> LineReader<'a> {
             return if applies && !rest.is_empty() { vec![rest.to_owned()] } else { Vec::new() };
         }
 
+        // `$name=value` defines a variable, whose value starts out empty.
         if let Some([name, value]) = find_groups(regex!(DEFINITION), &line) {
-            self.continue_variable(name.to_owned(), String::new(), value);
+            self.append_to_variable(name.to_owned(), String::new(), value);
             return Vec::new();
         }
+        // `~SEQ(…)` and `~LST(…)` repeat the rest of the line for each value of a list.
         if line.starts_with('~') {
             return self.read_list(place, &line);
         }
@@ -133,15 +138,16 @@ impl<'a> LineReader<'a> {
         Vec::new()
     }
 
-    /// Adds a line to the value of a variable, and stores it after its last line.
-    fn continue_variable(&mut self, name: String, mut value: String, line: &str) {
-        let part = line.strip_suffix('\\').map(str::trim_end);
+    /// Appends `line` to the `value` of a variable. If the line ends with a backslash, the variable
+    /// stays open for the next line. Otherwise, the variable is complete and is stored.
+    fn append_to_variable(&mut self, name: String, mut value: String, line: &str) {
+        let before_backslash = line.strip_suffix('\\').map(str::trim_end);
         if !value.is_empty() {
             value.push('\n');
         }
-        value += part.unwrap_or(line);
+        value += before_backslash.unwrap_or(line);
 
-        let continues = part.is_some();
+        let continues = before_backslash.is_some();
         if continues {
             self.open_variable = Some((name, value));
         } else {
@@ -160,6 +166,8 @@ impl<'a> LineReader<'a> {
             return None;
         }
 
+        // Only the first line of the value takes the variable's place. Any further lines of the
+        // value come after the whole of `line`.
         *first = format!("{}{first}{}", &line[..range.start], &line[range.end..]);
         Some(lines)
     }
@@ -172,8 +180,9 @@ impl<'a> LineReader<'a> {
             let Some([name]) = find_groups(variable, &line[start..]) else { continue };
             let Some(value) = self.find_variable(name) else { continue };
 
-            let signs = if line[start..].starts_with("${") { "${}" } else { "$" };
-            return Some((start..start + signs.len() + name.len(), value));
+            // The range covers the name and its punctuation, but not a separator after the name.
+            let punctuation = if line[start..].starts_with("${") { "${}" } else { "$" };
+            return Some((start..start + punctuation.len() + name.len(), value));
         }
         None
     }
@@ -183,7 +192,7 @@ impl<'a> LineReader<'a> {
             return Some(value.clone());
         }
 
-        // keepalived's predefined variables.
+        // Try keepalived's predefined variables. Arguments after the name are ignored.
         match name.split([' ', '\t']).next()? {
             "_PWD" => Some(self.open_files.last()?.parent()?.display().to_string()),
             "_INSTANCE" => self.host.map(str::to_owned),
@@ -242,13 +251,15 @@ fn expand_list(text: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Expands `name, first, step, last` of `~SEQ`. The `format` is `x` for hexadecimal numbers.
+/// Expands `~SEQ(list) rest`, where `list` is `name, [first, [step,]] last`. Returns two lines for
+/// each number: `$name=number` and `rest`. The `format` is `x` for hexadecimal numbers.
 fn expand_sequence(list: &str, format: &str, rest: &str) -> Option<Vec<String>> {
     const MAX_STEPS: i64 = 10_000;
 
     let (name, numbers) = list.split_once(',')?;
     let numbers: Vec<i64> = numbers.split(',').map(parse_number).collect::<Option<_>>()?;
     let (first, step, last) = match numbers[..] {
+        // Count up from 1, or down from -1 if `last` is negative.
         [last] => (last.signum(), last.signum(), last),
         [first, last] => (first, if last < first { -1 } else { 1 }, last),
         [first, step, last] => (first, step, last),
@@ -268,9 +279,11 @@ fn expand_sequence(list: &str, format: &str, rest: &str) -> Option<Vec<String>> 
     Some(lines)
 }
 
-/// Expands `name, value, value` of `~LST`.
+/// Expands `~LST(list) rest`. For each row of values, returns the definitions `$name=value`,
+/// followed by the line `rest`.
 fn expand_values(list: &str, rest: &str) -> Option<Vec<String>> {
-    // `{A, B}, {1, 2}, {3, 4}` sets several variables at once.
+    // `list` is `A, 1, 2` for one variable, or `{A, B}, {1, 2}, {3, 4}` for several. The first
+    // group has the names, and each further group is a row of values.
     let groups: Vec<_> = match list.trim().strip_prefix('{') {
         Some(groups) => groups.split('{').filter_map(|group| group.split('}').next()).collect(),
         None => list.split(',').collect(),

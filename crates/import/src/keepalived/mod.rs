@@ -45,6 +45,7 @@ pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a
             .find(|other| other.name == balancer.name && other.udp == balancer.udp);
         match earlier {
             None => config.balancers.push(balancer),
+            // The files of several machines usually repeat the same load balancer.
             Some(first) if *first == balancer => {}
             Some(first) => config.notes.push(format!("{}: Only the first `virtual_server` for this port is converted. A later one has other servers or settings.", first.name)),
         }
@@ -59,11 +60,12 @@ pub fn read_vip_settings(
     replaced: &[&OldBalancer],
     config: &mut Config,
 ) {
-    // Only the first VIP of an instance gets the instance's hooks. All its VIPs move together, and
-    // the programs should run once for each move.
+    // An instance's hooks go to its first VIP only, whose index is `instance.vip`. All VIPs of an
+    // instance move together, and the programs should run once for each move.
     for index in 0..config.vips.len() {
-        let own: Vec<_> = instances.iter().filter(|instance| instance.vip == index).collect();
-        config.vips[index].hooks = hooks::read(&own, replaced);
+        let vip_instances: Vec<_> =
+            instances.iter().filter(|instance| instance.vip == index).collect();
+        config.vips[index].hooks = hooks::read(&vip_instances, replaced);
     }
 
     // All VIPs of a group move together, so they share `prefer` and `healthCheck`.
@@ -82,15 +84,17 @@ pub fn read_vip_settings(
     }
 }
 
-/// Finds out which files belong to which machine.
+/// Parses the files, and groups their statements by the machine that they configure.
 pub fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
     let mut machines: Vec<Machine> = Vec::new();
     let mut included = BTreeSet::new();
     for file in files {
+        // Skip a file that an earlier file has included already.
         if included.contains(&lines::real_path(&file.name)) {
             continue;
         }
 
+        // Read the file without a host name first, to learn whether it has `@host` conditions.
         let mut reader = LineReader::read(file, None);
         included.append(&mut reader.included);
         if reader.hosts.is_empty() {
@@ -165,9 +169,10 @@ fn global_setting<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Sta
     take_all(statements, "global_defs").into_iter().filter_map(|defs| defs.take(name)).last()
 }
 
-/// Returns the user as whom programs ran, unless that was a user without privileges.
+/// Returns the user for scripts that don't name their own. `None` stands for keepalived's
+/// unprivileged user, for which the new file needs no `user`.
 fn default_user(statements: &[Statement]) -> Option<&str> {
-    // With this setting, keepalived runs programs as its own user, or not at all.
+    // With `enable_script_security`, keepalived doesn't fall back to root.
     let is_secure = global_setting(statements, "enable_script_security").is_some();
     let user = global_setting(statements, "script_user").map(|user| user.word(1));
 

@@ -20,9 +20,12 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Adds what one more instance of the machine says. The family of the first known address counts.
+    /// Adds the addresses in one more `vrrp_instance` to those known for this machine. Only
+    /// addresses with the IP family of the first known address are added.
     fn merge(&mut self, instance: &Neighbours) {
         let first_known = self.own.or(self.peers.first().copied());
+        // Ignore an instance in which the machine has another address: it is taken to be on another
+        // network.
         let is_same_network =
             self.own.is_none() || instance.own.is_none() || self.own == instance.own;
         if !is_same_network {
@@ -57,22 +60,22 @@ fn has_family_of(address: IpAddr, other: Option<IpAddr>) -> bool {
     other.is_none_or(|other| other.is_ipv4() == address.is_ipv4())
 }
 
-/// Lists the nodes, each with one address, and returns the node address of each machine.
-///
-/// A machine can have several addresses: one for each instance. Those of the first instance count.
+/// Adds the machines and their peers to `config.nodes`, and returns each machine's node address, if
+/// it is known. `instances` has an entry for each `vrrp_instance`, and `names` for each machine. If
+/// a machine's instances have different addresses, the first address is used.
 pub fn list_nodes(
-    all: &[Neighbours],
+    instances: &[Neighbours],
     names: &[Option<&str>],
     config: &mut Config,
 ) -> Vec<Option<IpAddr>> {
     let mut machines: Vec<_> = (0..names.len())
         .map(|machine| Neighbours { machine, own: None, peers: Vec::new() })
         .collect();
-    for instance in all {
+    for instance in instances {
         machines[instance.machine].merge(instance);
     }
 
-    // If a machine's file doesn't contain its node address, the files of the others may do.
+    // If a machine's file lacks its own address, look among the peers in the other files.
     for index in 0..machines.len() {
         if machines[index].own.is_none() {
             machines[index].own = machines[index].guess_own(&machines);
@@ -92,8 +95,8 @@ pub fn list_nodes(
     // address is therefore missing from the nodes.
     let own: Vec<_> = machines.iter().map(|machine| machine.own).collect();
     let known = config.nodes.len();
-    let are_all_peers = machines.iter().any(|machine| machine.peers.len() >= known);
-    config.node_address_unknown = known > 0 && own.contains(&None) && are_all_peers;
+    let has_all_nodes_as_peers = machines.iter().any(|machine| machine.peers.len() >= known);
+    config.node_address_unknown = known > 0 && own.contains(&None) && has_all_nodes_as_peers;
     own
 }
 
@@ -111,8 +114,8 @@ fn read_rank(instance: &Instance<'_>) -> Rank {
     }
 }
 
-/// Returns the nodes to which the VIPs of a group returned, the best one first. `members` are its
-/// instances among `all`.
+/// Returns the `prefer` list of a VIP group: the nodes to which keepalived moved the VIPs back, the
+/// best one first. `members` are the group's instances, and `all` those of all groups.
 pub fn read_preferred(
     members: &[&Instance<'_>],
     all: &[Instance<'_>],
@@ -123,46 +126,50 @@ pub fn read_preferred(
     sorted.dedup_by_key(|instance| instance.machine);
     sorted.sort_by_key(|instance| Reverse(read_rank(instance)));
     let Some(best) = sorted.first() else { return Vec::new() };
-    let rank = read_rank(best);
+    let best_rank = read_rank(best);
 
-    // A machine that gives another VIP a higher priority seems to be the backup for this one.
-    let has_better_vip = all
-        .iter()
-        .any(|other| other.machine == best.machine && read_rank(other).priority > rank.priority);
-    let seems_backup = rank.priority <= USUAL_PRIORITY || has_better_vip;
+    // `seems_backup` is a guess for the case that only one machine's file is known. The machine
+    // seems to be the backup if its priority is at most the default, or is higher for another VIP.
+    let has_better_vip = all.iter().any(|other| {
+        other.machine == best.machine && read_rank(other).priority > best_rank.priority
+    });
+    let seems_backup = best_rank.priority <= USUAL_PRIORITY || has_better_vip;
 
-    // `nopreempt` only matters on the best machine: the others don't take the VIP from a better one.
+    // With `nopreempt`, the best machine didn't take the VIP back, so no node is preferred.
     let has_nopreempt = members.iter().any(|member| {
         member.machine == best.machine && member.statement.take("nopreempt").is_some()
     });
     if has_nopreempt {
         // Report a change if the instance has `state MASTER`. keepalived ignored `nopreempt` then
         // and moved the VIP back, whereas the new file leaves the VIP where it is.
-        if rank.starts_as_master {
-            best.statement.changed(STAYS);
+        if best_rank.starts_as_master {
+            best.statement.report_changed(STAYS);
         }
         return Vec::new();
     }
 
+    // With one known machine, prefer it if it is the master, or its partner if it is the backup.
+    // With several machines, prefer them by rank, unless the best two are tied.
     let preferred = match sorted[..] {
-        [only] if rank.starts_as_master => only.own.map(|own| vec![own]),
+        [only] if best_rank.starts_as_master => only.own.map(|own| vec![own]),
         [only] if seems_backup => prefer_partner(only, nodes),
-        [_, second, ..] if read_rank(second) != rank => list_all_but_last(&sorted),
+        [_, second, ..] if read_rank(second) != best_rank => list_all_but_last(&sorted),
         _ => None,
     };
     let Some(preferred) = preferred else {
-        best.statement.changed(STAYS);
+        best.statement.report_changed(STAYS);
         return Vec::new();
     };
     preferred
 }
 
-/// Returns the other one of two nodes, if only the file of the `backup` is known.
+/// Returns a `prefer` list with the node that isn't `backup`. Returns `None` unless there are
+/// exactly two nodes, and the backup's address is known.
 fn prefer_partner(backup: &Instance<'_>, nodes: &[Node]) -> Option<Vec<IpAddr>> {
     let own = backup.own?;
     let [first, second] = nodes else { return None };
 
-    backup.statement.changed("This machine seems to be the backup, so `prefer` names the other one. Convert both files together to be sure.");
+    backup.statement.report_changed("This machine seems to be the backup, so `prefer` names the other one. Convert both files together to be sure.");
     let partner = if first.address == own { second } else { first };
     Some(vec![partner.address])
 }

@@ -71,7 +71,8 @@ pub fn check_process(process: &str) -> Option<Check> {
     // Keep only the name of the program, without its directory and its arguments.
     let name = base_name(process.split([' ', ':']).next()?);
     Some(match name {
-        // The unit of these programs differs between distributions, or they run in a container.
+        // Check these programs by their usual ports, because their unit names differ between
+        // distributions, or they run in a container.
         "redis-server" => port_check(6379),
         "kube-apiserver" => port_check(6443),
         "mysqld" | "mariadbd" => port_check(3306),
@@ -87,14 +88,13 @@ pub fn check_process(process: &str) -> Option<Check> {
     })
 }
 
-/// Returns everything that must work if this command has to succeed. `None` stands for a part that
-/// looks for processes in a way that can't be translated.
-///
-/// `hosts` are the names of the machine that is checked. Programs that may need `user` get it.
+/// Converts a script's command to checks that must all pass. An entry is `None` for a part that
+/// looks for processes in a way that can't be converted. `hosts` are the names of the checked
+/// machine. Parts that may need privileges run as `user`.
 pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
     let short = shorten(command);
     let words = split_command(&short);
-    let inner = match &words[..] {
+    let script_content = match &words[..] {
         [script] => read_script(script),
         [shell, script] if is_shell(shell) => read_script(script),
         _ => shell_line(&words).cloned(),
@@ -102,7 +102,7 @@ pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<O
 
     // Use the content of the script or of `sh -c` only if built-in checks can replace all of it.
     // Otherwise, translate the command as it was written.
-    if let Some(line) = inner {
+    if let Some(line) = script_content {
         let checks = check_line(&line, hosts, user);
         if checks.iter().all(is_built_in) {
             return checks;
@@ -119,9 +119,11 @@ fn is_program(check: &Option<Check>) -> bool {
     check.as_ref().is_some_and(|check| check.kind == CheckKind::Command)
 }
 
-/// Returns a check for each part of `a && b`. The line stays whole if all its parts are programs.
+/// Converts a shell line to checks. A simple list `a && b` gets one entry for each part. Any other
+/// line gets one entry, and so does a list whose parts would all remain external programs.
 fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
     let short = shorten(line);
+    // Splitting at `&&` is only safe without quotes, subshells and other operators.
     let is_list =
         short.contains("&&") && !short.contains(['"', '\'', '(', ';']) && !short.contains("||");
     let parts: Vec<_> =
@@ -153,16 +155,19 @@ fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
         return None;
     }
 
-    // A part that needs a shell gets no words, so it is neither harmless nor translated.
+    // Split each stage of the pipeline into words. A stage with shell syntax becomes an empty list,
+    // which both `is_harmless` and `translate` reject.
     let pipeline: Vec<_> = short
         .split('|')
         .map(|part| if needs_shell(part) { Vec::new() } else { split_command(part) })
         .collect();
     let is_harmless = pipeline.iter().all(|words| clients::is_harmless(words));
     let check = clients::translate(&pipeline, hosts).unwrap_or(Check::new(CheckKind::Command));
+    // A harmless pipeline needs no privileges, so it doesn't need the script's user.
     let user = if is_harmless { None } else { user.map(str::to_owned) };
 
-    // sudo doesn't work in kube-vip's systemd unit.
+    // A built-in check keeps its command too, as a fallback if its key in `healthCheck` is taken.
+    // Remove `sudo`, which doesn't work in kube-vip's systemd unit.
     Some(Check { command: to_program(line.trim_start_matches("sudo ")), user, ..check })
 }
 
@@ -228,7 +233,8 @@ fn quote_for_shell(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Joins programs to one that runs all of them: `&&` stops at the first that fails, `;` doesn't.
+/// Returns one command that runs all `programs`. Several programs become a shell line, with
+/// `separator` (`&&` or `;`) between them.
 pub fn join(programs: Vec<&Vec<String>>, separator: &str) -> Vec<String> {
     match programs[..] {
         [] => Vec::new(),
@@ -247,13 +253,15 @@ pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Optio
     root.or(users.first()).map(|user| user.to_string())
 }
 
-/// Reports if a program of the new file, which had the user `old`, has another one now.
+/// Reports a change if the statement's program now runs as a named user `new` that differs from its
+/// `old` user.
 pub fn report_user(statement: &Statement, old: &Option<String>, new: &Option<String>) {
     if let Some(user) = new
         && old != new
     {
-        statement
-            .changed(&format!("It runs as the user {user}, which it shares with other programs."));
+        statement.report_changed(&format!(
+            "It runs as the user {user}, which it shares with other programs."
+        ));
     }
 }
 

@@ -47,30 +47,31 @@ fn read_idle_timeout(statements: &[Statement], protocol: &str) -> Option<Duratio
     parse_seconds(line.values(protocol).next()?)
 }
 
-/// Returns the addresses and ports of a virtual server or of its group.
-fn read_listeners(server: &Statement, statements: &[Statement]) -> Vec<(IpAddr, u16)> {
+/// Returns the addresses and ports of `virtual_server ADDRESS PORT`, or of all entries in the group
+/// that `virtual_server group NAME` refers to.
+fn read_listeners(virtual_server: &Statement, statements: &[Statement]) -> Vec<(IpAddr, u16)> {
     let mut listeners = Vec::new();
-    if server.word(1) == "group"
-        && let Some(group) = find_named(statements, "virtual_server_group", server.word(2))
+    if virtual_server.word(1) == "group"
+        && let Some(group) = find_named(statements, "virtual_server_group", virtual_server.word(2))
     {
-        group.used();
+        group.mark_used();
         for entry in take_all(&group.block, "*") {
             if let Some(range) = read_range(entry.name())
                 && let Some(port) = parse_port(entry.word(1))
             {
                 listeners.extend(range.into_iter().map(|address| (address, port)));
             } else {
-                entry.lost(NO_ADDRESS);
+                entry.report_lost(NO_ADDRESS);
             }
         }
-    } else if let Some(address) = parse_address(server.word(1))
-        && let Some(port) = parse_port(server.word(2))
+    } else if let Some(address) = parse_address(virtual_server.word(1))
+        && let Some(port) = parse_port(virtual_server.word(2))
     {
         listeners.push((address, port));
     }
 
     if listeners.is_empty() {
-        server.lost(NO_ADDRESS);
+        virtual_server.report_lost(NO_ADDRESS);
     }
     listeners
 }
@@ -83,7 +84,7 @@ fn read_range(text: &str) -> Option<Vec<IpAddr>> {
     } else if let Ok(address) = end.parse() {
         address
     } else {
-        // The end only replaces the last number of the start.
+        // In `10.0.0.1-5`, the last address is `start` with its final number replaced by `end`.
         regex!("[^.:]*$").replace(start, end).parse().ok()?
     };
 
@@ -92,44 +93,53 @@ fn read_range(text: &str) -> Option<Vec<IpAddr>> {
         (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6AddrRange::new(first, last).into(),
         _ => return None,
     };
+    // Take one address more than allowed, to detect a range that is too long.
     let addresses: Vec<_> = range.take(MAX_RANGE + 1).collect();
     (1..=MAX_RANGE).contains(&addresses.len()).then_some(addresses)
 }
 
-fn read_balancer(server: &Statement, user: Option<&str>) -> Balancer {
+/// Converts a `virtual_server` block, except for its address and port. `user` is the default user
+/// of check programs.
+fn read_balancer(virtual_server: &Statement, user: Option<&str>) -> Balancer {
     let mut balancer = Balancer::default();
-    let protocol = server.take_word("protocol").unwrap_or("TCP").to_ascii_uppercase();
+    let protocol = virtual_server.take_word("protocol").unwrap_or("TCP").to_ascii_uppercase();
     balancer.udp = protocol == "UDP";
     if !balancer.udp && protocol != "TCP" {
         balancer.obstacles.push(format!("Only TCP and UDP can be forwarded, not {protocol}."));
     }
-    server.changed("The servers see the address of a node instead of the client's address. With TCP, `sendProxy: v2` tells them the client's, if they understand the PROXY protocol.");
+    // Every virtual server gets this message, because IPVS preserved the client's address.
+    virtual_server.report_changed("The servers see the address of a node instead of the client's address. With TCP, `sendProxy: v2` tells them the client's, if they understand the PROXY protocol.");
 
-    let scheduler = server.take("lb_algo").or(server.take("lvs_sched"));
+    let scheduler = virtual_server.take("lb_algo").or(virtual_server.take("lvs_sched"));
     let method = scheduler.map_or("rr", |scheduler| scheduler.word(1));
-    balancer.balance = read_balance(server, method);
-    let is_known = matches!(method, "rr" | "wrr" | "sh" | "mh" | "lc" | "wlc" | "sed" | "nq");
-    if !is_known && let Some(scheduler) = scheduler {
-        scheduler
-            .changed("There is no such method. See `balance` and `backends` for the nearest one.");
+    balancer.balance = read_balance(virtual_server, method);
+    let has_equivalent = matches!(method, "rr" | "wrr" | "sh" | "mh" | "lc" | "wlc" | "sed" | "nq");
+    if !has_equivalent && let Some(scheduler) = scheduler {
+        scheduler.report_changed(
+            "There is no such method. See `balance` and `backends` for the nearest one.",
+        );
     }
 
     let mut checks = Vec::new();
-    for real in take_all(&server.block, "real_server") {
+    for real in take_all(&virtual_server.block, "real_server") {
         let Some(mut backend) = read_backend(real) else { continue };
-        let weight = real.take("weight").or(server.take("weight"));
+        let weight = real.take("weight").or(virtual_server.take("weight"));
+        // A weight of 1 is the default, and is left out.
         backend.weight = weight.and_then(Statement::parse_value).filter(|weight| *weight != 1);
         backend.max_connections = real.take_value("uthreshold");
-        let check = read_check(real, server, &backend, &balancer, user);
+        let check = read_check(real, virtual_server, &backend, &balancer, user);
         checks.push(ServerCheck { real, own_port: backend.port, check });
         balancer.backends.push(backend);
     }
     balancer.check = choose_check(checks);
 
+    // The schedulers "failover" and "overflow" send connections to the server with the largest
+    // weight.
     if matches!(method, "fo" | "ovf") {
         prefer_heaviest(&mut balancer.backends);
     }
-    if let Some(sorry) = server.take("sorry_server").and_then(read_backend) {
+    // keepalived used the `sorry_server` when the real servers had failed.
+    if let Some(sorry) = virtual_server.take("sorry_server").and_then(read_backend) {
         balancer.backends.push(Backend { backup: true, ..sorry });
     }
     balancer
@@ -137,6 +147,7 @@ fn read_balancer(server: &Statement, user: Option<&str>) -> Balancer {
 
 /// Returns the `balance` that is nearest to a scheduler of IPVS. `None`: each server in turn.
 fn read_balance(server: &Statement, method: &str) -> Option<&'static str> {
+    // Persistence kept each client with one server, whatever the scheduler was.
     let is_persistent =
         server.take_word("persistence_timeout").is_some_and(|timeout| timeout != "0");
     if is_persistent {
@@ -152,6 +163,8 @@ fn read_balance(server: &Statement, method: &str) -> Option<&'static str> {
 
 /// Gives all connections to the first server with the largest weight. The others become backups.
 fn prefer_heaviest(backends: &mut [Backend]) {
+    // `min_by_key` with `Reverse` finds the first of equal weights. `max_by_key` would find the
+    // last.
     let best =
         (0..backends.len()).min_by_key(|index| Reverse(backends[*index].weight.unwrap_or(1)));
     for (index, backend) in backends.iter_mut().enumerate() {
@@ -186,7 +199,7 @@ fn choose_check(mut servers: Vec<ServerCheck<'_>>) -> Option<Check> {
 
     let chosen = servers.iter().find_map(|server| server.check.clone());
     for server in servers.iter().filter(|server| server.check != chosen) {
-        server.real.changed(
+        server.real.report_changed(
             "It gets the check of the first server that has one, with its port and interval.",
         );
     }
@@ -198,45 +211,54 @@ fn read_backend(server: &Statement) -> Option<Backend> {
     let port = parse_port(server.word(2));
     let host = server.word(1).to_owned();
     if host.parse::<IpAddr>().is_err() {
-        server.lost("This isn't an IP address. Write the server's address under `backends`.");
+        server
+            .report_lost("This isn't an IP address. Write the server's address under `backends`.");
         return None;
     }
     Some(Backend { host, port, ..Backend::default() })
 }
 
-/// Reads the check of a server.
+/// Converts the check of `real_server`, from which `backend` was read. If there are several check
+/// blocks, the order of `CHECKS` decides. `user` is the default user of check programs.
 fn read_check(
-    real: &Statement,
-    server: &Statement,
+    real_server: &Statement,
+    virtual_server: &Statement,
     backend: &Backend,
     balancer: &Balancer,
     user: Option<&str>,
 ) -> Option<Check> {
-    let source = CHECKS.iter().find_map(|name| find_all(&real.block, name).first().copied())?;
-    source.used();
+    let check_block =
+        CHECKS.iter().find_map(|name| find_all(&real_server.block, name).first().copied())?;
+    check_block.mark_used();
 
-    let levels = [source, real, server];
-    let port = source.take("connect_port").and_then(|port| port.read_value(parse_port));
+    // A check inherits missing settings from the blocks around it.
+    let levels = [check_block, real_server, virtual_server];
+    let port = check_block.take("connect_port").and_then(|port| port.read_value(parse_port));
     let host = take_inherited(&levels, "virtualhost").map(|host| host.word(1).to_owned());
-    let mut check = Check { port, pace: read_pace(source, &levels), ..Check::new(CheckKind::Tcp) };
+    let mut check =
+        Check { port, pace: read_pace(check_block, &levels), ..Check::new(CheckKind::Tcp) };
 
-    match source.name() {
-        "HTTP_GET" => read_http(source, host, &mut check),
+    match check_block.name() {
+        "HTTP_GET" => read_http(check_block, host, &mut check),
         "SSL_GET" => {
             check.kind = CheckKind::Tls;
-            source.changed("The servers must answer a TLS greeting. No path is requested.");
+            check_block
+                .report_changed("The servers must answer a TLS greeting. No path is requested.");
         }
+        // A mail server greets with the code 220.
         "SMTP_CHECK" => check.text = vec!["220".to_owned()],
         "DNS_CHECK" => {
             check.kind = CheckKind::Dns;
-            check.host = source.take_word("name").filter(|name| *name != ".").map(str::to_owned);
+            // The root zone `.` is no host name, so the default name is looked up instead.
+            check.host =
+                check_block.take_word("name").filter(|name| *name != ".").map(str::to_owned);
         }
-        "MISC_CHECK" => check = read_program(source, backend, check.pace, user)?,
+        "MISC_CHECK" => check = read_program(check_block, backend, check.pace, user)?,
         "PING_CHECK" if balancer.udp => {
-            source.lost("A UDP server can't be checked by ping. Write a `healthCheck` with `dns`, `tcp` or `command`.");
+            check_block.report_lost("A UDP server can't be checked by ping. Write a `healthCheck` with `dns`, `tcp` or `command`.");
             return None;
         }
-        "PING_CHECK" => source.changed("The check connects to the port instead."),
+        "PING_CHECK" => check_block.report_changed("The check connects to the port instead."),
         _ => {}
     }
     Some(check)
@@ -247,14 +269,15 @@ fn take_inherited<'a>(levels: &[&'a Statement], name: &str) -> Option<&'a Statem
     levels.iter().find_map(|level| level.take(name))
 }
 
-/// Reads the timing of the check `source`, which inherits from `levels`. The defaults are keepalived's.
-fn read_pace(source: &Statement, levels: &[&Statement]) -> Pace {
-    let usual_retries: u32 = match source.name() {
+/// Reads the timing of `check_block`. `levels` are that block and the blocks around it, the
+/// innermost first. Missing settings get keepalived's defaults.
+fn read_pace(check_block: &Statement, levels: &[&Statement]) -> Pace {
+    let usual_retries: u32 = match check_block.name() {
         "MISC_CHECK" => 0,
         "DNS_CHECK" => 3,
         _ => 1,
     };
-    let retry = take_inherited(levels, "retry").or(source.take("nb_get_retry"));
+    let retry = take_inherited(levels, "retry").or(check_block.take("nb_get_retry"));
     let retries = retry.and_then(Statement::parse_value).unwrap_or(usual_retries);
 
     Pace {
@@ -263,38 +286,42 @@ fn read_pace(source: &Statement, levels: &[&Statement]) -> Pace {
             .and_then(read_seconds)
             .or(Some(SECOND * 5)),
         rise: Some(1),
+        // A server is down after the first failure and all retries.
         fall: Some(u64::from(retries) + 1),
     }
 }
 
-/// Reads `MISC_CHECK`. If its program only asks the server by HTTP, DNS or TCP, a check does that.
+/// Converts a `MISC_CHECK` block, which runs a program to check `backend`.
 fn read_program(
-    source: &Statement,
+    check_block: &Statement,
     backend: &Backend,
     pace: Pace,
     user: Option<&str>,
 ) -> Option<Check> {
-    let Some(path) = source.take("misc_path").filter(|path| !path.word(1).trim().is_empty()) else {
-        source.lost("It names no program.");
+    let Some(path) = check_block.take("misc_path").filter(|path| !path.word(1).trim().is_empty())
+    else {
+        check_block.report_lost("It names no program.");
         return None;
     };
 
     // Without `misc_timeout`, the timeout is the interval between two runs.
-    let timeout = source.take("misc_timeout").and_then(read_seconds).or(pace.interval);
-    let user = source.take_word("user").or(user);
+    let timeout = check_block.take("misc_timeout").and_then(read_seconds).or(pace.interval);
+    let user = check_block.take_word("user").or(user);
     let line = path.words_from(1).join(" ");
 
+    // If the command names the backend and equals one built-in check, use that check, which needs
+    // no command or user. Otherwise, keep running the program.
     let mut check = match &check_command(&line, &[&backend.host], user)[..] {
         [Some(check)] if check.kind != CheckKind::Command && line.contains(&backend.host) => {
             Check { command: Vec::new(), user: None, ..check.clone() }
         }
         _ => {
-            let command = for_each_backend(to_program(&line), backend);
+            let command = generalize_command(to_program(&line), backend);
             Check { command, user: user.map(str::to_owned), ..Check::new(CheckKind::Command) }
         }
     };
 
-    // All servers get this check, so it can't name one of them.
+    // Remove this backend's address from the check, because all backends will share the check.
     if check.host.as_ref() == Some(&backend.host) {
         check.host = None;
     }
@@ -303,25 +330,34 @@ fn read_program(
 
 /// Replaces the address of `backend` in a command by `$KUBE_VIP_BACKEND`, so that one command can
 /// check all backends.
-fn for_each_backend(command: Vec<String>, backend: &Backend) -> Vec<String> {
-    let line = to_shell(&command).replace(&backend.host, "\"$KUBE_VIP_BACKEND\"");
-    let mut parts = command
+fn generalize_command(command: Vec<String>, backend: &Backend) -> Vec<String> {
+    let line_with_variable = to_shell(&command).replace(&backend.host, "\"$KUBE_VIP_BACKEND\"");
+    // `replace` also matches 10.0.0.1 within 10.0.0.12. Split the command into tokens, to see
+    // whether the address occurs as a whole.
+    let mut tokens = command
         .iter()
         .flat_map(|word| word.split(|c: char| !c.is_ascii_alphanumeric() && c != '.'));
-    let names_backend = parts.any(|part| part == backend.host);
+    let contains_address = tokens.any(|part| part == backend.host);
 
-    // In single quotes, the shell wouldn't replace the variable.
-    if names_backend && !line.contains('\'') { shell(line) } else { command }
+    // Keep the original command if it lacks the address, or if the new line has single quotes, in
+    // which the shell wouldn't expand the variable.
+    if contains_address && !line_with_variable.contains('\'') {
+        shell(line_with_variable)
+    } else {
+        command
+    }
 }
 
-fn read_http(source: &Statement, host: Option<String>, check: &mut Check) {
+/// Fills in `check` from the first `url` of an `HTTP_GET` block. `host` is the inherited
+/// `virtualhost`.
+fn read_http(check_block: &Statement, host: Option<String>, check: &mut Check) {
     check.kind = CheckKind::Http;
     check.host = host;
-    // keepalived's default. Redirects count as failures.
+    // Without `status_code`, keepalived only accepted the 2xx codes.
     check.status = Some("200-299".to_owned());
 
-    let Some(url) = source.block.iter().find(|statement| statement.is("url")) else { return };
-    url.used();
+    let Some(url) = check_block.block.iter().find(|statement| statement.is("url")) else { return };
+    url.mark_used();
     check.path = url.take_word("path").map(str::to_owned);
     if let Some(host) = url.take_word("virtualhost") {
         check.host = Some(host.to_owned());
@@ -335,17 +371,19 @@ fn read_http(source: &Statement, host: Option<String>, check: &mut Check) {
     if Check::is_plain_text(regex.word(1)) && !is_negative {
         check.text = vec![regex.word(1).to_owned()];
     } else {
-        regex.lost("Write a plain `text` that a good response contains.");
+        regex.report_lost("Write a plain `text` that a good response contains.");
     }
 }
 
 /// Returns one range that includes all codes and ranges of `status_code`.
-fn read_status(codes: &Statement) -> Option<String> {
-    let words = codes.words_from(1);
+fn read_status(statement: &Statement) -> Option<String> {
+    let words = statement.words_from(1);
     if words.len() > 1 {
-        codes.changed("All codes between the smallest and the largest are good now.");
+        statement.report_changed("All codes between the smallest and the largest are good now.");
     }
 
+    // Each word is a code or a range like `200-299`. The codes are compared as strings, which gives
+    // the numeric order because all HTTP status codes have three digits.
     let ranges = words.iter().map(|range| range.split_once('-').unwrap_or((range, range)));
     let first = ranges.clone().map(|(first, _)| first).min()?;
     let last = ranges.map(|(_, last)| last).max()?;

@@ -11,11 +11,13 @@ pub fn parse(lines: Vec<Statement>) -> Vec<Statement> {
     let mut tree = Tree::default();
     // The number of open blocks beyond `MAX_DEPTH`, whose braces are ignored.
     let mut too_deep = 0;
-    // Braces count unless they are in double quotes, or belong to a variable without a value.
+    // Matches one brace, or the text between braces. Braces in double quotes or in an unexpanded
+    // `${variable}` are part of the text.
     let brace_or_text = regex!(r#"[{}]|(?:"[^"]*"?|\$\{[^}]*\}|[^{}])+"#);
 
     for line in lines {
-        // The line has been refused already.
+        // A line only has an outcome here if preprocessing has refused it. Keep the line for the
+        // report, without parsing it.
         if line.has_outcome() {
             tree.block().push(line);
             continue;
@@ -34,6 +36,7 @@ pub fn parse(lines: Vec<Statement>) -> Vec<Statement> {
         }
     }
 
+    // Close and report each block that is still open at the end of the file.
     while let Some(head) = tree.close() {
         let note = refuse(
             &head.place,
@@ -67,12 +70,12 @@ pub fn make(place: &Place, text: &str) -> Statement {
 /// Makes a statement that can't be used.
 pub fn refuse(place: &Place, text: &str, why: &str) -> Statement {
     let statement = make(place, text);
-    statement.lost(why);
+    statement.report_lost(why);
     statement
 }
 
-/// Splits a text into words, and removes their quotes. Backslashes stay, because keepalived reads the
-/// line of a program twice: first it finds the program, then the arguments in it.
+/// Splits a text into words, and removes their quotes. Backslash escapes stay, because a word can
+/// be a whole command, whose escapes `split_command` resolves later.
 fn split_words(text: &str) -> Vec<String> {
     let word = regex!(r#"(?s)(?:\\.|"(?:\\.|[^"])*"?|'(?:\\.|[^'])*'?|\S)+"#);
     let escaped_or_quoted = regex!(r#"(?s)(\\.)|"((?:\\.|[^"])*)"?|'((?:\\.|[^'])*)'?"#);
@@ -87,7 +90,8 @@ pub fn split_command(text: &str) -> Vec<String> {
     split_words(text).iter().map(|word| escape.replace_all(word, unescape).into()).collect()
 }
 
-/// Replaces `\x41`, `\101`, `\n` …
+/// Returns the character for an escape. Group 1 has the digits of `\x41`, group 2 those of `\101`,
+/// and group 3 the character after any other backslash.
 fn unescape(escape: &Captures<'_>) -> String {
     if let Some(hex) = escape.get(1) {
         return parse_byte(hex.as_str(), 16).into();

@@ -33,15 +33,15 @@ pub fn read(
         if let Some(old) = replaced.iter().find(|old| old.is_checked_by(&tracked.check)) {
             tracked
                 .definition
-                .changed(&format!("It was left out: kube-vip replaces {}.", old.name));
+                .report_changed(&format!("It was left out: kube-vip replaces {}.", old.name));
             continue;
         }
         allow_stopped_unit(&mut tracked, vips);
         all.push(tracked);
     }
 
-    // Only the first machine counts. The others can have the same checks with other names for their
-    // interfaces or programs.
+    // Use only the checks of the first machine that has any. All nodes share one `healthCheck`, and
+    // the other machines may repeat those checks with other interface or program names.
     let machine = all.first()?.instance.machine;
     let used = all
         .iter()
@@ -60,55 +60,56 @@ pub fn read(
     Some(result)
 }
 
-/// Says how `result`, which has the checks in `sorted`, differs from what a machine tracked.
+/// Reports how the new health check `result` differs from the old check `tracked`. `sorted` has the
+/// checks of `result`, divided into built-in checks and programs.
 fn report(tracked: &Tracked<'_>, sorted: &SortedChecks<'_>, result: &Tracking, vips: &[&Vip]) {
     let Tracked { definition, check, .. } = tracked;
     if is_among(check, &sorted.built_in) {
-        definition.changed(&format!("`healthCheck` checks {} instead.", check.describe()));
+        definition.report_changed(&format!("`healthCheck` checks {} instead.", check.describe()));
     } else if is_among(check, &sorted.programs) {
         programs::report_user(definition, &check.user, &result.user);
         report_fixed_hosts(definition, &check.command, vips);
     } else {
-        definition.lost("All machines get the checks of the first file that has any.");
+        definition.report_lost("All machines get the checks of the first file that has any.");
         return;
     }
 
     if check.pace != result.pace {
-        definition.changed(&format!(
+        definition.report_changed(&format!(
             "`healthCheck` checks it with {}.",
             format_value(&result.pace.keys())
         ));
     }
     if tracked.is_strict {
-        definition.changed("If it fails on all machines, the VIP stays where it is. To remove it then, add `strict: true` to `healthCheck`.");
+        definition.report_changed("If it fails on all machines, the VIP stays where it is. To remove it then, add `strict: true` to `healthCheck`.");
     }
 }
 
 /// If `tracked` checks a systemd unit that the hooks start, changes the check to ask only whether
 /// the unit has failed. Such a unit is stopped on a healthy standby.
 fn allow_stopped_unit(tracked: &mut Tracked<'_>, vips: &[&Vip]) {
+    // In a check of the kind `Unit`, the field `host` holds the name of the unit.
     let check = &mut tracked.check;
-    let is_of_hooks =
+    let is_started_by_hooks =
         check.kind == CheckKind::Unit && vips.iter().any(|vip| vip.hooks.unit == check.host);
-    if !is_of_hooks {
+    if !is_started_by_hooks {
         return;
     }
     let Some(unit) = check.host.take() else { return };
 
     check.kind = CheckKind::Command;
     check.command = programs::shell(format!("! systemctl is-failed {unit}"));
-    tracked.definition.changed(&format!(
+    tracked.definition.report_changed(&format!(
         "{unit} only runs on the holder, so `healthCheck` asks whether it has failed. After a repair, type `systemctl reset-failed`."
     ));
 }
 
-/// Warns about each IP address in `command` that is no VIP, because all nodes would check the same
-/// machine. The warning isn't limited to known node addresses, because a keepalived file
-/// doesn't always contain the address of its machine.
+/// Warns about each IP address in `command` that is no VIP. The address may have meant "this
+/// machine" in the old file, but now all nodes run the command and check that one machine.
 fn report_fixed_hosts(definition: &Statement, command: &[String], vips: &[&Vip]) {
     for host in programs::list_addresses(command) {
         if vips.iter().all(|vip| vip.address != host) {
-            definition.changed(&format!(
+            definition.report_changed(&format!(
                 "All nodes now check {host}, and fail together. If that is the address of one machine of the cluster, write 127.0.0.1 instead."
             ));
         }
@@ -137,7 +138,8 @@ impl SortedChecks<'_> {
     }
 }
 
-/// Gives each check a key of its own if that key is still free. The others become programs.
+/// Divides checks into built-in checks and programs, and drops duplicates. `healthCheck` has each
+/// key, such as `http`, only once, so a check whose key is taken has to run as a program.
 fn sort_checks<'a>(checks: impl Iterator<Item = &'a Check>) -> SortedChecks<'a> {
     let mut sorted = SortedChecks::default();
     for check in checks {
@@ -174,8 +176,8 @@ fn common_pace<'a>(checks: impl Iterator<Item = &'a Check> + Clone, programs: &[
         fall: paces.filter_map(|pace| pace.fall).max(),
     };
 
-    // Discard the notes about corrected values. `report` later gives a message to each check whose
-    // timing differs from the result.
+    // Clamp the values to the daemon's limits. The notes about that are discarded, because `report`
+    // later gives a message to each check whose timing has changed.
     pace.fit(&mut Vec::new());
     pace
 }
@@ -194,7 +196,8 @@ fn list_tracked<'a>(instance: &'a Instance<'a>, vips: &[&Vip]) -> Vec<Tracked<'a
     tracked
 }
 
-/// Returns the statement that says what an `entry` in the list `kind` checks. `None`: nothing to check.
+/// Returns the statement that defines an `entry` of a `track_script`, `track_process` or
+/// `track_interface` list, as `kind` says. Returns `None` if there is nothing to check.
 fn find_definition<'a>(
     kind: &str,
     entry: &'a Statement,
@@ -202,18 +205,19 @@ fn find_definition<'a>(
     vips: &[&Vip],
 ) -> Option<&'a Statement> {
     let name = entry.name();
-    // The interfaces of the VIPs are always watched.
+    // kube-vip always watches the interfaces of the VIPs, so they need no check.
     let is_watched = instance.statement.take_word("interface") == Some(name)
         || vips.iter().any(|vip| vip.interface.as_deref() == Some(name));
 
     let definition = match kind {
         "track_script" => find_named(instance.file, "vrrp_script", name),
         "track_process" => find_named(instance.file, "vrrp_track_process", name),
+        // The remaining kind is `track_interface`, whose entries are their own definitions.
         _ if is_watched => return None,
         _ => Some(entry),
     };
     if definition.is_none() {
-        entry.lost("It isn't defined, so nothing is checked.");
+        entry.report_lost("It isn't defined, so nothing is checked.");
     }
     definition
 }
@@ -225,20 +229,22 @@ fn read_entry<'a>(
     definition: &'a Statement,
     instance: &'a Instance<'a>,
 ) -> Vec<Tracked<'a>> {
-    definition.used();
+    definition.mark_used();
 
     // The entry and its definition can both have `weight NUMBER [reverse]`. The words of the entry
     // come first, so its number takes precedence.
-    let mut words = entry.words_from(1).to_vec();
+    let mut weight_words = entry.words_from(1).to_vec();
     for line in find_all(&definition.block, "weight") {
-        words.extend_from_slice(line.words_from(1));
+        weight_words.extend_from_slice(line.words_from(1));
     }
-    if words.iter().any(|word| word == "reverse") {
-        definition.lost(NO_REVERSE);
+    if weight_words.iter().any(|word| word == "reverse") {
+        definition.report_lost(NO_REVERSE);
         return Vec::new();
     }
-    let weight = words.iter().find(|word| *word != "weight");
-    // Without a weight, keepalived gave up the VIP on a failure instead of lowering the priority.
+    // The number is the first word apart from the keyword `weight`.
+    let weight = weight_words.iter().find(|word| *word != "weight");
+    // A strict check gives up the VIP when it fails, as keepalived did with no weight or with 0.
+    // Any other weight only changed the priority.
     let is_strict = weight.is_none_or(|weight| weight == "0");
 
     let mut tracked = Vec::new();
@@ -246,13 +252,14 @@ fn read_entry<'a>(
         if let Some(check) = check {
             tracked.push(Tracked { instance, definition, is_strict, check });
         } else {
-            definition.lost("It looks for a process. Write `healthCheck: {unit: NAME}` or `healthCheck: {tcp: PORT}` instead.");
+            definition.report_lost("It looks for a process. Write `healthCheck: {unit: NAME}` or `healthCheck: {tcp: PORT}` instead.");
         }
     }
     tracked
 }
 
-/// Returns the checks of a script, process or interface; see [`programs::check_command`].
+/// Converts the definition of a tracked script, process or interface to checks. An entry is `None`
+/// if it looks for a process in a way that can't be converted.
 fn read_definition(
     kind: &str,
     definition: &Statement,
@@ -264,10 +271,12 @@ fn read_definition(
         return vec![Some(Check { command, ..Check::new(CheckKind::Command) })];
     }
 
+    // The definition for `track_script` has a line `script`, and that for `track_process` a line
+    // `process`.
     let key = kind.trim_start_matches("track_");
     let Some(statement) = definition.take(key).filter(|line| !line.word(1).trim().is_empty())
     else {
-        definition.lost(&format!("It has no `{key}`."));
+        definition.report_lost(&format!("It has no `{key}`."));
         return Vec::new();
     };
 
@@ -295,13 +304,17 @@ fn read_script(
     let script_timeout = definition.take("timeout").and_then(read_seconds);
 
     for check in checks.iter_mut().flatten() {
-        // By default, a script has the time between two runs. The client in it may have a shorter limit.
+        // Without `timeout`, keepalived allowed a script one interval. Unit and TCP checks are
+        // quick, and don't get that default.
         let is_quick = matches!(check.kind, CheckKind::Unit | CheckKind::Tcp);
         let limit = if is_quick { script_timeout } else { script_timeout.or(interval) };
+        // The check may have a timeout already, e.g. from `curl --max-time`. The shorter one
+        // applies.
         let timeout = [limit, check.pace.timeout].into_iter().flatten().min();
         check.pace = Pace { interval, timeout, rise, fall };
 
-        // Remove this machine's own address from an HTTP check, because all nodes get the same URL.
+        // If an HTTP check names this machine, remove the host, which then defaults to localhost.
+        // All nodes get the same URL. 127.0.0.1 is right on every node, and stays.
         let names_this_machine =
             check.host.as_deref().is_some_and(|host| host != "127.0.0.1" && hosts.contains(&host));
         if check.kind == CheckKind::Http && names_this_machine {
@@ -313,11 +326,11 @@ fn read_script(
 
 /// Reads `script "/path/program arguments"`.
 fn read_command(statement: &Statement) -> String {
-    // keepalived ignores what follows the quotes.
+    // A quoted command is one word, and keepalived ignores any words after it.
     let is_quoted = regex!(r#"^script\s*["']"#).is_match(&statement.text);
     let line =
         if is_quoted { statement.word(1).to_owned() } else { statement.words_from(1).join(" ") };
 
-    // Files that a shell wrote have `\"` around the program.
+    // Turn `\"` into `"`. Files that a shell script generated can have such leftover escapes.
     line.replace("\\\"", "\"")
 }

@@ -73,24 +73,27 @@ impl<'a> InstanceReader<'a, '_> {
         let vips = read_vips(statement, interface.map(|line| line.word(1)));
         let new_count = vips.iter().filter(|vip| self.position_of(vip).is_none()).count();
         if self.config.vips.len() + new_count > MAX_VIPS {
-            statement.lost(&format!("There can only be {MAX_VIPS} VIPs."));
+            statement.report_lost(&format!("There can only be {MAX_VIPS} VIPs."));
             return;
         }
 
-        // A VIP that is known already decides the group, or else an earlier member of the sync group.
+        // Choose the group of the instance's VIPs. If one of them was added before, use that VIP's
+        // group. Otherwise, use the group of an earlier instance in the same `vrrp_sync_group`, or
+        // start a new one.
         let sync_group = find_sync_group(file, statement.word(1));
-        let known_vip = vips.iter().filter_map(|vip| self.position_of(vip)).min();
-        let member_vip = sync_group.and_then(|group| self.first_vip_of(group));
-        let group = match known_vip.or(member_vip) {
+        let known_vip_index = vips.iter().filter_map(|vip| self.position_of(vip)).min();
+        let sync_group_vip_index = sync_group.and_then(|group| self.first_vip_of(group));
+        let group = match known_vip_index.or(sync_group_vip_index) {
             Some(position) => self.config.vips[position].group.clone(),
             None => name_group(sync_group.unwrap_or(statement).word(1), &self.config.vips),
         };
-        if member_vip.is_some_and(|position| self.config.vips[position].group != group) {
-            statement
-                .changed("It isn't in the `group` of the others, because the first file had none.");
+        if sync_group_vip_index.is_some_and(|position| self.config.vips[position].group != group) {
+            statement.report_changed(
+                "It isn't in the `group` of the others, because the first file had none.",
+            );
         }
         if let Some(sync_group) = sync_group {
-            sync_group.used();
+            sync_group.mark_used();
         }
 
         self.instances.push(Instance {
@@ -99,15 +102,17 @@ impl<'a> InstanceReader<'a, '_> {
             file,
             statement,
             sync_group,
-            is_first_member: member_vip.is_none(),
-            vip: known_vip.unwrap_or(self.config.vips.len()),
+            is_first_member: sync_group_vip_index.is_none(),
+            // If all VIPs are new, the loop below appends the first of them at this index.
+            vip: known_vip_index.unwrap_or(self.config.vips.len()),
         });
         for vip in vips {
             self.add_vip(Vip { group: group.clone(), ..vip }, own);
         }
     }
 
-    /// Adds a VIP of the machine at `node`. The same address in several files is one VIP.
+    /// Adds a VIP from the file of the machine whose address is `node`. If the VIP was added
+    /// before, only records whether this machine has it on another interface.
     fn add_vip(&mut self, vip: Vip, node: Option<IpAddr>) {
         let Some(position) = self.position_of(&vip) else {
             self.config.vips.push(vip);
@@ -123,6 +128,7 @@ impl<'a> InstanceReader<'a, '_> {
 
     /// Returns the position in [`Config::vips`], if a VIP with this address is there already.
     fn position_of(&self, vip: &Vip) -> Option<usize> {
+        // Two placeholders for unknown addresses aren't the same VIP.
         if vip.address == UNKNOWN_VIP {
             return None;
         }
@@ -138,7 +144,9 @@ impl<'a> InstanceReader<'a, '_> {
     }
 }
 
-/// Gives nodes their own `interface`. A node can have only one, so all VIPs must share theirs.
+/// Sets `interface` of each node that had a VIP on another interface than the first machine. That
+/// setting applies to all VIPs of the node. If the VIPs have different interfaces, or the node is
+/// unknown, the user gets a note instead.
 fn apply_other_interfaces(others: Vec<OtherInterface>, config: &mut Config) {
     let has_one_interface = config.vips.iter().all(|vip| vip.interface == config.vips[0].interface);
     for OtherInterface { vip, node, interface } in others {
@@ -175,7 +183,7 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
     for entry in entries {
         match read_vip(entry, interface, own) {
             Some(vip) => vips.push(vip),
-            None => entry.lost("This isn't an IP address. Write the VIP under `vip`."),
+            None => entry.report_lost("This isn't an IP address. Write the VIP under `vip`."),
         }
     }
     if vips.is_empty() {
@@ -195,7 +203,8 @@ fn read_vip(entry: &Statement, interface: Option<&str>, own: Option<IpAddr>) -> 
     let label = device.filter(|name| *name != "lo").or(interface);
     vip.interface = label.and_then(|label| label.split(':').next()).map(str::to_owned);
 
-    // The prefix length is only needed if the interface may have no other address in that network.
+    // Keep the prefix length only if the VIP is on another interface or in another network than the
+    // node address. Otherwise, the interface has an address in the VIP's network already.
     if entry.name().contains('/')
         && let Ok(network) = values::parse_vip(entry.name())
     {

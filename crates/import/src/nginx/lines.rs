@@ -45,11 +45,13 @@ impl Reader {
                 _ => words.push(unquote(token)),
             }
 
+            // A block that is nested too deeply is closed as soon as it opens.
             if token == "}" || self.tree.open.len() > MAX_DEPTH {
                 self.tree.close();
             }
             place.line += token.matches('\n').count();
         }
+        // The last statement of the file may lack its semicolon.
         self.add_statement(&place, words);
     }
 
@@ -64,7 +66,7 @@ impl Reader {
             statement.block = split_parameters(&statement);
         }
 
-        // The block `http` isn't converted, so its includes aren't needed.
+        // Follow includes, except within `http`, whose content isn't converted.
         let is_in_http = self.tree.open.iter().any(|open| open.is("http"));
         if statement.is("include") && !is_in_http {
             self.include(&statement);
@@ -76,21 +78,22 @@ impl Reader {
     fn include(&mut self, statement: &Statement) {
         let pattern = statement.word(1);
         let found = find_included(&statement.place.file, pattern);
-        statement.used();
+        statement.mark_used();
 
-        // At the top, wildcards are for modules, which may be missing.
+        // A top-level include with a wildcard usually loads optional modules, so it needn't match a
+        // file.
         let may_be_missing = self.tree.open.is_empty() && pattern.contains('*');
         if found.is_empty() && !may_be_missing {
-            statement.lost("No such file is here, so its content is missing. Run this on the machine that has it.");
+            statement.report_lost("No such file is here, so its content is missing. Run this on the machine that has it.");
         }
 
         for file in found {
             match file {
                 _ if self.files >= MAX_FILES => {
-                    statement.lost("There are too many files, or the file includes itself.")
+                    statement.report_lost("There are too many files, or the file includes itself.")
                 }
                 Ok(file) => self.read_file(&file),
-                Err(why) => statement.lost(&why),
+                Err(why) => statement.report_lost(&why),
             }
         }
     }
@@ -107,7 +110,8 @@ fn unquote(word: &str) -> String {
     regex!(r"(?s)\\(.)").replace_all(&word, "$1").into()
 }
 
-/// Makes a statement of each parameter, e.g. `weight=2`.
+/// Makes a statement of each parameter, e.g. `weight=2`, after `listen ADDRESS` or
+/// `server ADDRESS`.
 fn split_parameters(line: &Statement) -> Vec<Statement> {
     let mut parameters = Vec::new();
     for word in line.words_from(2) {

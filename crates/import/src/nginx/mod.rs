@@ -32,7 +32,8 @@ pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBa
     for stream in take_all(&statements, "stream") {
         read_stream(&stream.block, &mut balancers);
     }
-    // A file that `stream` includes has its servers at the top level.
+    // Also read the top level as a `stream` block, because the user may have passed a file that is
+    // meant to be included in one.
     read_stream(&statements, &mut balancers);
 
     let ports = balancers.iter().map(|balancer| balancer.port).collect();
@@ -41,11 +42,12 @@ pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBa
     (statements, OldBalancer { name: "nginx", ports, balancers, has_other_work })
 }
 
+/// Adds load balancers for each `server` block among the statements of a `stream` block.
 fn read_stream(stream: &[Statement], balancers: &mut Vec<Balancer>) {
     for own in take_all(stream, "server").into_iter().filter(|own| !own.block.is_empty()) {
-        // Only a server for HTTP has locations.
+        // A `location` shows that this is an HTTP server, which can't be converted.
         if own.take("location").is_some() {
-            own.lost(KEEP_NGINX);
+            own.report_lost(KEEP_NGINX);
             continue;
         }
 
@@ -106,7 +108,7 @@ impl<'a> StreamServer<'a> {
         for listen in take_all(&self.own.block, "listen") {
             let udp = listen.take("udp").is_some();
             let Some((address, ports)) = sockets::parse_listen(listen.word(1)) else {
-                listen.lost(sockets::CANNOT_LISTEN);
+                listen.report_lost(sockets::CANNOT_LISTEN);
                 continue;
             };
 
@@ -131,16 +133,16 @@ impl<'a> StreamServer<'a> {
         balancers
     }
 
-    /// Reads the check of the commercial version.
+    /// Converts the `health_check` statement, which only the commercial NGINX Plus has.
     fn read_check(&self) -> Option<Check> {
         let statement = self.take("health_check")?;
         if find_parameter(statement, "match").is_some() || statement.has_word("udp") {
-            statement.changed(
+            statement.report_changed(
                 "The check only connects by TCP now. It can also have `send` and `text`, or `dns`.",
             );
         }
 
-        // nginx checks every 5 s, and one result is enough.
+        // Missing parameters get nginx's defaults.
         let pace = Pace {
             interval: find_parameter(statement, "interval")
                 .and_then(|time| parse_time(time, "s"))
@@ -153,34 +155,40 @@ impl<'a> StreamServer<'a> {
         Some(Check { port, pace, ..Check::new(CheckKind::Tcp) })
     }
 
-    /// Finds the servers that `proxy_pass` names.
+    /// Sets the backends of `model` from the target of `proxy_pass`. If the target is an `upstream`
+    /// block, also sets the name and the balancing method.
     fn read_servers(&self, model: &mut Balancer) {
         let Some(pass) = self.own.take("proxy_pass") else { return };
         let Some(name) = self.resolve_variable(pass) else { return };
 
         let Some(upstream) = find_named(self.stream, "upstream", name) else {
+            // The target is no `upstream`, but the address of one server. `$server_port` is the
+            // listening port, which a backend without a port uses anyway.
             let name = name.strip_suffix(":$server_port").unwrap_or(name);
             let sockets::Target { host, port } = sockets::parse_target(name);
             model.backends = vec![Backend { host, port, ..Backend::default() }];
             return;
         };
 
-        upstream.used();
+        upstream.mark_used();
         model.name = name.to_owned();
         model.backends = take_all(&upstream.block, "server").into_iter().map(read_server).collect();
 
+        // nginx also used backups when the other servers were at their connection limits. kube-vip
+        // doesn't, so report a change if there are both limits and backups.
         let has_limit = model
             .backends
             .iter()
             .any(|backend| !backend.backup && backend.max_connections.is_some());
         if has_limit && model.backends.iter().any(|backend| backend.backup) {
-            upstream.changed("Clients wait now while the other servers are full. A backup only gets them if those fail.");
+            upstream.report_changed("Clients wait now while the other servers are full. A backup only gets them if those fail.");
         }
 
         model.balance = read_balance(upstream);
     }
 
-    /// Returns the target of `proxy_pass`. A variable stands for the default of its `map`.
+    /// Returns the target of `proxy_pass`. If the target is a variable, returns the `default` value
+    /// in the block `map SOURCE $variable`, or `None` if there is no such value.
     fn resolve_variable(&self, pass: &'a Statement) -> Option<&'a str> {
         let target = pass.word(1);
         if !target.starts_with('$') {
@@ -191,11 +199,11 @@ impl<'a> StreamServer<'a> {
         let map = self.stream.iter().find(|map| map.is("map") && map.word(2) == variable);
         let default = map.and_then(|map| map.block.iter().find(|line| line.is("default")));
         let Some(default) = default else {
-            pass.lost(KEEP_NGINX);
+            pass.report_lost(KEEP_NGINX);
             return None;
         };
 
-        pass.changed(&format!(
+        pass.report_changed(&format!(
             "All clients get the servers of {} now, whatever they ask for.",
             default.word(1)
         ));
@@ -216,7 +224,7 @@ fn parse_parameter<T: FromStr>(statement: &Statement, name: &str) -> Option<T> {
 fn read_balance(upstream: &Statement) -> Option<&'static str> {
     let method = upstream.take("least_conn, least_time, random, hash, ip_hash")?;
     if method.is("hash") && !method.word(1).contains("remote_addr") {
-        method.changed("Only the client's address chooses its server now.");
+        method.report_changed("Only the client's address chooses its server now.");
     }
     Some(if method.is("hash, ip_hash") { "sourceHash" } else { "leastConnections" })
 }

@@ -21,6 +21,7 @@ impl Config {
         self.finish_nodes();
         self.finish_balancers();
         if self.vips.is_empty() {
+            // No VIP could be guessed either. Add a placeholder for the user to fill in.
             self.vips.push(Vip::new(UNKNOWN_VIP));
         }
     }
@@ -34,7 +35,9 @@ impl Config {
             let Some(health_check) = &mut vip.health_check else { continue };
             remove_invalid(&mut health_check.user, "user", values::check_account, &mut self.notes);
 
-            // A DNS server on the machines may answer from its node address, which clients ignore.
+            // A DNS health check suggests that a DNS server runs on the nodes. That server may
+            // answer from the node address instead of the VIP, and clients ignore such answers.
+            // `redirect` prevents that, and is needed unless a load balancer serves the port.
             if !has_dns_balancer && health_check.checks.iter().any(is_dns) {
                 vip.redirect = vec![format!("{DNS_PORT}/udp")];
                 self.notes.push(format!("`redirect` makes the DNS server answer from {}, and opens its port in firewalld. Pi-hole, dnsmasq and BIND don't need it.", vip.address));
@@ -54,7 +57,7 @@ impl Config {
             || backend_checks.any(|check| check.user.is_some())
     }
 
-    /// If no file names VIPs, they are those on which load balancers listened.
+    /// Adds the addresses on which the load balancers listened as VIPs.
     fn guess_vips(&mut self) {
         let bound = self.balancers.iter().filter_map(|balancer| balancer.address);
         let addresses: BTreeSet<_> = bound.filter(|ip| can_be_vip(*ip)).collect();
@@ -64,6 +67,7 @@ impl Config {
         }
     }
 
+    /// Removes invalid interface names, and replaces each unusable VIP by a placeholder.
     fn finish_vips(&mut self) {
         for vip in &mut self.vips {
             remove_invalid(&mut vip.interface, "interface", check_interface, &mut self.notes);
@@ -78,7 +82,7 @@ impl Config {
         }
     }
 
-    /// Checks the nodes, and names those without a name.
+    /// Removes invalid nodes and values, sorts the nodes, and gives each node an id.
     fn finish_nodes(&mut self) {
         let notes = &mut self.notes;
         self.nodes.retain(|node| {
@@ -98,6 +102,8 @@ impl Config {
             if node.id.is_none() && are_short_ids_unique {
                 node.id = Some(short_id(node));
             }
+            // If the id is still missing, or an earlier node has it, make one from the whole
+            // address.
             let id = match &node.id {
                 Some(id) if !ids.contains(id) => id.clone(),
                 _ => long_id(node),
@@ -107,6 +113,7 @@ impl Config {
         }
     }
 
+    /// Corrects each load balancer, and disables those that can't work by adding an obstacle.
     fn finish_balancers(&mut self) {
         for index in 0..self.balancers.len() {
             let (earlier, rest) = self.balancers.split_at_mut(index);
@@ -116,7 +123,7 @@ impl Config {
 
             let mut notes = Notes::new();
             balancer.finish_keys(&mut notes);
-            balancer.avoid_circles(&self.nodes, &self.vips, &mut notes);
+            balancer.avoid_loops_and_port_conflicts(&self.nodes, &self.vips, &mut notes);
             self.notes.extend(notes.iter().map(|note| format!("{}: {note}", balancer.name)));
 
             if let Some(obstacle) = balancer.find_obstacle(earlier, &self.vips) {
@@ -126,14 +133,14 @@ impl Config {
     }
 }
 
-/// Returns true if the checked program seems to be a DNS server, but not Pi-hole.
+/// Returns true if `check` seems to test a DNS server that may need `redirect` to answer from the
+/// VIP. Pi-hole, dnsmasq and BIND do that by themselves, so their names don't count.
 fn is_dns(check: &Check) -> bool {
-    // The pattern leaves out dnsmasq, Pi-hole and BIND on purpose. They answer from the address
-    // that the client asked, so they need no `redirect`.
-    let words = regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
+    let dns_programs =
+        regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
     match check.kind {
         CheckKind::Dns => check.port == Some(DNS_PORT) && check.host.as_deref() != Some("pi.hole"),
-        CheckKind::Unit | CheckKind::Command => words.is_match(&check.command.join(" ")),
+        CheckKind::Unit | CheckKind::Command => dns_programs.is_match(&check.command.join(" ")),
         _ => check.port == Some(DNS_PORT),
     }
 }
@@ -208,11 +215,11 @@ impl Balancer {
         }
     }
 
-    /// Keeps the load balancer from connecting to itself. Removes backends at its own VIP and port.
-    /// If a backend on a node uses that port, or the nodes do for each other, the load balancer
-    /// listens on the VIPs instead of on all addresses.
-    fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
+    /// Keeps the load balancer from connecting to itself, and from taking a port that is in use on
+    /// the nodes.
+    fn avoid_loops_and_port_conflicts(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
         let port = self.port;
+        // Remove each backend whose address and port are the load balancer's own.
         let own_vips: Vec<_> =
             vips.iter().filter(|vip| self.address.is_none_or(|own| own == vip.address)).collect();
         for backend in std::mem::take(&mut self.backends) {
@@ -227,12 +234,15 @@ impl Balancer {
             }
         }
 
-        let has_own_server = self
+        // Listen on the VIPs instead of on all addresses if the port is needed on the node address,
+        // either by a backend or for the traffic between the nodes.
+        let has_backend_on_node_port = self
             .backends
             .iter()
             .any(|backend| backend.keeps_port(port) && backend.is_on_node(nodes));
-        self.only_vips = self.address.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
-        if has_own_server {
+        self.only_vips =
+            self.address.is_none() && (port == DEFAULT_NODE_PORT || has_backend_on_node_port);
+        if has_backend_on_node_port {
             notes.push(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's address only, not on all addresses."));
         } else if self.only_vips {
             notes.push(format!("It listens only on the addresses in `vip`, because the nodes use port {port} themselves."));

@@ -9,7 +9,7 @@ use kube_vip_config::values::limits::{self, Limits};
 /// Messages about corrected values.
 pub type Notes = Vec<String>;
 
-/// Moves a value into a range.
+/// Clamps `value` to `limits`. If that changes the value, adds a note that names its `key`.
 pub fn fit<T: Ord + Copy + ToValue, L: Copy + Into<T>>(
     value: &mut Option<T>,
     limits: &Limits<L>,

@@ -204,16 +204,18 @@ impl Check {
 
     /// Returns true if one `healthCheck` can't have both, because they need the same key.
     pub fn excludes(&self, other: &Self) -> bool {
-        self.needed_keys().iter().any(|key| other.needed_keys().contains(key))
+        self.reserved_keys().iter().any(|key| other.reserved_keys().contains(key))
     }
 
-    /// Returns the keys of `healthCheck` that no other check can use beside this one.
-    fn needed_keys(&self) -> &'static [&'static str] {
+    /// Returns the keys of `healthCheck` that this check reserves. Two checks can only share a
+    /// `healthCheck` if they reserve different keys.
+    fn reserved_keys(&self) -> &'static [&'static str] {
         match self.kind {
             CheckKind::Tcp | CheckKind::Tls => &["tcp"],
             CheckKind::Http => &["http"],
             CheckKind::Dns if self.port == Some(DNS_PORT) => &["dns"],
-            // Another port needs the key `port`, which would also apply to `http`.
+            // A DNS check on an unusual port also reserves `http`, to keep HTTP checks out: its
+            // `port` setting would send them to the DNS server's port too.
             CheckKind::Dns => &["dns", "http"],
             CheckKind::Unit => &["unit"],
             CheckKind::Command => &["command"],
@@ -229,7 +231,7 @@ impl Config {
         start..self.balancers.len()
     }
 
-    /// Adds a node, unless it is there already.
+    /// Adds a node. If a node with this address exists, only fills in its id if that is missing.
     pub fn add_node(&mut self, address: IpAddr, id: Option<String>) {
         match self.nodes.iter_mut().find(|node| node.address == address) {
             Some(node) if node.id.is_none() => node.id = id,

@@ -102,10 +102,11 @@ impl Pace {
 }
 
 impl Check {
-    /// Returns the keys that say what is asked.
+    /// Returns the YAML keys that say what the check tests, without its user and timing.
     fn keys(&self) -> Map {
         let host = self.host.as_deref();
         let path = self.path.as_deref().unwrap_or("/");
+        // The key `tcp` takes a port, or `true` for the backend's own port.
         let tcp = self.port.map_or("true".to_owned(), |port| port.to_string());
         let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
         let text = one_or_list(&self.text);
@@ -125,8 +126,9 @@ impl Check {
         }
     }
 
-    /// Returns the keys for a VIP's `healthCheck`, where each protocol has its usual port,
-    /// and `port` would apply to all checks.
+    /// Returns the check's YAML keys for a VIP's `healthCheck`. Avoids the key `port` where
+    /// possible, because several checks share that `healthCheck`, and `port` would also affect the
+    /// others.
     fn keys_for_vip(&self) -> Map {
         let mut check = self.clone();
         match self.kind {
@@ -184,7 +186,7 @@ impl ToValue for Backend {
             ("maxConnections", &self.max_connections),
         ]);
 
-        // An address alone has a short form.
+        // If `address` is the only key that is set, write the address instead of a map.
         if keys.len() == 1 { address.value() } else { keys.value() }
     }
 }
@@ -207,25 +209,27 @@ impl ToValue for Check {
 
 /// Writes a value on one line, e.g. in a message.
 pub fn format_value(value: &dyn ToValue) -> String {
-    value.value().map_or(String::new(), |value| flow(&value))
+    value.value().map_or(String::new(), |value| format_inline(&value))
 }
 
 /// Writes a value on one line.
-fn flow(value: &Value) -> String {
+fn format_inline(value: &Value) -> String {
     match value {
         Value::Text(text) => quote(text),
         Value::List(items) => {
-            format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", "))
+            format!("[{}]", items.iter().map(format_inline).collect::<Vec<_>>().join(", "))
         }
         Value::Map(keys) => {
-            let keys: Vec<_> =
-                keys.iter().map(|(key, value)| format!("{key}: {}", flow(value))).collect();
+            let keys: Vec<_> = keys
+                .iter()
+                .map(|(key, value)| format!("{key}: {}", format_inline(value)))
+                .collect();
             format!("{{{}}}", keys.join(", "))
         }
     }
 }
 
-/// Writes a text so that every reader of YAML gets the same one back.
+/// Returns `text` as a YAML scalar, in double quotes and with escapes where necessary.
 fn quote(text: &str) -> String {
     let is_plain = regex!(r"^-?[[:alnum:]/][\w./-]*$").is_match(text);
     let is_keyword = regex!("(?i)^(null|yes|no|on|off|y|n)$").is_match(text);
@@ -284,15 +288,16 @@ impl Page {
 
     /// Adds each key on its own line. `start` is what comes before the first one, e.g. `- `.
     fn keys(&mut self, start: &str, keys: &Map) {
+        // Later keys line up below the first, without the list's dash. A `#` in `start` stays.
         let indent = start.replace('-', " ");
         for (index, (key, value)) in keys.iter().enumerate() {
             let head = format!("{}{key}:", if index == 0 { start } else { &indent });
-            let line = format!("{head} {}", flow(value));
+            let line = format!("{head} {}", format_inline(value));
             match value {
                 Value::List(items) if *key == "backends" => {
                     self.line(&head);
                     for item in items {
-                        self.line(&format!("{indent}- {}", flow(item)));
+                        self.line(&format!("{indent}- {}", format_inline(item)));
                     }
                 }
                 Value::Map(inner) if line.len() > WIDTH => {
@@ -332,7 +337,7 @@ impl Config {
             page.line(&format!("- {}", format_value(&keys)));
         }
 
-        // One node alone isn't a cluster, and the others can't be guessed.
+        // Ask the user to fill in the nodes that the old files didn't name.
         if self.nodes.is_empty() {
             page.fill_in("the node address of each machine:");
             page.example_node(1);
@@ -347,6 +352,8 @@ impl Config {
             page.example_node(2);
         }
 
+        // A cluster of exactly two nodes gets advice about its tiebreaker. A node whose address is
+        // still to be filled in counts too.
         let is_pair = self.nodes.len() + usize::from(self.node_address_unknown) == 2;
         if !is_pair {
             return;
@@ -356,11 +363,13 @@ impl Config {
     }
 
     fn write_vips(&self, page: &mut Page) {
-        // What is the same for all VIPs is written once, for the file.
+        // Settings that are equal for all VIPs are written once, at the top level of the file.
         let settings: Vec<Map> = self.vips.iter().map(|vip| self.settings_of(vip)).collect();
         let mut common = settings.first().cloned().unwrap_or_default();
         common.retain(|key| settings.iter().all(|keys| keys.contains(key)));
 
+        // Several VIPs form a list under `vip:`. For a single VIP, `write_vip` writes that key
+        // itself, so only a blank line is added here.
         page.line(if self.vips.len() > 1 { "\nvip:" } else { "" });
         for (vip, mut own) in self.vips.iter().zip(settings) {
             own.retain(|key| !common.contains(key));
@@ -369,7 +378,7 @@ impl Config {
         page.keys("", &common);
     }
 
-    /// Returns the keys of a VIP that can also be written for the whole file.
+    /// Returns those settings of a VIP that may be written either in its entry or at the top level.
     fn settings_of(&self, vip: &Vip) -> Map {
         let prefer: Vec<_> = vip
             .prefer
@@ -387,7 +396,8 @@ impl Config {
         ])
     }
 
-    /// Writes one VIP. If its address is unknown, writes an example as a comment.
+    /// Writes one VIP with `own_settings`, the settings that not all VIPs share. If the VIP's
+    /// address is unknown, writes an example as a comment.
     fn write_vip(&self, vip: &Vip, own_settings: Map, page: &mut Page) {
         let mut comment_sign = "";
         let mut address = match vip.prefix_len {
@@ -406,7 +416,7 @@ impl Config {
             return;
         }
 
-        // One VIP alone is no group.
+        // Write `group` only if another VIP is in the same group.
         let has_group = self.vips.iter().filter(|other| other.group == vip.group).count() > 1;
         let group = has_group.then_some(vip.group.as_str());
         let mut keys = map(&[("address", &address), ("group", &group)]);
@@ -419,8 +429,9 @@ impl Config {
             return;
         }
 
-        let is_used = self.balancers.iter().any(Balancer::is_enabled);
-        page.line(if is_used { "\nloadBalancers:" } else { "\n#loadBalancers:" });
+        // Disabled load balancers are commented out. If all are disabled, so is the heading.
+        let is_any_enabled = self.balancers.iter().any(Balancer::is_enabled);
+        page.line(if is_any_enabled { "\nloadBalancers:" } else { "\n#loadBalancers:" });
         for balancer in &self.balancers {
             let backends = balancer.backends.iter().filter_map(ToValue::value).collect();
             let keys = map(&[

@@ -94,12 +94,13 @@ struct SourceView {
     /// Since when the keeper has owed a report.
     waiting_since: Instant,
     deadline: Deadline,
-    /// The latest time that the keeper may know.
-    latest: Instant,
-    /// The latest time that didn't rely on the kernel fence, until the keeper follows a later one.
-    /// `None`: the kernel blocks the VIPs at the deadline.
+    /// The latest deadline that was ever written to shared memory.
+    latest_published: Instant,
+    /// The latest deadline that didn't rely on the kernel fence, for as long as a VIP may be held
+    /// under that deadline. `None` if the fence blocks all VIPs of the source at their deadline.
     unfenced_until: Option<Instant>,
-    /// When the holds end even if the keeper never responds. `None` while they are being renewed.
+    /// Set when the holds are given up: the time at which they end even if the keeper never
+    /// responds. `None` while their deadline is still being extended.
     ends_by: Option<Instant>,
 }
 
@@ -134,43 +135,54 @@ impl KeeperView {
         self.has_keeper_ended
     }
 
-    /// Passes a deadline on to the keeper. Returns true if [`Self::next_check`] may be earlier now.
+    /// Passes a source's new deadline on to the keeper. If the keeper has become unresponsive, the
+    /// source's holds are given up instead, and the deadline is only stored for later holds.
+    ///
+    /// Returns true if this call has given the holds up. The caller must then ask
+    /// [`Self::next_check`] again, because the end of the holds has to be reported soon.
     pub fn set_deadline(&mut self, source: HoldSource, deadline: Deadline, now: Instant) -> bool {
-        let is_overdue = self.is_overdue(source, now);
-        if is_overdue {
-            self.give_up(source);
+        let must_give_up = self.is_unresponsive(source, now);
+        if must_give_up {
+            self.give_up_holds(source);
         }
 
         self.sources[source as usize].deadline = deadline;
         self.publish_deadline(source);
-        is_overdue
+        must_give_up
     }
 
-    /// Writes the source's deadline to shared memory, unless its holds have been given up.
+    /// Writes the source's deadline to the memory that is shared with the keeper.
+    ///
+    /// Also updates `unfenced_until`, which remembers that VIPs may be held under an unfenced
+    /// deadline: one at which the kernel fence may not block them.
     fn publish_deadline(&mut self, source: HoldSource) {
         let view = &mut self.sources[source as usize];
+        // `ends_by` is set if the source's holds have been given up. The keeper gets no new
+        // deadline until all of those holds have ended.
         if view.ends_by.is_some() {
             return;
         }
 
-        // Forget the last unfenced deadline once the keeper follows a later deadline, or the source
-        // has no holds. Until then, a VIP may be present that the fence wouldn't block.
-        let followed = self.shared.followed(source);
-        let is_superseded = view.unfenced_until.is_some_and(|until| followed > until);
+        // Forget an earlier unfenced deadline if no VIP is held under it any more: either the
+        // keeper has moved on to a later deadline, or the source has no holds.
+        let keepers_deadline = self.shared.followed(source);
+        let is_superseded = view.unfenced_until.is_some_and(|until| keepers_deadline > until);
         if is_superseded || view.counts.all == 0 {
             view.unfenced_until = None;
         }
+
+        // Remember the new deadline if it is unfenced.
         if !view.deadline.is_fenced {
             view.unfenced_until = view.unfenced_until.max(Some(view.deadline.until));
         }
 
-        view.latest = view.latest.max(view.deadline.until);
+        view.latest_published = view.latest_published.max(view.deadline.until);
         self.shared.write(source, view.deadline);
     }
 
     /// Records an order to hold a VIP. The caller sends the order.
     pub fn order_hold(&mut self, vip: IpAddr, id: HoldId, source: HoldSource, now: Instant) {
-        self.store(
+        self.store_hold(
             HoldKey { vip, id },
             OrderedHold { source, was_held: false, is_released: false },
             now,
@@ -180,40 +192,41 @@ impl KeeperView {
 
         // Give the new hold up at once if the keeper has ended, or if the source's other holds have
         // been given up. The kernel can only end all holds of a source together.
-        if view.ends_by.is_some() || self.has_keeper_ended {
-            self.give_up(source);
+        let are_others_given_up = view.ends_by.is_some();
+        if are_others_given_up || self.has_keeper_ended {
+            self.give_up_holds(source);
         }
     }
 
-    /// Records an order to release a VIP. Returns false if there is no hold left to release.
+    /// Records an order to release the newest hold of a VIP. Returns false if the VIP has no hold.
     pub fn order_release(&mut self, vip: IpAddr, now: Instant) -> bool {
-        let Some((key, hold)) = self.newest_hold(vip, HoldId(u64::MAX)) else { return false };
+        let Some((key, hold)) = self.newest_hold_up_to(vip, HoldId(u64::MAX)) else { return false };
 
-        self.store(key, OrderedHold { is_released: true, ..hold }, now);
+        self.store_hold(key, OrderedHold { is_released: true, ..hold }, now);
         true
     }
 
-    /// Records a report. Returns false if it is outdated, because the end of its hold has been reported.
+    /// Updates the stored holds with a report from the keeper. Returns false if the report is
+    /// outdated: its hold is no longer stored, because the hold's end was reported earlier.
     pub fn handle_report(&mut self, vip: IpAddr, report: KeeperReport, now: Instant) -> bool {
         match report {
             KeeperReport::Held { hold: id, .. } => {
                 self.last_answer = now;
                 let Some(&hold) = self.holds.get(&HoldKey { vip, id }) else { return false };
-                self.store(HoldKey { vip, id }, OrderedHold { was_held: true, ..hold }, now);
+                self.store_hold(HoldKey { vip, id }, OrderedHold { was_held: true, ..hold }, now);
                 true
             }
-            KeeperReport::Refused { hold, .. } => {
-                self.holds.contains_key(&HoldKey { vip, id: hold })
-            }
-            KeeperReport::Removed { hold, .. } => {
+            // A refused hold stays stored, because the keeper also sends `Removed` for it.
+            KeeperReport::Refused { hold: id, .. } => self.holds.contains_key(&HoldKey { vip, id }),
+            KeeperReport::Removed { hold: id, .. } => {
                 self.last_answer = now;
 
-                // The report also covers all earlier holds of the VIP.
-                let is_news = self.newest_hold(vip, hold).is_some();
-                while let Some((key, _)) = self.newest_hold(vip, hold) {
-                    self.forget(key);
+                // `Removed` ends the hold `id` and all earlier holds of the VIP.
+                let ends_any_hold = self.newest_hold_up_to(vip, id).is_some();
+                while let Some((key, _)) = self.newest_hold_up_to(vip, id) {
+                    self.forget_hold(key);
                 }
-                is_news
+                ends_any_hold
             }
             _ => true,
         }
@@ -224,7 +237,7 @@ impl KeeperView {
         self.has_keeper_ended = true;
         for source in HoldSource::ALL {
             if self.sources[source as usize].counts.all > 0 {
-                self.give_up(source);
+                self.give_up_holds(source);
             }
         }
     }
@@ -234,24 +247,30 @@ impl KeeperView {
         HoldSource::ALL.into_iter().filter_map(|source| self.next_check_of(source)).min()
     }
 
+    /// Returns when the daemon has to wake up to check the holds of a source. `None` if the source
+    /// has no holds.
     fn next_check_of(&self, source: HoldSource) -> Option<Instant> {
-        let Some(due) = self.response_due(source) else { return self.removal_due(source) };
+        // If the holds have been given up, the keeper has no time limit any more. What remains to
+        // be checked is whether the kernel has ended them.
+        let Some(unresponsive_at) = self.unresponsive_at(source) else {
+            return self.next_removal_check(source);
+        };
 
         let view = &self.sources[source as usize];
         if view.counts.unanswered > 0 {
-            return Some(due);
+            return Some(unresponsive_at);
         }
 
-        // The keeper owes no report, so the check is put off until after the deadline.
-        // `set_deadline` checks the keeper too, and a wake-up is only needed if it isn't called
-        // again.
-        Some(due.max(view.deadline.until + UNASKED_REPORT_TIMEOUT))
+        // All orders are answered, so the keeper only has to keep up with new deadlines. Each call
+        // of `set_deadline` checks that without a wake-up. In case no new deadline comes, wake up
+        // when the current one has expired and the keeper has had time to report the expiry.
+        Some(unresponsive_at.max(view.deadline.until + UNASKED_REPORT_TIMEOUT))
     }
 
-    /// Returns a report for each hold that the kernel has ended without the keeper.
+    /// Gives up the holds of an unresponsive keeper. Then forgets each given-up hold that the
+    /// kernel has ended, and returns a `Removed` report for it in the keeper's place.
     ///
-    /// With a fence, the holds count as ended shortly after their deadline. Without a fence, the
-    /// VIP must also have disappeared from the host, or its lifetime must have ended.
+    /// `is_present` tells whether this host still has a VIP.
     pub fn take_kernel_removals(
         &mut self,
         now: Instant,
@@ -259,103 +278,118 @@ impl KeeperView {
     ) -> Vec<(IpAddr, KeeperReport)> {
         let mut ended = Vec::new();
         for source in HoldSource::ALL {
-            if self.is_overdue(source, now) {
-                self.give_up(source);
+            if self.is_unresponsive(source, now) {
+                self.give_up_holds(source);
             }
 
+            // Skip the source unless its holds were given up (which sets `ends_by`), and it is time
+            // to check for their end.
             let SourceView { ends_by, unfenced_until, .. } = self.sources[source as usize];
             let Some(ends_by) = ends_by else { continue };
-            let is_due = self.removal_due(source).is_some_and(|due| now >= due);
+            let is_due = self.next_removal_check(source).is_some_and(|due| now >= due);
             if !is_due {
                 continue;
             }
 
-            // The fence has blocked the VIPs by now. Without a fence, they are only certain to be
-            // gone after their longest lifetime ("The kernel enforces the deadline" in
-            // docs/safety.md).
-            let took = now - (ends_by + FENCE_TOLERANCE);
+            // The deadline has passed. With a fence, that has ended all holds. Without a fence, a
+            // hold has only ended if its VIP is no longer present, or if even the longest lifetime
+            // that the kernel gives a VIP has expired.
+            let time_past_deadline = now - (ends_by + FENCE_TOLERANCE);
+            let have_lifetimes_expired = time_past_deadline >= VIP_CERTAINLY_GONE;
             let is_fenced = unfenced_until.is_none();
-            let are_all_silent = is_fenced || took >= VIP_CERTAINLY_GONE;
+            let have_all_ended = is_fenced || have_lifetimes_expired;
             for (key, hold) in &self.holds {
-                if hold.source == source && (are_all_silent || !is_present(key.vip)) {
-                    ended.push((*key, took));
+                if hold.source == source && (have_all_ended || !is_present(key.vip)) {
+                    ended.push((*key, time_past_deadline));
                 }
             }
         }
         self.next_poll = now + REMOVAL_POLL_INTERVAL;
 
         let mut reports = Vec::with_capacity(ended.len());
-        for (key, took) in ended {
-            self.forget(key);
+        for (key, time_past_deadline) in ended {
+            self.forget_hold(key);
             let why = RemovalReason::KeeperUnresponsive;
-            reports.push((key.vip, KeeperReport::Removed { hold: key.id, why, took }));
+            let report = KeeperReport::Removed { hold: key.id, why, took: time_past_deadline };
+            reports.push((key.vip, report));
         }
         reports
     }
 
-    /// Returns true if the keeper counts as frozen, and the source's holds haven't been given up yet.
-    fn is_overdue(&self, source: HoldSource, now: Instant) -> bool {
-        self.response_due(source).is_some_and(|due| now >= due)
+    /// Returns true if the keeper has failed to respond in time, so that the source's holds have to
+    /// be given up. Returns false once they have been given up.
+    fn is_unresponsive(&self, source: HoldSource, now: Instant) -> bool {
+        self.unresponsive_at(source).is_some_and(|due| now >= due)
     }
 
-    /// Returns when the keeper counts as frozen, unless it does something before. `None` if the
+    /// Returns when the keeper will count as unresponsive, unless it responds before. `None` if the
     /// source has no holds, or if they have been given up.
-    fn response_due(&self, source: HoldSource) -> Option<Instant> {
+    fn unresponsive_at(&self, source: HoldSource) -> Option<Instant> {
         let view = &self.sources[source as usize];
-        if view.counts.all == 0 || view.ends_by.is_some() {
+        let are_holds_given_up = view.ends_by.is_some();
+        if view.counts.all == 0 || are_holds_given_up {
             return None;
         }
 
-        // A healthy keeper follows a new deadline or reports the end of the old one.
-        let mut due = self.shared.followed(source) + EXPIRY_REPORT_TIMEOUT;
+        // By the end of the deadline that the keeper currently follows, it must either have moved
+        // on to a later deadline, or report that the holds have expired.
+        let mut respond_by = self.shared.followed(source) + EXPIRY_REPORT_TIMEOUT;
 
         let silent_since = view.waiting_since.max(self.last_answer);
         if view.counts.begun == 0 {
-            // The keeper follows no deadline until it has read the first order.
-            due = due.max(silent_since + FIRST_ORDER_TIMEOUT);
+            // The keeper hasn't begun any hold, so it may not follow a deadline yet. Allow it time
+            // to read the first order.
+            respond_by = respond_by.max(silent_since + FIRST_ORDER_TIMEOUT);
         }
         if view.counts.unanswered > 0 {
-            // The keeper's loop may be stuck while its other thread still follows the deadlines.
-            due = due.min(silent_since + ANSWER_TIMEOUT);
+            // Orders have a time limit of their own. The keeper's thread that answers them may be
+            // stuck while another thread still follows the deadlines.
+            respond_by = respond_by.min(silent_since + ANSWER_TIMEOUT);
         }
-        Some(due)
+        Some(respond_by)
     }
 
-    /// Returns when to check whether the kernel has ended the holds that were given up.
-    fn removal_due(&self, source: HoldSource) -> Option<Instant> {
+    /// Returns when to check whether the kernel has ended the source's given-up holds. `None` if
+    /// the holds haven't been given up.
+    fn next_removal_check(&self, source: HoldSource) -> Option<Instant> {
         let view = &self.sources[source as usize];
-        let mut due = view.ends_by? + FENCE_TOLERANCE;
+        let mut check_at = view.ends_by? + FENCE_TOLERANCE;
 
         if !self.has_keeper_ended {
             // Wait until the keeper has been silent for a moment. It may still be reporting one
             // removal after the other.
             let silent_since = view.waiting_since.max(self.last_answer);
-            due = due.max(silent_since + MIN_ANSWER_GAP);
+            check_at = check_at.max(silent_since + MIN_ANSWER_GAP);
         }
         if view.unfenced_until.is_some() {
-            // Limit the rate of checks, because without a fence each reads the host's addresses.
-            due = due.max(self.next_poll);
+            // Checking unfenced holds means listing all addresses of the host, so limit the rate.
+            check_at = check_at.max(self.next_poll);
         }
-        Some(due)
+        Some(check_at)
     }
 
-    /// Stops renewing all holds that the source has now.
-    fn give_up(&mut self, source: HoldSource) {
+    /// Withdraws the deadline from all current holds of a source, so that the keeper can't extend
+    /// them, and records by when they will end.
+    fn give_up_holds(&mut self, source: HoldSource) {
         let view = &mut self.sources[source as usize];
-        let end = self.shared.withdraw(source, view.newest_hold, view.latest);
-        view.ends_by.get_or_insert(end.max(view.waiting_since));
+        let keepers_deadline =
+            self.shared.withdraw(source, view.newest_hold, view.latest_published);
+        // If the keeper hasn't read the order for a hold yet, its deadline may be long past. The
+        // end is then dated to when the daemon began to wait for the answer.
+        view.ends_by.get_or_insert(keepers_deadline.max(view.waiting_since));
     }
 
-    /// Returns the newest hold of a VIP that isn't newer than `last`.
-    fn newest_hold(&self, vip: IpAddr, last: HoldId) -> Option<(HoldKey, OrderedHold)> {
+    /// Returns the newest hold of a VIP whose ID is at most `last`.
+    fn newest_hold_up_to(&self, vip: IpAddr, last: HoldId) -> Option<(HoldKey, OrderedHold)> {
         let keys = HoldKey { vip, id: HoldId(0) }..=HoldKey { vip, id: last };
         let newest = self.holds.range(keys).next_back();
         newest.map(|(key, hold)| (*key, *hold))
     }
 
-    /// Adds or replaces a hold, and keeps the counts right.
-    fn store(&mut self, key: HoldKey, hold: OrderedHold, now: Instant) {
+    /// Adds or replaces a hold, and updates the counts of its source.
+    fn store_hold(&mut self, key: HoldKey, hold: OrderedHold, now: Instant) {
         let view = &mut self.sources[hold.source as usize];
+        // The wait for the keeper's answer begins now, unless an earlier order is still unanswered.
         if view.counts.unanswered == 0 {
             view.waiting_since = now;
         }
@@ -366,13 +400,16 @@ impl KeeperView {
         }
     }
 
-    fn forget(&mut self, key: HoldKey) {
+    /// Removes a hold that has ended, and updates the counts of its source.
+    fn forget_hold(&mut self, key: HoldKey) {
         let Some(hold) = self.holds.remove(&key) else { return };
         let view = &mut self.sources[hold.source as usize];
         view.counts.remove(hold);
 
-        // When all holds that were given up have ended, the keeper may have a deadline again.
-        if view.counts.all == 0 && view.ends_by.is_some() {
+        // The keeper gets no deadlines while a source has given-up holds. Resume publishing them
+        // when the last of those holds has ended.
+        let were_holds_given_up = view.ends_by.is_some();
+        if view.counts.all == 0 && were_holds_given_up {
             view.ends_by = None;
             self.publish_deadline(hold.source);
         }

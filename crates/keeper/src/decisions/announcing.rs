@@ -181,7 +181,7 @@ impl VipKeeper {
             self.queue_report(KeeperReport::Conflict { mac });
         }
 
-        // There are only announcements during a hold.
+        // Defend the VIP by announcing it. Without a hold, there is no schedule and no defence.
         let Some(announcing) = &mut self.announcing else { return };
         if self.claims.start_defence(now) {
             announcing.send_by(now);
@@ -204,14 +204,15 @@ impl VipKeeper {
         }
     }
 
-    /// Begins the probes that the daemon has ordered. A host that has answered earlier ones is
-    /// reported again, or it would seem to be gone.
+    /// Begins the probes that the daemon has ordered. Forgets which hosts were reported for
+    /// claiming the VIP, because the daemon takes a host that isn't reported again for gone.
     pub(super) fn start_probing(&mut self, now: Instant) {
         self.probing = Some(FrameSchedule::probe(now));
         self.claims.reported.clear();
         self.queue_report(KeeperReport::Probing);
     }
 
+    /// Restarts the announcements of a held VIP, and the probes for other hosts that use the VIP.
     pub(super) fn start_announcing(&mut self, now: Instant) {
         self.needs_reply_form = false;
         self.claims.is_defence_due = false;
@@ -241,6 +242,7 @@ impl VipKeeper {
             return Some(KeeperAction::SendFrame(kind));
         }
 
+        // `watching` schedules the probes during a hold, `probing` those ordered by the daemon.
         for probes in [&mut self.watching, &mut self.probing].into_iter().flatten() {
             if probes.is_due(now) {
                 probes.on_frame_sent(now);
@@ -250,8 +252,11 @@ impl VipKeeper {
         None
     }
 
-    /// Returns the next frame of the announcement that is due. An announcement has up to three: a
-    /// defence, the usual frame, and for IPv4 an ARP reply. The schedule advances with the last.
+    /// Returns the next frame of the announcement that is due, one frame for each call.
+    ///
+    /// The order is `Defend` (only after a conflict), `Announce`, and `AnnounceReply` (only for
+    /// IPv4). The schedule only advances with the last frame, so the announcement stays due until
+    /// all of its frames have been returned.
     fn next_announcement(&mut self, now: Instant) -> Option<FrameKind> {
         let schedule = self.announcing.as_mut()?;
         if !schedule.is_due(now) {
@@ -303,8 +308,9 @@ impl NodeAddressDefence {
 
     /// Handles another machine's claim. Returns true if it has to be reported to the daemon.
     pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) -> bool {
-        // A machine that claims the address soon after our start had it first. This node doesn't
-        // defend the address for as long as such claims keep coming.
+        // At first, `yields_until` is shortly after this node's start. A machine that claims the
+        // address by then had it first, so this node yields, and each further claim prolongs the
+        // yielding. Any other claim is answered with an announcement.
         if now < self.yields_until {
             self.yields_until = now + CLAIM_EXPIRY;
         } else {

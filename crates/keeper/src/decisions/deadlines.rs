@@ -196,13 +196,13 @@ impl Deadlines {
         }
     }
 
-    /// Handles an order to hold a VIP.
+    /// Records a new hold, and starts to follow the deadline of its source.
     pub fn begin_hold(&mut self, source: HoldSource, hold: HoldId, is_ipv6: bool) {
         let state = &mut self.sources[source as usize];
         state.newest = state.newest.max(hold);
 
-        // Make the daemon's deadline due for reading at once, before the VIP is added: the new hold
-        // may come with an earlier deadline. `NEVER` is a placeholder until that read.
+        // Plan to read the daemon's deadline at once, even if the source is already followed: the
+        // new hold may come with an earlier deadline. `NEVER` is a placeholder until that read.
         let followed = state.followed.get_or_insert(Followed {
             deadline: Deadline { until: Instant::NEVER, is_fenced: false },
             is_fence_wanted: false,
@@ -217,7 +217,9 @@ impl Deadlines {
             if is_ipv6 { &mut followed.families.ipv6 } else { &mut followed.families.ipv4 };
         if !*is_family_used {
             *is_family_used = true;
-            state.timer = None; // the timer wasn't renewed for this family
+            // The fence's timer is only renewed for IP families that are in use. Forget its end, so
+            // that it gets renewed for the new family too.
+            state.timer = None;
         }
     }
 
@@ -234,7 +236,8 @@ impl Deadlines {
 
         if followed.had_long_lifetime && !allows_long_lifetime {
             followed.had_long_lifetime = false;
-            // A deadline that doesn't rely on the fence can be followed now.
+            // Read the daemon's deadline again at once. If it doesn't rely on the fence, it
+            // couldn't be followed while VIPs had long lifetimes.
             followed.look_at = AT_ONCE;
         }
     }
@@ -244,7 +247,8 @@ impl Deadlines {
         self.sources[source as usize].followed.is_some_and(|followed| now >= followed.look_at)
     }
 
-    /// Returns when the next source is due. No hold expires before.
+    /// Returns the earliest time at which a source's deadline has to be read again. No hold expires
+    /// before that time.
     pub fn next_look(&self) -> Option<Instant> {
         self.sources.iter().filter_map(|state| Some(state.followed?.look_at)).min()
     }
@@ -283,8 +287,7 @@ impl Deadlines {
         };
         debug_assert!(followed.deadline.until <= ordered.until, "only the daemon extends a hold");
 
-        // Under a working fence the VIPs may get long lifetimes, so assume from now on that they
-        // have.
+        // An enforced, fenced deadline allows long lifetimes. Assume that the VIPs get them.
         if is_enforced && followed.deadline.is_fenced {
             followed.had_long_lifetime = true;
         }
@@ -303,7 +306,8 @@ impl Deadlines {
     /// Renews the fence's timer of a source unless it is up to date, and plans when to read the
     /// daemon's deadline again.
     ///
-    /// `send` returns the end of the timer afterwards, or `None` if it doesn't run.
+    /// `send` carries the renewal out. It returns the timer's new end, or `None` if the timer isn't
+    /// running.
     pub fn renew(
         &mut self,
         source: HoldSource,
@@ -314,7 +318,8 @@ impl Deadlines {
         let Some(Followed { deadline, families, .. }) = state.followed else { return };
         let until = deadline.until;
 
-        // The timer must never outlast the deadline (docs/safety.md, "The idea", point 3).
+        // The fence only offers a fixed set of timeouts. Choose the longest that ends by the
+        // deadline, because the timer must never outlast the deadline (docs/safety.md).
         let longest_timeout = renewal_timeouts(self.max_holds[source as usize])
             .take_while(|timeout| now + *timeout <= until)
             .last();
@@ -325,6 +330,7 @@ impl Deadlines {
             let is_up_to_date = state.is_timer_valid_beyond(wanted_end - MAX_TIMER_DELAY);
             if !is_up_to_date {
                 state.set_timer(send(Renewal { source, timeout, families }));
+                // If the renewal didn't have the wanted effect, a transaction must start the timer.
                 state.needs_start = !state.is_timer_valid_beyond(wanted_end - MAX_TICK);
             }
         }
@@ -347,6 +353,8 @@ impl Deadlines {
         HoldSource::ALL.map(|source| self.limits_of(source))
     }
 
+    /// Returns which holds of a source have expired, what would end a new VIP if the keeper froze,
+    /// and whether the VIPs may have long lifetimes.
     fn limits_of(&self, source: HoldSource) -> SourceLimits {
         let state = &self.sources[source as usize];
         let expired = state.expired;
@@ -358,8 +366,8 @@ impl Deadlines {
         let is_starting = self
             .pending
             .is_some_and(|pending| pending.transaction.timers[source as usize].is_some());
-        // Every timer ends after time zero, so this only asks for a timer that ends by the
-        // deadline.
+        // A timer is safe if it ends by the deadline. It may end however early, so the lower bound
+        // is time zero.
         let has_safe_timer = state.is_timer_valid_beyond(Instant::default()) && !is_starting;
         let protection = match self.health {
             FenceHealth::Working if has_safe_timer => Protection::Timer,
@@ -367,6 +375,8 @@ impl Deadlines {
             _ => Protection::Missing,
         };
 
+        // Long lifetimes need a working fence, and a deadline that relies on the fence. `follow`
+        // sets `had_long_lifetime` once it has accepted such a deadline.
         let has_long_lifetime = self.health == FenceHealth::Working
             && followed.is_fence_wanted
             && followed.had_long_lifetime;
@@ -395,6 +405,7 @@ impl Deadlines {
         }
 
         let kind = self.due_transaction(has_tables, has_changes, now)?;
+        // Recreating the tables gives a failed fence a new chance. The result decides its health.
         if kind == TransactionKind::Recreate && self.health != FenceHealth::Working {
             self.health = FenceHealth::Untested;
         }
@@ -453,7 +464,8 @@ impl Deadlines {
             state.plan_look(now);
         }
 
-        // Taking VIPs out of a failed fence doesn't show that the fence works again.
+        // A `Clear` only takes VIPs out of a failed fence, and doesn't show whether the fence
+        // works. Leave the fence marked as failed, and only delay the next `Clear`.
         if transaction.kind == TransactionKind::Clear
             && let FenceHealth::Failed { clear_at, .. } = &mut self.health
         {
@@ -475,7 +487,9 @@ impl Deadlines {
         errno
     }
 
-    /// Returns when a fence that has failed may need its next transaction.
+    /// Returns when a failed fence may need its next transaction: to take VIPs out (`clear_at`), or
+    /// to create the tables again (`retry_at`). `None` if the fence hasn't failed, or while a
+    /// transaction is pending.
     pub fn next_transaction_time(&self, now: Instant) -> Option<Instant> {
         let FenceHealth::Failed { retry_at, clear_at } = self.health else { return None };
         let next = if now < clear_at { clear_at.min(retry_at) } else { retry_at };
@@ -499,21 +513,26 @@ impl SourceState {
         }
     }
 
-    /// Adds the time for which the fence has been closed, when it opens again.
+    /// Adds to `silence` how long the fence has been blocking held VIPs. Called when a transaction
+    /// has restarted the fence's timer.
     fn count_silence(&mut self, now: Instant) {
         if let Some(followed) = self.followed
             && let Some(closes_at) = followed.closes_at
         {
-            self.silence += now - closes_at; // zero if the fence is still open
+            // The subtraction saturates at zero if `closes_at` is still in the future.
+            self.silence += now - closes_at;
         }
     }
 
-    /// Records that a transaction has started the timer, which was meant to run `until` then.
+    /// Records that a transaction has started the fence's timer. `until` is the timer's intended
+    /// end, and `took` is the duration of the transaction.
     fn on_timer_started(&mut self, until: Instant, took: Duration) {
-        // The kernel got a relative time, so the timer is late by up to what the transaction took.
+        // The kernel began to count the timeout at some moment during the transaction, so the timer
+        // may end up to `took` late.
         let mut end = TimerEnd { earliest: until, latest: until + took };
 
-        // A renewal may have come after the transaction, and made the timer shorter or longer.
+        // Widen the range to include the end that was known before. That end may be from a renewal
+        // which reached the kernel after the transaction.
         if let Some(renewed) = self.timer {
             end.earliest = end.earliest.min(renewed.earliest);
             end.latest = end.latest.max(renewed.latest);
@@ -523,6 +542,8 @@ impl SourceState {
         self.needs_start = false;
     }
 
+    /// Stores when the fence's timer ends. If the timer doesn't run (`None`), `closes_at` keeps its
+    /// value, which tells since when the fence has been closed.
     fn set_timer(&mut self, timer: Option<TimerEnd>) {
         self.timer = timer;
         if let Some(timer) = timer

@@ -71,9 +71,11 @@ impl VipKeeper {
         } else {
             self.fence.next = self.fence.current;
         }
-        self.idle_until = Instant::default(); // an action may have waited for the fence
+        // End the idle time, because adding or removing the VIP may have waited for this change.
+        self.idle_until = Instant::default();
     }
 
+    /// Returns the entry that the VIP should have in the fence after a transaction of this kind.
     fn entry_after(&self, kind: TransactionKind) -> Option<FenceEntry> {
         match kind {
             TransactionKind::Update | TransactionKind::Recreate => self.wanted_entry(),
@@ -82,11 +84,11 @@ impl VipKeeper {
         }
     }
 
-    /// Returns how the fence should treat the VIP now.
+    /// Returns how the fence should treat the VIP now. An entry with a `source` lets packets pass
+    /// while that source's timer runs. An entry without a `source` always blocks.
     ///
-    /// Another interface may have a copy of the VIP, now or later. While this node doesn't hold
-    /// the VIP, other machines must not find the copy. But packets for it may arrive: a load
-    /// balancer sends them to its servers, and kube-proxy handles those of local Pods.
+    /// If another interface has a copy of the VIP, only ARP is blocked. Other machines then can't
+    /// find the copy, but it still gets the packets from a load balancer or from local Pods.
     fn wanted_entry(&self) -> Option<FenceEntry> {
         let VipPresence { foreign, has_copy, .. } = self.last_seen;
         let has_ended = self.hold.is_none() || self.ending.is_some();
@@ -96,8 +98,9 @@ impl VipKeeper {
             Guard::Held(..) if has_copy && has_ended => Some(block_arp),
             Guard::Held(source, _) => Some(FenceEntry { source: Some(source), only_arp: has_copy }),
             Guard::Blocked => Some(FenceEntry { source: None, only_arp: has_copy }),
-            // An address of another program is none of our business.
+            // Don't block a VIP that another program has added, or that is no longer configured.
             Guard::Unneeded if foreign || self.not_configured => None,
+            // Block ARP even without a hold, because a copy may appear at any time.
             Guard::Unneeded => Some(block_arp),
         }
     }
@@ -161,7 +164,9 @@ impl VipKeeper {
     /// for a copy of the VIP on another interface. The VIP's removal has to wait for the fence,
     /// because the next holder may begin as soon as the removal is reported.
     pub(super) fn has_open_copy(&self) -> bool {
+        // Waiting is only useful while the fence guards the VIP.
         let is_fenced = self.is_within_deadline() && !self.is_held_without_fence();
+        // An entry with a `source` lets packets pass while that source's timer runs.
         let entries = [self.fence.current, self.fence.next];
         let may_pass = entries.iter().flatten().any(|entry| entry.source.is_some());
 

@@ -24,15 +24,15 @@ pub(super) struct EndingHold {
 }
 
 impl VipKeeper {
-    /// Replaces the current hold with a newer one, or refuses the order.
+    /// Replaces the current hold with the ordered one. Refuses the order if its ID isn't newer than
+    /// all known holds, or if the VIP can't be held now.
     pub(super) fn handle_hold_order(&mut self, id: HoldId, source: HoldSource, now: Instant) {
         let newest_known = self.last_ended.max(self.hold.map(|current| current.id));
         if newest_known.is_some_and(|newest| id <= newest) {
             let why = RefusalReason::AlreadyEnded;
             self.queue_report(KeeperReport::Refused { hold: id, why });
-            // The daemon waits for a `Removed` even for a refused hold. Without a current hold,
-            // cause that report here. With a current hold, its later `Removed` covers the refused
-            // hold too.
+            // The daemon waits for a `Removed` even for a refused hold, and `release_hold` causes
+            // that report. If there is a current hold, its own `Removed` will cover both holds.
             if self.hold.is_none() {
                 self.release_hold(id, RemovalReason::Released, now);
             }
@@ -49,6 +49,7 @@ impl VipKeeper {
             add_attempts: 0,
         });
 
+        // These checks come after storing the hold, because `refuse_hold` acts on the stored hold.
         if self.not_configured {
             self.refuse_hold(RefusalReason::NotConfigured, now);
         } else if self.is_stopping {
@@ -62,22 +63,26 @@ impl VipKeeper {
         self.limits = limits;
         self.expire_hold(now);
 
-        // If the fence no longer protects the VIP, its lifetime is shortened at once.
+        // If the VIP has a long lifetime in the kernel, but the new limits only allow a short one,
+        // renew the VIP at once to shorten its lifetime.
         if self.has_long_lifetime && self.vip_lifetime() < ADDRESS_LIFETIME {
             self.renew_at = now;
         }
     }
 
-    /// Ends the current hold. The daemon gets a report even if the order to hold the VIP never
-    /// arrived, because it waits for one.
+    /// Ends the current hold, and arranges a `Removed` report that covers the hold `id`. The daemon
+    /// waits for that report even if the keeper has never begun this hold.
     pub(super) fn release_hold(&mut self, id: HoldId, why: RemovalReason, now: Instant) {
+        // If the hold has already expired, report the expiry as the reason instead of `why`.
         self.expire_hold(now);
         self.end_hold(why, now);
 
         let newest = self.last_ended.map_or(id, |ended| ended.max(id));
         self.last_ended = Some(newest);
 
-        // One report covers all holds up to the newest. A dump first verifies that the VIP is gone.
+        // A `Removed` report also covers all earlier holds, so only the newest ID is reported. If
+        // no hold is ending yet, a dump of the host's addresses must first show that the VIP is
+        // gone.
         match &mut self.ending {
             Some(ending) => ending.id = newest,
             None => {
@@ -91,8 +96,8 @@ impl VipKeeper {
     pub(super) fn end_hold(&mut self, why: RemovalReason, now: Instant) {
         let Some(current) = self.hold.take() else { return };
 
-        // Close the connections if the VIP is given up for good. If only the link is down, they
-        // stay open: clients wouldn't get the resets, and this node may get the VIP back.
+        // Close the VIP's connections, unless the hold may only be ending because the link is down.
+        // Without a link, clients wouldn't get the resets, and this node may get the VIP back.
         let is_final = self.is_stopping || self.not_configured || self.has_link();
         if current.is_held && why.ends_connections() && is_final {
             self.closing = Closing::Needed;
@@ -109,6 +114,7 @@ impl VipKeeper {
         if !is_known_present {
             self.needs_dump = true;
         }
+        // Cancel any pause after a kernel error, so that the removal isn't delayed.
         self.retry_at = now;
 
         self.announcing = None;

@@ -90,8 +90,8 @@ impl KeeperLifecycle {
             }
             KeeperInput::ReportSent => self.reports.remove_sent(),
             KeeperInput::SocketFull(true) => self.reports.block(),
-            // If reports were dropped while the socket was full, send the fence's state again.
-            // Other reports needn't be repeated, because their events happen again.
+            // The socket has space again. If reports were dropped, repeat the fence's state, which
+            // is otherwise only reported when it changes.
             KeeperInput::SocketFull(false) => {
                 let were_reports_dropped = self.reports.unblock();
                 if were_reports_dropped && let Some(errno) = self.fence_errno {
@@ -119,6 +119,7 @@ impl KeeperLifecycle {
             return KeeperAction::SendFrame(kind);
         }
 
+        // If the kernel doesn't report the end of the killed daemon in time, assume its end.
         let has_kill_timed_out =
             self.was_killed && self.kill_time().is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT);
         if has_kill_timed_out {
@@ -137,6 +138,8 @@ impl KeeperLifecycle {
         }
 
         if let Some(ended_at) = self.daemon_ended_at {
+            // Exit when the VIPs are gone and all exit notices are sent. If a VIP can't be removed,
+            // stop trying after `MAX_VIP_LIFETIME`.
             let gone = self.vacated_at.is_some();
             let is_finished = gone && self.next_notice_time().is_none();
             if is_finished || now >= ended_at + MAX_VIP_LIFETIME {
@@ -170,6 +173,7 @@ impl KeeperLifecycle {
 
     /// Returns when to send the next exit notice. `None` until all VIPs are gone, and after the last.
     fn next_notice_time(&self) -> Option<Instant> {
+        // The node address is only defended if there are peers.
         let has_peers = self.node_address.is_some();
         if !has_peers {
             return None;
@@ -205,9 +209,11 @@ impl Default for ReportQueue {
 }
 
 impl ReportQueue {
+    /// Queues a report. If the queue is full, an older report is dropped to make room.
     pub(super) fn push(&mut self, report: FromKeeper) {
         if self.queue.len() >= MAX_QUEUED_REPORTS {
-            // The daemon waits for `Removed`, so one is only dropped if there is nothing else.
+            // Drop the oldest report that isn't a `Removed`, because the daemon waits for each
+            // `Removed`. If there are no other reports, drop the oldest `Removed`.
             let oldest_other = self.queue.iter().position(|queued| {
                 !matches!(queued, FromKeeper::Vip(_, KeeperReport::Removed { .. }))
             });

@@ -105,7 +105,7 @@ pub struct VipKeeper {
     /// A request that the kernel has not answered yet.
     pending_task: Option<KernelTask>,
     /// The kernel has answered a removal since the last dump.
-    was_removed: bool,
+    was_removal_answered: bool,
     closing: Closing,
     /// When another program removed the VIP during a hold.
     lost_since: Option<Instant>,
@@ -215,6 +215,7 @@ impl VipKeeper {
 
     /// Records an input. Call [`Self::next_action`] afterwards.
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
+        // Any input may make an action due, so forget how long there was nothing to do.
         self.idle_until = Instant::default();
 
         match input {
@@ -234,6 +235,7 @@ impl VipKeeper {
             KeeperInput::NewMac => self.announce_if_held(now),
             KeeperInput::KernelAnswer(errno) => self.on_kernel_answer(errno, now),
             KeeperInput::AddressesDumped(seen) => self.on_dump(seen, now),
+            // Another program has deleted the fence's table, which is reported as "not found".
             KeeperInput::FenceLost => {
                 self.report_kernel_error(KernelTask::Fence, libc::ENOENT, now)
             }
@@ -275,8 +277,8 @@ impl VipKeeper {
     }
 
     fn on_connections_closed(&mut self) {
-        // Don't overwrite `Needed`. It stands for a new request, while this result is for an
-        // earlier one.
+        // `Needed` means that closing was requested again in the meantime. That request has yet to
+        // be carried out, so it must not be marked as done.
         if self.closing != Closing::Needed {
             self.closing = Closing::Done;
         }
@@ -325,6 +327,7 @@ impl VipKeeper {
         }
 
         let wake_at = self.next_wake_time(now);
+        // Let calls before `wake_at` return early. The default, time zero, turns that shortcut off.
         self.idle_until = wake_at.unwrap_or_default();
         KeeperAction::Wait(wake_at)
     }
@@ -334,6 +337,7 @@ impl VipKeeper {
         if self.pending_task.is_some() {
             return None;
         }
+        // After a failed dump or removal, all requests pause except for a renewal that is due.
         if now < self.retry_at {
             return self.renew_without_dump(now);
         }
@@ -344,8 +348,8 @@ impl VipKeeper {
             return Some(KeeperAction::DumpAddresses);
         };
 
-        // Wait until the fence silences any copy of the VIP on another interface. Otherwise this
-        // host would answer ARP for a VIP that it no longer holds (docs/safety.md).
+        // After the end of a hold, wait until the fence blocks any copy of the VIP on another
+        // interface. Otherwise this host would answer ARP for a VIP that it no longer holds.
         if self.has_open_copy() {
             return None;
         }
@@ -360,13 +364,14 @@ impl VipKeeper {
             return None;
         }
 
-        // A new hold only begins when the VIP of the last one is gone.
+        // Add or renew the VIP for the current hold, unless an earlier hold is still ending.
         if let Some(current) = self.hold
             && self.ending.is_none()
         {
             return self.next_hold_action(current, seen, now);
         }
 
+        // The VIP is unwanted. If it is present, remove it once its connections have been closed.
         let is_closing_connections = self.closing_until().is_some_and(|until| now < until);
         if !seen.ours || is_closing_connections {
             return None;
@@ -374,13 +379,15 @@ impl VipKeeper {
         Some(self.request_change(AddressChange::Remove))
     }
 
-    /// Returns what the kernel has, or `None` if that has to be read again.
+    /// Returns whether and from whom this host has the VIP. `None` if that knowledge is missing or
+    /// outdated, so that the host's addresses have to be dumped again.
     fn fresh_presence(&self, now: Instant) -> Option<VipPresence> {
         let is_outdated = self.needs_dump || now >= self.dump_at;
         if is_outdated { None } else { self.seen }
     }
 
-    /// Completes the end of a hold, now that the kernel doesn't list our VIP.
+    /// Handles that the kernel doesn't list our VIP. Unless the VIP is about to be added, takes it
+    /// out of the fence, and reports the removal if a hold is ending.
     fn on_vip_absent(&mut self, seen: VipPresence, now: Instant) {
         let is_vip_wanted = self.hold.is_some() && self.ending.is_none();
         if is_vip_wanted {
@@ -394,7 +401,8 @@ impl VipKeeper {
         }
     }
 
-    /// Returns until when the removal waits for the end of the connections. Never beyond the deadline.
+    /// Returns until when the VIP's removal waits for its connections to be closed. `None` if none
+    /// are being closed, or if the hold's deadline has passed, which allows no more waiting.
     fn closing_until(&self) -> Option<Instant> {
         let Closing::Running { until } = self.closing else { return None };
         self.is_within_deadline().then_some(until)
@@ -405,14 +413,15 @@ impl VipKeeper {
     fn renew_without_dump(&mut self, now: Instant) -> Option<KeeperAction> {
         let is_due = self.is_holding() && now >= self.renew_at;
         let has_dump = self.seen.is_some();
-        // Never renew if another program had added the VIP: the renewal would take its address
-        // over.
+        // With a dump, the usual path renews the VIP. If the last dump showed the VIP as foreign, a
+        // renewal would take over another program's address.
         if !is_due || has_dump || self.last_seen.foreign {
             return None;
         }
 
         self.needs_dump = true;
-        self.lost_since = None; // a renewal also adds a missing VIP
+        // The VIP no longer counts as lost, because a renewal also adds a VIP that is missing.
+        self.lost_since = None;
         Some(self.request_change(AddressChange::Renew))
     }
 
@@ -430,6 +439,8 @@ impl VipKeeper {
             return self.change_after_fence(current, AddressChange::Renew);
         }
 
+        // Another program has added the VIP to this host. End the hold, and choose the next action
+        // anew without it.
         if seen.foreign {
             if current.is_held {
                 self.end_hold(RemovalReason::Foreign, now);
@@ -452,8 +463,8 @@ impl VipKeeper {
         self.change_after_fence(current, AddressChange::Add)
     }
 
-    /// Returns when the VIP disappeared. If it was restored since, but never stayed for the
-    /// length of a hold, this is when it first disappeared.
+    /// Returns since when another program has been removing the VIP, or `None` if the VIP isn't
+    /// missing. A loss within `max_hold` of the last restoration continues the earlier loss.
     fn first_lost(&self) -> Option<Instant> {
         let lost_at = self.lost_since?;
         match self.last_restored {
@@ -464,8 +475,8 @@ impl VipKeeper {
         }
     }
 
-    /// Returns true if another node should have the VIP, because this one could not put it back
-    /// for the length of a hold.
+    /// Returns true if the VIP should be left to a peer, because it has kept disappearing from this
+    /// host for `max_hold`.
     fn cannot_restore(&self, now: Instant) -> bool {
         self.config.has_peers
             && self.first_lost().is_some_and(|first| now >= first + self.config.max_hold)
@@ -497,20 +508,21 @@ impl VipKeeper {
 
     /// Returns the lifetime for a VIP with a fence, in whole seconds as the kernel needs it.
     ///
-    /// The VIP is renewed when half of its lifetime is left. That half must be longer than
-    /// `longest_stall`, or the VIP would expire during a stall that its hold survives.
+    /// The lifetime is more than twice `longest_stall`, because the VIP is only renewed when half
+    /// of the lifetime is left, and must not expire if this process stalls just then.
     fn long_lifetime(&self) -> Duration {
         let whole_seconds = Duration::from_secs((self.longest_stall * 2).as_secs() + 1);
         whole_seconds.clamp(ADDRESS_LIFETIME, LONGEST_ADDRESS_LIFETIME)
     }
 
+    /// Records that a change of the VIP awaits the kernel's answer, and returns the action for it.
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
         debug_assert!(self.pending_task.is_none(), "one request to the kernel at a time");
 
         if change != AddressChange::Remove {
             debug_assert!(self.hold.is_some(), "only a hold adds or renews a VIP");
-            // Assume a long lifetime as soon as it is requested, to be safe. After a request for a
-            // short lifetime, the flag is only cleared when the kernel has confirmed the change.
+            // `has_long_lifetime` must be true whenever the kernel may use a long lifetime. It is
+            // therefore set with the request, but not cleared before the kernel has answered.
             self.requested_lifetime = self.vip_lifetime();
             if self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME {
                 self.has_long_lifetime = true;
@@ -525,6 +537,7 @@ impl VipKeeper {
         KeeperAction::ChangeAddress(change)
     }
 
+    /// Handles the kernel's answer to the pending request. `errno` is 0 for success.
     fn on_kernel_answer(&mut self, errno: i32, now: Instant) {
         let Some(task) = self.pending_task.take() else { return };
         self.expire_hold(now);
@@ -532,11 +545,13 @@ impl VipKeeper {
         match (task, errno) {
             (KernelTask::Add | KernelTask::Renew, 0) => self.on_vip_present(now),
             (KernelTask::Remove, _) => {
-                // Only a dump proves that the VIP is gone.
+                // Whatever the answer, only a dump of the host's addresses proves that the VIP is
+                // gone. Clearing `seen` causes that dump.
                 self.seen = None;
-                self.was_removed = true;
+                self.was_removal_answered = true;
             }
             (KernelTask::Add, libc::EEXIST) => self.on_vip_exists(now),
+            // After any other error, the VIP's presence is unknown until the next dump.
             _ => self.seen = None,
         }
 
@@ -558,7 +573,8 @@ impl VipKeeper {
             KernelTask::Add => self.restore_at = now + MIN_RESTORE_INTERVAL,
             KernelTask::Renew => self.renew_at = now + MIN_RESTORE_INTERVAL,
             KernelTask::Remove | KernelTask::Dump => self.retry_at = now + KERNEL_RETRY_INTERVAL,
-            KernelTask::Fence | KernelTask::Redirect => {} // have their own inputs
+            // These tasks never get here. They fail with `FenceLost` and `RedirectFailed`.
+            KernelTask::Fence | KernelTask::Redirect => {}
         }
 
         // An interrupted dump isn't reported as an error. Interruptions are normal while thousands
@@ -574,12 +590,14 @@ impl VipKeeper {
         self.seen = Some(VipPresence { ours: true, ..self.last_seen });
         self.has_long_lifetime = self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
 
-        // The fence may have failed since the request. Then the lifetime is shortened at once.
+        // The allowed lifetime shrinks if the fence has failed since the request. In that case,
+        // renew the VIP at once to give it the shorter lifetime.
         let is_too_long = self.requested_lifetime > self.vip_lifetime();
         self.renew_at = if is_too_long { now } else { self.next_renewal(now) };
 
         let Some(current) = &mut self.hold else { return };
         if !current.is_held {
+            // The VIP is present for the first time in this hold.
             current.is_held = true;
             current.held_since = now;
             let took = now - current.ordered_at;
@@ -587,6 +605,7 @@ impl VipKeeper {
             self.queue_report(report);
             self.start_announcing(now);
         } else if let Some(lost_since) = self.lost_since {
+            // The VIP is back after another program had removed it.
             self.last_restored = self
                 .first_lost()
                 .map(|first_lost_at| Restoration { first_lost_at, restored_at: now });
@@ -602,7 +621,8 @@ impl VipKeeper {
     fn next_renewal(&self, now: Instant) -> Instant {
         let period_nanos = (self.requested_lifetime / 2).as_nanos() as u64;
 
-        // There may be thousands of Services, so their ticks are shifted against each other.
+        // Shift the ticks of a Service's VIP by a hash of the VIP, so that thousands of Services
+        // aren't all renewed at the same moment.
         let slot = if self.config.is_service {
             fingerprint(octets(self.config.address).into_iter()) % RENEWAL_SLOTS
         } else {
@@ -614,8 +634,9 @@ impl VipKeeper {
         now + Duration::from_nanos(period_nanos - nanos_since_tick)
     }
 
-    /// Handles an addition that failed because the VIP exists, although the last dump didn't
-    /// contain it.
+    /// Handles an addition that failed because the VIP exists, although the last dump of the host's
+    /// addresses didn't contain it. Clearing `seen` causes another dump and another attempt. After
+    /// too many attempts, a new hold is refused, while a running hold only retries more slowly.
     fn on_vip_exists(&mut self, now: Instant) {
         self.seen = None;
 
@@ -632,6 +653,7 @@ impl VipKeeper {
         }
     }
 
+    /// Records what a dump of the host's addresses has shown about the VIP.
     fn on_dump(&mut self, seen: VipPresence, now: Instant) {
         self.pending_task = None;
         self.seen = Some(seen);
@@ -642,11 +664,11 @@ impl VipKeeper {
         }
         self.last_seen = seen;
 
-        if self.was_removed && seen.ours {
-            // The kernel has answered the removal, but the VIP still exists.
+        if self.was_removal_answered && seen.ours {
+            // The last removal had no effect. Pause before trying again.
             self.retry_at = now + KERNEL_RETRY_INTERVAL;
         }
-        self.was_removed = false;
+        self.was_removal_answered = false;
 
         if seen.ours {
             self.lost_since = None;
@@ -670,7 +692,8 @@ impl VipKeeper {
         if is_news {
             self.queue_report(KeeperReport::Link { up: link.is_up });
             if link.is_up {
-                self.announce_if_held(now); // the cable may be in another switch now
+                // Announce the VIP again, because the cable may lead to another switch now.
+                self.announce_if_held(now);
             }
         }
         if !link.is_present {

@@ -60,11 +60,13 @@ pub(super) struct FrameBudget {
 }
 
 impl FrameBudget {
-    /// Refills the budget if that is due. Returns the time of the next refill if no frame is left.
+    /// Refills the budget of frames if that is due. Returns the time of the next refill if no frame
+    /// is left. `scale` makes refills both larger and rarer, which leaves the rate unchanged.
     fn exhausted_until(&mut self, now: Instant, scale: u32) -> Option<Instant> {
         if now >= self.refill_at {
             if self.left > 0 {
-                self.first_row = 0; // no VIP is still waiting for its turn
+                // Frames were left over, so no VIP had to wait and needs to go first.
+                self.first_row = 0;
             }
             self.left = MAX_FRAMES * scale;
             self.refill_at = now + FRAME_INTERVAL * scale;
@@ -72,6 +74,7 @@ impl FrameBudget {
         (self.left == 0).then_some(self.refill_at)
     }
 
+    /// Counts a frame. If it was the last of the budget, the next turn begins with this `row`.
     fn on_frame_sent(&mut self, row: usize) {
         self.left = self.left.saturating_sub(1);
         if self.left == 0 {
@@ -86,21 +89,24 @@ impl Keeper {
         loop {
             let started = clock::now();
             let has_many_vips = self.rows.len() > MAX_QUICK_VIPS;
-            let change_time = if has_many_vips {
+            // With many VIPs, limit the time spent on adding, renewing and removing them, so that
+            // the daemon's next orders are read soon.
+            let change_budget = if has_many_vips {
                 self.config.shortest_hold() / CHANGE_TIME_FRACTION
             } else {
                 Duration::MAX
             };
 
-            let wake_at = match self.run_actions(change_time) {
+            let wake_at = match self.run_actions(change_budget) {
                 NextStep::Exit { are_vips_gone } => return are_vips_gone,
                 NextStep::WaitUntil(wake_at) => wake_at,
             };
 
-            // Leave time for the daemon, which has a lower priority.
+            // Sleep for up to twice as long as the work took. The daemon has a lower priority, and
+            // might otherwise get no CPU time.
             if has_many_vips {
                 let took = clock::now() - started;
-                std::thread::sleep((took * 2).min(MAX_PAUSE * self.scale()));
+                std::thread::sleep((took * 2).min(MAX_PAUSE * self.turn_scale()));
             }
 
             if let Err(e) = self.wait_for_events(wake_at) {
@@ -115,14 +121,15 @@ impl Keeper {
     /// Returns the factor for the pause between turns and for the frames in each turn: the number
     /// of VIPs in thousands, rounded up. Each turn looks at all VIPs, so many VIPs need fewer,
     /// larger turns.
-    fn scale(&self) -> u32 {
+    fn turn_scale(&self) -> u32 {
         self.rows.len().div_ceil(VIPS_PER_SCALE_STEP).max(1) as u32
     }
 
-    /// Carries out all actions that are due. Changes of VIPs may take `change_time` in all.
-    fn run_actions(&mut self, mut change_time: Duration) -> NextStep {
+    /// Carries out all actions that are due: first those of the VIPs, then those of the process.
+    /// `change_budget` is the total time for adding, renewing and removing VIPs.
+    fn run_actions(&mut self, mut change_budget: Duration) -> NextStep {
         loop {
-            let rows_at = self.run_turn(&mut change_time);
+            let vips_wake_at = self.run_turn(&mut change_budget);
 
             // Start another turn after a dump or news from the fence, because the VIPs may have to
             // react.
@@ -147,10 +154,13 @@ impl Keeper {
                 KeeperAction::SendExitNotice => self.send_exit_notice(),
                 KeeperAction::KillDaemon => self.kill_daemon(),
                 KeeperAction::Exit { gone } => return NextStep::Exit { are_vips_gone: gone },
-                KeeperAction::Wait(lifecycle_at) => {
-                    return NextStep::WaitUntil(self.next_wake_time(rows_at, lifecycle_at));
+                KeeperAction::Wait(lifecycle_wake_at) => {
+                    return NextStep::WaitUntil(
+                        self.next_wake_time(vips_wake_at, lifecycle_wake_at),
+                    );
                 }
-                _ => {} // only for VIPs
+                // `lifecycle` never returns the other actions, which concern single VIPs.
+                _ => {}
             }
         }
     }
@@ -162,10 +172,14 @@ impl Keeper {
     }
 
     /// Returns the earliest of the given times and of the loop's own timers.
-    fn next_wake_time(&self, rows_at: Option<Instant>, lifecycle_at: Option<Instant>) -> Instant {
+    fn next_wake_time(
+        &self,
+        vips_wake_at: Option<Instant>,
+        lifecycle_wake_at: Option<Instant>,
+    ) -> Instant {
         let times = [
-            rows_at,
-            lifecycle_at,
+            vips_wake_at,
+            lifecycle_wake_at,
             self.deadlines.update(|deadlines| deadlines.next_transaction_time(clock::now())),
             self.frames.as_ref().and_then(|frames| frames.paused_until),
             self.router_replies.paused_until(),
@@ -174,66 +188,75 @@ impl Keeper {
         times.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
-    /// Lets each VIP act until it waits. Returns when the next action is due.
-    fn run_turn(&mut self, change_time: &mut Duration) -> Option<Instant> {
+    /// Carries out the due actions of each VIP. Returns when the next action is due.
+    ///
+    /// The time spent on adding, renewing and removing VIPs is subtracted from `change_budget`.
+    fn run_turn(&mut self, change_budget: &mut Duration) -> Option<Instant> {
         self.read_limits();
+        // Every VIP acts on the limits in this turn, so they need no further turn.
         self.limits.are_new = false;
 
-        // Begin with the VIP at which the frames ran out, so that each gets its share.
+        // The rate of frames is limited. Begin with the VIP at which that limit was last reached,
+        // so that the VIPs at the end of the list get to send too.
         let first = self.frame_budget.first_row;
         let count = self.rows.len();
         let mut wake_at = None;
-        let mut ending = Vec::new();
+        let mut to_close = Vec::new();
 
-        // Configured VIPs get time and frames before those of Services.
+        // Make two passes: first the VIPs of the configuration file, then those of Services.
         for is_service in [false, true] {
             // During a burst of orders, the VIPs of Services get no time for changes. More orders
             // are probably on their way, and one may be for a configured VIP.
             let has_to_wait = is_service && self.daemon.order_count >= MANY_ORDERS;
             let mut no_time = Duration::ZERO;
-            let time_left = if has_to_wait { &mut no_time } else { &mut *change_time };
+            let time_left = if has_to_wait { &mut no_time } else { &mut *change_budget };
 
             for offset in 0..count {
                 let row = (first + offset) % count;
                 if self.rows[row].vip.spread.is_service == is_service {
-                    let row_at = self.run_row_actions(row, time_left, &mut ending);
-                    wake_at = [wake_at, row_at].into_iter().flatten().min();
+                    let vip_wake_at = self.run_row_actions(row, time_left, &mut to_close);
+                    wake_at = [wake_at, vip_wake_at].into_iter().flatten().min();
                 }
             }
         }
 
-        if !ending.is_empty() {
-            self.worker.jobs.push(Job::Close(ending));
+        if !to_close.is_empty() {
+            self.worker.jobs.push(Job::Close(to_close));
         }
         wake_at
     }
 
-    /// Lets one VIP act until it waits. Returns when its next action is due.
+    /// Carries out the due actions of one VIP. Returns when its next action is due.
     ///
-    /// Changes use up `change_time`. Connections that have to be closed are added to `ending`.
+    /// The time spent on adding, renewing or removing the VIP is subtracted from `change_budget`.
+    /// Connections that have to be closed are added to `to_close`.
     fn run_row_actions(
         &mut self,
         row: usize,
-        change_time: &mut Duration,
-        ending: &mut Vec<EndingConnections>,
+        change_budget: &mut Duration,
+        to_close: &mut Vec<EndingConnections>,
     ) -> Option<Instant> {
-        if change_time.is_zero() {
+        if change_budget.is_zero() {
             self.rows[row].decisions.delay_changes(clock::now() + MAX_PAUSE);
         }
 
         loop {
             let now = self.check_deadlines();
-            if let Some(at) = self.frame_budget.exhausted_until(now, self.scale()) {
+            if let Some(at) = self.frame_budget.exhausted_until(now, self.turn_scale()) {
                 self.rows[row].decisions.delay_frames(at);
             }
 
             match self.rows[row].decisions.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
                     self.change_vip(row, change);
+                    // Cap the measured time, because the thread may have been interrupted.
                     let took = (clock::now() - now).min(MAX_CHANGE_COST);
-                    *change_time = change_time.saturating_sub(took);
+                    *change_budget = change_budget.saturating_sub(took);
                 }
-                KeeperAction::CloseConnections => ending.push(self.rows[row].ending_connections()),
+                KeeperAction::CloseConnections => {
+                    to_close.push(self.rows[row].ending_connections())
+                }
+                // Only note the request. After the turn, one dump serves all VIPs of an IP family.
                 KeeperAction::DumpAddresses => {
                     *self.host.needs_addresses.of_mut(self.rows[row].vip.address) = true;
                 }
@@ -243,7 +266,8 @@ impl Keeper {
                 }
                 KeeperAction::SendReport(report) => self.send_report(Some(row), &report),
                 KeeperAction::Wait(at) => return at,
-                _ => return None, // only for the process
+                // A VIP never returns the other actions, which concern the whole process.
+                _ => return None,
             }
         }
     }
@@ -251,7 +275,8 @@ impl Keeper {
     /// Asks the kernel to add, renew or remove a VIP, and passes the answer on to its decisions.
     fn change_vip(&mut self, row: usize, change: AddressChange) {
         let result = self.rows[row].change(&mut self.host.route, change);
-        self.check_deadlines(); // the kernel may have taken long
+        // A hold may have expired while the kernel was working.
+        self.check_deadlines();
         self.rows[row].tell(KeeperInput::KernelAnswer(errno_of(result)));
 
         // Read the kernel's event about this change now, so that it doesn't wake the loop again.
@@ -294,18 +319,19 @@ impl Keeper {
             }
         }
 
+        // The new addresses may change which interface is best for a VIP.
         self.update_links();
         self.check_deadlines();
         if has_succeeded {
-            self.move_vips_back(is_ipv6);
+            self.add_misplaced_vips_again(is_ipv6);
         }
     }
 
     /// Removes and adds each held VIP of a family that has a wrong prefix, or that the kernel lists
     /// before the node address and would therefore use as the source of multicast.
-    fn move_vips_back(&mut self, is_ipv6: bool) {
+    fn add_misplaced_vips_again(&mut self, is_ipv6: bool) {
         for row in &mut self.rows {
-            if row.vip.address.is_ipv6() == is_ipv6 && row.must_move_back() {
+            if row.vip.address.is_ipv6() == is_ipv6 && row.is_misplaced() {
                 // `Renew` adds the VIP again, and open connections survive the gap. If adding
                 // fails, the kernel's event about the removal makes the keeper restore the VIP.
                 let _ = row.change(&mut self.host.route, AddressChange::Remove);
@@ -320,6 +346,7 @@ impl Keeper {
 
         let mut vips: Vec<_> =
             self.rows.iter().filter_map(|row| row.served(&self.host.known)).collect();
+        // Turn `spread` off for all but the first `MAX_SPREAD_VIPS` VIPs that use it.
         let with_spread = vips.iter_mut().filter(|served| !served.spread.ports.is_empty());
         for beyond_limit in with_spread.skip(MAX_SPREAD_VIPS) {
             beyond_limit.spread.ports.clear();
@@ -328,8 +355,10 @@ impl Keeper {
         let serving = Serving {
             name: fence.rules.name.clone(),
             vips,
+            // The current VIPs of Services are only known after the first reload.
             are_all_known: !self.config.has_services || self.reloads.has_reloaded,
-            probe_interval: self.config.shortest_hold() / 2, // a server is lost after one and a half holds
+            // Probe each server twice per hold. A server counts as lost after three missed probes.
+            probe_interval: self.config.shortest_hold() / 2,
         };
         if serving != self.worker.serving {
             self.worker.jobs.push(Job::Serve(serving.clone()));

@@ -43,15 +43,18 @@ struct Ready {
 impl Keeper {
     /// Waits until one of the loop's descriptors is ready.
     fn wait_until_ready(&self) -> io::Result<Ready> {
+        // Wait for orders from the daemon and, if its socket is full, for space to send reports.
         let daemon_interest = if !self.daemon.is_full {
             PollInterest::Read
         } else if self.lifecycle.is_backed_up() {
-            PollInterest::Write // there is no space for the replies to further orders
+            // The queue of reports is nearly full too, so further orders couldn't be answered.
+            PollInterest::Write
         } else {
             PollInterest::ReadOrWrite
         };
 
-        // Other hosts can flood these sockets, so they are left out during a pause.
+        // Leave out the sockets for claims and for the router's replies while reading them is
+        // paused. The pauses keep other hosts from flooding the keeper.
         let frames = self.frames.as_ref().filter(|frames| frames.paused_until.is_none());
         let replies = match self.router_replies.paused_until() {
             Some(_) => &PerFamily::default(),
@@ -104,7 +107,7 @@ impl Keeper {
         self.timer.arm(Some(until))?;
         let ready = self.wait_until_ready()?;
 
-        // The decisions about everything else depend on the deadlines and the host's state.
+        // Update the deadlines and the host's state first, because the other handlers rely on them.
         self.check_deadlines();
         if ready.host {
             self.read_host_events(MAX_EVENTS_PER_TURN);
@@ -142,10 +145,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Reads at most `count` datagrams with events. The work for each doesn't depend on the number
-    /// of interfaces.
-    pub(super) fn read_host_events(&mut self, count: usize) {
-        let received = receive_events(&self.host.events, count, RouteEvent::parse);
+    /// Handles the kernel's events about this host's addresses and interfaces. Reads at most
+    /// `max_datagrams` from the netlink socket.
+    pub(super) fn read_host_events(&mut self, max_datagrams: usize) {
+        let received = receive_events(&self.host.events, max_datagrams, RouteEvent::parse);
 
         let mut has_link_news = false;
         for event in received.events {
@@ -158,7 +161,8 @@ impl Keeper {
         }
 
         if received.were_some_lost {
-            // Discard the remaining events: they are older than the dumps that follow.
+            // Plan to list all interfaces and addresses anew. Discard the events that are still
+            // queued, because they are older than those lists will be.
             while self.host.events.receive(&mut |_| {}).is_ok() {}
             self.host.needs_links = true;
             self.host.needs_addresses = PerFamily { ipv4: true, ipv6: true };
@@ -168,10 +172,12 @@ impl Keeper {
         }
     }
 
-    /// Asks for a new dump if an address that was added, changed or removed concerns a VIP.
+    /// Asks for a new dump of the host's addresses if a changed address concerns a VIP or is the
+    /// node address. `exists` is false if the address was removed.
     fn on_address_changed(&mut self, changed: &HostAddress, exists: bool) {
         let address = changed.network.addr();
         if let Some(row) = self.find_row(address).map(|row| &mut self.rows[row]) {
+            // The address is a VIP. Ignore the event if the keeper's own renewal has caused it.
             let is_own_renewal = exists
                 && row.decisions.is_holding()
                 && changed.interface_index == row.ownership.interface_index
@@ -182,8 +188,9 @@ impl Keeper {
             return;
         }
 
-        // Other addresses only matter if they can affect a VIP. Many interfaces of containers only
-        // have a link-local address, and kube-proxy's has thousands that are in no network.
+        // The address isn't a VIP. It can only affect one if it is usable as a source address, and
+        // either belongs to a network or is on an interface with VIPs. This avoids dumps for the
+        // link-local addresses of containers, and for kube-proxy's thousands of single addresses.
         let link = self.host.known.links.get(&changed.interface_index);
         let is_in_network = !is_single_address(changed.network);
         let can_affect_vip = changed.is_usable_source()
@@ -197,10 +204,11 @@ impl Keeper {
     fn set_link(&mut self, index: u32, link: Option<Link>) -> bool {
         let old = self.host.known.links.remove(&index);
         let has_network = self.host.known.has_network_on(index);
-        // An interface on top of another one, like a macvlan, may speak for the VIPs below it.
+        // An interface counts as used if, before or after the change, it has VIPs or a parent. An
+        // interface with a parent, like a macvlan, may answer ARP for the parent's VIPs.
         let is_used =
             old.iter().chain(&link).any(|link| self.has_vips_on(link) || link.parent.is_some());
-        let is_news = old != link && (is_used || has_network);
+        let concerns_vips = old != link && (is_used || has_network);
         let was_up = old.is_some_and(|old| old.up);
         let is_up = link.as_ref().is_some_and(|new| new.up);
 
@@ -208,18 +216,20 @@ impl Keeper {
             self.host.known.links.insert(index, link);
         }
 
-        // The peers may have to reach this node by another interface now.
+        // When an interface with a network goes up or down, the peers may have to reach this node
+        // by another interface. Refresh the neighbour tables on both sides.
         if has_network && was_up != is_up {
             self.refresh_peer_entries();
         }
-        is_news
+        concerns_vips
     }
 
     fn has_vips_on(&self, link: &Link) -> bool {
         self.host.row_interfaces.iter().any(|name| link.is_named(name))
     }
 
-    /// Tells all VIPs about their interfaces. Chooses those that the configuration doesn't name.
+    /// Tells each VIP the state of its interface, after choosing an interface for each VIP that has
+    /// none configured. Also tells the fence which interfaces may answer ARP.
     pub(super) fn update_links(&mut self) {
         // A failure to list the interfaces is ignored. It means that they are changing, so another
         // event will cause another attempt.
@@ -280,16 +290,20 @@ impl Keeper {
         }
     }
 
+    /// Handles a result from the worker thread, which writes the nftables tables and closes
+    /// connections.
     fn handle_outcome(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Fence(result) => self.finish_transaction(result),
             Outcome::FenceOutdated => {
                 if let Some(fence) = &mut self.fence {
+                    // Treat the tables as missing, so that the next transaction writes them anew.
                     fence.has_tables = false;
                 }
             }
             Outcome::FenceRestored => {
-                // All VIPs share the fence, so one report is enough.
+                // The fence had to be restored, so tell the daemon that it had been lost. All VIPs
+                // share the fence, so a report from the first VIP is enough.
                 if let Some(row) = self.rows.first_mut() {
                     row.tell(KeeperInput::FenceLost);
                 }
@@ -327,6 +341,7 @@ impl Keeper {
             match receive_message(socket) {
                 Ok(Some(message)) => self.handle_message(message),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return count,
+                // This removes the socket, so the next iteration returns.
                 Ok(None) | Err(_) => self.on_daemon_closed(),
             }
         }
@@ -368,7 +383,8 @@ impl Keeper {
             KeeperOrder::Release { hold } | KeeperOrder::Expire { hold } => {
                 KeeperReport::Removed { hold, why: RemovalReason::Released, took: Duration::ZERO }
             }
-            KeeperOrder::Probe => KeeperReport::Probing, // a hold would be refused
+            // Confirm without sending probes. That is harmless, because this VIP can't be held.
+            KeeperOrder::Probe => KeeperReport::Probing,
             KeeperOrder::CloseConnections => return,
         };
         self.lifecycle.queue_report(FromKeeper::Vip(vip, report));
@@ -395,6 +411,7 @@ impl Keeper {
                     }
                 }
                 _ => {
+                    // The signal is SIGTERM or SIGINT.
                     self.exit.stopped = true;
                     self.tell_all(KeeperInput::Stop);
                 }
@@ -402,7 +419,8 @@ impl Keeper {
         }
     }
 
-    /// Collects the exit codes of the daemon and of readers that have ended.
+    /// Reaps all child processes that have ended, and handles the daemon's end if it is among them.
+    /// The other children only read the configuration, and their exit codes don't matter.
     fn reap_children(&mut self) {
         while let Some((pid, code)) = process::reap_child() {
             if self.daemon.process.is_some_and(|daemon| daemon.pid == pid) {

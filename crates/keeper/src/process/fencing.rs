@@ -33,7 +33,8 @@ pub(super) struct Fence {
 impl Keeper {
     /// Prepares the fence. Its tables are named after a VIP that no other keeper can have.
     pub(super) fn open_fence(&mut self, locked_vip: IpAddr) {
-        // The kernel seeds `RandomState`. Five of the eight bytes make the token.
+        // Make the random five-byte token for the frames that renew the fence's timers. The hash
+        // serves as a random number, because `RandomState` has a random seed.
         let random_bytes = RandomState::new().hash_one(locked_vip).to_ne_bytes();
         let [token @ .., _, _, _] = random_bytes;
         let rules = FenceRules {
@@ -69,7 +70,8 @@ impl Keeper {
         self.rows[row].tell(KeeperInput::Order(KeeperOrder::Hold { hold, source }));
     }
 
-    /// Ends the holds that have expired, for example during a system call. Returns the time.
+    /// Ends the holds that have expired, for example during a system call. Returns the current
+    /// time.
     pub(super) fn check_deadlines(&mut self) -> Instant {
         let now = clock::now();
         if now >= self.limits.valid_until {
@@ -91,8 +93,8 @@ impl Keeper {
         }
     }
 
-    /// Starts a transaction if the fence needs one, and tells the deadlines what the VIPs no
-    /// longer need. Returns true if the VIPs have something to do now.
+    /// Starts a transaction if the fence needs one, and records which sources are still in use.
+    /// Returns true if the loop needs another turn, for new limits or for another transaction.
     pub(super) fn update_fence(&mut self) -> bool {
         self.start_transaction();
         for source in HoldSource::ALL {
@@ -103,7 +105,8 @@ impl Keeper {
         self.limits.are_new || self.deadlines.update(|deadlines| deadlines.needs_transaction())
     }
 
-    /// Tells the deadlines if a source has no VIP any more, or none with a long lifetime.
+    /// Tells `self.deadlines` if no VIP uses a source any more, or if all VIPs of the source have
+    /// changed to short lifetimes.
     fn update_source_use(&self, source: HoldSource) {
         let mut vips = self
             .rows
@@ -151,11 +154,12 @@ impl Keeper {
         }));
     }
 
-    /// Asks the deadlines for a transaction, which then counts as in progress.
+    /// Returns the fence's next transaction if one is due, and marks it as in progress.
     fn next_transaction(&self) -> Option<Transaction> {
         let fence = self.fence.as_ref()?;
 
-        // Look at the VIPs before locking the deadlines, so that their thread doesn't have to wait.
+        // Compute both answers in advance. `update` takes a lock, and the deadline thread must not
+        // wait for that lock during a search through all VIPs.
         let has_new_rules = fence.sent_rules.as_ref() != Some(&fence.rules);
         let needs_update = has_new_rules || self.changes_any_entry(TransactionKind::Update);
         let needs_clear = self.changes_any_entry(TransactionKind::Clear);
@@ -173,7 +177,8 @@ impl Keeper {
         self.rows.iter().any(|row| row.decisions.needs_fence_change(kind))
     }
 
-    /// Handles an [`Outcome::Fence`](crate::worker::Outcome::Fence).
+    /// Handles the result of a transaction on the fence's tables. `None` means that the tables were
+    /// outdated, and have to be written in full.
     pub(super) fn finish_transaction(&mut self, result: Option<nix::Result<()>>) {
         if let Some(fence) = &mut self.fence {
             match result {
@@ -184,6 +189,7 @@ impl Keeper {
         }
 
         let errno = result.map(errno_of);
+        // `fence_errno` is only set if the result shows whether the fence works. 0 means it does.
         let fence_errno =
             self.deadlines.update(|deadlines| deadlines.finish_transaction(errno, clock::now()));
         if let Some(errno) = fence_errno {
@@ -191,6 +197,7 @@ impl Keeper {
         }
 
         for source in HoldSource::ALL {
+            // Report for how long the fence has blocked VIPs that were still held.
             let time = self.deadlines.update(|deadlines| deadlines.take_silence(source));
             if !time.is_zero() {
                 self.lifecycle.queue_report(FromKeeper::FenceWasClosed { source, time });

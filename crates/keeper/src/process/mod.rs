@@ -148,8 +148,8 @@ struct DaemonLink {
 }
 
 impl Keeper {
-    fn find_row(&self, address: IpAddr) -> Option<usize> {
-        self.rows.binary_search_by_key(&address, |row| row.vip.address).ok()
+    fn find_row(&self, vip: IpAddr) -> Option<usize> {
+        self.rows.binary_search_by_key(&vip, |row| row.vip.address).ok()
     }
 
     /// Returns this node's address, which the other nodes use to reach it.

@@ -41,11 +41,12 @@ impl FrameSockets {
         Ok(Self { sender: FrameSender::open()?, listeners, paused_until: None })
     }
 
-    /// Replaces the addresses whose claims arrive.
+    /// Sets the addresses for which the sockets receive the claims of other hosts.
     pub(crate) fn listen_for(&self, addresses: impl Iterator<Item = IpAddr>) {
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
 
-        // After an error, claims go unnoticed until the next change. Nothing depends on them.
+        // Errors are ignored. Claims may then go unnoticed until the next call, but holding a VIP
+        // doesn't depend on noticing them.
         let _ = self.listeners.ipv4.listen_for(&ipv4);
         let _ = self.listeners.ipv6.listen_for(&ipv6);
     }
@@ -58,8 +59,9 @@ pub(super) struct ExitSender {
 
 impl ExitSender {
     pub(crate) fn open(from: IpAddr, secret: &ExitSecret) -> io::Result<Self> {
-        // At boot, an IPv6 address may not be usable yet.
-        let socket = tcp::bind_socket(Type::DGRAM, (from, 0).into(), true)?;
+        // `freebind` allows binding to an address that isn't usable yet, like an IPv6 one at boot.
+        let freebind = true;
+        let socket = tcp::bind_socket(Type::DGRAM, (from, 0).into(), freebind)?;
         Ok(Self { socket: socket.into(), secret: secret.clone() })
     }
 }
@@ -112,12 +114,15 @@ impl Keeper {
         }
     }
 
+    /// Sends a frame about `address`, which is a VIP or the node address, on the interface with
+    /// this `index`. Does nothing if the interface is gone or isn't Ethernet.
     fn send_frame(&self, index: u32, kind: FrameKind, address: IpAddr) {
         let Some(link) = self.host.known.links.get(&index) else { return };
         let Some(mac) = link.mac else { return };
         let Some(sockets) = &self.frames else { return };
 
-        // Without the Router flag, other hosts would drop their routes over this address.
+        // If this host forwards IPv6, its neighbour advertisements need the Router flag. Otherwise
+        // hosts that use `address` as their gateway would drop those routes.
         let is_advertisement =
             address.is_ipv6() && matches!(kind, FrameKind::Announce | FrameKind::Defend);
         let needs_router_flag = is_advertisement && host::forwards_ipv6(&link.name);
@@ -127,18 +132,20 @@ impl Keeper {
             kind => kind,
         };
 
-        // A frame that can't be sent is like one that gets lost. The schedule contains repetitions.
+        // A send error is ignored. Frames can get lost anyway, which is why they are repeated.
         if let Some(frame) = frames::build_frame(kind, mac, address) {
             let _ = sockets.sender.send(index, frame.as_bytes());
         }
     }
 
-    /// Reads the frames that have arrived, if there are any. The loop wanted to wake up at `due`.
-    pub(super) fn read_frames(&mut self, is_readable: bool, due: Instant) {
+    /// Reads and handles the frames in which other hosts claim a VIP or the node address. `wake_at`
+    /// is the latest time at which the keeper's loop should have woken up.
+    pub(super) fn read_frames(&mut self, is_readable: bool, wake_at: Instant) {
         let now = clock::now();
         let Some(frames) = &mut self.frames else { return };
 
-        // The sockets aren't polled during a pause, so frames may be waiting at its end.
+        // At the end of a pause, read regardless of `is_readable`, because the sockets aren't
+        // polled while paused.
         let has_pause_ended = frames.paused_until.is_some_and(|until| now >= until);
         if has_pause_ended {
             frames.paused_until = None;
@@ -148,13 +155,14 @@ impl Keeper {
 
         let mut claims = receive_claims(&frames.listeners.ipv4);
         claims.extend(receive_claims(&frames.listeners.ipv6));
+        // If any frame has arrived, pause reading, so that a flood can't keep the keeper busy.
         if is_readable || !claims.is_empty() {
             frames.paused_until = Some(now + FRAME_READ_INTERVAL);
         }
 
         // Drop the claims if the loop has woken up much too late. They may be old frames from an
         // earlier holder of the VIP.
-        let was_frozen = now - due >= MAX_CLAIM_AGE;
+        let was_frozen = now - wake_at >= MAX_CLAIM_AGE;
         if !was_frozen {
             for claim in claims {
                 self.on_claim(claim);
@@ -182,13 +190,15 @@ impl Keeper {
     /// Tells a VIP about another host's claim, and whether that host is a holder like this one.
     fn on_vip_claim(&mut self, row: usize, claim: Claim) {
         let row = &mut self.rows[row];
+        // Ignore a claim that has arrived on another interface, or that this host has sent itself.
         if row.ownership.interface_index != claim.index || self.host.known.has_mac(claim.mac) {
             return;
         }
         row.tell(KeeperInput::Claim(claim.mac));
 
-        // The sender is a rival holder if its frame has a defence mark other than ours. Our own
-        // mark can arrive too, because a repeater may send our frame back from another MAC address.
+        // A kube-vip that defends a VIP marks its frames with a value derived from its MAC address.
+        // A mark other than ours therefore shows a rival holder. Our own mark can arrive too,
+        // because a repeater may send our frame back from another MAC address.
         let Some(their_mark) = claim.mark else { return };
         let Some(own_mark) = self.host.known.mac_of(claim.index).map(DefenceMark::of) else {
             return;
@@ -226,7 +236,9 @@ fn receive_claims(listener: &FrameListener) -> Vec<Claim> {
                 }
             }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
-            Err(_) => {} // ENETDOWN once; there is a link event too
+            // The socket reports ENETDOWN once when an interface goes down. Keep reading: the
+            // keeper learns about the interface from a netlink event.
+            Err(_) => {}
         }
     }
     found

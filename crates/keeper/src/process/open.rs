@@ -52,12 +52,14 @@ impl Keeper {
             return Err(KeeperOpenError::new(KeeperOpenErrorKind::Interface, text));
         }
 
-        let _ = process::raise_fd_limit(); // each VIP has a lock
+        // Each VIP's lock needs a file descriptor. If the limit can't be raised, try with the
+        // current limit.
+        let _ = process::raise_fd_limit();
         let mut locks = VipLocks::default();
-        let mut vips = Vec::new();
+        let mut locked_vips = Vec::new();
         for vip in config.addresses.iter().chain(&config.old_services) {
             if locks.wait_for_lock(vip.address).is_ok() {
-                vips.push(vip.clone());
+                locked_vips.push(vip.clone());
             }
         }
 
@@ -74,11 +76,11 @@ impl Keeper {
         }
 
         let frames = open_frame_sockets(&config, &host.known)?;
-        remove_earlier_run(&vips, &config, &locks)?;
+        remove_earlier_run(&locked_vips, &config, &locks)?;
 
         let mut keeper = Self::from_parts(config, secret, read_config, locks, host, frames)
             .map_err(failed_to("open the keeper's descriptors"))?;
-        keeper.add_rows(&vips);
+        keeper.add_rows(&locked_vips);
         Ok(keeper)
     }
 
@@ -92,6 +94,7 @@ impl Keeper {
         frames: Option<FrameSockets>,
     ) -> io::Result<Self> {
         let [term, int, hup] = CONTROL_SIGNALS;
+        // If another keeper has locked one of the VIPs, the loop tries that lock again at once.
         let lacks_a_lock = config.addresses.iter().any(|vip| !locks.has(vip.address));
         let lock_retry_at = lacks_a_lock.then(clock::now);
 
@@ -138,7 +141,8 @@ impl Keeper {
         {
             Ok(worker) => Some(worker),
             Err(e) => {
-                // The loop still has to run, to end the daemon.
+                // Close the daemon's socket instead of returning. The loop below then waits for the
+                // daemon to exit, and kills it if necessary.
                 self.exit.error = Some(e);
                 self.on_daemon_closed();
                 None
@@ -161,12 +165,13 @@ impl Keeper {
         KeeperExit { vips_removed, ..self.exit }
     }
 
-    /// Starts the other threads, and waits until they have dropped their privileges. Returns the worker.
+    /// Starts the deadline thread and the worker thread, and waits until they have dropped their
+    /// privileges. Returns the worker's handle.
     fn start_threads(
         &self,
         shared_deadlines: Arc<SharedDeadlines>,
         new_deadline: Arc<EventFd>,
-        daemon: OwnedFd,
+        spread_socket: OwnedFd,
     ) -> io::Result<JoinHandle<()>> {
         let jobs = self.worker.jobs.clone();
         let outcomes = self.worker.outcomes.clone();
@@ -186,7 +191,7 @@ impl Keeper {
             WORKER_STACK_BYTES,
             WORKER_PRIORITY,
             NETWORK_CAPABILITIES,
-            Box::new(|| Worker::open(jobs, outcomes, daemon, locks, timer).run()),
+            Box::new(|| Worker::open(jobs, outcomes, spread_socket, locks, timer).run()),
         )
     }
 }
@@ -219,11 +224,13 @@ fn spawn(
 /// Locks memory and sets a real-time priority, so that the keeper is never late. Then drops the
 /// privileges that it no longer needs.
 fn restrict_loop(daemon: Option<DaemonProcess>) {
-    // Locking more memory after a reload may need a capability, which then has to stay.
+    // Lift the limit on locked memory. The result is the capability, if any, that the keeper must
+    // retain to lock more memory after a reload.
     let for_locking = process::lift_memory_lock_limit().unwrap_or(CapabilitySet::empty());
     process::reserve_stack();
     if let Err(e) = process::lock_memory() {
-        // The daemon has the same limit, and reports it in `status`.
+        // Debug level is enough: the daemon has the same limit on locked memory, and reports the
+        // problem in `status`.
         log::debug!("can't lock the keeper's memory: {e}");
     }
     if let Err(e) = process::set_realtime_priority(KEEPER_PRIORITY) {
@@ -253,7 +260,8 @@ impl HostWatch {
         let mut needs_links = false;
         match route.links() {
             Ok(links) => known.set_links(links),
-            Err(_) => needs_links = true, // interfaces keep changing, so the loop tries again
+            // Listing fails while interfaces are changing. The keeper's loop will try again.
+            Err(_) => needs_links = true,
         }
 
         // Ask for a dump of the addresses in the node address's IP family. The VIPs only ask for
@@ -280,8 +288,9 @@ fn remove_earlier_run(
     config: &KeeperConfig,
     locks: &VipLocks,
 ) -> Result<(), KeeperOpenError> {
-    // The fence and the tables for `spread` stay, because they may silence copies or serve clients.
-    // The worker replaces them without a gap.
+    // The closure selects the tables to keep: those for `spread`, which may be serving clients, and
+    // the fence, which may be blocking copies of VIPs on other interfaces. The worker thread
+    // replaces these tables later without a gap.
     let fence_name = locks.first().map(table_name);
     let report = cleanup::clean_up(vips, &config.state_file, &|name| {
         name.ends_with(SPREAD_SUFFIX) || Some(name) == fence_name.as_deref()
@@ -305,7 +314,8 @@ fn open_frame_sockets(
 ) -> Result<Option<FrameSockets>, KeeperOpenError> {
     let mut needs_announcements = config.has_services;
     for vip in &config.addresses {
-        // An interface that doesn't exist yet may be Ethernet.
+        // A VIP needs announcements unless its interface is known to have no MAC address. An
+        // interface that doesn't exist yet may turn out to have one.
         match host.link_named(&vip.interface) {
             Some(link) if link.mac.is_none() => log::info!(
                 "{} isn't an Ethernet interface: not announcing {}",

@@ -20,6 +20,7 @@ impl Keeper {
     pub(super) fn start_reload(&mut self, scope: ReloadScope) {
         if self.reloads.reader.is_some() {
             self.reloads.must_read_again = true;
+            // Widen the scope of the next read if necessary, but never narrow it.
             if scope == ReloadScope::FileAndLists {
                 self.reloads.scope = scope;
             }
@@ -29,11 +30,14 @@ impl Keeper {
         self.reloads.must_read_again = false;
         self.reloads.scope = scope;
 
+        // If only the lists from Kubernetes are reloaded, reuse the file's text from the last read.
         let known_text = match scope {
             ReloadScope::Lists => Some(self.config.text.as_str()),
             ReloadScope::FileAndLists => None,
         };
         let reader = Reader::start(|| (self.reloads.read_config)(known_text));
+        // The reader is a child process, whose result `on_config_read` collects. A failure to start
+        // it is reported like an invalid file.
         match reader.and_then(Reader::without_waiting) {
             Ok(reader) => self.reloads.reader = Some(reader),
             Err(_) => self
@@ -42,7 +46,8 @@ impl Keeper {
         }
     }
 
-    /// Handles data from the reader. Once its result is complete, applies it and tells the daemon.
+    /// Handles data from the child process that reads the configuration. Once the configuration has
+    /// arrived in full, applies it and reports the result to the daemon.
     pub(super) fn on_config_read(&mut self) {
         let config: Option<KeeperConfig> = match self.reloads.reader.as_mut().map(Reader::result) {
             Some(Ok(config)) => config,
@@ -51,6 +56,7 @@ impl Keeper {
         };
         self.reloads.reader = None;
 
+        // Discard this result if another reload was requested meanwhile, as it may be outdated.
         if self.reloads.must_read_again {
             self.start_reload(self.reloads.scope);
             return;
@@ -129,23 +135,23 @@ impl Keeper {
     /// again later.
     pub(super) fn use_configured_vips(&mut self) {
         let mut locked = Vec::new();
-        let mut is_any_taken = false;
+        let mut lacks_a_lock = false;
         for vip in &self.config.addresses {
             if self.locks.get().lock(vip.address).is_ok() {
                 locked.push(vip.clone());
             } else {
-                is_any_taken = true;
+                lacks_a_lock = true;
                 let report = KeeperReport::Foreign { present: true };
                 self.lifecycle.queue_report(FromKeeper::Vip(vip.address, report));
             }
         }
-        self.reloads.lock_retry_at = is_any_taken.then(|| clock::now() + LOCK_RETRY_INTERVAL);
+        self.reloads.lock_retry_at = lacks_a_lock.then(|| clock::now() + LOCK_RETRY_INTERVAL);
 
         // Report each newly locked VIP as not foreign. It may have been reported as foreign before,
         // while another keeper had its lock.
-        let new: Vec<_> =
+        let newly_locked: Vec<_> =
             locked.iter().filter(|vip| self.find_row(vip.address).is_none()).cloned().collect();
-        for vip in &new {
+        for vip in &newly_locked {
             let report = KeeperReport::Foreign { present: false };
             self.lifecycle.queue_report(FromKeeper::Vip(vip.address, report));
         }
@@ -160,8 +166,10 @@ impl Keeper {
             }
         }
 
-        self.add_rows(&new);
-        let _ = process::lock_memory(); // an error was logged at the start
+        self.add_rows(&newly_locked);
+        // Lock the newly allocated memory into RAM. An error is ignored, because the same call has
+        // already logged it when the keeper started.
+        let _ = process::lock_memory();
     }
 
     fn new_decisions(&self, vip: &InterfaceVip) -> VipKeeper {
@@ -174,8 +182,9 @@ impl Keeper {
         })
     }
 
-    /// Starts to manage VIPs that are locked. The first one also opens the fence.
+    /// Starts to manage VIPs that this keeper has locked. Opens the fence if there is none yet.
     pub(super) fn add_rows(&mut self, vips: &[InterfaceVip]) {
+        // Old kernels don't store which program has added an address, so a file records our VIPs.
         let has_record = !is_kernel_at_least(KERNEL_WITH_OWNERS);
         for vip in vips {
             self.rows.push(VipRow {
@@ -223,12 +232,14 @@ impl Keeper {
         }
     }
 
-    /// Updates everything that depends on the configuration of the rows.
+    /// Updates all that is derived from the list of VIPs: the watched interfaces, the fence's
+    /// rules, the filter for other hosts' claims, and the file that records our VIPs.
     pub(super) fn on_rows_changed(&mut self) {
         let vips = self.rows.iter().map(|row| &row.vip);
         self.host.row_interfaces = vips.clone().map(|vip| vip.interface.clone()).collect();
 
         if let Some(fence) = &mut self.fence {
+            // The fence leaves `spread` ports open, because their connections outlast a hold.
             let spread = self.rows.iter().filter(|row| !row.lasting_ports().is_empty());
             fence.rules.open_ports =
                 spread.map(|row| (row.vip.address, row.lasting_ports().into())).collect();
@@ -242,6 +253,7 @@ impl Keeper {
             frames.listen_for(vips.clone().map(|vip| vip.address).chain(self.node_address()));
         }
         if let Some(record) = &self.record {
+            // An error is ignored, because the file only serves to clean up after a crash.
             let _ = record.write(vips);
         }
     }

@@ -28,9 +28,10 @@ pub(super) struct RouterReplies {
 }
 
 impl RouterReplies {
-    /// Lets the router's replies for this entry pass.
+    /// Makes sure that a socket is open whose filter accepts the router's replies about `entry`.
     fn listen_for(&mut self, entry: &RouterEntry) {
-        // Move the pattern to the end, so that the one used longest ago is dropped.
+        // Put the entry's filter pattern at the end of the list. If the list gets too long, drop
+        // the first pattern, which is the least recently used.
         let pattern = frames::reply_pattern(entry);
         let is_known = self.patterns.contains(&pattern);
         self.patterns.retain(|known| *known != pattern);
@@ -47,10 +48,12 @@ impl RouterReplies {
         if listener.is_none() {
             *listener = frames::listen_for_router(entry).ok();
         }
-        let is_set =
+        let is_filter_set =
             listener.as_ref().is_some_and(|open| open.set_patterns(&self.patterns).is_ok());
-        if !is_set {
-            self.patterns.pop(); // the next frame for this entry tries again
+        if !is_filter_set {
+            // Opening the socket or setting its filter has failed. Forget the pattern, so that the
+            // next call for this entry tries again.
+            self.patterns.pop();
         }
     }
 
@@ -61,7 +64,8 @@ impl RouterReplies {
 }
 
 impl Keeper {
-    /// Sends a frame on the interface with this index. One that can't be sent is like one that gets lost.
+    /// Sends a frame to the router, on the interface with this `index`. Errors are ignored, because
+    /// the daemon has to cope with lost frames anyway.
     pub(super) fn send_to_router(&mut self, index: u32, entry: RouterEntry, frame: RouterFrame) {
         // Only send from an IP address that is reserved as the pair's lock. A write makes the
         // router send that address's traffic here, so the daemon could otherwise steal any host's
@@ -78,6 +82,8 @@ impl Keeper {
         if let Some(built) = frames::build_for_router(frame, mac, entry) {
             let _ = sockets.sender.send(index, built.as_bytes());
         }
+        // After a write, confirm that the lock address is in use (only possible for IPv6). A Linux
+        // router would otherwise drop its neighbour entry after a few seconds.
         if frame == RouterFrame::Write
             && let Some(confirmation) = frames::build_confirmation(mac, entry)
         {
@@ -109,6 +115,7 @@ impl Keeper {
                 // has the lock.
                 let is_for_this_node = self.host.known.mac_of(index) == Some(reply.to);
                 if is_for_this_node && let Some(daemon) = &self.daemon.socket {
+                    // An error is ignored: to the daemon, the reply looks lost in the network.
                     let _ = send_message(daemon, &FromKeeper::Router(reply));
                 }
             }

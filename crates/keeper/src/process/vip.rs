@@ -73,31 +73,35 @@ impl VipRow {
         self.vip.address.is_ipv4() && self.mac.is_some()
     }
 
-    /// Returns true if the VIP should leave its interface for the best one.
+    /// Returns true if the VIP should move from its current interface to `best`.
     pub(crate) fn should_move_to(&self, best: &Link) -> bool {
         let would_lose_arp = self.mac.is_some() && best.mac.is_none();
         let is_being_removed = self.situation.ours.is_some() && !self.decisions.is_holding();
         best.name != self.vip.interface && !would_lose_arp && !is_being_removed
     }
 
-    /// Changes the interface. A hold continues, and so do its connections.
+    /// Makes `link` the VIP's interface. A held VIP is removed from the old interface and added to
+    /// the new one, without ending the hold or its connections.
     pub(crate) fn move_to(&mut self, link: &Link, route: &mut Route) {
-        let must_carry =
+        let moves_held_vip =
             self.decisions.is_holding() && link.index != self.ownership.interface_index;
-        if must_carry {
-            let _ = self.change(route, AddressChange::Remove); // the old interface may be gone
+        if moves_held_vip {
+            // An error is ignored, because the old interface may no longer exist.
+            let _ = self.change(route, AddressChange::Remove);
         }
 
         self.vip.interface.clone_from(&link.name);
         self.ownership.interface_index = link.index;
 
-        if must_carry {
-            let _ = self.change(route, AddressChange::Renew); // the next dump shows the result
+        if moves_held_vip {
+            // `Renew` also adds a missing VIP. An error is ignored, because `AddressEvent` below
+            // causes a dump of the host's addresses, after which a missing VIP is restored.
+            let _ = self.change(route, AddressChange::Renew);
         }
         self.tell(KeeperInput::AddressEvent);
     }
 
-    /// Applies a new configuration.
+    /// Applies a new configuration. If it names no interface, the VIP keeps its current interface.
     pub(crate) fn set_config(&mut self, mut vip: InterfaceVip) {
         self.is_interface_named = !vip.interface.is_empty();
         if !self.is_interface_named {
@@ -106,7 +110,8 @@ impl VipRow {
 
         if self.vip != vip {
             self.vip = vip;
-            self.tell(KeeperInput::AddressEvent); // it may need another prefix
+            // Cause a dump of the host's addresses, which shows if the VIP needs another prefix.
+            self.tell(KeeperInput::AddressEvent);
         }
     }
 
@@ -140,7 +145,7 @@ impl VipRow {
 
         // If the VIP is present, keep its current prefix. With another prefix, the kernel would add
         // a second address instead of renewing ours.
-        let mut address = self.wanted();
+        let mut address = self.wanted_address();
         if let Some(ours) = self.situation.ours {
             address.network = ours.network;
         }
@@ -152,11 +157,11 @@ impl VipRow {
 
     /// Removes the VIP from the interface that has it, even if that was renamed or replaced.
     fn remove(&mut self, route: &mut Route) -> nix::Result<()> {
-        let address = self.situation.ours.unwrap_or_else(|| self.wanted());
+        let address = self.situation.ours.unwrap_or_else(|| self.wanted_address());
 
-        // The kernel may remove later addresses of the same network along with the VIP, which
-        // `remove_alone` prevents. If the VIP brought the network's route, other VIPs may be among
-        // them.
+        // With the first address of a network, the kernel may also remove the later (secondary)
+        // ones. `remove_alone` prevents that. A VIP with a route may have other VIPs as
+        // secondaries.
         if address.has_route || self.situation.has_secondaries {
             route.remove_alone(&address)?;
         } else {
@@ -167,7 +172,7 @@ impl VipRow {
     }
 
     /// Returns the VIP as the kernel should have it. Usually that is a /32 or /128 without a route.
-    fn wanted(&self) -> HostAddress {
+    fn wanted_address(&self) -> HostAddress {
         let vip = self.vip.address;
         let mut prefix_len = IpNet::from(vip).prefix_len();
         let mut has_route = false;
@@ -196,10 +201,11 @@ impl VipRow {
         }
     }
 
-    /// Returns true if the VIP has to be added again, behind the node address or with another prefix.
-    pub(crate) fn must_move_back(&self) -> bool {
+    /// Returns true if a held VIP has to be removed and added again, because the kernel lists it
+    /// before the node address, or with the wrong prefix length.
+    pub(crate) fn is_misplaced(&self) -> bool {
         let Some(ours) = self.situation.ours else { return false };
-        let wanted = self.wanted();
+        let wanted = self.wanted_address();
         if !self.decisions.is_holding() || ours.interface_index != wanted.interface_index {
             return false;
         }
@@ -215,7 +221,8 @@ impl VipRow {
     /// Returns what the tables for `spread` and `redirect` need, or `None` if the VIP has neither.
     pub(crate) fn served(&self, host: &Host) -> Option<ServedVip> {
         let Situation { own, has_copy, .. } = self.situation;
-        // If there is a copy, the program that added it handles the traffic.
+        // Redirect no ports if another interface has a copy of the VIP. The program that added the
+        // copy, such as kube-proxy, handles the traffic.
         let redirect = if has_copy { &[][..] } else { &self.vip.redirect };
         if redirect.is_empty() && self.lasting_ports().is_empty() {
             return None;
@@ -234,7 +241,8 @@ impl VipRow {
     /// Describes the connections that have to be closed when the VIP leaves.
     pub(crate) fn ending_connections(&self) -> EndingConnections {
         let has_nat = has_own_nat(&self.vip.spread) || !self.vip.redirect.is_empty();
-        // If there is a copy, the program that added it handles the traffic.
+        // Translated connections go to the interface's own address. That doesn't apply if another
+        // interface has a copy of the VIP: the program that added the copy handles the traffic.
         let is_redirected = has_nat && !self.situation.has_copy;
         let own = if is_redirected { self.situation.own } else { None };
 

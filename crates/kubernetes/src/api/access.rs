@@ -53,8 +53,9 @@ fn read_service_account() -> Result<Config, ApiError> {
 
 async fn read_kubeconfig(path: &Path) -> Result<Config, ApiError> {
     let Ok(file) = Kubeconfig::read_from(path) else {
-        // The error of the `kube` crate is dropped, because it may quote the file, which contains a
-        // private key. Read the file again to tell an unreadable file from an invalid one.
+        // The error of `read_from` isn't shown, because it may quote the file, which contains a
+        // private key. The file is read a second time only to find a harmless explanation: if the
+        // file is readable, its content must have been invalid.
         let why = match read_to_string(path) {
             Ok(_) => "it is not valid".to_owned(),
             Err(error) => error.to_string(),

@@ -43,6 +43,8 @@ impl ApiRequest {
     }
 
     pub(super) async fn send(&self, client: &Client) -> Result<ApiResponse, ApiError> {
+        // "APPLY" isn't an HTTP method. It stands for Kubernetes' server-side apply, which is a
+        // PATCH with a special media type. The JSON body is valid YAML, too.
         let (method, media_type) = match self.method {
             "PATCH" => ("PATCH", "application/merge-patch+json"),
             "APPLY" => ("PATCH", "application/apply-patch+yaml"),
@@ -136,21 +138,24 @@ impl ApiClient {
         result
     }
 
-    /// Sends `request`, and repeats it once if that may help. The second attempt uses a new
-    /// connection, freshly read credentials, and perhaps another server.
+    /// Sends `request`, and repeats it once if a second attempt may succeed. After a failure,
+    /// `try_request` drops the connection. The second attempt therefore reads the credentials
+    /// again, and may go to another server.
     async fn try_up_to_twice(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
         let first = self.try_request(request).await;
 
         let is_worth_repeating = match &first {
+            // The credentials may have been replaced on disk since they were read.
             Ok(response) => response.status == UNAUTHORIZED,
-            // If the port is closed, only another server can help. The client may only switch
-            // servers if it isn't tied to `own_server`.
+            // Nothing listens at the server's port, so only another server can help. Another server
+            // is allowed if `own_server` isn't set.
             Err(error) if error.is_closed => self.own_server.is_none(),
             Err(_) => true,
         };
         if is_worth_repeating { self.try_request(request).await } else { first }
     }
 
+    /// Sends `request` once. After a failure, prepares a new connection for the next request.
     async fn try_request(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
         let result = match self.connect().await {
             Ok(client) => request.send(&client).await,
@@ -158,7 +163,8 @@ impl ApiClient {
         };
 
         match result.as_ref().map(|response| response.status) {
-            // The next connection reads the credentials again.
+            // The credentials were rejected. Drop the connection, so that the next request reads
+            // the credentials from disk again.
             Ok(UNAUTHORIZED) => self.client = None,
             Ok(FIRST_SERVER_ERROR..) | Err(_) => self.switch_server(),
             Ok(_) => {}
@@ -170,7 +176,8 @@ impl ApiClient {
     fn follow_own_server(&mut self) -> Result<(), ApiError> {
         let Some(server) = &mut self.own_server else { return Ok(()) };
         let old = server.ip();
-        // The kernel uses a destination as its own source address only if this machine has it.
+        // Test whether this machine still has the address `old`. If it does, the kernel chooses
+        // `old` itself as the source address for packets to `old`.
         let is_still_local = old.is_loopback() || host::source_address_for(old) == Some(old);
         if is_still_local {
             return Ok(());
@@ -184,6 +191,7 @@ impl ApiClient {
         Ok(())
     }
 
+    /// Drops the connection, and alternates between this machine's server and the configured one.
     pub(super) fn switch_server(&mut self) {
         self.client = None;
         self.uses_local_server = !self.uses_local_server;
@@ -198,16 +206,20 @@ impl ApiClient {
 
         let mut config = self.source.read().await?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // Connect directly, even if the kubeconfig or the environment names a proxy.
         config.proxy_url = None;
-        config.default_retry = false; // callers have deadlines
+        // Turn off the retries of the `kube` crate, because callers have deadlines of their own.
+        config.default_retry = false;
 
-        // A configured server at a VIP is replaced by this machine's server, because the response
-        // may decide which node gets that VIP.
+        // Use this machine's API server instead of the configured one in three cases: no other
+        // server is allowed, it is the local server's turn, or the configured server is at a VIP. A
+        // request must not depend on a VIP, because the response may decide who holds the VIP.
         let stays_on_this_machine =
             self.own_server.is_some() || self.uses_local_server || self.is_at_vip(&config).await;
         if stays_on_this_machine {
             let server = self.own_server.unwrap_or(LOCAL_SERVER);
             config.cluster_url = format!("https://{server}").parse()?;
+            // The certificate may not list this IP address, so verify a name that it always lists.
             config.tls_server_name = Some(API_SERVER_NAME.to_owned());
         }
 

@@ -35,6 +35,9 @@ pub struct ApiError {
 }
 
 impl<E: Error + 'static> From<E> for ApiError {
+    /// Walks the chain of causes from the outside in. If a cause is an error response of the API
+    /// server, returns its code and message. Otherwise the message comes from the innermost cause,
+    /// which is the most specific one.
     fn from(error: E) -> Self {
         let mut result = Self::no_response("");
         let causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
@@ -45,7 +48,7 @@ impl<E: Error + 'static> From<E> for ApiError {
 
             let kind = cause.downcast_ref().map(io::Error::kind);
             result.is_closed |= kind == Some(io::ErrorKind::ConnectionRefused);
-            result.message = cause.to_string(); // the innermost cause says the most
+            result.message = cause.to_string();
         }
         result
     }
@@ -61,7 +64,8 @@ impl ApiError {
         Self::no_response(format!("no answer within {} ms", limit.as_millis()))
     }
 
-    /// The server returned an error.
+    /// Converts an error response of the server. `no_response` only serves to fill in the message
+    /// and the remaining fields.
     pub(crate) fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
         let text = match serde_json::from_slice::<Status>(body) {
             Ok(explanation) => explanation.message,
@@ -91,10 +95,13 @@ impl ApiError {
     /// Problems are told apart by their cause, not by `task`: each missing permission is a problem
     /// of its own, and all outages of the server count as one problem.
     pub fn log_error(&self, task: &str) {
+        // `problem` is the key by which repetitions are recognized, and isn't logged itself. A
+        // missing permission is identified by the command that grants it. All outages share the
+        // empty key.
         let problem = if self.is_refusal() {
             grant_command(&self.message).unwrap_or_else(|| self.message.clone())
         } else {
-            String::new() // stands for every kind of outage
+            String::new()
         };
 
         let is_new = LOGGED_API_ERRORS
@@ -139,7 +146,7 @@ fn grant_command(refusal: &str) -> Option<String> {
 
     let verb = refusal.split(" cannot ").nth(1)?.split(' ').next()?;
     let name = format!("kube-vip-{verb}-{}", resource.replace('/', "-"));
-    // kube-vip watches whatever it lists.
+    // Grant "list" and "watch" together, because kube-vip needs both to follow a collection.
     let verbs = if matches!(verb, "list" | "watch") { "list,watch" } else { verb };
     let resource = qualify_resource(resource, group);
     Some(format!(

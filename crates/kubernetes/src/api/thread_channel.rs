@@ -28,6 +28,8 @@ pub fn start_thread<Out: Send + 'static, In: Send + 'static>(
 ) -> io::Result<ThreadLink<Out, In>> {
     let to_thread = Queue::new()?;
     let from_thread = Queue::new()?;
+    // Nothing is ever sent on this channel. The returned inbox owns the sender, so dropping the
+    // inbox completes `inbox_dropped`, which ends the thread.
     let (keeps_running, inbox_dropped) = oneshot::channel();
 
     let outbox = to_thread.clone();
@@ -42,7 +44,8 @@ pub fn start_thread<Out: Send + 'static, In: Send + 'static>(
                 ThreadInbox { queue: AsyncFd::new(to_thread)?, _keeps_running: None };
             main(from_thread, thread_inbox);
 
-            // The tasks that `main` has spawned run during this wait.
+            // Wait until the caller drops its inbox. The tasks that `main` has spawned run
+            // meanwhile. The result only says that the sender is gone, and is ignored.
             _ = reactor::relay(inbox_dropped).await;
             Ok(())
         });

@@ -125,8 +125,10 @@ impl ApiClient {
                 Ok(version) => {
                     let listed_at = now();
                     let error = self.follow_changes(collection, version, &mut on_event).await;
-                    // Earlier failures are only forgotten once a whole watch request has worked. A
-                    // successful list isn't enough, because each watch may still fail.
+                    // Reset the count of failures if following the changes has worked for longer
+                    // than one watch request can take: `WATCH_TIME`, plus one timeout each for its
+                    // start and its end. A successful list alone doesn't reset the count, because
+                    // the server may allow lists but fail every watch.
                     let has_outlasted_a_watch = now() - listed_at > WATCH_TIME + ANSWER_TIMEOUT * 2;
                     if has_outlasted_a_watch {
                         failures = 0;
@@ -143,6 +145,7 @@ impl ApiClient {
                 on_error(&error);
             }
 
+            // The pause grows with each failure up to `MAX_PAUSE`. The server may ask for more.
             let pause = (MIN_PAUSE * failures).min(MAX_PAUSE).max(error.retry_after);
             runtime::sleep(pause + runtime::random_jitter(MIN_PAUSE)).await;
         }
@@ -169,7 +172,8 @@ impl ApiClient {
         }
     }
 
-    /// Reports each change after `version`, until that fails.
+    /// Passes each change after `version` to `on_event`. The server ends each watch request after a
+    /// while, so this sends one request after another. Returns the first error.
     async fn follow_changes<T: DeserializeOwned>(
         &mut self,
         collection: Collection,
@@ -178,18 +182,19 @@ impl ApiClient {
     ) -> ApiError {
         loop {
             let started_at = now();
-            let turn = async {
+            let watch_and_check = async {
                 let client = within(ANSWER_TIMEOUT, self.connect()).await??;
                 watch_once(&client, collection, &mut version, on_event).await?;
                 check_database(&client, collection).await
             };
-            if let Err(error) = Compat::new(turn).await {
+            if let Err(error) = Compat::new(watch_and_check).await {
                 if !error.is_refusal() {
                     self.switch_server();
                 }
                 return error;
             }
 
+            // Avoid a busy loop if the server ends each watch request at once.
             runtime::sleep_until(started_at + MIN_PAUSE).await;
         }
     }

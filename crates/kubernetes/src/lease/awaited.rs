@@ -43,7 +43,9 @@ pub(super) async fn wait_until_abandoned(
     loop {
         match list_leftovers(client, awaited, &mut services).await {
             Ok(leftovers) => {
-                let Some(name) = find_taken(&mut observers, &leftovers) else { return leftovers };
+                let Some(name) = observe_all_and_find_taken(&mut observers, &leftovers) else {
+                    return leftovers;
+                };
                 if !has_logged {
                     has_logged = true;
                     info!(
@@ -52,8 +54,8 @@ pub(super) async fn wait_until_abandoned(
                 }
             }
             Err(error) => {
-                // Restart the wait for all Leases. The outage may have kept a running Go program
-                // from renewing, so an unchanged Lease proves nothing.
+                // Forget how long each Lease has been unchanged. The error may mean an outage of
+                // the API server, during which even a running Go program can't renew its Leases.
                 observers.clear();
                 error.log_error("see if the Go program is still running");
                 runtime::sleep(error.retry_after).await;
@@ -63,9 +65,9 @@ pub(super) async fn wait_until_abandoned(
     }
 }
 
-/// Returns one of `leases` that may still be in use. The loop doesn't stop at the first one,
-/// because each Lease's observer has to track how long its Lease stays unchanged.
-fn find_taken(
+/// Shows each of `leases` to its observer, which tracks how long the Lease stays unchanged. Returns
+/// the last Lease that the Go program may still use, if there is any.
+fn observe_all_and_find_taken(
     observers: &mut BTreeMap<LeaseName, LeaseObserver>,
     leases: &[Leftover],
 ) -> Option<LeaseName> {
@@ -80,7 +82,8 @@ fn find_taken(
     taken
 }
 
-/// Releases the Go program's Leases. If a write fails, the next start only waits once more.
+/// Marks the Leases that the Go program has left behind as released. Failed writes are only logged:
+/// at worst, kube-vip waits for these Leases again when it next starts.
 pub(super) async fn release_all(client: &mut ApiClient, leftovers: Vec<Leftover>) {
     for Leftover { name, version, .. } in leftovers {
         let release =
@@ -120,15 +123,17 @@ impl OwnServices {
     async fn list_leftovers(&mut self, client: &mut ApiClient) -> Result<Vec<Leftover>, ApiError> {
         let mut leftovers = Vec::new();
         for leftover in list_per_service(client).await?.into_iter().filter_map(to_leftover) {
-            if self.may_own(client, &leftover.name).await? {
+            if self.may_be_for_own_service(client, &leftover.name).await? {
                 leftovers.push(leftover);
             }
         }
         Ok(leftovers)
     }
 
-    /// Returns true unless the Lease is known to be for a Service of another class.
-    async fn may_own(
+    /// Returns true if the Go program's `lease` may belong to a Service that this installation
+    /// serves, judging by the Service's `loadBalancerClass`. In doubt the result is true, which is
+    /// safe, because the caller then waits until the Lease is abandoned.
+    async fn may_be_for_own_service(
         &mut self,
         client: &mut ApiClient,
         lease: &LeaseName,
@@ -142,7 +147,7 @@ impl OwnServices {
             ApiRequest::get(format!("/api/v1/namespaces/{}/services/{name}", lease.namespace));
         let response = client.send_request(&request, ANSWER_TIMEOUT).await?;
         let is_own = match response.status {
-            // The Service's class is unknown, so the safe choice is to wait for its Lease.
+            // The Service can't be read, so its class is unknown.
             status::FORBIDDEN | status::NOT_FOUND => true,
             _ => {
                 let service: serde_json::Value = response.parse()?;
@@ -167,6 +172,8 @@ fn to_leftover(lease: LeaseObject) -> Option<Leftover> {
     };
     let (version, record) = lease.into_record()?;
 
+    // This program writes the holder `CLOSED_BY` to lock the Go program out. That name has the
+    // format of the Go program's holders, so it has to be excluded separately.
     let is_closed = record.holder.as_deref() == Some(super::CLOSED_BY);
     (record.is_of_go_program() && !is_closed).then_some(Leftover { name, version, record })
 }

@@ -244,6 +244,7 @@ impl LeaseClaim {
 
     /// Decides whether to release, claim or read the Lease now, or to wait.
     pub(crate) fn next_step(&mut self, now: Instant, wants: LeasePreference) -> NextStep {
+        // A request is under way. No timer is needed, because the response leads to the next call.
         if self.is_asking {
             return NextStep::WaitUntil(Instant::NEVER);
         }
@@ -252,7 +253,8 @@ impl LeaseClaim {
             _ => return self.read_when_due(now),
         };
 
-        // Rule 3: a release is written only after the VIPs are gone.
+        // Release a Lease that this node no longer wants, but only after all VIPs are gone from
+        // this machine, because other nodes take a released Lease at once (rule 3).
         if self.is_mine() && !wants.keep && wants.has_no_holds {
             return self.release(now, seen.clone(), wants);
         }
@@ -272,9 +274,10 @@ impl LeaseClaim {
             return wants.keep;
         }
 
-        // Rule 2: a standby takes the Lease only after the record has stayed unchanged for the
-        // required time (`wait`). Only the pauses between answered reads count (`waited`).
+        // Without `take_after`, this node doesn't want the Lease.
         let Some(extra_delay) = wants.take_after else { return false };
+        // Rule 2: a standby may take the Lease once the time for which it has seen the record
+        // unchanged (`waited`) reaches the time that the record requires (`wait`).
         seen.waited >= seen.wait + extra_delay
     }
 
@@ -296,8 +299,10 @@ impl LeaseClaim {
         let holder = Some(self.settings.holder_identity.clone());
         let record = self.next_record(seen.record, holder, promised, wants.vip_note);
 
-        // Rule 1: the hold counts from the moment at which the write is sent, because no other node
-        // can see the write and begin its wait any earlier.
+        // Compute until when this node may hold the VIPs if the write is accepted. The hold counts
+        // from now, when the write is sent, because no other node can see the write any earlier
+        // (rule 1). It is shorter than `duration`, to allow for clock drift and for the removal of
+        // the VIPs.
         let until = now + usable_part(duration) - REMOVAL_TIME;
         let hold = Some(Deadline { until, is_fenced: wants.is_fenced });
         self.start_write(seen.version, PendingWrite { sent_at: now, record, hold })
@@ -312,7 +317,8 @@ impl LeaseClaim {
         self.start_write(seen.version, PendingWrite { sent_at: now, record, hold: None })
     }
 
-    /// Returns the duration for the next hold, which grows while writes are slow (rule 4).
+    /// Returns the duration for the next hold. It is the configured `lease`, unless recent writes
+    /// were slow. Then it grows, up to [`MAX_DURATION`], so that renewals still arrive in time.
     fn choose_duration(&mut self, now: Instant) -> Duration {
         self.write_times.retain(|write| now < write.ended_at + SLOW_WRITE_MEMORY);
         let Some(slowest) = self.write_times.iter().map(|write| write.took).max() else {
@@ -323,9 +329,9 @@ impl LeaseClaim {
         needed.min(MAX_DURATION).max(self.settings.lease)
     }
 
-    /// Returns the duration to write into the next record, which tells other nodes how long to
-    /// wait, and advances `promised_until`. Rule 4: the wait must outlast both a new hold of
-    /// `duration` and all earlier holds of this node.
+    /// Returns the promise for the next record: how long other nodes must wait before they take the
+    /// Lease. The promise covers a new hold of `duration`, and also what is left of this node's
+    /// earlier promises, which end at `promised_until` (rule 4).
     fn extend_promise(&mut self, now: Instant, duration: Duration, is_fenced: bool) -> Duration {
         let needed = self.settings.duration_for_others(duration, is_fenced);
         let promised = needed.max(self.promised_until - now);
@@ -334,10 +340,11 @@ impl LeaseClaim {
         round_up_to_seconds(promised)
     }
 
-    /// Returns the record that replaces `old`.
+    /// Returns the record that replaces `previous`. `holder` is this process, or `None` for a
+    /// release.
     fn next_record(
         &self,
-        old: LeaseRecord,
+        previous: LeaseRecord,
         holder: Option<String>,
         duration: Duration,
         vip_note: VipNote,
@@ -346,14 +353,15 @@ impl LeaseClaim {
             holder,
             duration,
             renewed_at: format_timestamp((self.settings.wall_clock)()),
-            acquired_at: old.acquired_at,
-            transitions: old.transitions,
+            acquired_at: previous.acquired_at,
+            transitions: previous.transitions,
             addresses: vip_note,
             vips: self.listed_vips.clone(),
             classes: self.classes.clone(),
         };
 
-        // A write that takes the Lease, unlike a renewal or a release, starts a new tenure.
+        // If the Lease doesn't name this process yet, this write takes the Lease over. Record the
+        // time of the takeover, and count the change of holder.
         if !self.is_mine() {
             record.acquired_at = record.renewed_at.clone();
             record.transitions = record.transitions.saturating_add(1);
@@ -387,17 +395,22 @@ impl LeaseClaim {
         match (response, write) {
             (LeaseResponse::Found(found), _) => {
                 self.on_read(now, found);
-                self.mark_up_to_date(now);
+                self.mark_seen_as_current(now);
             }
             (LeaseResponse::Written(version), Some(write)) => {
                 self.hold = write.hold;
+                // The wait is zero, because this process may replace its own record at once.
                 self.seen = Some(SeenLease::new(version, write.record, now, Duration::ZERO));
-                self.mark_up_to_date(now);
+                self.mark_seen_as_current(now);
             }
+            // A write may or may not have taken effect, so read the Lease next. The pause that the
+            // server asks for is capped, because a longer one would hold up renewals.
             (LeaseResponse::Unknown(retry_after), _) => {
                 self.must_read = true;
                 self.read_at = now + retry_after.clamp(READ_PAUSE, RENEWAL_INTERVAL);
             }
+            // After a conflict, read what the other writer has written. `Written` without a pending
+            // write isn't expected, and a read is the safe reaction to that, too.
             (LeaseResponse::Conflict, _) | (LeaseResponse::Written(_), None) => {
                 self.must_read = true
             }
@@ -405,7 +418,7 @@ impl LeaseClaim {
     }
 
     /// Notes that an API server has just confirmed `self.seen`.
-    fn mark_up_to_date(&mut self, now: Instant) {
+    fn mark_seen_as_current(&mut self, now: Instant) {
         self.must_read = false;
         self.answered_at = Some(now);
     }
@@ -428,6 +441,7 @@ impl LeaseClaim {
         }
 
         let wait = self.wait_before_replacing(now, &version, &record);
+        // If the changed record names another holder or none, this node's hold is over.
         if version.exists() && !self.is_named_in(&record) {
             self.hold = None;
             self.other_wrote_at = now;
@@ -447,8 +461,9 @@ impl LeaseClaim {
         record.holder.as_ref() == Some(&self.settings.holder_identity)
     }
 
-    /// Returns how long a newly read `record` must stay unchanged until no other process can have
-    /// the VIPs.
+    /// Returns how long a newly read `record` must stay unchanged before this node may replace it.
+    /// After that time, no other process can have the VIPs. This is only called if the read has
+    /// found something different from `self.seen`, never for an unchanged Lease.
     fn wait_before_replacing(
         &self,
         now: Instant,
@@ -460,14 +475,16 @@ impl LeaseClaim {
             return Duration::ZERO;
         }
 
-        // Rule 6: the holder writes a deleted Lease again at once.
+        // The Lease was deleted while this node's hold is still valid. No other node can have the
+        // VIPs, so this node may create the Lease again at once.
         if !version.exists() && self.current_hold(now).is_some() {
             return Duration::ZERO;
         }
 
-        // Rule 6: a version number that hasn't grown means that the Lease was deleted, or that the
-        // database was restored. The last holder may not have noticed yet, and its record is lost.
-        // So wait for the worst case: the longest possible hold, without a fence.
+        // Every normal write increases the version number. If the Lease has changed without an
+        // increase, it was deleted (a missing Lease has the number 0), or the database was restored
+        // from a backup. Another node may still hold the VIPs under a record that is now lost. So
+        // wait for the worst case: the longest possible hold, without a fence.
         if let Some(seen) = &self.seen
             && version.number <= seen.version.number
         {
@@ -477,22 +494,28 @@ impl LeaseClaim {
         }
 
         match record.holder {
+            // This process's very first read has found no Lease, as is normal in a new cluster.
             None if !version.exists() => CREATION_WAIT,
+            // The Go program may still have its VIPs for a moment after it has released the Lease.
             None if record.is_of_go_program() => GO_RELEASE_WAIT,
+            // This program only releases the Lease after its VIPs are gone.
             None => Duration::ZERO,
             Some(_) if record.is_of_go_program() => record.time_until_abandoned(),
             Some(_) => record.duration,
         }
     }
 
-    /// Returns who has or had the VIPs according to `new`, which is about to replace `self.seen`.
-    /// A hold that `new` names ends within `wait`.
+    /// Returns the node that has or last had the VIPs, according to the newly read record `new`.
+    /// `self.seen` still contains the previous record. If `new` names a holder, `wait` is the
+    /// longest time that its hold can still last.
     fn find_last_holder(
         &self,
         new: &LeaseRecord,
         now: Instant,
         wait: Duration,
     ) -> Option<LastHolder> {
+        // `addresses` says whether the writer of the record really had the VIPs. A writer that
+        // lacked a VIP doesn't count as a holder. A release without a reason counts as a stop.
         let release_reason = match new.addresses {
             VipNote::Incomplete => return None,
             VipNote::Left(reason) => reason,
@@ -500,8 +523,8 @@ impl LeaseClaim {
         };
 
         if let Some(holder) = &new.holder {
-            // The holder may still be alive, but the reason is only used once this node has taken
-            // the Lease from it, which requires that the holder has stopped renewing.
+            // `Lost` is recorded in advance. The reason is only read if this node later takes the
+            // Lease without a release, and in that case the holder has stopped renewing.
             let node = node_of(holder)?;
             return Some(LastHolder { node, reason: Reason::Lost, until: now + wait });
         }

@@ -34,7 +34,8 @@ pub(crate) struct LeaseObserver {
 }
 
 impl LeaseObserver {
-    /// Takes the result of a read, and returns what follows from all reads so far.
+    /// Records the result of a read, and returns whether the Go program may still use the Lease. A
+    /// Lease is abandoned if it doesn't exist, or if it has stayed unchanged for long enough.
     pub(crate) fn observe(&mut self, now: Instant, found: FoundLease) -> LeaseState {
         let Some((_, record)) = &found else { return LeaseState::Abandoned };
         if record.holder.as_deref() == Some(CLOSED_BY) {

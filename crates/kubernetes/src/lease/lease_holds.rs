@@ -91,8 +91,8 @@ impl LeaseHolds {
                     vip.release(ip, reason, &mut self.events);
                 }
             }
-            // `is_added` describes the current hold. If the VIP has no hold, the report is
-            // outdated, and `is_added` stays false.
+            // Mark the VIP as added only if it has a hold. Without one, this input is a late report
+            // about a hold that has already ended.
             HoldInput::Added(_) => vip.is_added = vip.hold != Hold::Absent,
             HoldInput::Removed(_) => vip.on_removed(now, self.deadline),
         }
@@ -138,17 +138,20 @@ impl LeaseHolds {
         self.step_aside_until = Some(until);
     }
 
-    /// Does what is due, and returns when to call again at the latest.
+    /// Acquires or releases VIPs as the Lease allows, and queues the next request to the API server
+    /// if one is due. Returns when to call again at the latest.
     pub fn tick(&mut self, now: Instant) -> Instant {
+        // Stop leaving the Lease to other nodes once the time is up, or another node has taken it.
         if let Some(until) = self.step_aside_until
             && (now >= until || self.is_taken())
         {
             self.step_aside_until = None;
         }
 
-        // A holder whose fitness becomes poor gives the Lease up, so that a fitter node can take
-        // over. But a node that was already poor when it got the Lease keeps the Lease, because
-        // fitter nodes had the first chance and didn't use it.
+        // Decide whether to keep the Lease despite poor fitness. `accepts_poor_fitness` is only set
+        // while this node is poor and doesn't have the Lease. If the node then gets the Lease, no
+        // fitter node wanted it, so the node keeps it. If a node only becomes poor as the holder,
+        // the flag stays false, and the node gives way to a fitter one.
         let fitness = self.common_fitness();
         if fitness != Fitness::Poor {
             self.accepts_poor_fitness = false;
@@ -157,24 +160,27 @@ impl LeaseHolds {
         }
         let wants_to_keep = fitness == Fitness::Fit || self.accepts_poor_fitness;
 
-        let allowed = self.claim.current_hold(now);
-        self.update_holds(now, allowed, wants_to_keep);
+        let allowed_hold = self.claim.current_hold(now);
+        self.update_holds(now, allowed_hold, wants_to_keep);
         let next_request_at = self.ask_server(now, fitness, wants_to_keep);
 
         let timers =
-            [allowed.map(|hold| hold.until), Some(self.deadline.until), self.step_aside_until];
+            [allowed_hold.map(|hold| hold.until), Some(self.deadline.until), self.step_aside_until];
         let running_timers = timers.into_iter().flatten().filter(|end| now < *end);
         running_timers.fold(next_request_at, Instant::min)
     }
 
     /// Acquires, extends or releases the holds. `allowed` is the deadline that the Lease permits.
     fn update_holds(&mut self, now: Instant, allowed: Option<Deadline>, wants_to_keep: bool) {
-        // A hold that has expired ends, even if a renewal has arrived since (docs/safety.md:
-        // "An expired fence can't be renewed").
+        // Release all VIPs if the Lease permits no hold, or if their current deadline has passed. A
+        // renewal that arrives after the deadline doesn't save them (docs/safety.md: "An expired
+        // fence can't be renewed"). `NoQuorum` is the reason for every expired hold.
         if allowed.is_none() || now >= self.deadline.until {
             self.release_all(Reason::NoQuorum);
         }
 
+        // Hold the VIPs, or else give them up voluntarily. VIPs that were released above are not
+        // affected: they keep their reason, and aren't acquired again until they are removed.
         if wants_to_keep && let Some(deadline) = allowed {
             self.hold_all(now, deadline);
         } else if self.step_aside_until.is_some() {
@@ -198,8 +204,8 @@ impl LeaseHolds {
         }
 
         let offered = self.vips.values().filter_map(|vip| vip.fitness);
-        let able = offered.filter(|fitness| *fitness >= Fitness::Poor);
-        able.min().unwrap_or(Fitness::Unable)
+        let at_least_poor = offered.filter(|fitness| *fitness >= Fitness::Poor);
+        at_least_poor.min().unwrap_or(Fitness::Unable)
     }
 
     fn release_all(&mut self, reason: Reason) {
@@ -212,13 +218,14 @@ impl LeaseHolds {
     fn hold_all(&mut self, now: Instant, deadline: Deadline) {
         debug_assert!(now < deadline.until, "only an unexpired hold allows VIPs");
 
-        // Wait until all VIPs of an expired hold are removed. The deadline applies to all VIPs, so
-        // a new deadline would make the expired VIPs answer again.
+        // Do nothing while a VIP whose hold has expired (`NoQuorum`) is still being removed. All
+        // VIPs share one deadline, so a new deadline would make the expired VIP answer again.
         if self.vips.values().any(|vip| vip.hold == Hold::Leaving(Reason::NoQuorum)) {
             return;
         }
 
-        // The deadline comes first: the keeper must have it before it adds a VIP.
+        // Queue the new deadline before any `Acquire` event, because the keeper must know the
+        // deadline before it adds a VIP.
         if self.deadline != deadline {
             self.deadline = deadline;
             self.events.push_back(HoldEvent::Deadline(deadline));
@@ -256,13 +263,16 @@ impl LeaseHolds {
         match self.claim.next_step(now, wants) {
             NextStep::Send(request) => {
                 self.requests.push(request);
+                // This time is only a fallback. Normally the response leads to an earlier call.
                 now + self.lease
             }
             NextStep::WaitUntil(at) => at,
         }
     }
 
-    /// Returns whether this node has all VIPs, had them until just now, or lacks one.
+    /// Returns what the next record of the Lease says about this node's VIPs: `Present` if all are
+    /// on their interfaces, `Left` if each missing VIP was removed only a moment ago, and otherwise
+    /// `Incomplete`. `Left` carries the reason of the last missing VIP.
     fn vip_note(&self, now: Instant) -> VipNote {
         let mut note = VipNote::Present;
         for missing in self.vips.values().filter(|vip| !vip.is_added) {
@@ -349,15 +359,16 @@ impl Vip {
 
     /// Asks for the removal of the VIP, if this node has it.
     fn release(&mut self, ip: IpAddr, reason: Reason, events: &mut VecDeque<HoldEvent>) {
-        let must_report = match self.hold {
+        // A VIP normally gets one `Release` event. It gets a second one if its hold expires
+        // (`NoQuorum`) while it is leaving for another reason.
+        let needs_release_event = match self.hold {
             Hold::Absent | Hold::Leaving(Reason::NoQuorum) => false,
             Hold::Acquired => true,
-            // A VIP that is already leaving is reported again only if its hold has now expired
-            // (`NoQuorum`), because the expiry overrides the orderly release.
+            // The expiry overrides the orderly release that is under way.
             Hold::Leaving(_) => reason == Reason::NoQuorum,
         };
 
-        if must_report {
+        if needs_release_event {
             self.hold = Hold::Leaving(reason);
             events.push_back(HoldEvent::Release(ip, Release { reason, to: None }));
         }
@@ -367,11 +378,14 @@ impl Vip {
     fn on_removed(&mut self, now: Instant, deadline: Deadline) {
         let reason = match self.hold {
             Hold::Leaving(reason) => reason,
+            // The VIP was removed without a request. Either its hold has expired (`NoQuorum`), or
+            // this node has failed to keep it on the interface (`Unable`).
             _ if now >= deadline.until => Reason::NoQuorum,
             _ => Reason::Unable,
         };
         if self.is_added {
-            // The hold has ended by its deadline, even if the removal is reported later.
+            // Cap the time at the deadline, because the hold ended then at the latest, even if the
+            // report of the removal arrives later.
             self.last_removal = Some(Removal { at: now.min(deadline.until), reason });
         }
 
@@ -379,18 +393,20 @@ impl Vip {
         self.is_added = false;
     }
 
-    /// Returns which node had the VIP last, this one or another. `None` leads to a probe
-    /// (docs/safety.md: "A node only takes a VIP that had a holder a moment ago").
+    /// Returns which node had the VIP last, and why and how long ago the VIP left that node. If no
+    /// such node is known, the result is `None`, and this node checks that no other machine uses
+    /// the VIP before adding it (docs/safety.md: "A node only takes a VIP that had a holder a
+    /// moment ago").
     fn last_departure(&self, now: Instant, me: &NodeId, claim: &LeaseClaim) -> Option<Departure> {
-        // This node's hold only counts if no other process has written the Lease since.
+        // This node is a candidate if it removed the VIP after the last write of another process.
         let this_node = match self.last_removal {
             Some(Removal { at, reason }) if at > claim.other_wrote_at => {
                 Some(LastHolder { node: me.clone(), reason, until: at })
             }
             _ => None,
         };
-        // Another node's hold only counts if it lasted until the VIP was offered here. An earlier
-        // hold may not have included this VIP.
+        // The previous holder of the Lease is a candidate if this node already knew the VIP
+        // (`offered_at`) when that hold ended. A VIP that is newer may never have been held there.
         let other_node =
             claim.last_holder().filter(|other| self.offered_at <= other.until).cloned();
 

@@ -90,12 +90,15 @@ async fn send_lease_requests(
     out: Queue<LeaseEvent>,
 ) {
     let name = settings.names.own;
+    // If `own_server` is set, `client` only talks to this machine's API server. `fallback_client`
+    // may use any server, and is for the times when the port of this machine's server is closed.
     let mut fallback_client = settings.client.clone();
     let mut client = settings.client;
     client.own_server = settings.own_server;
     let needs_own_server = settings.own_server.is_some();
 
-    // A request may take as long as the longest hold.
+    // Wait for a response for as long as the longest possible hold lasts. A hold counts from the
+    // sending of the request, so a later response would be useless.
     let timeout = usable_part(MAX_DURATION);
     loop {
         for request in inbox.receive().await {
@@ -110,15 +113,16 @@ async fn send_lease_requests(
                     out.push(LeaseEvent::OwnServer(false));
                     send_without_own_server(&mut fallback_client, &name, &request).await
                 }
-                Err(error) => log_failure(&name, &error),
+                Err(error) => log_and_return_unknown(&name, &error),
             };
             out.push(LeaseEvent::Response(response));
         }
     }
 }
 
-/// Sends a read or a release through any API server. A claim fails instead, because a node whose
-/// own server is off must not hold the VIP.
+/// Handles a request while this machine's API server is off. A read or a release is sent through
+/// any other server. A claim, which takes or renews the Lease, isn't sent at all, because this node
+/// must not hold the VIP now. Its result is `Unknown`, without a delay for the retry.
 async fn send_without_own_server(
     client: &mut ApiClient,
     name: &LeaseName,
@@ -140,10 +144,10 @@ pub(crate) async fn send_lease_request(
 ) -> LeaseResponse {
     try_request(client, name, request, limit)
         .await
-        .unwrap_or_else(|error| log_failure(name, &error))
+        .unwrap_or_else(|error| log_and_return_unknown(name, &error))
 }
 
-fn log_failure(name: &LeaseName, error: &ApiError) -> LeaseResponse {
+fn log_and_return_unknown(name: &LeaseName, error: &ApiError) -> LeaseResponse {
     error.log_error(&format!("use the Lease {name}"));
     LeaseResponse::Unknown(error.retry_after)
 }
@@ -155,7 +159,7 @@ async fn try_request(
     limit: Duration,
 ) -> Result<LeaseResponse, ApiError> {
     let path = lease_path(name);
-    let http = match request {
+    let http_request = match request {
         LeaseRequest::Get => ApiRequest::get(path),
         // PUT is also used to create the Lease. A permission for this one name is enough for PUT,
         // while POST needs the permission to create any Lease in the namespace.
@@ -164,7 +168,7 @@ async fn try_request(
         }
     };
 
-    let response = client.send_request(&http, limit).await?;
+    let response = client.send_request(&http_request, limit).await?;
     parse_response(request, &response).ok_or_else(|| ApiError::from_response(&response))
 }
 
@@ -185,8 +189,7 @@ fn parse_response(request: &LeaseRequest, response: &ApiResponse) -> Option<Leas
                 Some(LeaseResponse::Written(version))
             }
             status::CONFLICT => Some(LeaseResponse::Conflict),
-            // The Lease to be replaced was deleted. When creating a Lease, NOT_FOUND is an error
-            // instead, because it means that the namespace is missing.
+            // This node tried to replace the Lease, but somebody has deleted it.
             status::NOT_FOUND if expected.is_some() => Some(LeaseResponse::Conflict),
             // This node tried to create the Lease, but somebody else has created it first.
             status::UNPROCESSABLE if expected.is_none() => Some(LeaseResponse::Conflict),
@@ -229,6 +232,7 @@ impl LeaseObject {
             Some(list) => list.split(',').filter_map(|vip| vip.trim().parse().ok()).collect(),
             None => Vec::new(),
         };
+        // A writer that has all its VIPs leaves this annotation out.
         let vip_note = match metadata.annotations.get(VIP_NOTE) {
             Some(note) => parse_vip_note(note),
             None => VipNote::Present,

@@ -135,10 +135,10 @@ impl FoundNodes {
         self.nodes.get(id).is_some_and(|node| !node.has_left && node.log != LogState::Lost)
     }
 
-    /// Returns the voters with which the node `id` may start or accept the Raft log.
-    ///
-    /// A node that has lost its Raft log gets none: it could elect a leader together with a node
-    /// that doesn't know the newest voters.
+    /// Returns the initial voters, with which the node `id` may start or accept a new Raft log. The
+    /// result is empty if the voters have changed since the bootstrap, or if the node has had the
+    /// log before. A node that has lost its log must not start over with the initial voters: it
+    /// could elect a leader together with another node that doesn't know the newest voters.
     pub fn bootstrap_nodes_for(&self, id: &str) -> BTreeSet<String> {
         let is_new = self.nodes.get(id).is_some_and(|node| node.log == LogState::Never);
         if is_new && self.voters.are_bootstrap_nodes() {

@@ -56,7 +56,7 @@ impl StateOwner {
     /// Returns true if the saved state seems to belong to another Kubernetes cluster: none of the
     /// saved certificate authorities is still in use. Returns false if either list is unknown.
     pub(crate) fn has_other_authority(&self) -> bool {
-        let saved = read_owner(&self.state_dir);
+        let saved = read_saved_authorities(&self.state_dir);
         if saved.is_empty() {
             return false;
         }
@@ -68,14 +68,15 @@ impl StateOwner {
         !has_common_authority
     }
 
-    /// Saves that the state belongs to the current cluster.
+    /// Saves the fingerprints of the current cluster's certificate authorities, which marks the
+    /// state directory as belonging to this cluster. Does nothing if the authorities can't be read.
     pub(crate) fn confirm(&self) {
         let Some(current) = self.read_authorities() else { return };
-        if current == read_owner(&self.state_dir) {
+        if current == read_saved_authorities(&self.state_dir) {
             return;
         }
 
-        // An error is ignored: writing the Raft log to the same disk fails too, and is reported.
+        // An error is ignored, because a broken disk is reported when the Raft log is written.
         let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), current.as_bytes());
     }
 
@@ -92,7 +93,7 @@ fn authority_line(certificate: &[u8]) -> String {
 }
 
 /// Returns the saved fingerprints, or an empty text if there are none.
-fn read_owner(state_dir: &Path) -> String {
+fn read_saved_authorities(state_dir: &Path) -> String {
     std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
 }
 

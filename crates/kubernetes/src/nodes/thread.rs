@@ -178,14 +178,14 @@ impl Registry {
     /// Secret if there is one, or else the problem with writing it.
     fn report_problem(&self, task: Task, problem: Option<String>) {
         let mut problems = self.problems.borrow_mut();
-        let known = match task {
+        let stored_problem = match task {
             Task::Reading => &mut problems.reading,
             Task::Writing => &mut problems.writing,
         };
-        if *known == problem {
+        if *stored_problem == problem {
             return;
         }
-        *known = problem;
+        *stored_problem = problem;
 
         let first_problem = problems.reading.as_ref().or(problems.writing.as_ref());
         self.out.push(NodesEvent::Problem(first_problem.cloned()));
@@ -218,6 +218,8 @@ impl Registry {
         self.report_problem(Task::Reading, Some(error.to_string()));
     }
 
+    /// Stores the newest content of the Secret, and wakes the task that keeps this node registered.
+    /// A missing Secret counts as an empty one.
     fn on_secret_event(&self, event: ObjectEvent<SecretObject>) {
         let object = event.into_only_object();
         if let Some(other) = object.as_ref().and_then(SecretObject::installation)
@@ -234,10 +236,12 @@ impl Registry {
         };
 
         let mut secret = self.secret.borrow_mut();
+        // Nothing is stored yet, so this read is the first to show that the Secret can be used.
         if secret.is_none() {
             self.out.push(NodesEvent::MayRegister);
         }
-        // An unchanged version keeps the time at which it was first seen.
+        // Store the content only if its version is new. Storing the same version again would reset
+        // `since`, which measures how long the Secret has been unchanged.
         if secret.as_ref().is_none_or(|old| old.version != seen.version) {
             *secret = Some(seen);
         }
@@ -279,7 +283,8 @@ impl Registry {
         }
     }
 
-    /// Returns the nodes whose Nodes are deleted or out of service.
+    /// Returns the ids of the registered kube-vip nodes (`found`) whose Kubernetes Node objects are
+    /// deleted or out of service.
     async fn find_deleted(
         &self,
         machines: &Machines,
@@ -294,8 +299,8 @@ impl Registry {
 
             // Confirm the deletion with the API server. `machines` comes from a watch, which may
             // lag behind and lack a Node that was just created.
-            let current = self.fetch_machine(name).await?;
-            if !current.is_in_service(name) {
+            let fetched = self.fetch_machine(name).await?;
+            if !fetched.is_in_service(name) {
                 deleted.insert(id.clone());
             }
         }
@@ -325,13 +330,15 @@ impl Registry {
             source: client.source.clone(),
         };
 
-        // The list of nodes that the previous process has saved may be outdated, so try to read the
-        // Secret first. This wait postpones the first `go_lease.check` below, and the node holds no
-        // VIPs until that check has reported its result.
+        // After a restart, `writer.last` is the list of nodes from the disk, which may be outdated.
+        // Try to read the Secret before this node holds any VIPs. Waiting here achieves that,
+        // because the node holds none until `go_lease.check` below has reported for the first time.
         if writer.last.is_complete() {
             self.wait_for_secret(&owner).await;
         }
 
+        // The Go program is kube-vip's predecessor. The nodes may only bootstrap a cluster once its
+        // Lease is closed, which means that it can't take the VIPs any more.
         let mut go_lease =
             LeaseChecks { name: self.settings.services_lease.clone(), ..LeaseChecks::default() };
         while !self.is_leaving.get() {
@@ -343,7 +350,7 @@ impl Registry {
                 Err(error) => {
                     error.log_error(&format!("write to the Secret {SECRET_NAME}"));
                     self.report_problem(Task::Writing, Some(error.to_string()));
-                    rest_after(&error).await;
+                    pause_after_error(&error).await;
                     Duration::ZERO
                 }
             };
@@ -374,8 +381,9 @@ impl Registry {
         }
     }
 
-    /// Waits until the Secret has been read. Gives up soon, unless the saved state seems to be
-    /// another cluster's.
+    /// Waits until the Secret has been read, normally for only about [`FIRST_CHECK_TIMEOUT`]. If
+    /// the state on disk was saved under another certificate authority, waits without a limit,
+    /// because such state probably belongs to another Kubernetes cluster and must not be used.
     async fn wait_for_secret(&self, owner: &StateOwner) {
         let give_up_at = now() + FIRST_CHECK_TIMEOUT;
         while self.secret.borrow().is_none() {
@@ -390,8 +398,9 @@ impl Registry {
     fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
         let Some(seen) = self.secret.borrow().clone() else { return };
 
-        // An incomplete Secret doesn't replace the last known list of nodes. That list is only
-        // dropped if it was saved in another Kubernetes cluster.
+        // Choose the list of nodes to use. If the Secret is incomplete, for example after a
+        // deletion, keep the last known list. But start with an empty list if the last one was
+        // saved under another certificate authority, and hence in another Kubernetes cluster.
         let found = if seen.found.is_complete() {
             seen.found
         } else if owner.has_other_authority() {
@@ -411,10 +420,13 @@ impl Registry {
             // daemon reports a missing state directory.
             let _ = found.save(&owner.state_dir);
         }
+        // Record on disk that the saved state now belongs to the current Kubernetes cluster.
         owner.confirm();
     }
 
-    /// Makes the change to the Secret that is due. Returns how long to wait if nothing else happens.
+    /// Updates `writer` with the current facts, and writes to the Secret if `writer` decides so.
+    /// Returns how long the caller may pause before the next call, unless something changes. Each
+    /// call begins with a random delay, so that the writes of different nodes rarely collide.
     async fn write_next(
         &self,
         client: &mut ApiClient,
@@ -422,7 +434,9 @@ impl Registry {
         may_bootstrap: bool,
     ) -> Result<Duration, ApiError> {
         runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
-        let Ok(secret) = ClusterSecret::random() else { return Ok(RETRY_INTERVAL) };
+        // The writer needs a random key in case it bootstraps a cluster, the content of the
+        // Kubernetes Secret, and the list of Nodes. Try again later if one of them isn't available.
+        let Ok(random_secret) = ClusterSecret::random() else { return Ok(RETRY_INTERVAL) };
         let Some(seen) = self.secret.borrow().clone() else { return Ok(RETRY_INTERVAL) };
         let Some(machines) = self.machines.borrow().clone() else { return Ok(RETRY_INTERVAL) };
 
@@ -438,7 +452,7 @@ impl Registry {
         // The writer only bootstraps after the Secret has been unchanged for some time. To forbid a
         // bootstrap, pretend that the Secret has just changed.
         let unchanged_for = if may_bootstrap { now() - seen.since } else { Duration::ZERO };
-        let fresh = Fresh { bootstrap: runtime::random_u64(), secret };
+        let fresh = Fresh { bootstrap: runtime::random_u64(), secret: random_secret };
         let pause = match writer.next_write(&seen.found, unchanged_for, fresh) {
             NextWrite::Now(new) => {
                 write_secret(client, &self.settings.installation, &seen, &new).await?;
@@ -462,7 +476,8 @@ impl Registry {
         self.report_problem(Task::Writing, obstacle);
     }
 
-    /// Writes to the disk and into the Secret that this node has left.
+    /// Records that this node has left, first on the disk and then in the Secret. Starts over if
+    /// another node changes the Secret in between.
     async fn leave(
         &self,
         client: &mut ApiClient,
@@ -470,14 +485,16 @@ impl Registry {
     ) -> Result<(), ApiError> {
         writer.own.has_left = true;
         writer.log = self.log.borrow().clone();
+        // This last write shouldn't remove the entries of any deleted machines.
         writer.deleted.clear();
 
         loop {
-            // If no API server answers, give up before anything is saved. A node that is marked as
-            // having left can't take part again without an API server.
+            // Read the Secret first, so that this function fails before it saves anything if no API
+            // server answers. A node whose disk says "left" needs an API server to take part again.
             let seen = read_secret(client, &self.settings.installation).await?;
 
-            // A node that leaves never bootstraps, so it needs no random values.
+            // `next_write` only needs `Fresh` for a bootstrap. A leaving node never bootstraps, so
+            // zeros serve as placeholders.
             let unused = Fresh { bootstrap: 0, secret: ClusterSecret::new([0; 32]) };
             let NextWrite::Now(new) = writer.next_write(&seen.found, Duration::ZERO, unused) else {
                 return Ok(());
@@ -495,7 +512,8 @@ impl Registry {
     }
 }
 
-/// Tells `writer` what Kubernetes and the Secret know about this machine.
+/// Updates what `writer` knows about this machine: whether it has ever had an entry in the Secret
+/// (`found`), the name of its Kubernetes Node, and whether it is preferred as a voter.
 fn update_own_entry(writer: &mut SecretWriter, machines: &Machines, found: &FoundNodes) {
     let entry = found.nodes.get(&writer.me);
     if entry.is_some() {
@@ -511,7 +529,8 @@ fn update_own_entry(writer: &mut SecretWriter, machines: &Machines, found: &Foun
     own.is_preferred = machines.should_vote(own.node_name.as_deref());
 }
 
-/// Returns why this node must not register. `None` if it may, or has done so already.
+/// Returns why this node must not add itself to the Secret (`found`). Returns `None` if nothing
+/// prevents that, or if the node already has an entry.
 fn find_registration_obstacle(
     writer: &SecretWriter,
     machines: &Machines,
@@ -533,9 +552,9 @@ fn find_registration_obstacle(
     }
 }
 
-/// Returns true if this machine must find its Kubernetes Node before it registers. That is required
-/// if other machines have registered and each has a Node in service. It isn't always required,
-/// because in some working clusters no machine can find its Node.
+/// Returns true if this machine must find its Kubernetes Node before it registers. In some working
+/// clusters no machine can find its Node. So a Node is only required if the other machines show
+/// that finding one works: at least one has registered, and each has a Node in service.
 fn is_node_name_needed(machines: &Machines, found: &FoundNodes) -> bool {
     if found.nodes.is_empty() {
         return false;
@@ -546,7 +565,7 @@ fn is_node_name_needed(machines: &Machines, found: &FoundNodes) -> bool {
     })
 }
 
-async fn rest_after(error: &ApiError) {
+async fn pause_after_error(error: &ApiError) {
     let pause = error.retry_after.max(RETRY_INTERVAL);
     runtime::sleep(pause + runtime::random_jitter(RETRY_INTERVAL)).await;
 }
@@ -576,18 +595,20 @@ impl LeaseChecks {
             return;
         }
 
-        // The first check has a short timeout, because the node's start waits for it. Without an
-        // answer, that check reports the Lease as free: the Go program can't keep a Lease for long
-        // while no API server answers.
+        // The first check has a short timeout, because the node holds no VIPs until it has ended.
         let limit = if self.last_check.is_none() { FIRST_CHECK_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.last_check = Some(now());
 
         let state = match &self.name {
             Some(name) => check_lease(client, name, &mut self.observer, limit).await,
+            // No Lease is configured, so there is no Go program to wait for.
             None => Some(LeaseState::Closed),
         };
+        // `state` is `None` if no API server has answered. An earlier report then stays valid. If
+        // there is no earlier report, go on and report the Lease as not taken, because the Go
+        // program can't keep a Lease for long without an API server either.
         if state.is_none() && self.reported.is_some() {
-            return; // without an answer, the last report stays valid
+            return;
         }
 
         self.is_closed = state == Some(LeaseState::Closed);
@@ -599,8 +620,9 @@ impl LeaseChecks {
     }
 }
 
-/// Reads the Go program's Lease, and closes it if it is abandoned. Returns `None` without a clear
-/// answer.
+/// Reads the Go program's Lease, and returns its state. If the Lease is abandoned, closes it by
+/// writing a record that the Go program can't take over. `limit` is the timeout for the read only.
+/// Returns `None` if a request gets no clear answer.
 async fn check_lease(
     client: &mut ApiClient,
     name: &LeaseName,
@@ -619,7 +641,8 @@ async fn check_lease(
     let close = LeaseRequest::Write { expected, record: closed_record() };
     match send_lease_request(client, name, &close, RESPONSE_TIMEOUT).await {
         LeaseResponse::Written(_) => Some(LeaseState::Closed),
-        // Another node may have closed the Lease. The next check shows that.
+        // Somebody else has written first, probably another node that has closed the Lease. Return
+        // the state that was read above. The next check reads the new record.
         LeaseResponse::Conflict => Some(LeaseState::Abandoned),
         _ => None,
     }
@@ -629,6 +652,8 @@ fn secret_path() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/secrets/{SECRET_NAME}")
 }
 
+/// Reads the Secret directly from the API server. This is for a node that is shutting down, so it
+/// uses the same short timeout as the first check at the start.
 async fn read_secret(client: &mut ApiClient, installation: &str) -> Result<SeenSecret, ApiError> {
     let request = ApiRequest::get(secret_path());
     let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
@@ -640,7 +665,9 @@ async fn read_secret(client: &mut ApiClient, installation: &str) -> Result<SeenS
     Ok(object.into_seen())
 }
 
-/// Replaces the content `seen` by `new`. If the Secret doesn't exist, only creates an empty one.
+/// Replaces the Secret's content `seen` by `new`. If the Secret doesn't exist, creates an empty one
+/// and ignores `new`. The content is written by a later call, which can then name the version that
+/// it replaces, so that concurrent writers can't overwrite each other.
 async fn write_secret(
     client: &mut ApiClient,
     installation: &str,
@@ -707,6 +734,8 @@ fn patch_request(
     changed.retain(|key, text| old.get(key) != Some(text));
     changed.insert(INSTALLATION_KEY.to_owned(), installation.to_owned());
 
+    // Both fields change the same keys of the Secret. New values go into `stringData`, which takes
+    // plain text instead of Base64. Keys can only be removed through `data`.
     let body = serde_json::json!({
         "metadata": {"resourceVersion": version},
         "data": removed,

@@ -108,7 +108,8 @@ impl SecretWriter {
         unchanged_for: Duration,
         fresh: Fresh,
     ) -> NextWrite {
-        // Corrections are written at once: deleted content, outdated entries and newer voters.
+        // First correct the content: restore it if it was deleted, and update the nodes' entries
+        // and the voters. If that changes anything, write the result at once.
         let mut new = self.restore_if_deleted(found);
         self.update_entries(&mut new);
         self.update_voters(&mut new);
@@ -121,7 +122,8 @@ impl SecretWriter {
             return NextWrite::Nothing;
         }
 
-        // There is no cluster yet.
+        // An incomplete Secret means that there is no cluster yet. Bootstrap the first one, after a
+        // delay in which more nodes can register. Wait longer while no preferred voter is there.
         if !found.is_complete() {
             bootstrap_with(&mut new, choose_bootstrap_nodes(found), fresh);
             let has_preferred = found.nodes.values().any(|node| node.is_preferred);
@@ -129,11 +131,14 @@ impl SecretWriter {
             return NextWrite::delayed(new, delay, unchanged_for);
         }
 
+        // If this node's cluster has lost too many voters, replace the cluster by a new one in
+        // which this node is the only voter.
         if self.has_this_bootstrap(found) && self.may_bootstrap_anew(found) {
             bootstrap_with(&mut new, BTreeSet::from([self.me.clone()]), fresh);
             return NextWrite::delayed(new, self.delay_before_new_bootstrap(found), unchanged_for);
         }
 
+        // Remove the entries of nodes that have left, after a delay in which they may return.
         if found.nodes.values().any(|node| node.has_left) {
             new.nodes.retain(|_, node| !node.has_left);
             return NextWrite::delayed(new, FORGET_DELAY, unchanged_for);
@@ -141,8 +146,9 @@ impl SecretWriter {
         NextWrite::Nothing
     }
 
-    /// Returns `found`, unless somebody has deleted the Secret or a part of it. Then returns the
-    /// last complete content, with the nodes that have registered since.
+    /// Returns the Secret's content `found`, repaired if necessary. If the Secret was complete
+    /// before and no longer is, somebody has deleted it or a part of it. The result is then the
+    /// last complete content, plus the nodes that have registered since.
     fn restore_if_deleted(&self, found: &FoundNodes) -> FoundNodes {
         let was_deleted = self.last.is_complete() && !found.is_complete();
         if !was_deleted {
@@ -157,43 +163,48 @@ impl SecretWriter {
     }
 
     /// Updates this node's entry, and removes the entries of deleted and replaced machines.
-    fn update_entries(&self, new: &mut FoundNodes) {
-        let has_entry = new.nodes.contains_key(&self.me);
+    fn update_entries(&self, content: &mut FoundNodes) {
+        let has_entry = content.nodes.contains_key(&self.me);
         let may_register = !self.own.has_left && !self.deleted.contains(&self.me);
         if has_entry || may_register {
-            let entry = FoundNode { log: self.own_log_state(new), ..self.own.clone() };
+            let entry = FoundNode { log: self.own_log_state(content), ..self.own.clone() };
             if !self.was_registered {
-                // This machine replaces any that had its address before.
-                new.nodes.retain(|_, node| node.address != self.own.address);
+                // Remove entries with this node's address: they belong to machines that this one
+                // replaces. This is only done at the first registration, so that two running nodes
+                // with one address don't keep removing each other.
+                content.nodes.retain(|_, node| node.address != self.own.address);
             }
-            new.nodes.insert(self.me.clone(), entry);
+            content.nodes.insert(self.me.clone(), entry);
         }
 
-        new.nodes.retain(|id, _| !self.deleted.contains(id));
+        content.nodes.retain(|id, _| !self.deleted.contains(id));
     }
 
     /// Returns what this node's entry should say about its Raft log.
     fn own_log_state(&self, found: &FoundNodes) -> LogState {
-        let written = found.nodes.get(&self.me).map_or(LogState::Never, |own| own.log);
+        let state_in_secret = found.nodes.get(&self.me).map_or(LogState::Never, |own| own.log);
+        // A disk that belongs to another bootstrap says nothing about the current Raft log.
         if !self.has_this_bootstrap(found) {
-            return written;
+            return state_in_secret;
         }
+        // The voters are known once this node has the Raft log and has caught up.
         if self.log.voters.is_some() {
             return LogState::Kept;
         }
 
-        let had_log = written == LogState::Kept || self.vote_proves_log(found);
-        if had_log { LogState::Lost } else { written }
+        // This node has no usable Raft log now. If it had one earlier, it has lost the log.
+        let had_log = state_in_secret == LogState::Kept || self.vote_proves_log(found);
+        if had_log { LogState::Lost } else { state_in_secret }
     }
 
-    /// Returns true if the Secret lists this node as a voter, and that proves that this node once
-    /// had the Raft log.
+    /// Returns true if the list of voters in the Secret (`found`) proves that this node once had
+    /// the Raft log.
     fn vote_proves_log(&self, found: &FoundNodes) -> bool {
         if !found.voters.names.contains(&self.me) {
             return false;
         }
-        // Only the initial voters of a bootstrap are listed before they have the Raft log. Any
-        // later list of voters is therefore proof enough.
+        // The voters have changed since the bootstrap. Unlike the initial list, such a later list
+        // only names nodes that have had the Raft log.
         if !found.voters.are_bootstrap_nodes() {
             return true;
         }
@@ -209,7 +220,9 @@ impl SecretWriter {
         found.bootstrap.is_some() && self.log.bootstrap == found.bootstrap
     }
 
-    /// Copies newer voters from the Raft log. Only voters do that, so that fewer writes conflict.
+    /// Copies the list of voters from this node's Raft log (`own`) into the Secret's next content
+    /// (`new`), if the log's list is newer. A node only does so if it is a voter itself, so that
+    /// fewer nodes write at the same time.
     fn update_voters(&self, new: &mut FoundNodes) {
         let Some(own) = &self.log.voters else { return };
 
@@ -256,18 +269,21 @@ impl SecretWriter {
 
     /// Returns how long the Secret must stay unchanged before this node bootstraps anew.
     fn delay_before_new_bootstrap(&self, found: &FoundNodes) -> Duration {
+        // `turn` is an extra delay that lets better suited nodes bootstrap first.
         let mut turn = Duration::ZERO;
         // A node that isn't a remaining voter waits longer. A voter should bootstrap first, because
         // a voter can keep its VIPs.
         if !self.is_remaining_voter(found) {
             turn += BOOTSTRAP_DELAY;
         }
-        // A node without the Raft log waits longer, because the other nodes may not reach it.
+        // A node that hasn't received the Raft log, and so knows no voters, also waits longer. The
+        // missing log may mean that the other nodes can't reach this node.
         if self.log.voters.is_none() {
             turn += BOOTSTRAP_DELAY;
         }
 
-        // Rule 1: wait for longer than any lease, so that all grants of gone voters have expired.
+        // Wait until the voters that count as gone have noticed that (`NOTICE_TIME`), and until the
+        // longest lease that they may have granted before has expired (rule 1).
         time_to_outlast(self.log.longest_lease) + NOTICE_TIME + turn
     }
 
@@ -291,21 +307,23 @@ fn can_vote_after_change(found: &FoundNodes, id: &str) -> bool {
     found.can_vote(id) && (is_old_voter || has_log)
 }
 
-/// Turns `new` into a new cluster, whose Raft log no node has yet.
-fn bootstrap_with(new: &mut FoundNodes, bootstrap_nodes: BTreeSet<String>, fresh: Fresh) {
+/// Rewrites the Secret's `content` to describe a new cluster, whose voters are `bootstrap_nodes`
+/// and whose Raft log no node has yet. `fresh` supplies a random id and secret for the cluster.
+fn bootstrap_with(content: &mut FoundNodes, bootstrap_nodes: BTreeSet<String>, fresh: Fresh) {
     debug_assert!(!bootstrap_nodes.is_empty(), "only a registered node bootstraps");
 
     // A secret that exists before the first bootstrap is kept, because an administrator may have
     // chosen it. Each later bootstrap gets a new secret, which shuts out the old cluster.
-    let has_chosen_secret = !new.is_complete() && !new.secrets.is_empty();
+    let is_first_bootstrap = !content.is_complete();
+    let has_chosen_secret = is_first_bootstrap && !content.secrets.is_empty();
     if !has_chosen_secret {
-        new.secrets = vec![fresh.secret];
+        content.secrets = vec![fresh.secret];
     }
-    new.bootstrap = Some(fresh.bootstrap);
-    new.voters = Voters { index: 0, names: bootstrap_nodes };
+    content.bootstrap = Some(fresh.bootstrap);
+    content.voters = Voters { index: 0, names: bootstrap_nodes };
 
-    new.nodes.retain(|_, node| !node.has_left);
-    for node in new.nodes.values_mut() {
+    content.nodes.retain(|_, node| !node.has_left);
+    for node in content.nodes.values_mut() {
         node.log = LogState::Never;
     }
 }

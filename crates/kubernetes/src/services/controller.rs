@@ -43,7 +43,7 @@ const REUSE_DELAY: Duration = Duration::from_secs(3600);
 const POOLS: Collection =
     Collection { only: Some(("kube-system", "kubevip")), ..Collection::core("ConfigMap") };
 /// Where the Pods of Services are.
-const ENDPOINTS: Collection = Collection {
+const ENDPOINT_SLICES: Collection = Collection {
     group: "discovery.k8s.io",
     labels: "!service.kubernetes.io/headless",
     ..Collection::core("EndpointSlice")
@@ -122,7 +122,7 @@ struct ServiceController {
     reserved: Vec<IpAddr>,
     /// This machine's name in the cluster. Empty until it has a Node.
     own_name: OnceCell<String>,
-    follows_pods: Cell<bool>,
+    is_watching_endpoints: Cell<bool>,
     /// The watched collections whose first list is missing. No plan is made while there are any.
     unlisted_collections: RefCell<Vec<Collection>>,
     is_allocator: Cell<bool>,
@@ -131,7 +131,7 @@ struct ServiceController {
     /// Events for the owners of Services that weren't written yet.
     events: RefCell<VecDeque<ApiRequest>>,
     /// Wakes the event writer once no status has to be written.
-    is_idle: Notify,
+    event_writer_wakeup: Notify,
     inventory_changed: Notify,
     plan_changed: Notify,
 }
@@ -172,10 +172,10 @@ impl WrittenUpdate {
     /// Records a successful write, and when to repeat it if the plan still contains the update.
     fn after_success(write: DueWrite) -> Self {
         let retry_at = match write.update {
-            // Another controller may overwrite the status.
+            // If the plan still asks for this status later, another controller has overwritten it.
             ServiceUpdate::SetStatus(..) => Some(now() + STATUS_REWRITE_INTERVAL),
-            // The first round reports nothing. It only starts the cloud provider's time to clean
-            // up.
+            // A pending deletion is handled twice. The first time, no event is sent, and only this
+            // timer starts. The owner is warned the second time, if the Service still exists.
             ServiceUpdate::ReportDeletion(_) if write.earlier_writes == 0 => {
                 Some(now() + CLEANUP_TIME)
             }
@@ -207,12 +207,12 @@ impl ServiceController {
             peers: RefCell::default(),
             reserved: super::networks::reserved_addresses(),
             own_name: OnceCell::new(),
-            follows_pods: Cell::new(false),
+            is_watching_endpoints: Cell::new(false),
             unlisted_collections: RefCell::default(),
             is_allocator: Cell::new(false),
             plan: RefCell::default(),
             events: RefCell::default(),
-            is_idle: Notify::default(),
+            event_writer_wakeup: Notify::default(),
             inventory_changed: Notify::default(),
             plan_changed: Notify::default(),
         }
@@ -260,6 +260,8 @@ impl ServiceController {
         runtime::spawn(self.clone().watch(collection, handler));
     }
 
+    /// Passes each event of `collection` to `handler`, and wakes the planner. The first event is
+    /// the complete list, so after any event the planner needn't wait for this collection.
     async fn watch<T: DeserializeOwned>(
         self: Rc<Self>,
         collection: Collection,
@@ -276,7 +278,9 @@ impl ServiceController {
     }
 
     fn on_watch_error(&self, collection: Collection, error: &ApiError) {
-        let is_optional = collection == POOLS || collection == ENDPOINTS;
+        // The planner waits until each collection has been listed. If the server denies access to
+        // an optional collection, let the planner go on without that collection.
+        let is_optional = collection == POOLS || collection == ENDPOINT_SLICES;
         if is_optional && error.is_refusal() {
             self.stop_waiting_for(collection);
             self.inventory_changed.notify();
@@ -301,11 +305,12 @@ impl ServiceController {
         self.unlisted_collections.borrow().is_empty()
     }
 
-    /// Plans again after each change. Many changes at once need only a few plans.
+    /// Makes a new plan whenever the inventory has changed, once all watched collections have been
+    /// listed. The pause after each plan lets a burst of changes be handled by a single next plan.
     async fn run_planner(self: Rc<Self>) {
         loop {
             self.inventory_changed.wait().await;
-            self.follow_pods_if_needed();
+            self.watch_endpoints_if_needed();
             if !self.has_all_lists() {
                 continue;
             }
@@ -316,26 +321,31 @@ impl ServiceController {
         }
     }
 
-    /// Starts to watch Pods, but only once a Service has `externalTrafficPolicy: Local`: in large
-    /// clusters, Pods change all the time.
-    fn follow_pods_if_needed(self: &Rc<Self>) {
-        if self.follows_pods.get() || !self.has_all_lists() || self.own_name.get().is_none() {
+    /// Starts to watch EndpointSlices, which say on which Nodes the Pods of each Service run. They
+    /// change all the time in large clusters, so the watch only starts once a Service needs a local
+    /// Pod. This machine's Node name must be known first, to tell which Pods are local.
+    fn watch_endpoints_if_needed(self: &Rc<Self>) {
+        if self.is_watching_endpoints.get()
+            || !self.has_all_lists()
+            || self.own_name.get().is_none()
+        {
             return;
         }
 
-        if self.has_service_that_needs_pods() {
-            self.follows_pods.set(true);
-            self.spawn_watch(ENDPOINTS, Self::on_endpoints_event);
+        if self.any_service_needs_local_pod() {
+            self.is_watching_endpoints.set(true);
+            self.spawn_watch(ENDPOINT_SLICES, Self::on_endpoints_event);
         }
     }
 
-    fn has_service_that_needs_pods(&self) -> bool {
+    fn any_service_needs_local_pod(&self) -> bool {
         let services = &self.inventory.borrow().services;
         services
             .values()
             .any(|service| service.is_ours(&self.settings.classes) && service.needs_local_pod())
     }
 
+    /// Updates which Services have a Pod on this machine, after a change of their EndpointSlices.
     fn on_endpoints_event(&self, event: ObjectEvent<EndpointSlice>) {
         debug_assert!(
             self.own_name.get().is_some(),
@@ -355,10 +365,11 @@ impl ServiceController {
         }
         inventory.update_other_classes();
 
-        let mut current = self.plan.borrow_mut();
-        let is_first = current.is_none();
-        let previous = match current.take() {
+        let mut stored_plan = self.plan.borrow_mut();
+        let is_first = stored_plan.is_none();
+        let previous = match stored_plan.take() {
             Some(plan) => plan,
+            // The first plan builds on the VIPs that were saved before this process started.
             None => AllocationPlan { vips: self.settings.saved.clone(), ..Default::default() },
         };
 
@@ -368,7 +379,7 @@ impl ServiceController {
         }
         delay_reuse(&mut inventory.last_choices, &previous.vips, &plan.vips);
 
-        *current = Some(plan);
+        *stored_plan = Some(plan);
         self.plan_changed.notify();
     }
 
@@ -385,18 +396,22 @@ impl ServiceController {
             ObjectEvent::Changed(service) if is_relevant(&service) => {
                 services.insert(service.key(), service.without_unused_fields());
             }
+            // A Service that is no longer relevant after a change is forgotten like a deleted one.
             ObjectEvent::Changed(service) | ObjectEvent::Deleted(service) => {
                 services.remove(&service.key());
             }
         }
     }
 
+    /// Applies a change of the cluster's Nodes, looks for this machine's Node if it is still
+    /// unknown, and updates which addresses can't be given to Services.
     fn on_node_event(&self, event: ObjectEvent<KubernetesNode>) {
         let mut machines = self.machines.borrow_mut();
         machines.handle_event(event);
 
         let listed_vips = &self.settings.client.vips;
         if self.own_name.get().is_none() {
+            // The configured VIPs move between machines, so they can't identify this one.
             let mut own_addresses = host::list_addresses();
             own_addresses.retain(|address| !listed_vips.contains(address));
             if let Some(name) = machines.find_name(&host::node_name(), &own_addresses) {
@@ -437,6 +452,8 @@ impl ServiceController {
         self.report_on_vip(vip, &Notice::warning("AddressInUse", text));
     }
 
+    /// Tells the owners of Services that their `vips` are now on this node. Reports nothing if very
+    /// many VIPs arrive at once, to avoid flooding the API server with events.
     fn report_arrivals(&self, vips: &[IpAddr]) {
         if vips.len() > MAX_ARRIVAL_EVENTS {
             return;
@@ -472,6 +489,7 @@ impl ServiceController {
             let batch = if self.is_allocator.get() {
                 self.next_batch(&written)
             } else {
+                // Another node writes now, so this node's record of its writes becomes outdated.
                 written.clear();
                 Batch::default()
             };
@@ -480,8 +498,10 @@ impl ServiceController {
                 continue;
             }
 
-            self.is_idle.notify();
-            idle_clients.truncate(1); // closes all other connections
+            // No update is due, so this is a good time to write the queued Kubernetes events.
+            self.event_writer_wakeup.notify();
+            // Each client has a connection. Keep one for the next write, and close the others.
+            idle_clients.truncate(1);
             match batch.next_due {
                 Some(at) => runtime::sleep_until(at).or(self.plan_changed.wait()).await,
                 None => self.plan_changed.wait().await,
@@ -508,25 +528,28 @@ impl ServiceController {
 
         let mut is_server_down = false;
         for task in tasks {
+            // A task that ends without a result isn't noted in `written`, so its update stays due.
             let Ok(FinishedWrite { write, result, client }) = task.await else { continue };
             idle_clients.push(client);
 
-            let last = match result {
+            let outcome = match result {
                 Ok(()) => WrittenUpdate::after_success(write),
                 Err(error) => {
                     is_server_down |= !error.is_refusal();
                     WrittenUpdate::after_failure(write)
                 }
             };
-            written.insert(last.update.service().to_owned(), last);
+            written.insert(outcome.update.service().to_owned(), outcome);
         }
 
+        // Pause before the next batch, whose writes would fail too while the server is down.
         if is_server_down {
-            runtime::sleep(STATUS_RETRY_INTERVAL).await; // other requests would fail too
+            runtime::sleep(STATUS_RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns the first updates of the plan that are new, or due to be repeated.
+    /// Returns up to [`MAX_PARALLEL_WRITES`] updates of the plan that are new or due to be
+    /// repeated. The batch's `next_due` is the earliest time at which a postponed update is due.
     fn next_batch(&self, written: &WrittenUpdates) -> Batch {
         let mut batch = Batch::default();
         let Some(plan) = &*self.plan.borrow() else { return batch };
@@ -537,6 +560,7 @@ impl ServiceController {
             if let Some(last) = written.get(update.service())
                 && last.update == *update
             {
+                // This very update was attempted before. Without `retry_at`, it is done for good.
                 let Some(retry_at) = last.retry_at else { continue };
                 if now < retry_at {
                     batch.next_due = Some(batch.next_due.map_or(retry_at, |due| due.min(retry_at)));
@@ -582,7 +606,7 @@ impl ServiceController {
         let node = ObjectMeta { uid: name.clone(), name, ..ObjectMeta::default() };
 
         self.events.borrow_mut().push_back(event_request("Node", &node, notice));
-        self.is_idle.notify();
+        self.event_writer_wakeup.notify();
     }
 
     /// Writes events, one after the other.
@@ -591,11 +615,12 @@ impl ServiceController {
         loop {
             let next = self.events.borrow_mut().pop_front();
             let Some(event) = next else {
-                self.is_idle.wait().await;
+                self.event_writer_wakeup.wait().await;
                 continue;
             };
 
-            // An event that the server refuses is dropped. After other errors, try it again.
+            // If the server is down or overloaded, put the event back and try again later. An event
+            // that the server refuses is dropped, because it would be refused again.
             let result = write_event(&mut client, &event).await;
             if result.is_err_and(|error| !error.is_refusal()) {
                 self.events.borrow_mut().push_front(event);
@@ -610,7 +635,9 @@ fn is_relevant(service: &KubernetesService) -> bool {
     service.is_load_balancer() || !service.status_addresses().is_empty()
 }
 
-/// Makes each VIP that has just become free a last choice, and ends that after [`REUSE_DELAY`].
+/// Updates `last_choices`, the addresses that Services only get if no others are left. Removes
+/// addresses that have been free for longer than [`REUSE_DELAY`], and adds the VIPs that the `old`
+/// plan had and the `new` plan lacks, because clients may still use them.
 fn delay_reuse(
     last_choices: &mut BTreeMap<IpAddr, LastChoice>,
     old: &ServiceVips,

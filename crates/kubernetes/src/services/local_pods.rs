@@ -94,6 +94,8 @@ impl LocalPods {
         }
     }
 
+    /// Stores the best state among the slice's Pods on the machine `node`. Forgets the slice if
+    /// none of its Pods there answers requests.
     fn update(&mut self, slice: EndpointSlice, node: &str) {
         let Some(key) = slice.metadata.into_key() else { return };
 
@@ -108,6 +110,7 @@ impl LocalPods {
     /// Returns why this machine's Pods make it a bad holder for `service` (`namespace/name`), or
     /// `None` if the Service has a ready Pod here.
     pub fn find_obstacle(&self, service: &str) -> Option<Obstacle> {
+        // Keys sort by Service first, and the empty name sorts before all slices of the Service.
         let first = SliceKey { service: service.to_owned(), slice: String::new() };
         let slices = self.0.range(first..).take_while(|(key, _)| key.service == service);
 

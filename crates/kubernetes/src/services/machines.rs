@@ -125,8 +125,8 @@ impl Machines {
         self.0.values().flat_map(|machine| &machine.further).copied().collect()
     }
 
-    /// Returns the name of this machine: `expected` if there is such a Node, or the one with a
-    /// local address.
+    /// Returns the name of this machine's Node. That is `expected` if such a Node exists. Otherwise
+    /// it is the first Node whose node address is among `local`, the addresses of this machine.
     pub(crate) fn find_name(&self, expected: &str, local: &[IpAddr]) -> Option<&String> {
         if let Some((name, _)) = self.0.get_key_value(expected) {
             return Some(name);
@@ -162,6 +162,8 @@ impl Machines {
             return Some(Obstacle::NodeNotReady);
         }
 
+        // A drawback, such as being cordoned or labelled as excluded from load balancers, is only
+        // an obstacle if another ready machine is better off. `NodeExcluded` stands for both.
         let mut others = candidates.iter().filter_map(|name| self.0.get(name));
         let has_better = others.any(|other| other.is_ready && other.drawbacks < machine.drawbacks);
         has_better.then_some(Obstacle::NodeExcluded)
@@ -181,6 +183,9 @@ impl From<KubernetesNode> for Machine {
             ..Self::default()
         };
 
+        // Only the first address of each type and IP version counts as the machine's own. Further
+        // addresses may be VIPs, which some kubelets report too. Host names don't parse, and are
+        // skipped.
         let mut seen_kinds = BTreeSet::new();
         for NodeAddress { r#type, address } in status.addresses {
             let Ok(address) = address.parse::<IpAddr>() else { continue };

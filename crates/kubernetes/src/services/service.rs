@@ -226,7 +226,8 @@ impl KubernetesService {
         self.spec.external_traffic_policy == "Local"
     }
 
-    /// Returns the ports that all nodes with a ready Pod serve.
+    /// Returns the ports whose clients are spread over all nodes with a ready Pod. Only TCP and UDP
+    /// ports can be spread.
     pub fn spread_ports(&self) -> impl Iterator<Item = SpreadPort> {
         // A Service whose clients must stay with one Pod isn't spread over the nodes, because a
         // node that gets its first Pod would take over clients from the other nodes.

@@ -70,8 +70,9 @@ pub(crate) fn describe_update(
     }
 }
 
-/// Returns what to tell the owner after `vips` were written to a Service's status. If the same
-/// status had to be written a second time, another program must have overwritten it.
+/// Returns what to tell the owner after `vips` were written to a Service's status. `earlier_writes`
+/// counts how often the same VIPs were written before. A write is only repeated if another program
+/// has overwritten the status.
 fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
     let list = join_all(vips);
     match earlier_writes {
@@ -86,7 +87,7 @@ fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
             );
             Some(Notice::warning("Overwritten", text))
         }
-        _ => None, // already reported
+        _ => None, // the warning above is only given once
     }
 }
 
@@ -125,7 +126,7 @@ pub(crate) async fn write_status(
 ) -> Result<(), ApiError> {
     let ingress: Vec<_> =
         vips.iter().map(|vip| serde_json::json!({ "ip": vip.to_string() })).collect();
-    // `None` becomes null, which removes the field.
+    // Without VIPs, send null (`None`) instead of an empty list, which removes the field.
     let ingress = if ingress.is_empty() { None } else { Some(ingress) };
     let status = serde_json::json!({ "loadBalancer": { "ingress": ingress } });
 
@@ -134,6 +135,8 @@ pub(crate) async fn write_status(
     let patch = ApiRequest::with_body("PATCH", format!("{path}/status"), body);
     let mut result = client.send_request(&patch, WRITE_TIMEOUT).await;
 
+    // If PATCH is forbidden, try PUT instead. If PUT is forbidden too, or gets no answer, the
+    // response to the PATCH is the one that is reported.
     let is_forbidden = result.as_ref().is_ok_and(|response| response.status == status::FORBIDDEN);
     if is_forbidden && let Some(response) = replace_status(client, &path, status).await {
         result = Ok(response);
@@ -141,8 +144,9 @@ pub(crate) async fn write_status(
     check_response(&patch, result).await
 }
 
-/// Writes the status by GET and PUT, because the Go program's role doesn't allow PATCH. Returns
-/// `None` if there is no answer, or PUT is forbidden, too.
+/// Reads the Service at `path`, and writes it back with the new `status` by PUT. This is for
+/// installations that still use the RBAC role of kube-vip's Go predecessor, which doesn't allow
+/// PATCH. Returns `None` if there is no usable answer, or if PUT is forbidden, too.
 async fn replace_status(
     client: &mut ApiClient,
     path: &str,
@@ -195,6 +199,7 @@ async fn check_response(
 /// the object's kind, such as `Service`.
 pub(crate) fn event_request(kind: &str, object: &ObjectMeta, notice: &Notice) -> ApiRequest {
     let event_type = if notice.level == Level::Warn { "Warning" } else { "Normal" };
+    // An event needs a namespace, even if it is about an object without one, such as a Node.
     let namespace = if object.namespace.is_empty() { "default" } else { &object.namespace };
     let time = format_utc(wall_time());
 

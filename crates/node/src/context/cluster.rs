@@ -25,7 +25,8 @@ impl Cluster {
         self.consensus.raft_status().leading_term() > 0
     }
 
-    /// Returns `None` if the peer doesn't answer in time.
+    /// Asks the peer `id` for its status report. The request is sent at once, even before the
+    /// returned future is polled. The future yields `None` if no report arrives in time.
     pub(crate) fn ask_for_report(
         &self,
         id: &NodeId,

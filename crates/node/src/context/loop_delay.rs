@@ -25,7 +25,9 @@ impl LoopDelay {
         delay > margin / 2
     }
 
-    /// Records how late a deadline was handled, and warns if that is risky.
+    /// Records that a deadline was handled `delay` too late. `margin` is how late this node can
+    /// react without losing its VIPs. A delay of more than half the margin counts as a stall, and
+    /// causes a warning at most once per [`DELAY_WINDOW`].
     pub(crate) fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
         if delay >= self.longest(now) {
             self.longest = delay;

@@ -184,7 +184,7 @@ impl Context {
         }
     }
 
-    /// Replaces a problem that a task has found before. `None` stands for no problem.
+    /// Removes `old` from the problems that `status` shows, and adds `new`. Either may be `None`.
     pub(crate) fn replace_problem(&self, old: Option<&Problem>, new: Option<Problem>) {
         let mut problems = self.problems.borrow_mut();
         problems.retain(|problem| Some(problem) != old);
@@ -192,7 +192,8 @@ impl Context {
         self.notify_change();
     }
 
-    /// Sets why a part doesn't work. `None` means that the part works. Returns true if that is a change.
+    /// Records the `error` that keeps a part of the node from working, or `None` if the part works.
+    /// Returns true if the recorded error has changed.
     pub(crate) fn set_part_error(&self, part: Part, error: Option<String>) -> bool {
         let old = self.problems.borrow().iter().find(|problem| is_about(problem, part)).cloned();
         let new = error.map(|error| Problem::PartIsOff { part, error });
@@ -204,8 +205,9 @@ impl Context {
         true
     }
 
-    /// Calls `try_start` until it succeeds, for a part without which the rest of the node can run.
-    /// Meanwhile, `status` shows the last error.
+    /// Starts an optional part of the node by calling `try_start` until it succeeds. Meanwhile,
+    /// `status` shows the last error. Each new error is logged once, and so is a success that
+    /// follows an error.
     pub(crate) async fn start_part<T, E: Display>(
         &self,
         part: Part,
@@ -213,16 +215,16 @@ impl Context {
     ) -> T {
         loop {
             let result = try_start();
-            let is_news = self.set_part_error(part, result.as_ref().err().map(E::to_string));
+            let has_changed = self.set_part_error(part, result.as_ref().err().map(E::to_string));
             match result {
                 Ok(started) => {
-                    if is_news {
+                    if has_changed {
                         info!("{part} works now");
                     }
                     return started;
                 }
-                Err(error) if is_news => warn!("{part} is off: {error}. Everything else works"),
-                Err(_) => {}
+                Err(error) if has_changed => warn!("{part} is off: {error}. Everything else works"),
+                Err(_) => {} // an earlier attempt has logged this error
             }
             runtime::sleep(START_RETRY_INTERVAL).await;
         }
@@ -241,28 +243,28 @@ impl Context {
         }
     }
 
-    /// Asks the keeper for a sign of life.
-    ///
-    /// A standby has no orders for its keeper, so nothing else would show that the keeper is frozen.
+    /// Asks the keeper for a sign of life. A standby sends no orders to its keeper, so only a ping
+    /// can show that the keeper is frozen.
     pub(crate) fn ping_keeper(&self) {
         if self.parts.keeper.is_none() {
             return;
         }
 
+        // Keep the time of the oldest unanswered ping, to know how long the keeper has been silent.
         if self.keeper_pinged_at.get().is_none() {
             self.keeper_pinged_at.set(Some(now()));
         }
         self.send_to_keeper(ToKeeper::Ping);
     }
 
-    /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
+    /// Pings the keeper and sleeps for `time`. Returns true if the keeper has answered meanwhile.
     pub(crate) async fn is_keeper_alive_during(&self, time: Duration) -> bool {
         self.ping_keeper();
         let pinged_at = self.keeper_pinged_at.get();
         runtime::sleep(time).await;
 
-        // `keeper_pinged_at` is the time of the oldest unanswered ping. It only changes after an
-        // answer, which clears it. A later ping may have set it again since.
+        // The keeper's answer clears `keeper_pinged_at`, and only then can a later ping store a new
+        // time. Any change of the value therefore proves that the keeper has answered.
         self.keeper_pinged_at.get() != pinged_at
     }
 
@@ -270,8 +272,7 @@ impl Context {
         self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
     }
 
-    /// Returns true if this node can reach a quorum of the members. Until they have agreed on a list
-    /// of members, half of the listed peers are enough.
+    /// Returns true if this node and the peers that it can reach form a quorum.
     pub(crate) fn has_quorum(&self) -> bool {
         let peers = self.peers();
         if let Some(cluster) = self.cluster() {
@@ -283,18 +284,19 @@ impl Context {
             }
         }
 
-        // The members aren't agreed yet, so the peers in the file are counted instead. Nodes that
-        // find each other through Kubernetes have no peers in their file, and hence no quorum yet.
+        // The Raft log has no list of members yet. Nodes that find each other through Kubernetes
+        // (`Voters::Chosen`) have no other list to count, and therefore no quorum.
         if matches!(self.inventory().voters, Voters::Chosen(_)) {
             return false;
         }
+        // Count the peers that the configuration file lists instead.
         let present = peers.iter().filter(|peer| peer.is_present).count();
         // Half of the peers and this node together are more than half of all nodes.
         present * 2 >= peers.len()
     }
 
-    /// Returns the name of a VIP's interface. Empty if the configuration names none, and the keeper has
-    /// found none.
+    /// Returns the name of a VIP's interface: the configured one, or else the one that the keeper
+    /// has chosen. Returns an empty string if there is neither.
     pub(crate) fn interface_of(&self, vip: &VipConfig) -> String {
         let chosen = self.core().vip(vip.address).and_then(|local| local.chosen_interface);
         match chosen {

@@ -36,7 +36,7 @@ pub(crate) fn patience_for(check: &HealthCheck) -> Duration {
 pub(super) struct BackendComparison {
     pub dead_pools: Vec<DeadPool>,
     /// The VIPs for which a peer is better off.
-    worse: BTreeMap<IpAddr, Disadvantage>,
+    disadvantages: BTreeMap<IpAddr, Disadvantage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,19 +49,19 @@ enum Disadvantage {
 impl BackendComparison {
     /// Returns true if no pool is dead, and no VIP is still marked as better served by a peer.
     pub(super) fn is_idle(&self) -> bool {
-        self.dead_pools.is_empty() && self.worse.is_empty()
+        self.dead_pools.is_empty() && self.disadvantages.is_empty()
     }
 
-    /// Marks each VIP with a load balancer whose backends all fail here, but work on a peer that
-    /// could hold the VIP. A mark becomes lasting after the `patience` of its pool.
+    /// Recalculates which VIPs a peer would serve better than this node: all backends of one of the
+    /// VIP's load balancers fail here, but not on the peer.
     ///
-    /// Returns the VIPs for which [`Self::counts`] may have changed.
+    /// Returns the VIPs whose [`Disadvantage`] has begun, changed or ended.
     pub(super) fn update(
         &mut self,
         peers: &BTreeMap<NodeId, Arc<NodeFacts>>,
         now: Instant,
     ) -> Vec<IpAddr> {
-        let old = std::mem::take(&mut self.worse);
+        let old = std::mem::take(&mut self.disadvantages);
         for DeadPool { vip, balancer, patience } in &self.dead_pools {
             let works_elsewhere = peers
                 .values()
@@ -70,6 +70,8 @@ impl BackendComparison {
                 continue;
             }
 
+            // A disadvantage only becomes lasting after `patience`, because the peer may simply not
+            // have noticed the failure of the backends yet.
             let disadvantage = match old.get(vip) {
                 None => Disadvantage::RecentUntil(now + *patience),
                 Some(Disadvantage::RecentUntil(end)) if now < *end => {
@@ -77,16 +79,18 @@ impl BackendComparison {
                 }
                 Some(_) => Disadvantage::Lasting,
             };
-            self.worse.insert(*vip, disadvantage);
+            self.disadvantages.insert(*vip, disadvantage);
         }
 
-        let all = old.keys().chain(self.worse.keys()).copied();
-        all.filter(|vip| old.get(vip) != self.worse.get(vip)).collect()
+        let vips = old.keys().chain(self.disadvantages.keys()).copied();
+        vips.filter(|vip| old.get(vip) != self.disadvantages.get(vip)).collect()
     }
 
-    /// Returns true if the lack of a backend is an obstacle in this scope.
+    /// Returns true if the VIP's lack of a working backend is an obstacle in `scope`. A recent
+    /// disadvantage only keeps this node from taking the VIP. A lasting one also counts on a
+    /// holder.
     pub(super) fn counts(&self, vip: IpAddr, scope: Scope) -> bool {
-        match self.worse.get(&vip) {
+        match self.disadvantages.get(&vip) {
             None => false,
             Some(Disadvantage::RecentUntil(_)) => scope == Scope::Taking,
             Some(Disadvantage::Lasting) => true,
@@ -94,7 +98,7 @@ impl BackendComparison {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let ends = self.worse.values().filter_map(|disadvantage| match disadvantage {
+        let ends = self.disadvantages.values().filter_map(|disadvantage| match disadvantage {
             Disadvantage::RecentUntil(end) => Some(*end),
             Disadvantage::Lasting => None,
         });

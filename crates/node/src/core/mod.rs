@@ -181,9 +181,9 @@ enum FaultReport {
     /// A fault that begins at `counts_from` or later deserves the `unable` hook.
     NoFault { counts_from: Instant },
     /// The fault has been there since the start, so nothing has changed.
-    Untold,
+    Suppressed,
     /// `unable` was the last hook.
-    Told,
+    Reported,
 }
 
 impl Entry {
@@ -201,31 +201,32 @@ impl Entry {
         }
     }
 
-    /// Runs the `unable` hook when a fault begins to keep the VIP off this node, and the `lost`
-    /// hook when the fault ends. `unable` never runs on the holder, even if the holder has a fault.
+    /// Tells the VIP's hooks when a fault of this machine begins or ends. The `unable` hook runs
+    /// when a standby gets a fault, and never runs on the holder.
     fn report_fault(&mut self, has_fault: bool, now: Instant) {
         let is_standby = self.vip.stage.is_standby();
         let is_unable = has_fault && is_standby && self.vip.settings.has_unable_hook;
 
         match self.fault_report {
-            // Run no hook for a fault that has been there since the VIP was configured: `unable`
-            // only reports a change.
+            // The fault was found right after the VIP was configured, so it was probably there from
+            // the start. Run no hook, because `unable` only reports new faults.
             FaultReport::NoFault { counts_from } if is_unable && now < counts_from => {
-                self.fault_report = FaultReport::Untold;
+                self.fault_report = FaultReport::Suppressed;
             }
             FaultReport::NoFault { .. } if is_unable => {
                 self.vip.run_hook(Hook::Unable);
-                self.fault_report = FaultReport::Told;
+                self.fault_report = FaultReport::Reported;
             }
-            FaultReport::Told if !is_unable => {
-                // The `unable` state is over. A standby reports that by running `lost` again. If
-                // the VIP is arriving instead, the `gaining` hook has already been called.
+            FaultReport::Reported if !is_unable => {
+                // Tell the hooks that `unable` no longer applies. On a standby, `repeat_hook` does
+                // this by running `lost`. A node that is no standby any more is taking the VIP, and
+                // has already called `gaining`.
                 if is_standby {
                     self.vip.repeat_hook();
                 }
                 self.fault_report = FaultReport::NoFault { counts_from: now };
             }
-            FaultReport::Untold if !is_unable => {
+            FaultReport::Suppressed if !is_unable => {
                 self.fault_report = FaultReport::NoFault { counts_from: now };
             }
             _ => {}
@@ -256,14 +257,14 @@ pub(crate) struct Core {
     rival_check_at: Option<Instant>,
     /// When [`Core::can_acquire`] last became true.
     pub quorum_since: Instant,
-    last_hold: HoldId,
+    last_hold_id: HoldId,
     deadlines: BTreeMap<HoldSource, Instant>,
     timers: BTreeSet<(Instant, IpAddr)>,
     /// VIPs whose offer may have changed.
-    changed: BTreeSet<IpAddr>,
+    stale_offers: BTreeSet<IpAddr>,
     /// Inputs for the sources of holds. They are delivered after all changed offers, so that a source
     /// never acquires a VIP on the basis of an outdated offer.
-    news: VecDeque<(HoldSource, HoldInput)>,
+    source_inputs: VecDeque<(HoldSource, HoldInput)>,
     /// Increases whenever something has changed, but not with each heartbeat.
     pub version: u64,
     /// Outputs that overtake the others, so that a thousand VIPs can't delay a heartbeat.
@@ -297,11 +298,11 @@ impl Core {
             duplicate: None,
             rival_check_at: None,
             quorum_since: now,
-            last_hold: HoldId::default(),
+            last_hold_id: HoldId::default(),
             deadlines: Default::default(),
             timers: BTreeSet::new(),
-            changed: BTreeSet::new(),
-            news: VecDeque::new(),
+            stale_offers: BTreeSet::new(),
+            source_inputs: VecDeque::new(),
             version: 0,
             urgent_outputs: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -319,8 +320,8 @@ impl Core {
         self.settle(now);
         self.look_for_rivals(now);
 
-        // A voter is quiet (it grants nothing) only after its start, so a change means that the
-        // quiet time has ended.
+        // After its start, a voter is quiet for a while: it grants no VIPs. It never becomes quiet
+        // again, so a change always means that the voter has begun to vote.
         if was_quiet != self.is_quiet() {
             debug!("this node votes now: no grant of its last run can still be in use");
             self.version += 1;
@@ -334,15 +335,18 @@ impl Core {
         }
     }
 
-    /// Lets the sessions and the VIPs react to each other, until neither has anything left to say.
+    /// Works through the core's internal queues until all are empty. Each step may queue more work.
+    ///
+    /// Offers are updated before any other input goes to a source of holds (the sessions or a
+    /// Kubernetes Lease), so that no source acquires a VIP because of an outdated offer.
     fn settle(&mut self, now: Instant) {
         loop {
             if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
                 self.on_session_output(output, now);
-            } else if let Some(ip) = self.changed.pop_first() {
+            } else if let Some(ip) = self.stale_offers.pop_first() {
                 self.update_obstacle(ip, now);
                 self.update_offer(ip, now);
-            } else if let Some((source, input)) = self.news.pop_front() {
+            } else if let Some((source, input)) = self.source_inputs.pop_front() {
                 self.tell_source(source, input, now);
             } else {
                 break;
@@ -359,7 +363,7 @@ impl Core {
         !self.urgent_outputs.is_empty() || !self.outputs.is_empty()
     }
 
-    /// Returns when the caller has to pass `Timeout`. That may be in the past.
+    /// Returns when the caller has to pass [`Input::Timeout`]. The time may be in the past.
     pub(crate) fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
         let timers = [
@@ -428,29 +432,30 @@ impl Core {
         self.duplicate.map(|duplicate| duplicate.mac)
     }
 
-    /// Returns what keeps this node from taking the VIP, or from keeping it, without regard to
-    /// its group.
+    /// Returns the obstacles that count against this node taking the VIP (`Scope::Taking`), or even
+    /// against keeping it (`Scope::Always`). Those of other VIPs in its group aren't included.
     pub(crate) fn obstacles<'a>(
         &'a self,
         vip: &'a LocalVip,
         scope: Scope,
     ) -> impl Iterator<Item = Obstacle> {
         let VipSettings { address: ip, is_service, source, .. } = vip.settings;
-        let of_health = self.health.get(&ip).into_iter().flatten();
+        let from_health_checks = self.health.get(&ip).into_iter().flatten();
         let in_scope = self
             .obstacles
             .iter()
             .chain(&vip.obstacles)
-            .chain(of_health)
+            .chain(from_health_checks)
             .filter(move |(_, own_scope)| own_scope.includes(scope))
             .map(|(obstacle, _)| *obstacle);
 
-        let of_source = self.source_obstacles.get(&source).copied();
+        let from_source = self.source_obstacles.get(&source).copied();
         let lacks_backend = self.backends.counts(ip, scope);
+        // The limit on VIPs per node only keeps this node from taking another VIP of a Service.
         let lacks_room = is_service && vip.stage == Stage::Idle && self.is_full();
 
         in_scope
-            .chain(of_source)
+            .chain(from_source)
             .chain(lacks_backend.then_some(Obstacle::NoBackend))
             .chain(lacks_room.then_some(Obstacle::Full))
     }
@@ -461,7 +466,8 @@ impl Core {
         self.obstacles(vip, scope).min()
     }
 
-    /// Returns the worst obstacle in the VIP's group, and the member that has it.
+    /// Returns the VIP with the worst obstacle in the group of `vip`, together with that obstacle.
+    /// Worse obstacles compare as smaller. A group is identified by its first VIP, the anchor.
     pub(crate) fn group_obstacle(&self, vip: &LocalVip) -> Option<(IpAddr, Obstacle)> {
         let group = self.groups.get(&vip.settings.anchor?)?;
         group
@@ -476,10 +482,11 @@ impl Core {
             .min_by_key(|(_, obstacle)| *obstacle)
     }
 
-    /// Returns what is broken on this machine, so that another node should have the VIP.
+    /// Returns the worst obstacle of the VIP that means that something is broken on this machine.
+    /// Worse obstacles compare as smaller.
     pub(crate) fn fault(&self, vip: &LocalVip) -> Option<Obstacle> {
-        // Normally, only obstacles that would also end a hold (`Scope::Always`) are faults. The
-        // exception is `Foreign`: another program has added the VIP to this machine.
+        // `Foreign` means that another program has added the VIP to this machine. It is a fault
+        // too, but needs a separate lookup, because it doesn't have `Scope::Always`.
         let foreign = self.obstacle(vip).filter(|worst| *worst == Obstacle::Foreign);
         self.obstacles(vip, Scope::Always)
             .chain(foreign)
@@ -491,7 +498,8 @@ impl Core {
         self.active.len() >= self.max_vips
     }
 
-    /// Finds the VIPs whose backends fail here, but work on a peer that is alive.
+    /// Finds the VIPs whose backends fail here but work on a live peer. If the result for a VIP has
+    /// changed, marks this node's offer for the VIP as stale.
     fn compare_backends(&mut self, now: Instant) {
         if self.backends.is_idle() {
             return;
@@ -504,9 +512,11 @@ impl Core {
         peers.retain(|peer, _| alive.contains(peer));
 
         let affected = self.backends.update(&peers, now);
-        self.changed.extend(affected);
+        self.stale_offers.extend(affected);
     }
 
+    /// Applies an input to the part of the core that it concerns. [`Self::settle`] handles the
+    /// consequences afterwards.
     fn record_input(&mut self, input: Input, now: Instant) {
         match input {
             Input::PeerFacts(peer, facts) => {
@@ -526,15 +536,19 @@ impl Core {
             Input::Timing(timing) => self.set_timing(timing, self.fence, now),
             Input::Fence(fence) => self.set_timing(self.timing, fence, now),
             Input::NodeAddressConflict(mac) => {
+                // A repeated conflict extends the record of the duplicate machine. Keep the
+                // knowledge that this machine also holds one of this node's VIPs.
                 let holds_too = self.duplicate.is_some_and(|duplicate| duplicate.holds_too);
                 let duplicate = DuplicateNode { mac, until: now + DUPLICATE_LIFETIME, holds_too };
                 self.set_duplicate(Some(duplicate), now);
             }
             Input::Vips(vips) => self.set_vips(&vips, now),
             Input::Placements(placements) => {
-                replace_map(&mut self.placements, placements, &mut self.changed)
+                replace_map(&mut self.placements, placements, &mut self.stale_offers)
             }
-            Input::Health(obstacles) => replace_map(&mut self.health, obstacles, &mut self.changed),
+            Input::Health(obstacles) => {
+                replace_map(&mut self.health, obstacles, &mut self.stale_offers)
+            }
             Input::Obstacle(obstacle, is_there) => {
                 self.set_obstacle(obstacle, is_there.then_some(Scope::Always))
             }
@@ -556,11 +570,12 @@ impl Core {
         }
     }
 
+    /// Passes a peer's event to the sessions, after discarding what belonged to an old connection.
     fn on_peer_event(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
         match event {
             PeerEvent::Connected => {
-                // Drop the messages that are still queued for the peer's previous connection. A
-                // `Hello`, a grant or the return of a grant isn't valid on the new one.
+                // Drop the messages that are still queued for this peer. They were meant for the
+                // previous connection, and aren't valid on the new one.
                 self.outputs.retain(|output| !output.is_message_to(&peer));
             }
             PeerEvent::Disconnected => {
@@ -574,6 +589,8 @@ impl Core {
         }
     }
 
+    /// Handles everything that is due: the expiry of the record of a machine that duplicates this
+    /// node's address, the timers of the sessions, and the timers of the VIPs.
     fn on_timeout(&mut self, now: Instant) {
         if self.duplicate.is_some_and(|duplicate| duplicate.until <= now) {
             self.set_duplicate(None, now);
@@ -596,7 +613,9 @@ impl Core {
         }
     }
 
-    /// Gives the candidate the timing that fits the state of the fence.
+    /// Stores the configured timings and the state of the fence, and tells the candidate which
+    /// timing to use. The fence is the kernel's rule that silences VIPs at their deadline. Without
+    /// it, a VIP takes longer to go, so the node needs a longer lease.
     fn set_timing(&mut self, timing: Timings, fence: FenceState, now: Instant) {
         debug_assert!(timing.fenced.lease <= timing.unfenced.lease);
 
@@ -604,6 +623,7 @@ impl Core {
         self.fence = fence;
         self.version += 1;
         if let Some(sessions) = &mut self.sessions {
+            // The voter always allows the longer, unfenced lease, because a peer may lack a fence.
             sessions.max_lease = timing.unfenced.lease;
         }
 
@@ -625,6 +645,8 @@ impl Core {
         self.duplicate = duplicate;
         self.set_obstacle(Obstacle::DuplicateNode, duplicate.is_some().then_some(Scope::Taking));
 
+        // While there is a duplicate, this node's vote helps to keep VIPs, but not to take one. If
+        // the duplicate also holds one of this node's VIPs, the vote doesn't count at all.
         let own_vote = match duplicate {
             None => OwnVote::Counts,
             Some(DuplicateNode { holds_too: false, .. }) => OwnVote::OnlyKeeps,
@@ -640,24 +662,26 @@ impl Core {
             None => self.source_obstacles.remove(&source),
         };
         if old != obstacle {
-            self.changed.extend(self.entries.keys());
+            self.stale_offers.extend(self.entries.keys());
         }
     }
 
-    /// Sets an obstacle for all VIPs. Without a `scope`, removes it.
+    /// Sets an obstacle for all VIPs, or removes the obstacle if `scope` is `None`.
     fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) {
         let old = match scope {
             Some(scope) => self.obstacles.insert(obstacle, scope),
             None => self.obstacles.remove(&obstacle),
         };
         if old != scope {
-            self.changed.extend(self.entries.keys());
+            self.stale_offers.extend(self.entries.keys());
         }
     }
 
-    /// Probes for the held VIPs regularly while their holds rest only on the router.
+    /// Regularly asks the network whether another machine answers for the VIPs that this node
+    /// holds. This only happens while a node of a pair has the router's vote, but not its
+    /// partner's.
     ///
-    /// A router also votes for a machine that was removed from its pair and doesn't know it yet.
+    /// The router also votes for a machine that was removed from the pair and doesn't know it yet.
     /// Such a machine could be a second holder, and its answer to a probe reveals it.
     fn look_for_rivals(&mut self, now: Instant) {
         if self.is_idle() || !self.rests_on_router() {
@@ -666,8 +690,9 @@ impl Core {
         }
 
         // The more VIPs, the longer the pause, so that the rate of probes stays low.
-        let rounds = self.active.len().div_ceil(VIPS_PER_RIVAL_CHECK) as u32;
-        let next_check = now + RIVAL_CHECK_INTERVAL * rounds;
+        let batches = self.active.len().div_ceil(VIPS_PER_RIVAL_CHECK) as u32;
+        let next_check = now + RIVAL_CHECK_INTERVAL * batches;
+        // If no check is scheduled yet, schedule the first one.
         let check_at = self.rival_check_at.get_or_insert(next_check);
         if now < *check_at {
             return;
@@ -681,17 +706,18 @@ impl Core {
         }
     }
 
-    /// Handles what a report about one VIP means for all of them.
+    /// Handles the effects that the keeper's report about the VIP `ip` has on the whole node. The
+    /// caller passes the report to the VIP itself afterwards.
     fn on_keeper_report(&mut self, ip: IpAddr, report: KeeperReport, now: Instant) {
         self.track_frozen_keeper(ip, report);
 
         let Some(vip) = self.vip(ip) else { return };
         match report {
+            // The link has just come back: `vip` still has its state from before this report.
             KeeperReport::Link { up: true } if !vip.has_link() => {
                 self.tell_candidate(CandidateInput::LinkUp, now)
             }
-            // Only a `Rival` report shows a second holder. A `Conflict` report is ignored here,
-            // because some devices answer ARP for all addresses.
+            // kube-vip on another machine holds this VIP too.
             KeeperReport::Rival(rival) if vip.is_held() => self.on_rival(ip, rival, now),
             _ => {}
         }
@@ -705,7 +731,7 @@ impl Core {
             matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
 
         if is_frozen && !was_frozen {
-            // Ask the keeper something, so that its reply shows when it runs again.
+            // Order a probe only to get a reply, which will show that the keeper runs again.
             self.outputs.push_back(Output::Vip(ip, Action::Keeper(KeeperOrder::Probe)));
         } else if was_frozen && !is_frozen {
             self.outputs.push_back(Output::Vip(ip, Action::Log(LogEvent::KeeperIsBack)));
@@ -720,6 +746,8 @@ impl Core {
             self.tell_vip(ip, VipInput::GiveWay(rival), now);
         }
 
+        // If the rival is the machine that also claims this node's own address, it is probably a
+        // copy of this node. Record that the copy holds a VIP, which voids this node's own vote.
         if let Some(duplicate) = self.duplicate
             && duplicate.mac == rival.mac
         {
@@ -727,7 +755,8 @@ impl Core {
         }
     }
 
-    /// Replaces the configured VIPs. Those that are left out stay until they are released.
+    /// Replaces the configured VIPs, and rebuilds their groups. A VIP that is missing from `vips`
+    /// is only marked as not configured here. Its entry is deleted later, once the VIP is released.
     fn set_vips(&mut self, vips: &[VipSettings], now: Instant) {
         self.groups.clear();
         for entry in self.entries.values_mut() {
@@ -752,10 +781,11 @@ impl Core {
             self.collect_actions(ip);
         }
 
-        self.changed.extend(self.entries.keys());
+        self.stale_offers.extend(self.entries.keys());
     }
 
-    /// Routes an output of the sessions. Datagrams and frames for the router overtake other outputs.
+    /// Handles an output of this node's voter or candidate. Datagrams and frames for the router are
+    /// urgent, because they renew this node's permission to hold its VIPs.
     fn on_session_output(&mut self, output: SessionOutput, now: Instant) {
         match output {
             SessionOutput::Send(to, message, route @ Route::Datagram) => {
@@ -770,8 +800,9 @@ impl Core {
             }
             SessionOutput::SaveLease(lease) => self.outputs.push_back(Output::SaveLease(lease)),
             SessionOutput::Holder(ip, holder) => {
-                // Remember the longest lease, which limits how long the previous holder may have
-                // kept the VIP. The voter forgets a lease together with its session.
+                // Save the voter's longest lease now, because the voter forgets the previous
+                // holder's lease when that holder's session ends. If this node acquires the VIP
+                // later, the saved lease says how long the previous holder may have kept the VIP.
                 let lease = self.longest_lease();
                 if let Some(entry) = self.entries.get_mut(&ip) {
                     entry.last_lease = lease;
@@ -786,6 +817,7 @@ impl Core {
         self.voter().map_or(Duration::ZERO, Voter::longest_lease)
     }
 
+    /// Handles a decision by a source of holds, which is the sessions or a Kubernetes Lease.
     fn on_hold_event(&mut self, source: HoldSource, event: HoldEvent, now: Instant) {
         match event {
             HoldEvent::Deadline(deadline) => {
@@ -797,7 +829,8 @@ impl Core {
         }
     }
 
-    /// Starts a hold, or gives the VIP straight back if this node can't have it any more.
+    /// Starts a hold, now that `source` allows this node to have the VIP `ip`. `departure` says
+    /// which node had the VIP before, and when and why the VIP left it.
     fn on_acquired(
         &mut self,
         source: HoldSource,
@@ -805,18 +838,23 @@ impl Core {
         departure: Option<Departure>,
         now: Instant,
     ) {
-        // Check again that this node can hold the VIP. The source may have acquired the VIP before
-        // it learned of a new obstacle.
-        let wanted =
+        // Check again that this node can hold the VIP, for which `Poor` is the lowest sufficient
+        // fitness. The source may have acquired the VIP before it learned of a new obstacle.
+        let holdable =
             self.entries.get(&ip).filter(|entry| self.own_fitness(&entry.vip) >= Fitness::Poor);
-        let Some(entry) = wanted else {
-            self.news.push_back((source, HoldInput::Removed(ip)));
+        let Some(entry) = holdable else {
+            // Give the VIP back. `Removed` tells the source that the VIP isn't on this machine.
+            self.source_inputs.push_back((source, HoldInput::Removed(ip)));
             return;
         };
 
         let longest_lease = self.longest_lease().max(entry.last_lease);
-        self.last_hold.0 += 1;
-        self.tell_vip(ip, VipInput::Acquire { id: self.last_hold, departure, longest_lease }, now);
+        self.last_hold_id.0 += 1;
+        self.tell_vip(
+            ip,
+            VipInput::Acquire { id: self.last_hold_id, departure, longest_lease },
+            now,
+        );
     }
 
     fn tell_vip(&mut self, ip: IpAddr, input: VipInput, now: Instant) {
@@ -832,8 +870,8 @@ impl Core {
         let was_full = self.is_full();
         let Some(Entry { vip, .. }) = self.entries.get_mut(&ip) else { return };
 
-        // Move the start of the VIP's silence back to the deadline of its hold, if that is earlier.
-        // The VIP stopped answering then, even if a frozen daemon learned of it later.
+        // Correct the start of the VIP's outage, so that it is no later than the hold's deadline. A
+        // VIP stops answering at that deadline, even if this process only notices later.
         if let Some((since, _)) = &mut vip.silent_since {
             let deadline = self.deadlines.get(&vip.settings.source).copied().unwrap_or_default();
             *since = deadline.min(*since);
@@ -841,7 +879,7 @@ impl Core {
 
         for action in std::mem::take(&mut vip.actions) {
             match action {
-                Action::Source(source, input) => self.news.push_back((source, input)),
+                Action::Source(source, input) => self.source_inputs.push_back((source, input)),
                 action => self.outputs.push_back(Output::Vip(ip, action)),
             }
         }
@@ -855,10 +893,11 @@ impl Core {
             self.active.insert(ip);
         }
 
-        self.changed.insert(ip);
-        // `Obstacle::Full` has begun or ended, which can change the offers for other VIPs.
+        self.stale_offers.insert(ip);
+        // If this node has just reached its limit of VIPs, or dropped below the limit, the offers
+        // for all other VIPs may change too.
         if was_full != self.is_full() {
-            self.changed.extend(self.entries.keys());
+            self.stale_offers.extend(self.entries.keys());
         }
     }
 
@@ -867,7 +906,8 @@ impl Core {
         self.obstacle(vip).map_or(Fitness::Fit, Obstacle::fitness)
     }
 
-    /// Returns what this node offers for a VIP now. An obstacle anywhere in its group lowers the offer.
+    /// Returns this node's offer for a VIP: how fit and how preferred it is as the holder. The VIPs
+    /// of a group move together, so an obstacle of any member lowers the fitness.
     fn make_offer(&self, vip: &LocalVip) -> Offer {
         let mut fitness = self.own_fitness(vip);
         if self.group_obstacle(vip).is_some() {
@@ -900,36 +940,42 @@ impl Core {
             if let Some(anchor) = entry.vip.settings.anchor
                 && let Some(group) = self.groups.get(&anchor)
             {
-                self.changed.extend(group);
+                self.stale_offers.extend(group);
             }
         }
 
+        // A node that is stopping or has no keeper won't take the VIP anyway, so its hooks aren't
+        // told about faults.
         let reports_faults = !matches!(obstacle, Some(Obstacle::Stopping | Obstacle::NoKeeper));
         if reports_faults {
             entry.report_fault(has_fault, now);
         }
     }
 
-    /// Tells the source of a VIP what this node offers for it, and forgets a VIP that is gone.
+    /// Recalculates this node's offer for a VIP, and sends a changed offer to the source that
+    /// elects the VIP's holder. If the VIP is no longer configured, the offer is withdrawn
+    /// (`None`), and the VIP's entry is deleted once the VIP is idle.
     fn update_offer(&mut self, ip: IpAddr, now: Instant) {
         let Some(entry) = self.entries.get(&ip) else { return };
         let source = entry.vip.settings.source;
         let offer = entry.is_configured.then(|| self.make_offer(&entry.vip));
         let has_changed = offer != entry.offer;
-        let is_gone = !entry.is_configured && entry.vip.stage == Stage::Idle;
+        let should_delete = !entry.is_configured && entry.vip.stage == Stage::Idle;
         self.version += 1;
 
+        // Look the entry up again, mutably this time. `make_offer` had to borrow all of `self`.
         let Some(entry) = self.entries.get_mut(&ip) else { return };
         entry.offer = offer;
 
-        // The last actions of a VIP have to be collected before its entry goes.
-        if is_gone {
+        // The order of these three steps matters: closing the connections queues actions in the
+        // entry, and the actions have to be collected before the entry is deleted.
+        if should_delete {
             entry.vip.close_old_connections();
         }
         if !entry.vip.actions.is_empty() {
             self.collect_actions(ip);
         }
-        if is_gone {
+        if should_delete {
             self.entries.remove(&ip);
         }
 

@@ -38,6 +38,7 @@ impl Sessions {
         now: Instant,
     ) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
+        // The candidate also bids at this node's own voter, which is always reachable.
         candidate.handle(CandidateInput::Connected(me.clone()), now);
 
         let voter = Voter::new(run, saved_lease, now);
@@ -54,8 +55,10 @@ impl Sessions {
         self.exchange(Route::Datagram, now);
     }
 
+    /// Passes a peer's message, or a change of its connection, to this node's voter and candidate.
     pub(crate) fn handle_peer(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
         match event {
+            // Only the candidate is told. The voter learns of the peer from the peer's `Hello`.
             PeerEvent::Connected => self.handle_candidate(CandidateInput::Connected(peer), now),
             PeerEvent::Disconnected => {
                 self.voter.handle(VoterInput::Disconnected(peer.clone()), now);
@@ -86,7 +89,8 @@ impl Sessions {
         self.candidate.next_deadline().min(self.voter.next_deadline().unwrap_or(Instant::NEVER))
     }
 
-    /// Gives a message to this node's voter or candidate, whichever it is meant for.
+    /// Gives a message to this node's voter or candidate. `PeerMessage::Candidate` and
+    /// `PeerMessage::Voter` are named after the sender, so each goes to the opposite role.
     fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {
         story::tell_message(&from, &self.me, &message);
         match message {
@@ -102,13 +106,15 @@ impl Sessions {
                 self.candidate.handle(CandidateInput::Message(from, message), now)
             }
             PeerMessage::Ack(ack) => self.candidate.handle(CandidateInput::Ack(from, ack), now),
+            // The driver handles these messages itself.
             PeerMessage::History(_) | PeerMessage::Facts(_) => {}
         }
     }
 
-    /// Collects the outputs of candidate and voter, until neither has any left.
+    /// Passes on the outputs of this node's candidate and voter, until neither has any left.
     ///
-    /// Acknowledgements are sent by `ack_route`, the route by which their heartbeat has arrived.
+    /// The voter's acknowledgements of heartbeats are sent by `ack_route`, so that each can go back
+    /// the way its heartbeat has come.
     fn exchange(&mut self, ack_route: Route, now: Instant) {
         loop {
             if let Some(output) = self.candidate.poll_output() {
@@ -130,11 +136,12 @@ impl Sessions {
                 // Send a repeated heartbeat over the TCP connection as well as by UDP, because a
                 // firewall may block UDP.
                 if is_repeat && to != self.me {
-                    let copy = PeerMessage::Heartbeat(heartbeat.clone());
-                    self.send(to.clone(), copy, Route::Connection, now);
+                    let tcp_copy = PeerMessage::Heartbeat(heartbeat.clone());
+                    self.send(to.clone(), tcp_copy, Route::Connection, now);
 
-                    // Make the datagram look older than the TCP copy. A voter only answers a
-                    // heartbeat that is newer than the last one, and the copy may arrive second.
+                    // Backdate the UDP heartbeat, so that the voter answers the TCP copy even if
+                    // the UDP heartbeat arrives first. A voter only answers a heartbeat that is
+                    // newer than the last one that it has received.
                     heartbeat.sent_at -= Duration::from_nanos(1);
                 }
                 self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
@@ -154,18 +161,20 @@ impl Sessions {
             VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
             VoterOutput::Save(lease) => self.outputs.push_back(SessionOutput::SaveLease(lease)),
             VoterOutput::Holder(vip, holder) => {
+                // The core only wants to know of holders other than this node.
                 let other = holder.filter(|id| *id != self.me);
                 self.outputs.push_back(SessionOutput::Holder(vip, other));
             }
         }
     }
 
+    /// Queues a message for a peer, or delivers it directly if it is addressed to this node.
     fn send(&mut self, to: NodeId, message: PeerMessage, route: Route, now: Instant) {
         if to == self.me {
             self.deliver(to, message, now);
         } else {
-            // Log only the voter's messages here. The candidate sends each bid to all voters, so
-            // `deliver` logs the bid once, when this node's own voter gets it.
+            // Log only messages from this node's voter. The candidate sends the same bid to every
+            // voter, and `deliver` already logs the copy that goes to this node's own voter.
             if matches!(message, PeerMessage::Voter(_)) {
                 story::tell_message(&self.me, &to, &message);
             }

@@ -25,6 +25,8 @@ pub(super) fn tell_message(from: &NodeId, to: &NodeId, message: &PeerMessage) {
     }
 }
 
+/// Logs a message that `candidate` has sent to `voter`. A `Hello` repeats all bids of the
+/// candidate, so only its first few are logged.
 fn tell_candidate_message(candidate: &NodeId, voter: &NodeId, message: &CandidateMessage) {
     match message {
         CandidateMessage::Hello { bids, .. } => {
@@ -42,6 +44,8 @@ fn tell_candidate_message(candidate: &NodeId, voter: &NodeId, message: &Candidat
     }
 }
 
+/// Logs a message that `voter` has sent to `candidate`. A `Welcome` repeats all grants to the
+/// candidate, so only its first few are logged.
 fn tell_voter_message(voter: &NodeId, candidate: &NodeId, message: &VoterMessage) {
     match message {
         VoterMessage::Welcome { grants, .. } => {
@@ -70,6 +74,7 @@ fn tell_bid(vip: IpAddr, candidate: &NodeId, bid: &Bid) {
     debug!("{vip}: {candidate} bids: {}", describe_bid(bid));
 }
 
+/// Describes a bid for the debug log: the bidder's fitness, its stance, and its advantages.
 fn describe_bid(bid: &Bid) -> String {
     let stance = match bid.stance {
         Stance::Probation => "a standby that has only just become fit",
@@ -116,9 +121,10 @@ fn tell_grant(voter: &NodeId, candidate: &NodeId, grant: &Grant) {
     }
 }
 
-/// Logs why this node's bid has changed.
+/// Logs how fit this node is for a VIP, given the VIP's new worst obstacle.
 pub(super) fn tell_obstacle(vip: IpAddr, obstacle: Option<Obstacle>) {
     match obstacle {
+        // The obstacle concerns the service that runs behind the VIP, and not the VIP itself.
         Some(obstacle) if obstacle.is_behind_vip() => {
             debug!(
                 "{vip}: this node is {}, until its checks pass ({})",

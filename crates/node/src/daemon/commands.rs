@@ -40,6 +40,7 @@ impl ControlHandler for Daemon {
                 info!("{description}: {}", to_one_line(&text));
                 Reply::Done(text)
             }
+            // This isn't logged as a failure: the user has yet to confirm that these nodes are off.
             Err(CommandError::NoPromise(nodes)) => Reply::NeedsPromise(nodes),
             Err(why) => {
                 let level =
@@ -64,9 +65,9 @@ impl Daemon {
         self.node.spread().filter(|spread| spread.must_drain(id))
     }
 
-    /// Waits for the connections of a node that takes no new clients, and says how that has ended.
-    /// `None` if it serves nothing together with others.
-    async fn drain(&self, node: &NodeId) -> Option<String> {
+    /// Waits until the connections of `node` have ended, or for the drain timeout. Returns a
+    /// message for the user in both cases, or `None` if the node had nothing to drain.
+    async fn wait_for_drain(&self, node: &NodeId) -> Option<String> {
         let limit = self.config().drain_timeout;
         let is_drained = self.draining(node)?.wait_until_drained(node, limit).await;
         if is_drained {
@@ -76,6 +77,7 @@ impl Daemon {
         }
     }
 
+    /// Carries out a command, and returns the message for the user.
     async fn execute(&self, command: &ControlCommand) -> Result<String, CommandError> {
         match command {
             ControlCommand::Handover { address: vip, to } => {
@@ -84,7 +86,8 @@ impl Daemon {
             ControlCommand::Cordon { node, force } => {
                 let id = self.find_node_id(node.as_deref().unwrap_or(&self.node.me))?;
                 let text = self.run_alone(command, self.cordon_node(&id, *force)).await?;
-                Ok(match self.drain(&id).await {
+                // Wait for the drain outside `run_alone`, so that other commands can run meanwhile.
+                Ok(match self.wait_for_drain(&id).await {
                     Some(drained) => format!("{text}\n{drained}"),
                     None => text,
                 })
@@ -122,17 +125,21 @@ impl Daemon {
         runtime::timeout(timeout, work).await.unwrap_or(Err(CommandError::TimedOut(timeout)))
     }
 
+    /// Stops taking new clients, and waits for the open connections to end.
     async fn drain_this_node(&self) -> Result<String, CommandError> {
         let me = &self.node.me;
         self.set_draining(true);
-        let text = self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
+        let outcome = self.wait_for_drain(me).await;
+        let text = outcome.unwrap_or_else(|| format!("{me} has no clients to finish"));
 
+        // `wait_for_drain` also returns a text after a timeout, so check for open connections.
         if self.draining(me).is_some() {
             return Err(CommandError::StillDraining(me.clone()));
         }
         Ok(text)
     }
 
+    /// Runs `kube-vip handover`: moves a VIP to another node, and returns the message for the user.
     async fn hand_over(
         &self,
         vip: Option<IpAddr>,
@@ -225,6 +232,7 @@ impl Daemon {
 
     async fn uncordon_node(&self, node: Option<&str>) -> Result<String, CommandError> {
         let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
+        // Uncordoning this node also ends a drain that an earlier command has started here.
         if id == self.node.me {
             self.set_draining(false);
         }
@@ -263,7 +271,8 @@ pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, Comma
     Ok(consensus.recover(plan).await?)
 }
 
-/// Probes for all VIPs. An answer shows that a machine which is believed to be off still runs.
+/// Probes the network for each VIP, and fails if another machine answers. An answer shows that a
+/// node which is believed to be off is still running.
 async fn check_that_no_other_host_answers(node: &Node) -> Result<(), CommandError> {
     for vip in node.inventory().vip_addresses() {
         node.handle_vip(vip, VipInput::Probe);
@@ -289,6 +298,8 @@ pub async fn hand_over(
     to: Option<&NodeId>,
 ) -> Result<NodeId, CommandError> {
     let cluster = cluster_with_quorum(node)?;
+    // A permanent learner is a node without a vote. It receives no bids, so it can't choose a
+    // successor.
     if cluster.consensus.is_permanent_learner() {
         let leader = cluster.consensus.raft_status().leader;
         return Err(HandoverError::NoVote { me: node.me.clone(), leader }.into());
@@ -302,6 +313,7 @@ pub async fn hand_over(
         return Err(error.into());
     };
 
+    // A group moves as a whole. Its handover is stored under its first VIP, the anchor.
     let anchor = node.inventory().vip(vip).and_then(|known| known.config.group);
     let moving = list_moving_vips(node, vip, anchor, run);
     let command = ClusterCommand::Handover {
@@ -365,6 +377,7 @@ fn choose_successor(
     Ok(Some((best.node.clone(), best.run)))
 }
 
+/// Finds out why the node `id`, which should take over the VIP, doesn't bid for it.
 async fn explain_missing_bid(
     node: &Rc<Node>,
     cluster: &Cluster,
@@ -382,8 +395,7 @@ async fn explain_missing_bid(
     }
 }
 
-/// Cordons the node `id`, and waits until it holds no VIP, unless no other node could take one of
-/// them. Callers need a timeout.
+/// Cordons the node `id`, and waits for its VIPs to move away. Callers need a timeout.
 ///
 /// # Errors
 /// The Raft log can't be written, or no other node could serve one of the VIPs as well. `force`
@@ -401,6 +413,8 @@ pub async fn set_cordon(node: &Rc<Node>, id: &NodeId, force: bool) -> Result<(),
 
     write_cordon(node, cluster, id, true).await?;
 
+    // Wait until all VIPs have left. Stop waiting early if no node at all can take one of the VIPs,
+    // because the cordoned node keeps such a VIP.
     node.wait_until(|| {
         vips_held_by(node, id).is_empty()
             || find_unmovable(node, cluster, id, Successor::Any).is_some()
@@ -453,8 +467,9 @@ fn find_unmovable(
     wanted: Successor,
 ) -> Option<IpAddr> {
     vips_held_by(node, holder).into_iter().find(|&vip| {
-        // Unless a Lease elects the holder, successors are known from their bids. A permanent
-        // learner has no vote and receives no bids, so it can't tell whether a successor exists.
+        // Skip a VIP whose successors this node can't know. For a leased VIP, every node knows them
+        // from the peers' facts. For other VIPs they are known from bids, which a permanent learner
+        // (a node without a vote) doesn't receive.
         let can_know = is_leased(node, vip) || !cluster.consensus.is_permanent_learner();
         can_know && !has_successor(node, vip, holder, wanted)
     })
@@ -462,7 +477,8 @@ fn find_unmovable(
 
 /// Returns true if another node than `holder` could take the VIP.
 fn has_successor(node: &Node, vip: IpAddr, holder: &NodeId, wanted: Successor) -> bool {
-    // Nobody bids for a Lease, so go by what the nodes say about themselves.
+    // A VIP whose holder a Kubernetes Lease elects has no bids, so there is no fitness to compare,
+    // and `wanted` is ignored. Use the facts that each node publishes about itself.
     if is_leased(node, vip) {
         let mut facts = node.core().peer_facts.clone();
         facts.insert(node.me.clone(), report::facts::collect(node).into());
@@ -472,11 +488,12 @@ fn has_successor(node: &Node, vip: IpAddr, holder: &NodeId, wanted: Successor) -
     let core = node.core();
     let bidders = core.bidders(vip);
     let of_holder = bidders.iter().find(|bidder| bidder.node == holder);
-    let needed = match (wanted, of_holder) {
+    let min_fitness = match (wanted, of_holder) {
         (Successor::AsFit, Some(bidder)) => bidder.bid.fitness,
+        // `Poor` is the lowest fitness with which a node still takes a VIP.
         _ => Fitness::Poor,
     };
-    bidders.iter().any(|bidder| bidder.node != holder && bidder.bid.fitness >= needed)
+    bidders.iter().any(|bidder| bidder.node != holder && bidder.bid.fitness >= min_fitness)
 }
 
 fn is_leased(node: &Node, vip: IpAddr) -> bool {

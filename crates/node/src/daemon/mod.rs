@@ -88,6 +88,7 @@ pub fn run_daemon(config: Config, inventory: Inventory, parts: DaemonParts) -> b
     result.is_ok()
 }
 
+/// Starts the load balancer and the node, and runs the event loop until the daemon has stopped.
 fn try_run_daemon(
     config: Config,
     inventory: Inventory,
@@ -131,6 +132,8 @@ fn try_run_daemon(
         daemon.run_until_stopped(signals).await
     });
 
+    // `run_tasks` never ends: it only drives the executor until `work` is done. The outer error of
+    // `result` is the event loop's, and the inner result is the daemon's.
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     socket::remove(&socket_path);
     result.map_err(|error| OsError::new("wait for events", error))?
@@ -154,6 +157,7 @@ fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
 /// busy tasks can't keep heartbeats from being read.
 async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
     loop {
+        // Sleep until a task is ready, and run it. Then run more ready tasks until the turn ends.
         executor.tick().await;
 
         let turn_end = now() + TASK_TURN;
@@ -179,13 +183,15 @@ pub struct Daemon {
     /// an earlier reload.
     pub(crate) read_lock: Arc<Mutex<()>>,
     /// The process was started from a terminal.
-    pub(crate) has_terminal: bool,
+    pub(crate) had_terminal_at_start: bool,
     /// Held by a command that changes something, so that only one runs at a time.
     pub(crate) command_lock: Mutex<()>,
     pub(crate) stopping: Cell<bool>,
 }
 
 impl Daemon {
+    /// Starts the node, and returns the daemon around it. `spread_socket` delivers the keeper's
+    /// reports about the VIPs that all nodes serve together.
     async fn start(
         config: Config,
         inventory: Inventory,
@@ -194,11 +200,14 @@ impl Daemon {
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, NodeError> {
         let own_address = inventory.local.address;
+        // A shared file doesn't say which node this is, so the machine is taken to have its node
+        // address. Any other file may name an address that the machine never has, as behind NAT.
         let had_node_address =
             config.is_shared || host::list_addresses().contains(&own_address.ip());
 
-        // Open the port for peers now only if the file lists the nodes. Nodes that find each other
-        // open it later, so that an occupied port doesn't stop the VIPs that a Lease elects.
+        // Open the port for peers now if the file lists the nodes. Nodes that find each other
+        // through Kubernetes open the port later, in the background. If the port is occupied, such
+        // nodes can still hold the VIPs whose holder a Kubernetes Lease elects.
         let is_listed = inventory.voters == Voters::Listed;
         let peer_sockets = if is_listed { Some(PeerSockets::open(own_address)?) } else { None };
 
@@ -212,6 +221,7 @@ impl Daemon {
         {
             let node = node.clone();
             runtime::spawn(async move {
+                // `spread()` is `None` until this node has joined its cluster.
                 let spread = node.wait_for(|| node.spread()).await;
                 spread.follow_reports(socket).await
             });
@@ -225,7 +235,7 @@ impl Daemon {
             systemd_notifier,
             sighup: Notify::default(),
             read_lock: Arc::default(),
-            has_terminal: process::has_terminal(),
+            had_terminal_at_start: process::has_terminal(),
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
         })
@@ -276,7 +286,7 @@ impl Daemon {
         }
     }
 
-    /// Serves the status page wherever the configuration wants it.
+    /// Serves the status page, and restarts it whenever a reload changes its address.
     async fn serve_page(self: Rc<Self>) {
         loop {
             let wanted = self.node.config().status_page;
@@ -285,13 +295,15 @@ impl Daemon {
         }
     }
 
-    /// Serves the status page until this future is dropped. Without an `address`, it only clears the
-    /// error of an earlier page.
+    /// Serves the status page at `address`, if there is one, until this future is dropped.
     async fn serve_page_at(&self, address: Option<SocketAddr>) {
+        // Call `start_part` even without an address: its success clears the error that `status` may
+        // still show for an earlier address.
         let starting = self.node.start_part(Part::StatusPage, || match address {
             Some(address) => page::start(address, &self.config().control_socket).map(Some),
             None => Ok(None),
         });
+        // The page is served for as long as `_page` lives.
         let _page = starting.await;
         std::future::pending().await
     }
@@ -321,7 +333,8 @@ impl Daemon {
         status
     }
 
-    /// Reports a problem while this node has no quorum because its node address is gone.
+    /// Reports a problem while this node has no quorum and the machine has lost its node address.
+    /// Withdraws the problem afterwards.
     fn check_node_address(&self) {
         let address = self.node.inventory().local.address.ip();
         // A missing address isn't reported while a link is down. Network managers remove the
@@ -331,6 +344,8 @@ impl Daemon {
             && !host::list_addresses().contains(&address)
             && !self.lacks_link();
 
+        // The text of the problem depends on whether the file lists the nodes. Only nodes that find
+        // each other through Kubernetes have a voter choice.
         let is_listed = self.node.inventory().voter_choice().is_none();
         let problem = Problem::LostNodeAddress { address, is_listed };
         let was_lost = self.node.problems.borrow().contains(&problem);
@@ -358,6 +373,8 @@ impl Daemon {
             let status = report::node_status(&self.node);
             let next = self.systemd_notifier.report(self.stopping.get(), &status);
 
+            // Always pause until `earliest`. Then report after a change, or at `latest` without
+            // one. `changed` was created above, so it also catches changes during the pause.
             sleep_until_roughly(next.earliest).await;
             changed.or(sleep_until_roughly(next.latest)).await;
         }
@@ -414,6 +431,8 @@ impl Daemon {
             self.drain_before_stop(&spread, signals).await;
         }
 
+        // `begin_stop` has already made the VIPs start to move. Wait until this node holds none. A
+        // timeout is ignored, because `stop_node` releases the remaining VIPs.
         let released = self.node.wait_until(|| self.node.core().is_idle());
         let _ = runtime::timeout(config.max_move_time(), released).await;
 
@@ -423,7 +442,8 @@ impl Daemon {
         }
     }
 
-    /// Releases the remaining VIPs and leaves the cluster, within [`STOP_TIMEOUT`].
+    /// Releases the remaining VIPs and stops the node, within [`STOP_TIMEOUT`]. `started` is when
+    /// the whole stop began, and is only used for the log.
     async fn stop_node(self: &Rc<Self>, started: Instant) {
         let stop = async {
             self.node.release_all().await;
@@ -444,6 +464,7 @@ impl Daemon {
         let hook_time = config.max_move_time() + self.node.hooks.borrow().max_stop_time();
         let time = config.drain_timeout + hook_time + lease * LEASES_PER_STOP + STOP_TIMEOUT;
         self.node.send_to_keeper(ToKeeper::DelayStop(time));
+        // systemd gets a longer time than the keeper, so that the keeper's limit is reached first.
         self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
     }
 
@@ -455,7 +476,8 @@ impl Daemon {
         }
     }
 
-    /// Waits for the connections that this node serves together with others, or for another signal.
+    /// Waits until this node's connections on spread VIPs have ended. The drain timeout or a second
+    /// stop signal ends the wait early.
     async fn drain_before_stop(&self, spread: &Spread, signals: &AsyncFd<SignalReader>) {
         let limit = self.config().drain_timeout;
         info!(
@@ -473,7 +495,9 @@ impl Daemon {
         }
     }
 
-    /// Waits for a signal that is no mere repeat of the first one, or until the node fails.
+    /// Waits for a second request to stop, or until the node fails. Requests within
+    /// [`SIGNAL_REPEAT_TIME`] are ignored, because the first signal may arrive twice: directly, and
+    /// through the keeper.
     async fn wait_for_second_signal(&self, signals: &AsyncFd<SignalReader>) {
         let repeats_end = now() + SIGNAL_REPEAT_TIME;
         loop {
@@ -496,8 +520,9 @@ impl Daemon {
             if signal != Signal::SIGHUP {
                 return Ok(());
             }
-            // `self.has_terminal` is the state at the start of the daemon.
-            if self.has_terminal && !process::has_terminal() {
+            // If the daemon was started with a terminal and has none now, this SIGHUP comes from
+            // closing the terminal.
+            if self.had_terminal_at_start && !process::has_terminal() {
                 info!("the terminal was closed");
                 return Ok(());
             }

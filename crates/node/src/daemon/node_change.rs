@@ -11,13 +11,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 impl Daemon {
-    /// Checks that a change of the members has a quorum, and takes no node away that is in use.
+    /// Checks whether the `nodes` of the `new` configuration can be applied now.
     pub(super) fn check_node_change(&self, new: &Config) -> Result<(), NodeChangeError> {
         let old = self.config();
         if !old.digest.differences(&new.digest).contains(&"nodes") {
             return Ok(());
         }
 
+        // A connected peer (one without a `problem`) must keep its address, and may only be removed
+        // if it serves no VIP.
         for peer in self.node.peers().iter().filter(|peer| peer.problem.is_none()) {
             if let Some(listed) = new.remotes.iter().find(|node| node.id == peer.id) {
                 if listed.address != peer.address {
@@ -39,9 +41,10 @@ impl Daemon {
             .cluster()
             .is_some_and(|cluster| !cluster.consensus.members().voters().is_empty());
         match cluster_with_quorum(&self.node) {
-            // Only a node with a Raft log needs a quorum. A node without a log must be able to
-            // correct its `nodes`, since a mistake there may be why its peers refuse it.
+            // Refuse the change if this node has a Raft log but no quorum.
             Err(CommandError::NoQuorum(why)) if has_raft_log => Err(NodeChangeError::NoQuorum(why)),
+            // A node without a Raft log needs no quorum. It hasn't joined yet, maybe because of a
+            // mistake in its `nodes`, and must be able to correct that mistake.
             _ => Ok(()),
         }
     }

@@ -28,10 +28,12 @@ impl Daemon {
 
             let partner_returns = node.wait_until(|| !self.misses_partner());
             partner_returns.or(self.keep_checking_route()).await;
+            // The partner is no longer missing, so clear the obstacle if the checks have set it.
             self.set_route_lost(false);
         }
     }
 
+    /// Returns true if this node is one of a pair and reaches no quorum, which needs both nodes.
     fn misses_partner(&self) -> bool {
         !self.node.core().can_acquire() && pair::partner(&self.node).is_some()
     }
@@ -51,6 +53,8 @@ impl Daemon {
                 had_route_at = now();
             }
 
+            // Only a holder (a node that isn't idle) tolerates a missing route, and only for one
+            // lease.
             let is_bearable = !self.node.core().is_idle() && now() - had_route_at < config.lease;
             let is_lost = !has_route && !is_bearable;
             self.set_route_lost(is_lost);
@@ -63,6 +67,8 @@ impl Daemon {
         }
     }
 
+    /// Sets or clears [`Obstacle::NoRoute`], and logs the change. With this obstacle, a node leaves
+    /// its VIPs to its partner if the partner is fitter.
     fn set_route_lost(&self, is_lost: bool) {
         if is_lost == self.node.core().has_obstacle(Obstacle::NoRoute) {
             return;
@@ -80,21 +86,23 @@ impl Daemon {
     }
 }
 
-/// Returns true if this machine has its node address and a route to each peer. For a peer in the
-/// network of the node address, the route's source address must be in that network, too. The route
-/// may use another interface, such as Wi-Fi.
+/// Returns true if this machine has its node address and a usable route to each peer.
 fn has_route_to_peers(config: &Config) -> bool {
     let node_address = config.local.address.ip();
     // If the interfaces can't be listed, assume that the route exists, so that no VIP moves.
     let Some(interfaces) = host::list_interfaces() else { return true };
     let mut networks = interfaces.iter().flat_map(|interface| &interface.networks);
     let Some(network) = networks.find(|own| own.addr() == node_address) else {
+        // No interface has the node address. Only a loopback address works without being listed.
         return node_address.is_loopback();
     };
 
     config.remotes.iter().all(|peer| {
         let peer = peer.address.ip();
         let Some(source) = host::source_address_for(peer) else { return false };
+        // For a peer in another network, any route will do. A peer in this node's network must be
+        // reached from an address in that network. Otherwise a VPN, for example, has taken the
+        // route.
         let is_in_other_network = !network.contains(&peer);
         is_in_other_network || network.contains(&source)
     })

@@ -45,6 +45,7 @@ impl Daemon {
                 return;
             }
 
+            // This command isn't sent. It only serves to look up the timeout of `kube-vip reload`.
             let command = Reload { fingerprint: None };
             let timeout = socket::command_timeout(&command, self.config().lease);
             let result = runtime::timeout(timeout, self.reload(None)).await;
@@ -81,7 +82,9 @@ impl Daemon {
         Ok(loaded)
     }
 
-    /// Applies this node's file. Returns what has changed, and what is left to do on other nodes.
+    /// Reads, checks and applies this node's configuration file. Returns a message that says what
+    /// has changed, and what is left to do on other nodes. `checked_fingerprint`, if given,
+    /// identifies the text that the file must have.
     pub(super) async fn reload(
         &self,
         checked_fingerprint: Option<u64>,
@@ -119,6 +122,8 @@ impl Daemon {
             format!("{file} was applied: {changes}")
         };
         let mut lines = vec![summary];
+        // Removing a secret ends the connections that were made with it. Let the peers reconnect
+        // before asking them about their files.
         if has_new_secrets {
             self.wait_for_reconnections().await;
         }
@@ -156,12 +161,14 @@ impl Daemon {
         });
     }
 
-    /// Refuses secrets that would cut this node off from all its peers. A node's first secret is
-    /// accepted, because some node has to be the first to use one.
+    /// Refuses the new `secrets` if no connected peer accepts any of them, because this node would
+    /// be cut off.
     async fn check_new_secrets(&self, secrets: Vec<ClusterSecret>) -> Result<(), ReloadError> {
         let old = &self.node.inventory().secrets;
         let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
         let peers: Vec<_> = connected.map(|peer| peer.address).collect();
+        // Skip the test if no old secret is removed. This includes a node that had no secret: some
+        // node has to be the first to use one.
         let keeps_old_secrets = old.iter().all(|secret| secrets.contains(secret));
         if peers.is_empty() || keeps_old_secrets {
             return Ok(());
@@ -179,6 +186,7 @@ impl Daemon {
     /// For `status`: returns a problem if the file has changes that this node doesn't run with.
     pub(super) async fn find_unapplied_edit(&self) -> Option<Problem> {
         let running = self.config();
+        // Report nothing if the file can't be read, or not in time.
         let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
         if lines_with_settings(&text).eq(lines_with_settings(&running.text)) {
             return None;
@@ -191,16 +199,18 @@ impl Daemon {
         runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok()?
     }
 
-    /// Replaces the running configuration.
+    /// Applies a new configuration to the load balancer, the keeper and the node, in this order.
     async fn apply_config(&self, new: Config, inventory: Inventory) -> Result<(), ReloadError> {
         let running = self.config();
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
 
-        // Ask the keeper to reload even if none of its settings has changed: after an earlier
-        // timeout, it may have other VIPs than the daemon. But its failure only cancels this reload
-        // if its settings have changed.
-        if let Err(why) = self.node.reload_keeper(ToKeeper::Reload).await
+        // Always ask the keeper to reload: after an earlier request that timed out, the keeper may
+        // have other VIPs than the daemon.
+        let keeper_result = self.node.reload_keeper(ToKeeper::Reload).await;
+        // The keeper's error only matters if a setting that the keeper uses has changed. Any other
+        // change works without the keeper, so it is applied despite the error.
+        if let Err(why) = keeper_result
             && self.node.concerns_keeper(&new, &inventory)
         {
             // Give the load balancer its old configuration back. No error is expected, because the
@@ -227,6 +237,8 @@ fn lines_with_settings(text: &str) -> impl Iterator<Item = &str> {
 /// Reads and checks the file and the secrets. Blocks.
 fn load_config(running: Running) -> Result<Runnable, ReloadError> {
     let file = &running.config.file;
+    // Give missing permissions an error of their own: the file was read as root at the start, but
+    // the daemon no longer runs as root. Other errors are left to the calls below.
     if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
         return Err(ReloadError::NotReadable { file: file.clone() });
     }
@@ -251,10 +263,11 @@ fn read_change_time(file: &Path) -> Option<u64> {
 fn check_page_port(running: &Config, new: &Config) -> Result<(), PageError> {
     let Some(address) = new.status_page else { return Ok(()) };
 
+    // Don't test a port that this daemon uses itself, because the test would find it occupied.
     let is_own_port = running.status_page.is_some_and(|old| old.port() == address.port())
         || running.balancers.iter().any(|balancer| balancer.port == address.port());
     if !is_own_port {
-        // Only a trial: the socket is closed at once.
+        // Test whether the port is free by opening it. The socket is dropped at once.
         page::listen(address)?;
     }
     Ok(())

@@ -30,11 +30,12 @@ impl Daemon {
         let had_directory = directory.is_dir();
 
         self.mark_secret().await;
-        // Create the lease file if it is missing, because the voter only writes it when the longest
-        // lease changes. An error is ignored here: the loop below retries and logs it.
+        // Create the file that records the longest lease, if it is missing. Normally the file is
+        // only written when that lease changes. An error is ignored: the loop below retries and
+        // logs it.
         let _ = self.node.restore_lease_file().await;
 
-        let missing = format!("files are missing in {}", directory.display());
+        let log_prefix = format!("files are missing in {}", directory.display());
         let error_log = LogOnce::unless_recent();
         loop {
             sleep_roughly(CHECK_INTERVAL).await;
@@ -46,8 +47,9 @@ impl Daemon {
             }
 
             match self.write_state_files().await {
-                Ok(()) => warn!("{missing}: wrote them again"),
-                Err(why) if error_log.should_log(now(), ()) => warn!("{missing}: {why}"),
+                Ok(()) => warn!("{log_prefix}: wrote them again"),
+                Err(why) if error_log.should_log(now(), ()) => warn!("{log_prefix}: {why}"),
+                // An error was logged recently.
                 Err(_) => {}
             }
         }
@@ -68,6 +70,7 @@ impl Daemon {
         names
     }
 
+    /// Writes all files of the state directory again, from what this node has in memory.
     async fn write_state_files(self: &Rc<Self>) -> Result<(), Box<dyn Error>> {
         if let Some(cluster) = self.node.cluster() {
             cluster.consensus.save_again().await?;
@@ -102,6 +105,8 @@ impl Daemon {
         }
     }
 
+    /// Creates the empty file whose presence says that this node has had a secret. Does nothing if
+    /// the node has no secret of its own, or if the file exists.
     async fn write_secret_marker(&self) -> Result<(), Box<dyn Error>> {
         let path = self.config().state_dir.join(SECRET_MARKER);
         if !self.has_own_secret() || path.exists() {

@@ -34,14 +34,16 @@ pub(crate) struct NextReport {
     pub latest: Instant,
 }
 
-/// Returns true if systemd may be told that this node is ready. In a cluster, the node must vote,
-/// so that a rolling restart can go on to the next node, or hold a VIP without a quorum. A single
-/// node must hold a VIP, or be unable to hold any.
+/// Returns true if systemd may be told that this node is ready. One of three cases must apply.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.vips.iter().any(|vip| vip.held);
     let can_hold = node.vips.iter().any(|vip| node.machine.can_hold(vip.address));
+    // The node already holds a VIP, although it has no quorum.
     let goes_on_alone = is_held && !node.quorum;
+    // The node votes in its cluster, so a rolling restart may go on to the next node. A `Quiet`
+    // node has just started, and doesn't vote yet.
     let votes = node.leader.is_some() && node.raft_role != RaftRole::Quiet;
+    // The node has no cluster, and either holds a VIP or can't hold any.
     let is_single_and_done = node.raft_role == RaftRole::Single && (is_held || !can_hold);
     votes || goes_on_alone || is_single_and_done
 }
@@ -61,7 +63,7 @@ impl NotifierState {
         Self { started: now, last_watchdog: now, ..Self::default() }
     }
 
-    /// Returns the lines to send now. Empty if nothing has changed.
+    /// Returns the lines that are due for systemd, and records them as sent. Empty if none is due.
     fn next_lines(
         &mut self,
         now: Instant,
@@ -125,6 +127,7 @@ impl SystemdNotifier {
             .map(|timeout| timeout / REPORTS_PER_WATCHDOG_TIMEOUT);
 
         let mut state = self.state.borrow_mut();
+        // `next_lines` records its lines as sent. Keep a copy to undo that if sending fails.
         let before = state.clone();
         let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
         if !is_stopping {
@@ -141,7 +144,9 @@ impl SystemdNotifier {
             }
         }
 
-        // Many VIPs make the pauses longer, but never so long that the watchdog fires.
+        // Building the status takes longer with many VIPs, so the pause between reports grows with
+        // their number. The watchdog's interval caps the pause, or systemd would restart the
+        // daemon.
         let min_pause = CHECK_INTERVAL_PER_VIP * node.vips.len() as u32;
         let max_pause = watchdog_interval.unwrap_or(Duration::MAX);
         NextReport {

@@ -15,11 +15,11 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 impl Node {
-    /// Takes the programs from a new configuration, whose VIPs the core knows already.
+    /// Applies the hook settings of a new configuration. The core must know `vips` already.
     ///
-    /// If a VIP's `gained` or `lost` program has changed, the holder runs `gained` at once, and a
-    /// standby runs `lost`. At the start all programs are new, so `lost` runs and switches off
-    /// whatever a crash has left on.
+    /// If a VIP's `gained` or `lost` program has changed, the hook for the VIP's current state runs
+    /// again: `gained` on the holder, and `lost` on a standby. At startup all programs count as
+    /// changed, so `lost` runs and cleans up after a possible crash.
     pub(super) fn configure_hooks(&self, vips: &[VipConfig]) {
         let can_hold = self.parts.keeper.is_some();
         for vip in vips {
@@ -51,6 +51,7 @@ impl Node {
     fn carry_out_hook_action(self: &Rc<Self>, vip: IpAddr, action: HookAction) {
         match action {
             HookAction::Start(call) => {
+                // Nothing is ever sent on this channel. Dropping the sender kills the program.
                 let (kill_on_drop, kill_request) = oneshot::channel();
                 self.hook_programs.borrow_mut().insert(vip, kill_on_drop);
                 runtime::spawn(self.clone().run_hook_program(vip, call, kill_request));
@@ -72,11 +73,12 @@ impl Node {
         }
     }
 
+    /// Runs the program of a hook, and reports the result to the VIP's queue of hooks.
     async fn run_hook_program(self: Rc<Self>, vip: IpAddr, call: Call, kill: KillRequest) {
         let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
 
-        // Apply a second timeout here. The thread that runs the program enforces the first one, but
-        // that thread may hang, and the VIP must not wait for it forever.
+        // The thread that runs the program kills it after `program.timeout`. In case that thread
+        // hangs, stop waiting here a little later, so that the VIP isn't blocked forever.
         let limit = call.program.timeout + KILL_TIMEOUT;
         let running = (self.parts.run_program)(call.program, kill);
         let result =
@@ -93,6 +95,7 @@ struct Move<'a> {
     reason: Option<&'a str>,
 }
 
+/// Returns what the program of `hook` is told: from which node to which the VIP moves, and why.
 fn describe_move<'a>(
     node: &'a Node,
     vip: IpAddr,
@@ -109,6 +112,7 @@ fn describe_move<'a>(
             Some(release) => {
                 Move { from: me, to: release.to.as_ref(), reason: Some(release.reason.code()) }
             }
+            // Nothing was released: `lost` also runs to say that this node is a standby.
             None => Move { from: None, to: None, reason: Some("standby") },
         },
         Hook::Unable => {
@@ -119,7 +123,8 @@ fn describe_move<'a>(
     }
 }
 
-/// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
+/// Returns the environment variables for the program of a hook. The names are converted later, when
+/// the program starts: `address` becomes `KUBE_VIP_ADDRESS`, for example.
 fn list_variables(
     node: &Node,
     vip: &VipConfig,
@@ -130,7 +135,8 @@ fn list_variables(
     let Move { from, to, reason } = describe_move(node, vip.address, hook, hold, arrival);
     let mut interface = node.interface_of(vip);
     if interface.is_empty() {
-        // The first `lost` can run before the keeper has reported its choice.
+        // No interface is configured, and the keeper hasn't reported which one it has chosen. This
+        // happens when the `lost` hook runs at startup. Predict the keeper's choice.
         interface = expected_interface(&node.config(), vip);
     }
 
@@ -147,7 +153,7 @@ fn list_variables(
         if let Some(outage) = arrival.outage_ms {
             variables.push(("outage_ms", outage.to_string()));
         }
-        // A sentence for notifications.
+        // `text` describes the move in a sentence, which the program can send as a notification.
         let moved = Event::Moved { vips: vec![vip.address], arrival: arrival.clone() };
         variables.push(("text", moved.describe(&node.me)));
     }

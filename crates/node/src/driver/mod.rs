@@ -64,6 +64,7 @@ impl Node {
             let node = node.clone();
             runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
         } else if node.inventory().voters == Voters::OnlyThisNode {
+            // A single node has no Raft log to name the members, so make it the only voter here.
             let voter_sets = vec![[node.me.clone()].into()];
             node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
@@ -75,7 +76,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Reads the state directory, and starts nothing. Blocks.
+    /// Builds a node from the configuration and the files in the state directory, without starting
+    /// any task. Blocks the thread while it reads the files.
     fn new(config: Config, inventory: Inventory, parts: NodeParts) -> Self {
         // After a restart, the voter grants nothing until all leases that it has acknowledged have
         // expired. The file holds the duration of the longest one. If the file is missing or
@@ -127,6 +129,7 @@ impl Node {
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
         }
+        // Ignore a timeout: a slow disk must not keep the node from stopping.
         let _ = runtime::timeout(LAST_SAVE_TIMEOUT, self.history.save(self)).await;
     }
 
@@ -154,7 +157,8 @@ impl Node {
         self.wait_for(|| self.end.take()).await
     }
 
-    /// Makes [`Node::wait_for_end`] return. An error isn't replaced.
+    /// Makes [`Node::wait_for_end`] return `result`. If an earlier error is still waiting to be
+    /// returned, that error is kept instead.
     pub(crate) fn finish(&self, result: Result<(), NodeError>) {
         let result = match self.end.take() {
             Some(Err(first_error)) => Err(first_error),
@@ -180,12 +184,15 @@ impl Node {
     /// reads the files itself, because it doesn't trust the daemon.
     ///
     /// # Errors
-    /// The keeper refuses the files, or doesn't answer in time. In the second case it may still read them later.
+    /// The keeper refuses the files, or doesn't answer in time. After a timeout, the keeper may
+    /// still read the files later.
     pub(crate) async fn reload_keeper(&self, request: ToKeeper) -> Result<(), ReloadError> {
         if self.parts.keeper.is_none() {
             return Ok(());
         }
 
+        // A reply doesn't say which request it answers. So allow only one reload at a time, and
+        // discard any late reply to an earlier one.
         let _lock = self.keeper_reload_lock.lock().await;
         self.keeper_reloaded.set(None);
         self.send_to_keeper(request);
@@ -197,8 +204,11 @@ impl Node {
         }
     }
 
-    /// Switches to a new configuration and inventory, which the keeper must know already. This
-    /// function isn't async, so no other task can make the arguments outdated before they are used.
+    /// Switches to a new configuration and inventory. The caller must have reloaded the keeper
+    /// first.
+    ///
+    /// This function is deliberately not async: while it waited, another task could apply a newer
+    /// configuration, which this call would then overwrite.
     pub(crate) fn configure(&self, config: Rc<Config>, inventory: Inventory) {
         let has_new_bootstrap = inventory.bootstrap() != self.inventory().bootstrap();
         self.config.replace(config);
@@ -207,6 +217,7 @@ impl Node {
 
         if let Some(cluster) = self.cluster() {
             if has_new_bootstrap {
+                // The cluster was founded anew, and a node of the old one may still hold VIPs.
                 self.handle(Input::Bootstrapped);
             }
             peers::configure_network(self, cluster);
@@ -215,6 +226,7 @@ impl Node {
         self.notify_change();
     }
 
+    /// Passes the current configuration and inventory to the core and to the hooks.
     fn configure_core(&self) {
         let config = self.config();
         let inventory = self.inventory();
@@ -236,27 +248,30 @@ impl Node {
         self.notify_change();
     }
 
-    /// Tells the core of all obstacles that health checks, load balancers and the extension know.
+    /// Tells the core what speaks against holding each VIP, according to the health checks, the
+    /// load balancers and Kubernetes (the extension).
     pub(crate) fn update_obstacles(&self) {
         let health = self.health.borrow();
-        let mut found = health.obstacles();
+        let mut obstacles = health.obstacles();
         if let Some(extension) = &self.parts.extension {
             for (vip, obstacle) in extension.obstacles() {
-                found.entry(vip).or_default().insert(obstacle, Scope::Always);
+                obstacles.entry(vip).or_default().insert(obstacle, Scope::Always);
             }
         }
 
-        self.handle(Input::Health(found));
+        self.handle(Input::Health(obstacles));
         self.handle(Input::DeadPools(health.dead_pools(&self.config(), &self.inventory())));
     }
 
-    /// The loop: carries out the core's outputs, and gives it its timeouts.
+    /// Runs the node's main loop, which carries out the core's outputs, waits for more outputs or
+    /// for the core's next deadline, and tells the core when that deadline has passed.
     async fn drive(self: Rc<Self>) {
         let mut log = VipLog::default();
         let mut known_version = 0;
         loop {
             let may_have_more = self.carry_out_batch(&mut log);
 
+            // If the core's state has changed, wake the tasks that wait for a change.
             let version = self.core().version;
             if version != known_version {
                 known_version = version;
@@ -273,13 +288,15 @@ impl Node {
 
             let now = now();
             if deadline <= now {
-                // Measure how late this task has woken up. If the deadline had passed before the
-                // wait began, only the wait counts.
+                // Record how late this task has woken up, to warn of an overloaded machine. A
+                // deadline may already be in the past when the wait begins, so the delay is counted
+                // from the later of the two times.
                 let delay = now - deadline.max(waiting_since);
                 let margin = settings::hold_margin(&self.inventory.borrow());
                 self.loop_delay.borrow_mut().record(now, delay, margin);
                 self.core.borrow_mut().handle(Input::Timeout, now);
             }
+            // The log limits its rate of lines about VIPs. Let it say how many it has left out.
             log.report_skipped(now);
         }
     }
@@ -309,6 +326,7 @@ impl Node {
         }
     }
 
+    /// Carries out an action that the core has decided on for one VIP.
     fn carry_out_for_vip(self: &Rc<Self>, vip: IpAddr, action: Action, log: &mut VipLog) {
         match action {
             Action::Keeper(order) => self.send_to_keeper(ToKeeper::Vip(vip, order)),
@@ -322,13 +340,15 @@ impl Node {
                 });
             }
             Action::RunHook(hook, hold) => self.call_hook(vip, hook, &hold),
+            // The input is for a Kubernetes Lease, which the extension manages.
             Action::Source(source, input) => {
                 if let Some(extension) = &self.parts.extension {
                     extension.handle(source, input);
                 }
             }
             Action::RecordArrival(hold, silence) => {
-                // Check the VIP's health at once, because its arrival may change the result.
+                // If the VIP has a health check, run the checks at once, because the VIP's arrival
+                // may change the result. The balancer's thread runs all health checks.
                 if self.hooks.borrow().has_health_check(vip) {
                     let balancer = self.parts.balancer.clone();
                     runtime::spawn(async move { balancer.check_vips_now().await });
@@ -354,9 +374,11 @@ impl Node {
             return;
         };
 
-        // The write has failed. Give up if it was only meant to shorten the saved lease: the old,
-        // longer value merely makes the next start wait longer. But read the file first to rule out
-        // that the new value is there, because a write can fail after replacing the file.
+        // The write has failed. Give up if the new lease is shorter than the old one, because the
+        // old value is still safe: it only makes the voter wait longer after a restart.
+        //
+        // `LeaseNotSaved` promises that the new value isn't on disk. A write can fail after it has
+        // replaced the file, so read the file back to be sure.
         let is_shorter = lease < self.core().longest_lease();
         let file = path.clone();
         let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
@@ -378,7 +400,7 @@ impl Node {
         self.handle(Input::LeaseSaved);
     }
 
-    /// Writes the voter's longest lease if its file is missing.
+    /// Writes the file with the voter's longest lease again, if that file is missing.
     pub(crate) async fn restore_lease_file(&self) -> Result<(), OsError> {
         let _lock = self.lease_file_lock.lock().await;
         let file = self.config().state_dir.join(LEASE_FILE_NAME);
@@ -390,8 +412,9 @@ impl Node {
         stored::write(&file, &lease).await.map_err(|error| OsError::for_file("write", &file, error))
     }
 
-    /// Handles the news that the fence has silenced the VIPs of `source` for `closed_for`, until
-    /// now. Records an outage for each such VIP that this node has held for all of that time.
+    /// Records an outage after the fence, the kernel's rule that blocks VIPs past their deadline,
+    /// has blocked the VIPs of `source`. The block has lasted for `closed_for`, and has just ended.
+    /// Only VIPs that this node already held when the block began are recorded.
     fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, closed_for: Duration) {
         let silenced: Vec<IpAddr> = self
             .core()
@@ -406,7 +429,8 @@ impl Node {
         }
     }
 
-    /// Handles the keeper's messages until its process has ended.
+    /// Handles the keeper's messages, and lets other tasks run after each batch. If the keeper's
+    /// process ends, ends this node with an error.
     async fn listen_to_keeper(self: Rc<Self>) {
         let Some(keeper) = &self.parts.keeper else { return };
         let claim_log = new_claim_log();
@@ -424,6 +448,8 @@ impl Node {
         }
     }
 
+    /// Handles one message from the keeper. `claim_log` limits how often a machine that claims this
+    /// node's address is logged.
     fn on_keeper_message(self: &Rc<Self>, message: FromKeeper, claim_log: &LogOnce<MacAddress>) {
         match message {
             FromKeeper::Vip(vip, report) => self.handle_vip(vip, VipInput::Keeper(report)),

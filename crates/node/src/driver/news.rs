@@ -21,16 +21,21 @@ const PAUSE_PER_VIP: Duration = Duration::from_millis(2);
 /// Some facts only change with the time, such as which peers were heard recently.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Keeps the history, the known holders and the peers up to date with this node's state. Runs a
+/// round after each change, and about every [`IDLE_INTERVAL`] if nothing changes.
 pub(super) async fn keep_publishing(node: Rc<Node>) {
     loop {
+        // Start listening before the work, so that a change during the work isn't missed.
         let changed = node.next_change();
         record_outages(&node);
         learn_holders(&node);
         publish_facts(&node);
 
-        let earliest = now() + PAUSE + PAUSE_PER_VIP * node.inventory().vips.len() as u32;
+        // Keep a minimum pause between two rounds, so that a burst of changes is handled in one.
+        let earliest_next_round =
+            now() + PAUSE + PAUSE_PER_VIP * node.inventory().vips.len() as u32;
         changed.or(sleep_roughly(IDLE_INTERVAL)).await;
-        runtime::sleep_until(earliest).await;
+        runtime::sleep_until(earliest_next_round).await;
     }
 }
 
@@ -50,24 +55,27 @@ fn publish_facts(node: &Node) {
     node.published.replace(Some(facts));
 }
 
-/// Tells the core which holders the voters name, if this node has no vote.
+/// On a member without a vote, tells the core which other node holds each VIP.
 ///
-/// A node without a vote gets no bids, so it only knows the holders from the facts of the voters.
+/// Only voters see the bids for VIPs. Any other member has to look the holders up in the facts that
+/// the reachable voters publish.
 fn learn_holders(node: &Node) {
     let Some(cluster) = node.cluster() else { return };
     let members = cluster.consensus.members();
-    if !members.others.contains(&node.me) {
+    let is_member_without_vote = members.others.contains(&node.me);
+    if !is_member_without_vote {
         return;
     }
 
-    let mut voters = node.core().peer_facts.clone();
+    let mut voter_facts = node.core().peer_facts.clone();
     let peers = node.peers();
-    voters.retain(|id, _| {
+    voter_facts.retain(|id, _| {
         members.has_vote(id) && peers.iter().any(|peer| peer.id == *id && peer.is_present)
     });
 
+    // The voters only know the VIPs that they elect, and not those of Kubernetes Leases.
     for vip in node.inventory().vips.iter().filter(|vip| vip.source == HoldSource::Sessions) {
-        let holder = voters
+        let holder = voter_facts
             .values()
             .filter_map(|facts| facts.holders.get(&vip.address())?.clone())
             .find(|id| *id != node.me);
@@ -91,15 +99,17 @@ pub(super) fn record_outages(node: &Node) {
             .release
             .as_ref()
             .is_some_and(|release| release.reason == Reason::Fitter && release.to.is_some());
-        // If the VIP has moved to a fitter node, leave the outage to that node, which records it
-        // with the move. For that, this node must be able to report when the failure began, which
-        // it doesn't know for a missing Pod or address.
-        let knows_start = !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
-        if has_moved_to_fitter_node && knows_start {
+        // When a VIP moves to a fitter node, the new holder records the outage as part of the move.
+        // Forget the outage here, so that it isn't recorded twice. The exception is a missing Pod
+        // or address: this node can't tell the new holder when such a failure began.
+        let can_report_start =
+            !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
+        if has_moved_to_fitter_node && can_report_start {
             outages.forget(vip.address());
             continue;
         }
 
+        // A failure here is no outage if the VIP's clients are spread to a node that is ready.
         let others_serve =
             node.spread().is_some_and(|spread| spread.has_open_server(vip.address()));
         if local.is_held() && !others_serve {

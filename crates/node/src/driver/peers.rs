@@ -55,10 +55,10 @@ pub(crate) async fn join(
     Ok(())
 }
 
-/// Passes the configuration on to the connections.
+/// Tells the peer network which nodes to connect to, and with which settings.
 ///
-/// A node that has left `nodes` stays connected until it has left the Raft log, too. Until then a
-/// failover may need its vote, and the other files may still list it for a long time.
+/// A voter that was deleted from the configuration file stays connected for as long as the Raft log
+/// gives it a vote, because a failover may still need that vote.
 pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
     let mut settings = settings::peer_network_settings(&node.inventory(), node.run);
     let members = cluster.consensus.members();
@@ -73,9 +73,10 @@ pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
     cluster.network.configure(settings);
 }
 
-/// Passes each new state of the Raft log to the core.
+/// Applies each change of the Raft log to this node: whether the node is cordoned, which VIPs are
+/// handed over to it, and which nodes are members.
 async fn follow_raft_log(node: Rc<Node>, cluster: Rc<Cluster>) {
-    let mut known = Members::default();
+    let mut known_members = Members::default();
     loop {
         let is_cordoned = cluster.consensus.state().cordoned.contains(&node.me);
         node.handle(Input::Obstacle(Obstacle::Cordoned, is_cordoned));
@@ -83,8 +84,8 @@ async fn follow_raft_log(node: Rc<Node>, cluster: Rc<Cluster>) {
 
         let members = cluster.consensus.members();
         limit_connections(&cluster, &members);
-        if members != known {
-            known = members.clone();
+        if members != known_members {
+            known_members = members.clone();
             node.handle(Input::Members(members));
             configure_network(&node, &cluster);
         }
@@ -94,17 +95,18 @@ async fn follow_raft_log(node: Rc<Node>, cluster: Rc<Cluster>) {
     }
 }
 
-/// Lets a node without a vote connect only to the voters. Otherwise, 50 nodes would have 1,225
-/// connections.
+/// Restricts this node to connections with the voters if it is a permanent learner: a member that
+/// needs no vote. This keeps a large cluster from connecting every node to every other one.
 fn limit_connections(cluster: &Cluster, members: &Members) {
     let voters = members.voters();
-    // Only limit the connections once there are three voters. With fewer, some node soon becomes a
-    // voter, and the holders must already be connected to it to get its vote in time.
+    // With fewer than three voters, another node will soon be made a voter. Stay connected to all
+    // nodes until then, because a holder needs the new voter's vote without delay.
     let has_enough_voters = voters.len() >= 3;
 
     if has_enough_voters && cluster.consensus.is_permanent_learner() {
         cluster.network.connect_only_to(Some(voters));
     } else {
+        // `None` lifts the restriction.
         cluster.network.connect_only_to(None);
     }
 }
@@ -123,14 +125,17 @@ async fn keep_checking(node: Rc<Node>, cluster: Rc<Cluster>) {
     }
 }
 
-/// Returns what a refusal says about a removal of this node.
-fn find_evidence(refusal: &Refusal) -> Option<RemovalEvidence> {
+/// Returns the evidence, if any, that a peer has refused this node's connection because this node
+/// was removed from the cluster.
+fn find_removal_evidence(refusal: &Refusal) -> Option<RemovalEvidence> {
     if !refusal.is_excluded {
         return None;
     }
     if refusal.is_replaced {
+        // The peer is connected to another machine that has this node's name.
         return Some(RemovalEvidence::Namesake);
     }
+    // The receiver of the evidence checks whether the peer's list of members is really newer.
     refusal.members_term.map(|term| RemovalEvidence::NewerList { term })
 }
 
@@ -162,10 +167,12 @@ impl PeerHandler for Handler {
 
     fn on_refusal(&self, peer: &NodeId, refusal: &Refusal) {
         let Some(node) = self.0.upgrade() else { return };
+        // Even a peer that refuses this node shows, by having a Raft log, that a cluster exists.
+        // This node must then not found a second one.
         if refusal.has_log {
             self.on_log_met(peer);
         }
-        if let Some(evidence) = find_evidence(refusal)
+        if let Some(evidence) = find_removal_evidence(refusal)
             && let Some(cluster) = node.cluster()
         {
             cluster.consensus.record_exclusion(peer, evidence);
@@ -198,9 +205,8 @@ impl PeerHandler for Handler {
 
     fn has_no_log(&self) -> bool {
         let Some(node) = self.0.upgrade() else { return false };
-        // A node whose `cluster()` is still `None` counts as having no log. Peers can only see that
-        // state while the start waits for the disk, which only happens on a node without a Raft
-        // log.
+        // `cluster()` is `None` while this node starts, which counts as having no Raft log. That is
+        // accurate: a node that has a log finishes its start before any peer can ask.
         node.cluster().is_none_or(|cluster| cluster.consensus.raft_status().has_no_log)
     }
 
@@ -209,6 +215,7 @@ impl PeerHandler for Handler {
     }
 }
 
+/// Handles the start or the end of the connection to `peer`.
 fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
     if event == PeerEvent::Connected
         && let Some(cluster) = node.cluster()
@@ -218,7 +225,8 @@ fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
     node.handle(Input::Peer(peer.clone(), event));
     node.pair.on_connection_changed();
 
-    // The peer may have missed news while there was no connection.
+    // Send the history and this node's facts, so that a newly connected peer catches up. After a
+    // disconnect this code runs too, but the network drops messages to a disconnected peer.
     node.history.share(node, peer);
     if let Some(facts) = node.published.borrow().clone() {
         node.send(peer, PeerMessage::Facts(facts), Route::Connection);
@@ -228,7 +236,8 @@ fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
 
 /// Does what the peer `from` asks for.
 async fn answer(node: &Node, from: &NodeId, request: PeerRequest) -> PeerResponse {
-    // `spread()` is `None` until this node has joined its cluster, and no request is served before.
+    // Refuse all requests until this node has joined its cluster. `spread()` is `None` until then,
+    // and afterwards also gives access to the cluster.
     let Some(spread) = node.spread() else { return refuse_as_not_running() };
 
     match request {

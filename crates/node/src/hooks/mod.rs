@@ -44,7 +44,8 @@ struct VipHooks {
 }
 
 impl HookQueues {
-    /// Returns what to do for the VIP, in order. A VIP that was never in the file has no hooks.
+    /// Passes an input to the VIP's queue of hooks, and returns the actions to carry out, in order.
+    /// Returns no actions for a VIP that was never in the configuration file.
     pub(crate) fn handle(
         &mut self,
         vip: IpAddr,
@@ -66,9 +67,10 @@ impl HookQueues {
         }
     }
 
-    /// Takes the programs of a VIP from a new configuration. Returns true if `gained`, `lost` or
-    /// their user has changed.
+    /// Stores the new configuration of a VIP. Returns true if the `gained` program, the `lost`
+    /// program, or the user that runs them has changed.
     pub(crate) fn configure(&mut self, vip: &VipConfig) -> bool {
+        // A new entry starts without hooks, so that the comparison below sees its hooks as changed.
         let entry = self.entries.entry(vip.address).or_insert_with(|| VipHooks {
             config: VipConfig { hooks: Hooks::default(), ..vip.clone() },
             queue: HookQueue::default(),
@@ -90,7 +92,9 @@ impl HookQueues {
         self.entries.values().all(|entry| entry.queue.may_stop())
     }
 
-    /// Returns how long a stopping node waits for two programs: the one that runs, and `lost`.
+    /// Returns the longest time that a stopping node waits for hooks. Each VIP with hooks may need
+    /// two programs in a row: one that is still running, and then `lost`. The programs of different
+    /// VIPs run in parallel, so the slowest VIP decides.
     pub(crate) fn max_stop_time(&self) -> Duration {
         self.entries
             .values()
@@ -101,11 +105,12 @@ impl HookQueues {
             .unwrap_or(Duration::ZERO)
     }
 
-    /// Returns true while a VIP that has left the file may still need one of its programs.
+    /// Returns true if a VIP that is no longer in `config` is running a hook, or may still run one.
     pub(crate) fn is_busy_with_removed_vip(&self, config: &Config, core: &Core) -> bool {
         self.entries.iter().any(|(ip, entry)| {
             let is_configured = config.vips.iter().any(|vip| vip.address == *ip);
-            // Even after the core has forgotten the VIP, its last hook may be among the outputs.
+            // The core may call a hook as long as it knows the VIP. After that, an order to run the
+            // VIP's last hook may still wait in the core's queue of outputs.
             let may_call_hook = core.vip(*ip).is_some() || core.has_outputs();
             !is_configured && (may_call_hook || !entry.queue.may_stop())
         })
@@ -128,6 +133,7 @@ impl HookQueues {
 }
 
 impl VipHooks {
+    /// Returns how to run the program of `hook`, with `variables` as its environment.
     fn program(&self, hook: Hook, variables: Vec<(String, String)>) -> ProgramSpec {
         let hooks = &self.config.hooks;
         let timeout = match hook {

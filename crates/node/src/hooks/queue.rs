@@ -89,11 +89,13 @@ pub(super) struct HookQueue {
 }
 
 impl HookQueue {
-    /// Returns what to do, in order.
+    /// Handles an input, and then starts the next due program if none is running. Returns the
+    /// actions that the driver has to carry out, in order.
     pub(super) fn handle(&mut self, input: QueueInput, now: Instant) -> Vec<HookAction> {
         match input {
             QueueInput::Call(call) => self.on_call(call, now),
             QueueInput::Ended(result) => self.on_end(result, now),
+            // A timeout only means that a retry may be due, which is checked below.
             QueueInput::Timeout => {}
         }
 
@@ -112,6 +114,7 @@ impl HookQueue {
             && self.job.as_ref().is_none_or(|job| job.failures > MAX_RETRIES_BEFORE_STOP)
     }
 
+    /// Returns the newest hook and its problem, if its program has failed or is taking long.
     pub(super) fn find_problem(&self, now: Instant) -> Option<(Hook, HookProblem)> {
         let job = self.job.as_ref()?;
         let problem = match job.last_error.clone() {
@@ -123,9 +126,12 @@ impl HookQueue {
         Some((job.call.hook, problem))
     }
 
-    /// Replaces the calls that haven't begun with a new one.
+    /// Queues the program of a hook. A hook describes the VIP's current state, so a new call
+    /// replaces all calls whose programs haven't started.
     fn on_call(&mut self, call: Call, now: Instant) {
         let has_program = !call.program.command.is_empty();
+        // `unable` is the exception. It has a slot of its own, because a queued `lost` still
+        // applies and has to run first.
         if call.hook == Hook::Unable {
             self.unable = has_program.then_some(call);
             return;
@@ -133,25 +139,28 @@ impl HookQueue {
 
         self.job = None;
         self.unable = None;
-        // Kill a running `gained`, which could switch on a role that this node no longer has. The
-        // programs of all other hooks may finish.
+        // Kill a running `gained` program, which could otherwise start a service for a VIP that is
+        // leaving this node. The programs of all other hooks may finish.
         if self.running == Some(Hook::Gained) {
             self.actions.push(HookAction::Kill);
         }
 
-        // Skip `losing` if a `lost` or `unable` from before this hold is still running. No program
-        // of this hold has started then, so `losing` has nothing to switch off.
-        let is_still_off = matches!(self.running, Some(Hook::Lost | Hook::Unable));
-        let is_needless = call.hook == Hook::Losing && is_still_off;
+        // Skip `losing` if a `lost` or `unable` program is still running from before this node took
+        // the VIP. Programs run one at a time, so `gaining` and `gained` can't have run since, and
+        // `losing` has nothing to undo.
+        let is_standby_hook_running = matches!(self.running, Some(Hook::Lost | Hook::Unable));
+        let is_needless = call.hook == Hook::Losing && is_standby_hook_running;
         if has_program && !is_needless {
             let state = JobState::DueAt(now);
             self.job = Some(Job { call, called_at: now, state, failures: 0, last_error: None });
         } else if delays_move(call.hook) {
+            // The VIP's move waits for this hook. No program will run, so let the move go on now.
             self.actions.push(HookAction::Proceed(call.hook, call.hold));
         }
     }
 
-    /// Handles the end of a program: lets a waiting move go on, or plans a retry.
+    /// Handles the end of the running program. After `gaining` or `losing`, the VIP's move goes on,
+    /// even if the program has failed. A failed `gained` or `lost` is retried after a pause.
     fn on_end(&mut self, result: Result<(), ProgramError>, now: Instant) {
         debug_assert!(self.running.is_some(), "each program ends once");
         self.running = None;
@@ -159,7 +168,8 @@ impl HookQueue {
             self.failure_count += 1;
         }
 
-        // If a newer call has replaced the program's job, the result no longer matters.
+        // Take the job that belongs to the ended program. There is none if a newer call has
+        // replaced the job, or if the program was `unable`, which is never retried.
         let Some(mut job) = self.job.take_if(|job| job.state == JobState::Running) else { return };
 
         // Run `losing` once more if SIGTERM has ended it, as happens when systemd stops this node.
@@ -189,6 +199,8 @@ impl HookQueue {
         self.job = Some(job);
     }
 
+    /// Returns the call whose program should start now. A due job comes first: it is marked as
+    /// running, and stays stored for a possible retry. Otherwise a waiting `unable` call is taken.
     fn take_next(&mut self, now: Instant) -> Option<Call> {
         if let Some(job) = &mut self.job
             && matches!(job.state, JobState::DueAt(time) if time <= now)

@@ -56,7 +56,8 @@ impl Registration {
         }
     }
 
-    /// Fills in the nodes and their secrets. A node that takes no part has neither.
+    /// Adds to the inventory what was found through Kubernetes: this node's address, the peers, the
+    /// facts for choosing voters, and the cluster's secrets.
     pub(super) fn extend(&self, inventory: &mut Inventory) {
         if let Some(address) = self.node_address {
             inventory.local.address.set_ip(address);
@@ -64,6 +65,8 @@ impl Registration {
 
         let found = self.found.borrow();
         let me = &inventory.local.id;
+        // This node gets no peers and no secrets until the cluster is bootstrapped and lists this
+        // node as a member that hasn't left.
         if !found.takes_part(me) {
             inventory.secrets.clear();
             return;
@@ -114,20 +117,22 @@ impl Registration {
             return Err(StartError::NoNodeAddress);
         }
 
-        // Take no VIP until an API server has confirmed that the older kube-vip, written in Go,
-        // doesn't hold the VIPs.
+        // Block the VIPs that the nodes vote on, because the older kube-vip, written in Go, may
+        // still hold them. `follow_secret` clears the obstacle when an API server has shown
+        // otherwise.
         daemon.node.set_source_obstacle(HoldSource::Sessions, Some(Obstacle::GoProgram));
         runtime::spawn(self.clone().join(daemon.clone()));
         Ok(())
     }
 
-    /// Opens the port for the peers, registers this node in the Secret, and then follows the Secret.
+    /// Opens the port for the peers, and registers this node in the Kubernetes Secret that lists
+    /// all nodes. Then applies each change of that Secret, forever.
     async fn join(self: Rc<Self>, daemon: Rc<Daemon>) {
         let node = &daemon.node;
         let (outbox, inbox) = node.start_part(Part::NodeSearch, || start_thread(node)).await;
-        // A node that has saved no bootstrapped cluster from an earlier run may belong to a second
-        // installation of kube-vip on this machine, and must not take the first one's port. Before
-        // opening the port, it waits until the Secret is known not to be another installation's.
+        // If no earlier run has saved a cluster, wait until the thread confirms that the Secret
+        // belongs to this installation of kube-vip. A second installation on the same machine must
+        // not take the port of the first.
         let knows_its_cluster = self.found.borrow().is_complete();
         if !knows_its_cluster {
             wait_until_may_register(node, &inbox).await;
@@ -156,6 +161,8 @@ impl Registration {
         let node = &daemon.node;
         let mut has_failed = false;
         loop {
+            // `apply` stores its list in `self.found` even if it fails, so a retry takes it from
+            // there.
             let retry = has_failed.then(|| NodesEvent::Found(self.found.borrow().clone()));
             for event in receive_or_retry(&inbox, retry).await {
                 match event {
@@ -170,6 +177,7 @@ impl Registration {
                         }
                         has_failed = result.is_err();
                     }
+                    // This node has registered already.
                     NodesEvent::MayRegister => {}
                     NodesEvent::Left => self.has_left.notify(),
                     NodesEvent::GoProgram(may_hold) => {
@@ -186,10 +194,12 @@ impl Registration {
         }
     }
 
-    /// Passes what the Secret says on to the keeper, and then to the node.
+    /// Applies `found`, the nodes that the Kubernetes Secret lists now, first to the keeper and
+    /// then to this node's inventory.
     async fn apply(&self, daemon: &Daemon, found: FoundNodes) -> Result<(), ReloadError> {
         let _lock = daemon.command_lock.lock().await;
         let node = &daemon.node;
+        // Store the nodes first: `next_inventory` reads `self.found`, by way of `Self::extend`.
         self.found.replace(found);
 
         let old = node.inventory();
@@ -197,7 +207,11 @@ impl Registration {
         if new == *old {
             return Ok(());
         }
-        if let Err(why) = node.reload_keeper(ToKeeper::ReloadLists).await
+
+        let keeper_result = node.reload_keeper(ToKeeper::ReloadLists).await;
+        // The keeper's error only matters if a setting that the keeper uses has changed. Any other
+        // change works without the keeper, so it is applied despite the error.
+        if let Err(why) = keeper_result
             && node.concerns_keeper(&node.config(), &new)
         {
             return Err(why);
@@ -225,6 +239,8 @@ impl Registration {
     }
 }
 
+/// Waits until the thread that watches the Secret allows this node to register. Meanwhile, the
+/// thread's problems are shown in `status`, and its other events are dropped.
 async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>) {
     let mut may_register = false;
     while !may_register {
@@ -240,7 +256,8 @@ async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>
     }
 }
 
-/// Returns the last node address if the machine still has it, and else one near the VIPs.
+/// Chooses the address at which peers reach this node. Keeps the address of the last run if the
+/// machine still has it. Otherwise prefers an address in the network of the VIPs.
 fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
     if let Some(own) = found.nodes.get(config.local.id.as_str())
         && host::list_addresses().contains(&own.address.ip())
@@ -249,16 +266,20 @@ fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
     }
 
     let mut vips = listed_vips(config);
+    // The first address of a pool stands in for the VIPs that Services will get from the pool.
+    // Pools that are only used on request are left out.
     let pools = config.services.iter().flat_map(allowed_pools);
     vips.extend(pools.filter(|pool| !pool.range.requested_only).map(|pool| pool.range.first));
     find_node_address(&vips)
 }
 
+/// Starts the thread that reads and writes the Kubernetes Secret in which the nodes register.
 fn start_thread(node: &Context) -> Result<ThreadLink<NodesInput, NodesEvent>, StartError> {
     let config = node.config();
     let settings = NodesThreadSettings {
         client: new_api_client(&config)?,
         me: node.me.to_string(),
+        // The names of its two Leases tell this installation of kube-vip from others.
         installation: format!("{},{}", config.vip_lease.own, config.services_lease.own),
         address: node.inventory().local.address,
         services_lease: config.services.is_some().then(|| config.services_lease.own.clone()),
@@ -267,13 +288,15 @@ fn start_thread(node: &Context) -> Result<ThreadLink<NodesInput, NodesEvent>, St
     Ok(start_nodes_thread(settings)?)
 }
 
+/// Logs the names of all nodes if the peers have changed, or if the cluster was bootstrapped again.
 fn log_change(old: &Inventory, new: &Inventory) {
     let mut names: Vec<&str> = new.nodes().map(|node| node.id.as_str()).collect();
     names.sort_unstable();
     let text = format!("the nodes are now {}", join_first(&names, ", "));
 
-    let is_anew = old.bootstrap().zip(new.bootstrap()).is_some_and(|(old, new)| old != new);
-    if is_anew {
+    // Each bootstrap has its own ID. The first bootstrap, from `None` to an ID, needs no warning.
+    let is_new_log = old.bootstrap().zip(new.bootstrap()).is_some_and(|(old, new)| old != new);
+    if is_new_log {
         warn!(
             "no quorum of the voters could return, so the cluster was bootstrapped again: {text}"
         );
@@ -284,20 +307,22 @@ fn log_change(old: &Inventory, new: &Inventory) {
 
 /// Sends a summary of this node's Raft log to the thread that writes the Secret, after each change.
 async fn keep_reporting_log(node: Rc<Context>, outbox: Queue<NodesInput>) {
-    let mut known = None;
+    let mut sent = None;
     loop {
-        let log = node.wait_for(|| own_log(&node).filter(|log| known.as_ref() != Some(log))).await;
+        let log = node.wait_for(|| own_log(&node).filter(|log| sent.as_ref() != Some(log))).await;
         outbox.push(NodesInput::Log(log.clone()));
-        known = Some(log);
+        sent = Some(log);
     }
 }
 
+/// Summarizes this node's Raft log for the Kubernetes Secret. Returns `None` without a cluster.
 fn own_log(node: &Context) -> Option<OwnLog> {
     let consensus = &node.cluster()?.consensus;
     let (bootstrap, voters) = consensus.log_summary();
     Some(OwnLog {
         bootstrap,
         voters: voters.map(|(index, ids)| Voters { index, names: to_names(&ids) }),
+        // While the voters change, there are two sets, and the last is the new one.
         next_voters: consensus.members().voter_sets.last().map(to_names).unwrap_or_default(),
         longest_lease: node.longest_possible_lease(),
     })
@@ -307,9 +332,9 @@ fn to_names(ids: &BTreeSet<NodeId>) -> BTreeSet<String> {
     ids.iter().map(NodeId::to_string).collect()
 }
 
-/// Before this node stops, passes its vote on if it is one of at most two voters, because the other
-/// nodes would have no quorum without it. They can't rely on their tiebreaker Lease instead: that
-/// needs an API server, which may stop with this machine.
+/// Before this node stops, lets another node become a voter in its place. This is only done if this
+/// node is one of at most two voters, because the cluster would then lose its quorum. The
+/// tiebreaker Lease is no substitute: it needs an API server, which may stop with this machine.
 pub(super) async fn pass_on_only_vote(node: &Context) {
     let Some(cluster) = node.cluster() else { return };
     let consensus = &cluster.consensus;
@@ -318,7 +343,8 @@ pub(super) async fn pass_on_only_vote(node: &Context) {
         return;
     }
 
-    let limit = consensus.give_up_vote();
+    // Announce that this node is leaving. The call returns how long replacing a voter may take.
+    let max_wait = consensus.give_up_vote();
     // Ask the members whether one of them could take over the vote. The query also wakes the Raft
     // leader, which has to change the voters.
     let answers = consensus.query_members().await;
@@ -332,7 +358,7 @@ pub(super) async fn pass_on_only_vote(node: &Context) {
         let has_vote = consensus.members().voters().contains(&node.me);
         has_other_leader && !has_vote
     });
-    if runtime::timeout(limit, passed_on).await.is_err() {
+    if runtime::timeout(max_wait, passed_on).await.is_err() {
         warn!("no other node has taken this node's vote. They need an API server to go on");
     }
 }

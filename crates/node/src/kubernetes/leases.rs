@@ -75,7 +75,8 @@ struct Published {
 }
 
 impl Leases {
-    /// Starts the threads that talk to the API server. `services_source` elects the holder of Services.
+    /// Starts the Lease for the file's VIPs, and a second Lease if Services have their own.
+    /// `services_source` says who elects the holders of the Services' VIPs.
     pub(super) fn start(
         &self,
         daemon: &Rc<Daemon>,
@@ -85,8 +86,9 @@ impl Leases {
         let services_source = config.services.is_some().then_some(services_source);
 
         let mut names = BTreeMap::from([(HoldSource::Lease, config.vip_lease.clone())]);
-        // Add the Lease for Services. If they share the Lease of the file's VIPs, only merge the
-        // lists of the Go program's Leases that have to be awaited.
+        // Add the Lease for Services. If Services share the Lease of the file's VIPs, the entry
+        // exists already, and only its `awaited` list grows. That list names the Leases of the
+        // older kube-vip, written in Go, which must have ended before this node takes a VIP.
         if let Some(source @ (HoldSource::Lease | HoldSource::ServicesLease)) = services_source {
             names
                 .entry(source)
@@ -117,6 +119,8 @@ impl Leases {
         let lease = Lease::start(node, HoldSource::Sessions, names, allocates_services)?;
         let lease = self.tiebreaker.get_or_init(|| lease);
 
+        // The core may count the Lease as a vote until this time. The loop keeps moving the time
+        // forward while the other voter doesn't answer (`!can_acquire()`).
         let mut needed_until = Instant::default();
         let mut was_mine = false;
         loop {
@@ -129,9 +133,10 @@ impl Leases {
             // the VIPs that relied on it. A stopping node without VIPs releases the Lease at once.
             let is_unused = is_stopping && node.core().is_idle();
             let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_VIP_LIFETIME;
-            let mut next = lease.want(is_wanted);
-            let until = lease.holds.borrow().hold_end(now());
-            node.handle(Input::Tiebreaker(CandidateInput::Lease(until.min(needed_until))));
+            let mut wake_at = lease.set_wanted(is_wanted);
+            // Tell the core how long the Lease counts: while it is both held and needed.
+            let held_until = lease.holds.borrow().hold_end(now());
+            node.handle(Input::Tiebreaker(CandidateInput::Lease(held_until.min(needed_until))));
 
             let is_mine = lease.holds.borrow().is_mine();
             if is_mine != was_mine {
@@ -140,10 +145,11 @@ impl Leases {
             }
 
             if is_wanted {
-                // Extend `needed_until` well before it passes.
-                next = next.min(now() + TIEBREAKER_SPAN / 3);
+                // Wake up early enough for the next round to extend `needed_until` before it
+                // passes.
+                wake_at = wake_at.min(now() + TIEBREAKER_SPAN / 3);
             }
-            runtime::sleep_until(next).or(lease.changed.wait()).or(node.next_change()).await;
+            runtime::sleep_until(wake_at).or(lease.changed.wait()).or(node.next_change()).await;
         }
     }
 
@@ -206,6 +212,7 @@ impl Leases {
     /// expire.
     pub(super) async fn wait_for_release(&self, node: &Context) {
         for lease in self.all() {
+            // From now on, release the Lease when it has no VIPs on this node.
             lease.update(|holds| holds.is_always_wanted = false);
         }
 
@@ -222,6 +229,8 @@ fn is_pair(node: &Context) -> bool {
 }
 
 impl Lease {
+    /// Starts the thread that reads and writes one Kubernetes Lease, and the task that receives its
+    /// events. With `allocates_services`, the holder of this Lease assigns VIPs to Services.
     fn start(
         node: &Rc<Context>,
         source: HoldSource,
@@ -229,12 +238,14 @@ impl Lease {
         allocates_services: bool,
     ) -> Result<Rc<Self>, StartError> {
         let config = node.config();
+        // Only the file's VIPs (`HoldSource::Lease`) can depend on an API server on this machine.
         let own_server =
             if source == HoldSource::Lease { find_own_api_server(&config) } else { None };
         let conditions = Conditions {
+            // `awaited` names Leases that the older kube-vip, written in Go, may still hold.
             awaits_go_program: !names.awaited.is_empty(),
-            // If the VIPs need a local API server, this machine counts as a worker until that
-            // server has answered.
+            // If the VIPs need an API server on this machine, assume at first that the machine is a
+            // Kubernetes worker, which has none. The server's first answer clears the obstacle.
             api_obstacle: own_server.is_some().then_some(Obstacle::Worker),
             allocates_services,
         };
@@ -249,6 +260,8 @@ impl Lease {
         })?;
 
         let settings = LeaseSettings {
+            // Half of the run ID is appended, to tell this process from other runs of the same
+            // node.
             holder_identity: format!("{}_{:x}", node.me, node.run.0[1]),
             lease: config.kubernetes_lease,
             kernel_removal_delay: MAX_UNFENCED_VIP_LIFETIME,
@@ -264,14 +277,14 @@ impl Lease {
         // Set the first obstacle for the VIPs of this Lease. Skip the tiebreaker Lease, whose
         // source is `Sessions`, because it has no VIPs of its own.
         if source != HoldSource::Sessions {
-            lease.apply(node, &conditions);
+            lease.apply_conditions(node, &conditions);
         }
         runtime::spawn(lease.clone().receive_events(node.clone(), inbox, conditions));
         Ok(lease)
     }
 
-    /// Turns the conditions into an obstacle for all VIPs of this Lease.
-    fn apply(&self, node: &Context, conditions: &Conditions) {
+    /// Sets or clears the obstacle that the `conditions` cause for all VIPs of this Lease.
+    fn apply_conditions(&self, node: &Context, conditions: &Conditions) {
         let obstacle = if conditions.awaits_go_program {
             Some(Obstacle::GoProgram)
         } else {
@@ -279,6 +292,8 @@ impl Lease {
         };
         node.set_source_obstacle(self.source, obstacle);
 
+        // If the holder of this Lease assigns VIPs to Services, some node must take the Lease even
+        // while it has no VIPs. This node tries to, unless it has an obstacle or is stopping.
         let is_able = obstacle.is_none() && !node.core().has_obstacle(Obstacle::Stopping);
         self.update(|holds| holds.is_always_wanted = conditions.allocates_services && is_able);
     }
@@ -291,9 +306,9 @@ impl Lease {
         }
     }
 
-    /// Takes or keeps the tiebreaker Lease if `is_wanted`, and otherwise releases it. This Lease
-    /// has no VIPs, and never relies on a kernel fence. Returns when to call this again.
-    fn want(&self, is_wanted: bool) -> Instant {
+    /// Takes or keeps the tiebreaker Lease if `is_wanted`, and otherwise releases it. Returns when
+    /// to call this function again.
+    fn set_wanted(&self, is_wanted: bool) -> Instant {
         let mut holds = self.holds.borrow_mut();
         holds.is_always_wanted = is_wanted;
         let next = holds.tick(now());
@@ -325,9 +340,10 @@ impl Lease {
         holds.holder_node(now())
     }
 
-    /// Passes the decisions of this Lease to the core, and its requests to its thread. Returns when
-    /// that is due again.
-    fn pass_on(&self, node: &Context) -> Instant {
+    /// Advances the state machine of this Lease. Passes the resulting events to the core, and the
+    /// requests to the thread that talks to the API server. Returns when to call this function
+    /// again.
+    fn advance(&self, node: &Context) -> Instant {
         let mut holds = self.holds.borrow_mut();
         holds.set_fenced(node.core().fence == FenceState::Armed);
         if self.source == HoldSource::Lease {
@@ -348,7 +364,7 @@ impl Lease {
         let mut inventory = node.inventory();
         let mut published = Published { is_mine: false, other_holder: None, problem: None };
         loop {
-            let deadline = self.pass_on(node);
+            let deadline = self.advance(node);
             let state = Published {
                 is_mine: self.holds.borrow().is_mine(),
                 other_holder: self.holder().filter(|id| *id != node.me),
@@ -382,7 +398,9 @@ impl Lease {
         }
     }
 
-    /// Returns why this Lease will give some VIPs to no node.
+    /// Returns a problem if this Lease leaves VIPs without a holder. Either the Lease is marked as
+    /// no longer in use (`CLOSED_BY`), or its holder has another configuration than this node:
+    /// other classes of Services, or a file that lacks some VIPs.
     fn find_problem(&self) -> Option<Problem> {
         let holds = self.holds.borrow();
         if holds.holder() == Some(CLOSED_BY) {
@@ -408,6 +426,8 @@ impl Lease {
         let has_other_classes = self.holds.borrow().has_holder_of_other_classes();
         let listed = listed_vips(&node.config());
         for vip in node.inventory().vips.iter().filter(|vip| vip.source == self.source) {
+            // A VIP that the file doesn't list belongs to a Service. A holder that is configured
+            // for other load balancer classes doesn't serve this node's Services.
             let is_service = !listed.contains(&vip.address());
             let is_orphan = orphans.contains(&vip.address()) || (is_service && has_other_classes);
             let holder = if is_orphan { None } else { holder.cloned() };
@@ -428,9 +448,12 @@ impl Lease {
                 match event {
                     LeaseEvent::Response(response) => {
                         self.update(|holds| holds.handle_response(now(), response));
+                        // A response changes no condition, so skip `apply_conditions` below.
                         continue;
                     }
                     LeaseEvent::GoProgramEnded => conditions.awaits_go_program = false,
+                    // `OwnServer` says whether an API server answers on this machine. Silence is a
+                    // fault if the machine should have a server. Otherwise the machine is a worker.
                     LeaseEvent::OwnServer(true) => {
                         had_server = true;
                         conditions.api_obstacle = None;
@@ -442,7 +465,7 @@ impl Lease {
                         conditions.api_obstacle = Some(Obstacle::Worker)
                     }
                 }
-                self.apply(&node, &conditions);
+                self.apply_conditions(&node, &conditions);
             }
         }
     }
@@ -456,6 +479,7 @@ fn find_own_api_server(config: &Config) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port))
 }
 
+/// Returns true if this node is a preferred voter, which marks the nodes of the control plane.
 fn is_control_plane(node: &Context) -> bool {
     node.inventory().voter_choice().is_some_and(|choice| choice.preferred.contains(&node.me))
 }

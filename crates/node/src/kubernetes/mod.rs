@@ -35,8 +35,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Returns `None` if the file needs no Kubernetes. Reads the nodes that an earlier run has found, and
-/// starts nothing. Blocks.
+/// Creates the Kubernetes extension without starting it, or returns `None` if the configuration
+/// needs no Kubernetes. Blocks while it reads the nodes that an earlier run has saved.
 pub fn load(config: &Config) -> Option<Rc<dyn Extension>> {
     if !config.has_lease() && config.services.is_none() {
         return None;
@@ -51,7 +51,8 @@ pub fn load(config: &Config) -> Option<Rc<dyn Extension>> {
     }))
 }
 
-/// Returns who elects the holders of Services.
+/// Returns who elects the holders of the Services' VIPs: the voters (`Sessions`), the Lease of the
+/// file's VIPs if both Leases have the same name, or else a separate Lease.
 fn services_source(config: &Config) -> HoldSource {
     if config.holder_choice != HolderChoice::Lease {
         HoldSource::Sessions
@@ -96,8 +97,8 @@ impl Extension for Kubernetes {
             registration.extend(inventory);
         }
         if config.has_lease() {
-            // Allow for the longest possible Lease: its holder raises the duration while writes to
-            // the API server are slow.
+            // Use the maximum duration of a Kubernetes Lease instead of the configured one, because
+            // a holder lengthens its Lease while the API server is slow.
             inventory.longest_lease = inventory.longest_lease.max(MAX_DURATION);
         }
         let vips = self.service_vips.borrow();
@@ -124,6 +125,7 @@ impl Extension for Kubernetes {
 
     fn take_part(self: Rc<Self>, daemon: Rc<Daemon>, step: Step) -> LocalFuture<()> {
         Box::pin(async move {
+            // Only nodes that find each other through Kubernetes have a registration.
             match (step, &self.registration) {
                 (Step::RestoringFiles, registration) => {
                     if let Some(registration) = registration {
@@ -167,6 +169,8 @@ impl Extension for Kubernetes {
 }
 
 impl Kubernetes {
+    /// Runs the tiebreaker Lease of two voters. If it can't start, warns that neither node can go
+    /// on without the other.
     async fn break_ties(self: Rc<Self>, daemon: Rc<Daemon>) {
         if let Err(why) = self.leases.break_ties(&daemon.node.context).await {
             log::warn!("{why}. Two nodes need each other");
@@ -184,7 +188,8 @@ fn listed_vips(config: &Config) -> Vec<IpAddr> {
     config.vips.iter().map(|vip| vip.address).collect()
 }
 
-/// Returns the inventory with all that this module knows now.
+/// Builds a new inventory from the running configuration, and from the nodes and VIPs that are
+/// stored in `Registration::found` and `Kubernetes::service_vips` now.
 fn next_inventory(node: &Context) -> Inventory {
     Inventory::new(
         &node.config(),

@@ -64,6 +64,8 @@ fn parse(text: &str) -> ServiceVips {
     text.lines().filter_map(parse_line).collect()
 }
 
+/// Parses a line such as `10.0.0.9 fit 80 53/udp`: the VIP, this node's obstacle, and the ports
+/// that all nodes serve. Invalid ports are skipped.
 fn parse_line(line: &str) -> Option<(IpAddr, ServiceVip)> {
     let mut words = line.split(' ');
     let vip = words.next()?.parse().ok()?;
@@ -90,7 +92,8 @@ pub(super) fn to_vips(config: &Config, services: &ServiceVips, source: HoldSourc
 
     let listed = super::listed_vips(config);
     let interfaces = host::list_interfaces().unwrap_or_default();
-    // A VIP that is in none of the machine's networks gets the interface of the first `vip`.
+    // Choose the interface for "far" VIPs, which lie in none of this machine's networks. It is the
+    // configured `interface`, or, if that is empty, the interface of the file's first VIP.
     let far_interface = match config.vips.first() {
         Some(first) if config.interface.is_empty() => expected_interface(config, first),
         _ => config.interface.clone(),
@@ -99,9 +102,10 @@ pub(super) fn to_vips(config: &Config, services: &ServiceVips, source: HoldSourc
     let mut vips = Vec::new();
     let unlisted = services.iter().filter(|(vip, _)| !listed.contains(vip));
     for (&address, service) in unlisted.take(max_length(config)) {
+        // A "near" VIP needs no such fallback: its network shows which interface to use.
         let is_near = interfaces.iter().any(|interface| interface.is_in_network_of(address));
         let can_spread = service.spread.len() <= MAX_SPREAD_PORTS && config.has_cluster();
-        let config = VipConfig {
+        let vip_config = VipConfig {
             address,
             prefix_len: None,
             interface: if is_near { config.interface.clone() } else { far_interface.clone() },
@@ -112,7 +116,7 @@ pub(super) fn to_vips(config: &Config, services: &ServiceVips, source: HoldSourc
             spread: if can_spread { service.spread.clone() } else { Vec::new() },
             redirect: Vec::new(),
         };
-        vips.push(Vip { config, origin: Origin::Service, source });
+        vips.push(Vip { config: vip_config, origin: Origin::Service, source });
     }
     vips
 }

@@ -49,13 +49,16 @@ impl ServiceFollower {
         Self { kubernetes, daemon: daemon.clone(), node: daemon.node.clone() }
     }
 
-    /// Keeps the VIPs of Services in the inventory.
+    /// Starts the thread that watches Kubernetes Services, and puts each list of VIPs that the
+    /// thread sends into the inventory.
     pub(super) async fn follow(self, ranges: ServiceRanges) {
-        // Until an API server answers, the VIPs stay as they were before a restart.
+        // Begin with the VIPs that the last run has saved, because no API server may be reachable
+        // yet.
         let config = Config::clone(&self.node.config());
         let saved = runtime::run_blocking(move || service_list::read(&config, VipList::Saved))
             .await
             .unwrap_or_default();
+        // After a failed attempt, this holds the list of VIPs that has to be tried again.
         let mut unapplied = None;
         if !saved.is_empty() {
             self.try_to_apply(saved.clone(), &mut unapplied).await;
@@ -65,6 +68,7 @@ impl ServiceFollower {
             self.node.start_part(Part::Services, || self.start_thread(&ranges, &saved)).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
 
+        // Each message is a complete list, so only the last one of a batch matters.
         while let Some(newest) = receive_or_retry(&inbox, unapplied.clone()).await.pop() {
             if *self.kubernetes.service_vips.borrow() == newest && unapplied.is_none() {
                 continue;
@@ -72,8 +76,9 @@ impl ServiceFollower {
             self.update_obstacles(&newest);
             self.save(&newest).await;
 
-            // Compare again, because `update_obstacles` may have removed the only difference. After
-            // a failed attempt, apply even an unchanged list: the keeper may have another one.
+            // Compare again: `update_obstacles` has copied the new obstacles into `service_vips`,
+            // and they may have been the only difference. After a failed attempt, apply even an
+            // equal list, because the keeper may have read the list of that attempt.
             if *self.kubernetes.service_vips.borrow() != newest || unapplied.is_some() {
                 self.try_to_apply(newest, &mut unapplied).await;
             }
@@ -91,6 +96,7 @@ impl ServiceFollower {
             allowed: allowed_pools(ranges),
             saved: saved.clone(),
             classes: config.service_classes.clone(),
+            // Unless the nodes vote on each VIP (`Sessions`), the holder of one Lease has all VIPs.
             has_one_holder: self.kubernetes.services_source != HoldSource::Sessions,
         };
         Ok(start_service_thread(settings)?)
@@ -112,7 +118,8 @@ impl ServiceFollower {
         }
     }
 
-    /// Updates the obstacles of the VIPs that are in use. That needs no keeper.
+    /// Copies the obstacles from `newest` to the VIPs that are already in use, and tells the core.
+    /// Unlike adding or removing a VIP, this works without a reload of the keeper.
     fn update_obstacles(&self, newest: &ServiceVips) {
         for (vip, known) in self.kubernetes.service_vips.borrow_mut().iter_mut() {
             if let Some(new) = newest.get(vip) {
@@ -125,6 +132,7 @@ impl ServiceFollower {
     /// Applies the VIPs and logs the result. After an error, they are left in `unapplied`.
     async fn try_to_apply(&self, vips: ServiceVips, unapplied: &mut Option<ServiceVips>) {
         if let Err(why) = self.apply(&vips).await {
+            // Log only the first failure, not each retry.
             if unapplied.is_none() {
                 error!("can't apply the addresses of Kubernetes Services: {why}");
             }
@@ -145,9 +153,9 @@ impl ServiceFollower {
         }
     }
 
-    /// Puts the VIPs into the inventory.
-    ///
-    /// The keeper learns the VIPs first. Until then, no other part of the daemon sees them.
+    /// Makes `vips` the current VIPs of Services: writes them to a file, tells the keeper to read
+    /// the file, and only then updates the inventory. The daemon thus uses no VIP that the keeper
+    /// lacks.
     async fn apply(&self, vips: &ServiceVips) -> Result<(), ReloadError> {
         let _lock = self.daemon.command_lock.lock().await;
         let path = service_list::path(&self.node.config(), VipList::Current);
@@ -161,6 +169,7 @@ impl ServiceFollower {
         .await??;
         self.node.reload_keeper(ToKeeper::ReloadLists).await?;
 
+        // Store the VIPs first, because `next_inventory` reads them from `service_vips`.
         self.kubernetes.service_vips.replace(vips.clone());
         self.node.configure(self.node.config(), next_inventory(&self.node));
         Ok(())
@@ -172,12 +181,13 @@ impl ServiceFollower {
         vips.get(&vip).is_some_and(|service| service.obstacle == Some(Obstacle::NoPod))
     }
 
-    /// Returns what is wrong with the port for other nodes. `silent_since` remembers the nodes that
-    /// have never answered.
+    /// Returns a message if this node can't open its cluster port, or if some peers have never
+    /// answered. The caller keeps `silent_since` between calls: it says when each such peer was
+    /// first seen.
     fn find_port_problem(&self, silent_since: &mut BTreeMap<NodeId, Instant>) -> Option<String> {
         let port = self.node.config().local.address.port();
-        // A node that finds its peers through Kubernetes joins the cluster once it has opened its
-        // port. If it still has no cluster after a while, the port is the likely cause.
+        // A node with a `registration` finds its peers through Kubernetes, and only gets a cluster
+        // after opening its port. If the cluster is still missing after a while, blame the port.
         if self.kubernetes.registration.is_some() && self.node.cluster().is_none() {
             if now() < self.daemon.started + FIRST_CONTACT_TIME {
                 return None;
@@ -187,6 +197,7 @@ impl ServiceFollower {
             ));
         }
 
+        // Rebuild the map, so that peers which have answered or were removed drop out.
         let before = std::mem::take(silent_since);
         for peer in self.node.peers() {
             if peer.last_contact.is_none() {
@@ -195,21 +206,23 @@ impl ServiceFollower {
             }
         }
 
-        let late: Vec<&NodeId> = silent_since
+        let unreached: Vec<&NodeId> = silent_since
             .iter()
             .filter(|(_, since)| now() >= **since + FIRST_CONTACT_TIME)
             .map(|(id, _)| id)
             .collect();
-        if late.is_empty() {
+        if unreached.is_empty() {
             return None;
         }
         Some(format!(
             "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their VIPs when a node fails",
-            join_first(&late, ", ")
+            join_first(&unreached, ", ")
         ))
     }
 
-    /// Returns what to do if most voters don't answer. `lost_at` remembers when that began.
+    /// Returns advice for the user if silent voters have left this node without a quorum for a
+    /// while. Only applies to nodes that find each other through Kubernetes. The caller keeps
+    /// `lost_at` between calls: it says when the quorum was lost.
     fn find_quorum_problem(&self, lost_at: &mut Option<Instant>) -> Option<String> {
         let found = self.kubernetes.registration.as_ref()?.found.borrow();
         let peers = self.node.peers();
@@ -227,11 +240,13 @@ impl ServiceFollower {
             return None;
         }
 
+        // Give the voters as much time to return as a new node gets for its first contact.
         let since = *lost_at.get_or_insert_with(now);
         if now() < since + FIRST_CONTACT_TIME {
             return None;
         }
 
+        // One of two voters can replace the missing vote with a Lease from the API server.
         let consequence = if self.kubernetes.leases.could_break_ties(&self.node) {
             "so Services depend on the API server"
         } else {
@@ -263,11 +278,12 @@ impl ServiceFollower {
             controller.set_held(self.held_service_vips());
             controller.set_claims(self.claimed_vips());
 
-            // Only the node that assigns VIPs to Services reports which VIPs lack a Pod. Each VIP
-            // that was reported before is set to true first, so that the return of its Pod is
-            // reported, too.
+            // Only the allocator, the node that assigns VIPs to Services, reports which VIPs have a
+            // Pod.
             let mut has_pod = BTreeMap::new();
             if controller.is_allocator {
+                // Assume that each VIP of the last report has a Pod now, so that recoveries are
+                // reported. The second loop overwrites the VIPs that have none.
                 for &vip in controller.has_pod.keys() {
                     has_pod.insert(vip, true);
                 }
@@ -288,8 +304,8 @@ impl ServiceFollower {
             .collect()
     }
 
-    /// Returns true if this node assigns VIPs to Services. That is a single node, the holder
-    /// of their Lease, or the raft leader.
+    /// Returns true if this node is the one that assigns VIPs to Services: a node without peers,
+    /// the holder of the Services' Lease, or the Raft leader.
     fn is_service_allocator(&self) -> bool {
         self.node.inventory().voters == Voters::OnlyThisNode
             || self.kubernetes.leases.is_mine(self.kubernetes.services_source)
@@ -309,7 +325,9 @@ impl ServiceFollower {
         survivors * MAX_VIPS_PER_NODE - config.vips.len()
     }
 
-    /// Returns the VIPs whose Pod is neither on this node nor on another that bids for them.
+    /// Returns the VIPs that need a Pod on their holder, but for which no node seems to have one.
+    /// Other nodes are judged by their bids: a node without a Pod bids with less than
+    /// `Fitness::Fit`.
     fn vips_without_pod(&self) -> Vec<IpAddr> {
         let core = self.node.core();
         let services = self.kubernetes.service_vips.borrow();
@@ -321,14 +339,14 @@ impl ServiceFollower {
             .collect()
     }
 
-    /// Returns the VIPs that another machine claims, each with that machine's MAC address. A node
-    /// reports the VIPs that it holds. The allocator also reports all others, because a claim may
-    /// keep every node from taking a VIP.
+    /// Returns the VIPs that another machine claims, each with that machine's MAC address.
     fn claimed_vips(&self) -> BTreeMap<IpAddr, MacAddress> {
         let is_allocator = self.is_service_allocator();
         let core = self.node.core();
-        let known = core.vips().filter(|vip| is_allocator || vip.is_held());
-        known.filter_map(|vip| Some((vip.settings.address, vip.tally.conflicting_mac?))).collect()
+        // Each node reports claims of the VIPs that it holds. The allocator, which assigns VIPs to
+        // Services, reports claims of all VIPs, because a claimed VIP may have no holder at all.
+        let vips = core.vips().filter(|vip| is_allocator || vip.is_held());
+        vips.filter_map(|vip| Some((vip.settings.address, vip.tally.conflicting_mac?))).collect()
     }
 }
 
@@ -375,7 +393,8 @@ impl ControllerLink {
         }
     }
 
-    /// Reports a problem that is new, or has another text. The end of a problem isn't reported.
+    /// Sends a problem to the thread if its `text` is new for this `reason`. With `None`, the
+    /// problem is over: nothing is sent, but the problem will be sent again if it returns.
     fn set_problem(&mut self, reason: &'static str, text: Option<String>) {
         let Some(text) = text else {
             self.problems.remove(reason);

@@ -62,7 +62,8 @@ struct RouterTest {
     result: Result<Router, RouterProblem>,
 }
 
-/// Returns the other node, if there are two members, and the configuration lists its nodes.
+/// Returns the other node of this node's pair. Returns `None` unless the configuration file lists
+/// the nodes, and this node is one of exactly two voters.
 pub(crate) fn partner(node: &Context) -> Option<NodeId> {
     if node.inventory().voters != Voters::Listed {
         return None;
@@ -79,7 +80,8 @@ pub(crate) fn is_partner(node: &Context, id: &NodeId) -> bool {
     partner(node).as_ref() == Some(id)
 }
 
-/// Returns true if this node is the one of a pair that tests and proposes, and could do that now.
+/// Returns true if this node should test the router and propose a tiebreaker now. In a pair, that
+/// is the job of the node with the smaller id.
 fn may_lead(node: &Context) -> bool {
     let has_smaller_id = partner(node).is_some_and(|partner| node.me < partner);
     has_smaller_id && is_steady(node)
@@ -128,10 +130,12 @@ impl Pair {
         let mut report_changed_at = now();
         loop {
             let partner = node.wait_for(|| self.partner_to_inform(node, last_sent.as_ref())).await;
+            // Start listening now, so that a change during the exchange isn't missed.
             let changed = node.next_change();
 
             let report = self.report(node);
             let request = PeerRequest::Pair(report.clone().into());
+            // The partner answers at once, so no working time is added to the timeout.
             let response = ask(node, &partner, request, Duration::ZERO).await;
             if let Some(PeerResponse::Pair(their_report)) = response {
                 self.on_report(node, *their_report);
@@ -144,16 +148,19 @@ impl Pair {
             let revised = self.revise(node, &partner);
             if revised.as_ref() != self.negotiator.borrow().saved() {
                 let result = self.save_and_use(node, &partner, &path, revised).await;
+                // After a successful save, skip the pause to tell the partner at once. A failed
+                // save is tried again in the next round.
                 if result.is_ok() {
-                    continue; // tell the partner at once
+                    continue;
                 }
             }
 
-            // The longer this node's report has stayed the same, the longer the pause.
+            // Always pause for `shortest`. Then pause further, unless something changes: the longer
+            // this node's report has stayed the same, the longer this extra pause is.
             let (shortest, longest) = REPORT_INTERVAL.into_inner();
             runtime::sleep(shortest).await;
-            let pause = (now() - report_changed_at) / REPORT_BACKOFF_DIVISOR;
-            changed.or(runtime::sleep(pause.min(longest))).await;
+            let extra_pause = (now() - report_changed_at) / REPORT_BACKOFF_DIVISOR;
+            changed.or(runtime::sleep(extra_pause.min(longest))).await;
         }
     }
 
@@ -164,7 +171,8 @@ impl Pair {
         if has_news || !self.is_settled(node) { Some(partner) } else { None }
     }
 
-    /// Writes an agreement to disk, and only then acts on it. `None` deletes the agreement.
+    /// Writes an agreement to disk, and only then acts on it. `agreement` is `None` if the partner
+    /// has excluded this node from the pair, in which case the saved agreement is deleted.
     async fn save_and_use(
         &self,
         node: &Context,
@@ -177,7 +185,9 @@ impl Pair {
             stored::write(path, &agreement).await?;
         } else {
             warn!("{partner} has gone on without this node, which takes no VIP alone any more");
-            let _ = std::fs::remove_file(path); // that works even on a full disk
+            // Delete the file instead of overwriting it, because deleting works on a full disk. An
+            // error is ignored: this node has to stop using the agreement in any case.
+            let _ = std::fs::remove_file(path);
         }
 
         self.use_saved(node, agreement);
@@ -206,7 +216,10 @@ impl Pair {
         node.wait_until(|| !self.is_needed_by_partner(node)).await
     }
 
+    /// Returns true if a connected partner still needs this node, either to agree on a tiebreaker
+    /// or to vote for it as the new holder of a VIP.
     fn is_needed_by_partner(&self, node: &Context) -> bool {
+        // The partner's report is cleared whenever the connection ends.
         let is_connected = self.their_report.borrow().is_some();
         if !is_connected {
             return false;
@@ -216,7 +229,8 @@ impl Pair {
             || node.core().vips().any(|vip| awaits_other_holder(node, vip.settings.address))
     }
 
-    /// Takes the agreement that is on the disk, and tells the candidate which epoch is in force.
+    /// Starts using the `saved` agreement, which must be on disk. Tells the candidate which epoch
+    /// (a period with one agreed tiebreaker) is in force now.
     fn use_saved(&self, node: &Context, saved: Option<Agreement>) {
         self.negotiator.borrow_mut().use_saved(saved, node.core().longest_lease(), now());
         let in_force = self.negotiator.borrow().in_force().cloned();
@@ -224,7 +238,8 @@ impl Pair {
         node.notify_change();
     }
 
-    /// Returns the epoch that is in force here, unless the partner reports something else.
+    /// Returns the epoch (a period with one agreed tiebreaker) that is in force on this node.
+    /// Returns `None` if the partner reports an agreement that differs from the one saved here.
     fn agreed_epoch(&self) -> Option<Epoch> {
         let negotiator = self.negotiator.borrow();
         if let Some(theirs) = &*self.their_report.borrow()
@@ -235,7 +250,9 @@ impl Pair {
         negotiator.in_force().cloned()
     }
 
-    /// Returns true if both nodes have the same epoch for today's members, and neither wants another.
+    /// Returns true if nothing is left to negotiate: the nodes have agreed on a tiebreaker, both
+    /// still have the list of members for which they agreed, and neither proposes another
+    /// tiebreaker.
     fn is_settled(&self, node: &Context) -> bool {
         let Some(theirs) = self.their_report.borrow().clone() else { return false };
         let Some(epoch) = self.agreed_epoch() else { return false };
@@ -247,9 +264,11 @@ impl Pair {
             && self.proposal(node).is_none_or(|proposal| proposal == epoch.tiebreaker)
     }
 
-    /// Returns the agreement that should be on the disk.
+    /// Returns the agreement on the tiebreaker that this node should save, given the partner's last
+    /// report. `None` means that this node should have no agreement.
     fn revise(&self, node: &Context, partner: &NodeId) -> Option<Agreement> {
-        // A removed machine must not go on with the router's vote. docs/safety.md: "A node that is
+        // Drop the agreement if the partner says that this node was removed from the pair, so that
+        // this node can't take VIPs with the router's vote. See docs/safety.md: "A node that is
         // refused by a node with a newer list of members".
         let is_excluded =
             node.peers().iter().any(|peer| peer.id == *partner && peer.excludes_this_node);
@@ -273,14 +292,15 @@ impl Pair {
         self.negotiator.borrow().saved()?.epoch.tiebreaker.router().cloned()
     }
 
-    /// Returns the result of the last test with today's partner.
+    /// Returns the result of the last test of the router, unless the members have changed since.
     fn test_result(&self, node: &Context) -> Option<Result<Router, RouterProblem>> {
         let test = self.test.borrow().clone()?;
         (test.members == members_version(node)).then_some(test.result)
     }
 
-    /// Returns true if the router would vote for this node, should its partner fail. A router that the
-    /// configuration no longer allows doesn't count: the nodes are about to give it up.
+    /// Returns true if this node could get the router's vote if its partner failed. The router must
+    /// be the agreed tiebreaker, the configuration must still allow it, and this node's interface
+    /// to it must exist.
     pub(crate) fn can_use_router(&self, node: &Context) -> bool {
         let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
         if !is_in_force || router_settings(node).is_off {
@@ -301,6 +321,7 @@ impl Pair {
         let mut proposal =
             Tiebreaker::after_test(current.as_ref(), self.test_result(node).as_ref());
         if let Tiebreaker::Router(router) = &mut proposal {
+            // Use the lease that is configured now, which may have changed since the router's test.
             router.lease = router_lease(node);
         }
         Some(proposal)
@@ -313,6 +334,7 @@ impl Pair {
         PairReport {
             statement: self.negotiator.borrow().statement(members, proposal, now()),
             settings: router_settings(node),
+            // The partner only learns whether the test has passed, so the `Router` is dropped.
             test: self.test_result(node).map(|result| result.map(drop)),
         }
     }
@@ -330,6 +352,9 @@ impl Pair {
         self.their_report.take();
     }
 
+    /// Lets the keeper send a frame to the router. Sends nothing if this node's interface to the
+    /// router doesn't exist. Writes are counted, so that a test can tell whether one has disturbed
+    /// it.
     pub(crate) fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
         if frame == RouterFrame::Write {
             self.counts.borrow_mut().writes += 1;
@@ -339,7 +364,9 @@ impl Pair {
         }
     }
 
-    /// Handles a reply that claims to be from a router.
+    /// Handles the reply to a ping that was sent to a router. A reply to a test is only counted.
+    /// Any other reply goes to the candidate, but only if it comes from the agreed router's MAC
+    /// address.
     pub(crate) fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
         // The pings that test the router carry no rank, unlike those that ask for its vote.
         let is_for_test = echo.rank.is_none();
@@ -350,12 +377,14 @@ impl Pair {
         }
     }
 
-    /// Returns `None` unless this node is one of a pair.
+    /// Returns the state of the tiebreaker for `kube-vip status`, or `None` if this node has no
+    /// partner.
     pub(crate) fn status(&self, node: &Context) -> Option<TiebreakerStatus> {
         let _partner = partner(node)?;
+        // An agreement only counts if it was made for the current list of members.
         let epoch = self.agreed_epoch().filter(|epoch| epoch.members == members_version(node));
 
-        // Only one of the two nodes runs the tests.
+        // Only one of the two nodes tests the router, so use the result of whichever node has one.
         let their_test = self.their_report.borrow().as_ref().and_then(|report| report.test);
         let test = self.report(node).test.or(their_test);
 

@@ -56,15 +56,16 @@ impl TestFailure {
     }
 }
 
-/// Returns the IP address that the pair uses as a lock. The node to which the router's neighbor
-/// table maps this address has the router's vote.
+/// Returns the IP address that the pair uses as a lock. The router's neighbor table maps this
+/// address to one of the two nodes, and that node has the router's vote.
 fn lock_address(node: &Context) -> IpAddr {
     if let Some(configured) = node.config().lock_address {
         return configured;
     }
 
-    // Derive the address from both node addresses, so that a replaced partner uses another lock and
-    // can't disturb this one. The hashes are summed, because each node lists them in another order.
+    // Derive the lock address from the addresses of both nodes. A new pair then gets a new lock,
+    // which the machine that was replaced can't disturb. The hashes are summed, so that both nodes
+    // get the same result although they list the nodes in different orders.
     let pair_hash = node
         .inventory()
         .nodes()
@@ -113,7 +114,8 @@ struct Situation {
 }
 
 impl Pair {
-    /// Returns `None` unless this node is the one that tests, and could do that now.
+    /// Returns everything that a test of the router depends on. Returns `None` if this node
+    /// shouldn't run a test now, or if the partner hasn't reported its settings yet.
     fn situation(&self, node: &Context) -> Option<Situation> {
         if !may_lead(node) {
             return None;
@@ -133,10 +135,12 @@ impl Pair {
         loop {
             let situation = node.wait_for(|| self.situation(node)).await;
             let result = self.test_with_retry(node, &situation).await;
+            // Discard the result if the partner or the settings have changed during the test.
             if self.is_outdated(node, &situation) {
                 continue;
             }
 
+            // Record the result and wait for the next test. A new situation ends the wait early.
             let outdated = node.wait_until(|| self.is_outdated(node, &situation));
             outdated.or(self.record_and_pause(node, &situation.partner, result)).await;
         }
@@ -184,11 +188,13 @@ impl Pair {
                 self.record(node, Err(problem));
                 runtime::sleep(FAILED_TEST_PAUSE).await;
             }
+            // A disturbed test says nothing about the router, so there is no result to record.
             Err(TestFailure::Disturbed) => runtime::sleep(DISTURBED_TEST_PAUSE).await,
         }
     }
 
-    /// Pings a router that has passed, until it needs its next test.
+    /// Regularly checks a router that has passed its test, with a single ping each time. Returns
+    /// when a full test is due: after a failed check, or after [`CHECKS_PER_TEST`] checks.
     async fn keep_checking(&self, node: &Context, partner: &NodeId, router: &Router) {
         for _ in 0..CHECKS_PER_TEST {
             runtime::sleep(CHECK_INTERVAL).await;
@@ -198,7 +204,8 @@ impl Pair {
         }
     }
 
-    /// Returns true if both nodes find the router where it was, and it answers a ping.
+    /// Returns true if both nodes still find the router unchanged, and it passes a trial with one
+    /// ping.
     async fn is_still_there(&self, node: &Context, partner: &NodeId, router: &Router) -> bool {
         let located = self.locate(node, partner, router.host, router.entry.lock).await;
         if located.as_ref() != Ok(router) {
@@ -207,8 +214,9 @@ impl Pair {
 
         let Roles { standby, holder } = Roles::new(node, partner);
         let trial = self.run_trial(node, router, holder, standby, TestStep::ReadOnce).await;
-        // The router must send its reply only to the node that has written the lock, although the
-        // other node has sent the ping.
+        // The holder (the writer) has pointed the lock address at itself, and the standby (the
+        // reader) has sent a ping from that address. The reply must therefore reach only the
+        // writer.
         trial.is_ok_and(|trial| trial.at_writer > 0 && trial.at_reader == 0)
     }
 
@@ -232,7 +240,9 @@ impl Pair {
         node.notify_change();
     }
 
-    /// Describes a problem, with the remedy if the link-local lock may be its cause.
+    /// Describes why a router has failed its test. Without `lockAddress`, the test uses an IPv6
+    /// link-local address. If that choice may be the cause, and no router is known to work with it,
+    /// the text also advises an IPv4 address.
     pub(super) fn explain(&self, node: &Context, problem: RouterProblem) -> String {
         let has_link_local_lock = node.config().lock_address.is_none();
         let has_worked = self.allowed_router(node).is_some();
@@ -245,8 +255,8 @@ impl Pair {
         )
     }
 
-    /// Returns the router on the disk, if it was tested with today's partner, and the configuration
-    /// still allows it.
+    /// Returns the router of the saved agreement, if the agreement was made for the current
+    /// members, and the router's address and the lock address still match the configuration.
     pub(super) fn allowed_router(&self, node: &Context) -> Option<Router> {
         if self.negotiator.borrow().saved()?.epoch.members != members_version(node) {
             return None;
@@ -258,7 +268,9 @@ impl Pair {
         if is_allowed_host && router.entry.lock == lock_address(node) { Some(router) } else { None }
     }
 
-    /// Returns the first router that passes, or else the problem of the first one that was tested.
+    /// Tests the possible routers in turn, and returns the first one that passes. If all fail,
+    /// returns the problem of the first one. Stops early if a test is disturbed by trouble on one
+    /// of the nodes.
     async fn test_routers(&self, node: &Context, partner: &NodeId) -> Result<Router, TestFailure> {
         let lock = lock_address(node);
 
@@ -275,8 +287,9 @@ impl Pair {
         Err(TestFailure::Problem(first_problem.unwrap_or(RouterProblem::Missing)))
     }
 
-    /// Returns the hosts to test: the one that the file names, or else the router that votes now,
-    /// followed by the default routers.
+    /// Returns the addresses of the routers to test. If the configuration names a tiebreaker, that
+    /// is the only one. Otherwise the current tiebreaker comes first, followed by the default
+    /// routers.
     async fn list_hosts(&self, node: &Context, lock: IpAddr) -> Result<Vec<IpAddr>, TestFailure> {
         if let Some(named) = node.config().tiebreaker.named() {
             return Ok(vec![named]);
@@ -298,7 +311,8 @@ impl Pair {
         Ok(hosts)
     }
 
-    /// Tests one router with two trials, so that each node is the writer once.
+    /// Tests the router at `host` with two trials. In each, one node writes the lock and the other
+    /// one reads it. The standby is the writer in the first trial, and the holder in the second.
     async fn test_router(
         &self,
         node: &Context,
@@ -316,7 +330,7 @@ impl Pair {
         Ok(router)
     }
 
-    /// Lets both nodes look for a router. They must find the same one.
+    /// Lets both nodes look for the router at `host` at the same time, and combines their results.
     async fn locate(
         &self,
         node: &Context,
@@ -331,6 +345,8 @@ impl Pair {
         .await;
         let (own_interface, entry) = own?;
         let (their_interface, their_entry) = theirs?;
+        // If the nodes see different routers at this address, they can't share a lock. This is
+        // reported like a router that sends its replies to the wrong node.
         if entry != their_entry {
             return Err(TestFailure::Problem(RouterProblem::Misdirects(host)));
         }
@@ -340,7 +356,8 @@ impl Pair {
         Ok(Router { host, entry, interfaces, lease: router_lease(node) })
     }
 
-    /// Lets the node `actor` look for a router. Returns its interface to the router, and what it found.
+    /// Lets `actor`, which is this node or its partner, look for the router at `host`. Returns the
+    /// name of the actor's interface to the router, and the addresses needed to use the lock there.
     async fn locate_on(
         &self,
         node: &Context,
@@ -354,28 +371,34 @@ impl Pair {
         }
     }
 
-    /// Lets one node write the lock and the other one read it. Counts where the replies arrive.
+    /// Runs one trial of a router, and counts how many of its replies arrive at each node.
+    ///
+    /// `writer` writes the lock: it makes the router map the lock address to the writer's machine.
+    /// `reader` then reads the lock: it pings the router from the lock address. A suitable router
+    /// sends all replies to the writer.
     async fn run_trial(
         &self,
         node: &Context,
         router: &Router,
         writer: &NodeId,
         reader: &NodeId,
-        read: fn(Router) -> TestStep,
+        read_step: fn(Router) -> TestStep,
     ) -> Result<Trial, TestFailure> {
+        // Each step returns the counters of its node. "Before" and "after" refer to the pings.
         let reader_before = self.count_after(node, reader, TestStep::Count).await?;
         let writer_before = self.count_after(node, writer, TestStep::Write(router.clone())).await?;
-        let reader_after = self.count_after(node, reader, read(router.clone())).await?;
+        let reader_after = self.count_after(node, reader, read_step(router.clone())).await?;
         let writer_after = self.count_after(node, writer, TestStep::Count).await?;
 
-        // Discard the trial if the reader has written the lock meanwhile, to get the router's vote
-        // for real. That write has changed where the router sends its replies.
+        // Discard the trial if the reader has also written the lock meanwhile, which it does when
+        // it really needs the router's vote. Such a write redirects the router's replies.
         if reader_after.writes != reader_before.writes {
             return Err(TestFailure::Disturbed);
         }
 
-        // Count the replies that each node got during the trial. A subtraction only fails if a node
-        // has restarted and lost its counters.
+        // Count the replies to the reader's pings. The reader counts them as `own_replies`, and the
+        // writer as `other_replies`. A subtraction only fails if a node has restarted and lost its
+        // counters.
         let at_writer = writer_after.other_replies.checked_sub(writer_before.other_replies);
         let at_reader = reader_after.own_replies.checked_sub(reader_before.own_replies);
         Ok(Trial {
@@ -411,8 +434,12 @@ impl Pair {
         }
     }
 
-    /// Does this node's part of a test.
+    /// Carries out one step of a router test on this node. Answers `Locate` with the router that
+    /// was found, and the other steps with this node's counters of writes and replies.
+    ///
+    /// A node that can't use any router answers every step with a failed `RouterLocated`.
     pub(crate) async fn do_step(&self, node: &Context, step: TestStep) -> PeerResponse {
+        // Only a keeper can send frames to the router, and a witness has no keeper.
         if node.parts.keeper.is_none() {
             return PeerResponse::RouterLocated(Err(RouterProblem::Witness));
         }
@@ -427,6 +454,8 @@ impl Pair {
                 let usual_interface = first_vip_interface(node).unwrap_or_default();
                 let search =
                     runtime::run_blocking(move || locate_router(host, lock, &usual_interface));
+                // If the search couldn't run, the counters are returned below instead. The testing
+                // node treats that unexpected response as a disturbed test.
                 if let Ok(result) = search.await {
                     return PeerResponse::RouterLocated(result);
                 }
@@ -445,6 +474,7 @@ impl Pair {
                 }
             }
             TestStep::ReadOnce(router) => self.send_test_read(node, &router),
+            // A `Read` with an invalid router is skipped. `Count` only asks for the counters.
             TestStep::Read(_) | TestStep::Count => {}
         }
 

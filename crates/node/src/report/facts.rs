@@ -22,6 +22,7 @@ const CONFLICT_LIFETIME: Duration = Duration::from_secs(600);
 /// Maximum number of problems that a node reports.
 const MAX_PROBLEMS: usize = 20;
 
+/// Collects the facts about this node that its peers receive and that `status` shows.
 pub(crate) fn collect(node: &Node) -> NodeFacts {
     let core = node.core();
     let mut holders = BTreeMap::new();
@@ -63,6 +64,8 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
 fn describe_files(node: &Node) -> FileFacts {
     let config = node.config();
     let inventory = node.inventory();
+    // Only nodes that the file lists read their secrets from a file, which may differ between
+    // nodes.
     let has_own_secrets = inventory.voters == Voters::Listed;
     FileFacts {
         settings: config.digest.clone(),
@@ -81,14 +84,15 @@ fn usable_votes(node: &Node) -> Option<UsableVotes> {
     })
 }
 
-/// Returns why this node can't serve the VIP, or not well.
+/// Returns why this node can't serve the VIP, or can't serve it well. If there are several causes,
+/// the first of the following checks decides.
 pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
     let core = node.core();
     let local = core.vip(vip.address())?;
     let is_holder = local.is_held();
 
-    // Report a standby's keeper that doesn't answer pings. The core has no obstacle for this case:
-    // the machine may just be overloaded, and changing all bids would add to the load.
+    // On a standby, report a keeper that doesn't answer pings. The core sets no obstacle for a
+    // silent keeper, because the machine may just be overloaded, and new bids would add load.
     if !is_holder && node.is_keeper_silent() {
         return Some(Obstacle::FrozenKeeper.into());
     }
@@ -98,6 +102,7 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
         return Some(add_detail(node, vip, Obstacle::NoLink));
     }
 
+    // On a standby, an obstacle that keeps the node from taking the VIP at all comes next.
     let worst = core.obstacle(local);
     if !is_holder
         && let Some(obstacle) = worst
@@ -124,7 +129,10 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
 /// Turns an obstacle into the cause that users see, with the interface or the failed health checks.
 fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
     match obstacle {
+        // A witness has no keeper on purpose, so show its role instead.
         Obstacle::NoKeeper if node.config().witness => Obstacle::Witness.into(),
+        // The core also says `NoLink` if the interface is unknown or missing. Tell those cases
+        // apart.
         Obstacle::NoLink => {
             let name = node.interface_of(&vip.config);
             if name.is_empty() {
@@ -140,20 +148,22 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
     }
 }
 
-/// Returns why clients would get no answer although the VIP itself works on this node.
+/// Returns why clients of the VIP would get no answer from this node. A missing address or Pod is
+/// returned as the only failure. Otherwise the health checks and load balancers decide.
 fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     let core = node.core();
     let mut obstacles = core.obstacles(local, Scope::Always);
     if let Some(obstacle) =
         obstacles.find(|obstacle| matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod))
     {
+        // An obstacle has no start time, so the failure is dated to now.
         return vec![Failure { cause: obstacle.into(), since: now(), balancer: None }];
     }
     node.health.borrow().list_failures(&node.config(), vip, local.is_held())
 }
 
-/// Returns the current failures of a VIP, or none if this node's latest hold hasn't added the VIP.
-/// A failure that began before the VIP was added is dated to that moment.
+/// Returns the current failures of a VIP, counting only the time since this node last added the VIP
+/// to its interface. Returns nothing if the latest hold hasn't added the VIP.
 pub(crate) fn list_failures_of_hold(node: &Node, vip: &Vip) -> Vec<Failure> {
     let core = node.core();
     let Some(local) = core.vip(vip.address()) else { return Vec::new() };
@@ -166,6 +176,7 @@ pub(crate) fn list_failures_of_hold(node: &Node, vip: &Vip) -> Vec<Failure> {
     failures
 }
 
+/// Returns what is wrong with this node, up to [`MAX_PROBLEMS`] entries.
 fn list_problems(node: &Node) -> Vec<Problem> {
     let core = node.core();
     let inventory = node.inventory();
@@ -182,6 +193,7 @@ fn list_problems(node: &Node) -> Vec<Problem> {
         }
     }
 
+    // A duplicate is another machine that uses this node's address.
     if let Some(mac) = core.duplicate() {
         problems.push(Problem::NodeAddressClaimed { mac: format_mac(mac) });
     }
@@ -239,27 +251,29 @@ fn find_node_change(node: &Node, cluster: &Cluster) -> Option<Problem> {
     }
     let listed = settings::configured_nodes(&inventory).ids;
 
-    // The voters only change when more than half of them have the new `nodes` in their files. A
-    // leaving voter never has, because each file must list its own node. So the change is
-    // impossible if half of the voters or more leave at once.
+    // Report a change that can never finish, because half of the voters or more would leave. More
+    // than half of the voters must have the new `nodes` in their files. A leaving voter can't be
+    // among them, because a node's file must list the node itself.
     let leaving: Vec<NodeId> = voters.difference(&listed).cloned().collect();
     if leaving.len() * 2 >= voters.len() {
         return Some(Problem::TooFewVotersStay(leaving));
     }
 
+    // Report the first node that votes without being listed, or is listed without voting.
     let id = listed.symmetric_difference(&voters).next()?.clone();
     Some(if voters.contains(&id) { Problem::StillVotes(id) } else { Problem::HasNoVote(id) })
 }
 
-/// Returns true if the node waits for the Raft log of its peers, or for a vote that it should get.
+/// Returns true if this node is still joining an existing cluster, one in which a peer has a Raft
+/// log. A permanent learner isn't meant to get a vote, so it never counts as joining.
 pub(super) fn is_joining(node: &Node, cluster: &Cluster) -> bool {
     cluster.consensus.raft_status().role == RaftRole::Joining
         && node.core().peer_facts.values().any(|facts| facts.has_raft_log)
         && !cluster.consensus.is_permanent_learner()
 }
 
-/// Returns true if the node has had no leader for long, although it has had a quorum, and no disk is to
-/// blame.
+/// Returns true if the cluster has had no Raft leader for a long time without a known reason. Known
+/// reasons are a missing quorum, that this node is still joining, and an unwritable disk.
 pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
     cluster.consensus.is_stuck(cluster.no_quorum_at.get())
         && node.has_quorum()

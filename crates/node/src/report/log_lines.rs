@@ -22,6 +22,8 @@ const LINE_WINDOW: Duration = Duration::from_secs(10);
 impl LogEvent {
     fn level(&self) -> Level {
         match self {
+            // This error only says that the keeper has restored its nftables tables, which is
+            // routine after a reload of the firewall.
             Self::KeeperError { task: KernelTask::Fence, .. } => Level::Info,
             Self::Refused { .. }
             | Self::GivingWay(_)
@@ -103,7 +105,8 @@ fn format_millis(duration: Duration) -> String {
     format!("{:.1}", duration.as_secs_f64() * 1000.0)
 }
 
-/// Says why this node gives up a VIP.
+/// Says why this node gives up a VIP. A specific fault of this node is preferred to the general
+/// text for the `reason`. In the texts, "it" is the VIP, and "that node" is the next holder, `to`.
 fn describe_release(node: &Node, vip: IpAddr, Release { reason, to }: &Release) -> String {
     let cause = match (reason, node.inventory().vip(vip)) {
         (Reason::Unable | Reason::Fitter, Some(known)) => facts::find_cause(node, known),
@@ -151,7 +154,10 @@ pub(crate) struct VipLog {
 }
 
 impl VipLog {
+    /// Logs an event about a VIP, unless the limit of lines for the current time window is reached.
     pub(crate) fn write(&mut self, node: &Node, vip: IpAddr, event: &LogEvent) {
+        // `report_skipped` resets both counters if the window is over. The first event after a
+        // reset starts the next window.
         self.report_skipped(now());
         if self.file_events == 0 && self.service_events == 0 {
             self.window_end = now() + LINE_WINDOW;
@@ -172,7 +178,8 @@ impl VipLog {
         }
     }
 
-    /// At the end of a window, says how many lines were left out.
+    /// If the current time window is over, logs how many lines were left out, and resets the
+    /// counters.
     pub(crate) fn report_skipped(&mut self, now: Instant) {
         if now < self.window_end {
             return;
@@ -189,7 +196,7 @@ impl VipLog {
     }
 }
 
-/// Logs that the kernel fence works (0), or why it doesn't.
+/// Logs whether the kernel fence works. `errno` is 0 if it does, and otherwise the kernel's error.
 pub(crate) fn log_fence_change(errno: i32) {
     if errno == 0 {
         info!(

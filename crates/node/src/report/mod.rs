@@ -27,13 +27,14 @@ pub fn node_status(node: &Node) -> NodeStatus {
     status_from(node, peers::last_facts(node))
 }
 
-/// Returns the status with these reports, without the history.
+/// Builds the status from this node's state and the `reports` of the nodes, without the history.
 pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
     let core = node.core();
     let inventory = node.inventory();
     let leases =
         node.parts.extension.as_ref().map(|extension| extension.report(node)).unwrap_or_default();
 
+    // `raft_role` and `disk_ok` start with the values for a node without a cluster.
     let mut status = NodeStatus {
         id: node.me.clone(),
         at: wall_time().as_secs(),
@@ -73,6 +74,7 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         machine.drain = report.drain;
     }
 
+    // Add the conclusions that follow from the facts above and from the bids for each VIP.
     judge(&mut status, &|vip| core.bidders(vip));
     status
 }
@@ -96,6 +98,7 @@ pub fn add_history(node: &Node, status: &mut NodeStatus) {
     }
 }
 
+/// Adds the peers and the state of Raft to the status.
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     for peer in node.peers() {
         status.peers.push(MachineStatus {
@@ -111,6 +114,8 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
 
     let raft = cluster.consensus.raft_status();
     let members = cluster.consensus.members();
+    // After a start, a voter is quiet: it grants nothing for a while. Don't show that role for a
+    // node in `members.others`, which has no vote anyway.
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
     status.raft_role = if facts::is_joining(node, cluster) {
         RaftRole::Joining
@@ -120,8 +125,8 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         raft.role
     };
 
-    // Only show a leader that is in office. After a restart, `raft.leader` still names the last
-    // known leader, even if no node follows it any more.
+    // Only show the leader if it is working now. After a restart, `raft.leader` still names the
+    // last known leader, even if no node follows that leader any more.
     if status.quorum && cluster.consensus.has_leader() {
         status.leader = raft.leader;
     }
@@ -170,6 +175,8 @@ fn vip_status(
     };
 
     let Some((holder, known_since)) = local.known_holder(&node.me) else {
+        // No holder is known. Count the vacancy from the last change of the holder, but not from
+        // before this node got its quorum: until then, it may have missed a holder.
         let vacant_since = local.holder.since.max(core.quorum_since);
         status.nobody_since = Some(unix_now.saturating_sub(seconds_since(vacant_since)));
         return status;
@@ -185,8 +192,8 @@ fn vip_status(
     status.holder = Some(holder);
 
     if conflicts == 0 {
-        // Show no conflict. No claim was counted while this node held the VIP, so a recorded MAC
-        // address is taken to be that of the holder, which has answered a probe.
+        // Hide the MAC address that was set above. `conflicts` counts claims while this node held
+        // the VIP. Without any, the address is presumably just the holder's answer to a probe.
         status.last_conflict = None;
     }
     if !vip.config.spread.is_empty()
@@ -197,7 +204,9 @@ fn vip_status(
     status
 }
 
-/// Returns the best preferred node to which the VIP doesn't return yet, because it has failed repeatedly.
+/// Explains why a VIP doesn't return to a node that comes before its `holder` in `prefer`. Finds
+/// the first such node that has failed more than once, and returns its probation: the time that the
+/// node has to stay healthy before it gets the VIP back.
 fn find_return_delay(
     node: &Node,
     vip: &Vip,

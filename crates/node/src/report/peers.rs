@@ -18,7 +18,8 @@ const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
 /// The reports of this node and of those peers that have answered.
 pub(crate) type Reports = BTreeMap<NodeId, NodeReport>;
 
-/// Asks all nodes for their reports.
+/// Asks all peers for their reports in parallel, and adds this node's own. Peers that don't answer
+/// are left out.
 pub(crate) async fn fetch_reports(node: &Node) -> Reports {
     let mut queries = BTreeMap::new();
     if let Some(cluster) = node.cluster() {
@@ -29,13 +30,14 @@ pub(crate) async fn fetch_reports(node: &Node) -> Reports {
     }
 
     let mut reports = Reports::new();
+    // Read the local counters while the peers' answers are on their way.
     let balancers = read_balancers(node).await;
     for (id, query) in queries {
         if let Ok(Some(report)) = query.await {
             reports.insert(id, report);
         }
     }
-    reports.insert(node.me.clone(), write_report(node, balancers));
+    reports.insert(node.me.clone(), build_report(node, balancers));
     reports
 }
 
@@ -47,10 +49,11 @@ pub(super) fn last_facts(node: &Node) -> Reports {
 }
 
 pub(crate) async fn own_report(node: &Node) -> NodeReport {
-    write_report(node, read_balancers(node).await)
+    build_report(node, read_balancers(node).await)
 }
 
-fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
+/// Builds this node's report: its facts, and for how long each VIP has been held or failing.
+fn build_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
     let mut report = NodeReport {
         facts: Arc::new(facts::collect(node)),
         balancers,
@@ -67,6 +70,9 @@ fn write_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
 
         let failing_since =
             facts::list_failures_of_hold(node, vip).into_iter().next().map(|failure| failure.since);
+        // A lost link takes precedence over other failures. If the last hold ended without a link,
+        // report that loss even if the link is back: the next holder needs it to measure the
+        // outage.
         let link_lost_at = local.hold.ended_without_link_since.or(local.link_lost_at);
         if let Some(since) = link_lost_at.or(failing_since) {
             report.failing_ms.insert(vip.address(), to_millis(now() - since));
@@ -93,9 +99,10 @@ async fn read_balancers(node: &Node) -> Vec<BalancerStatus> {
         let has_checks = config
             .balancers
             .iter()
-            .any(|other| other.name == balancer.name && !other.health_checks.is_empty());
-        // A standby expects no new clients, so it only uses the load balancer while connections are
-        // open. On any other node, a serving load balancer is in use even without connections.
+            .any(|listed| listed.name == balancer.name && !listed.health_checks.is_empty());
+        // Find out whether clients use this load balancer. `serving` only says that it isn't
+        // waiting for its VIP. A standby gets no new clients, so there it must also have open
+        // connections.
         let is_in_use = balancer.serving && (!is_standby || balancer.open > 0);
 
         for backend in &mut balancer.backends {

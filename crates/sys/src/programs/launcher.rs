@@ -115,7 +115,8 @@ pub struct LauncherEnded(io::Error);
 pub async fn wait_for_exit() -> Result<(), LauncherEnded> {
     let Some(launcher) = LAUNCHER.get() else { return pending().await };
 
-    // The launcher never writes to this socket, so a read only returns when the socket is closed.
+    // The launcher never writes to this socket. When the launcher ends, the socket is closed, which
+    // `ipc::receive` reports as the error `UnexpectedEof`. So `Err` is the expected result.
     let received = async {
         let launcher = AsyncFd::new(launcher.try_clone()?)?;
         launcher.read_with(|launcher| ipc::receive(launcher, &mut [0])).await

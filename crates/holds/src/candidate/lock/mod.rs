@@ -182,16 +182,21 @@ impl Lock {
         }
     }
 
-    /// Returns when to read again: after the usual interval, or as soon as a read can win the lock.
+    /// Returns when to read the lock again after an answered read: after the usual interval, or
+    /// earlier if a read at that earlier time could win the lock.
     fn next_read_after_answer(&self) -> Instant {
         let next_read = self.read_at + self.router.read_interval();
         let Some(named_since) = self.attempt.named_since else { return next_read };
 
-        let wait_end = self.own_vote_since.max(named_since + self.router.lease);
-        if wait_end > self.read_at { next_read.min(wait_end) } else { next_read }
+        // A read can win once this node has its own vote, and the router's entry has named this
+        // node for a whole lease. That moment only matters if no read has been sent since.
+        let can_win_at = self.own_vote_since.max(named_since + self.router.lease);
+        if can_win_at > self.read_at { next_read.min(can_win_at) } else { next_read }
     }
 
-    /// Returns the frames to send now, in order.
+    /// Returns the frames to send to the router now, in order. A write points the router's entry
+    /// (the lock) at this node. A read is a ping whose answer only arrives while the entry points
+    /// here. `rank` says how much this node deserves the lock.
     pub(crate) fn act(&mut self, rank: Rank, now: Instant) -> Vec<RouterFrame> {
         let read = RouterFrame::Read(Echo {
             asker: self.asker,
@@ -207,9 +212,12 @@ impl Lock {
             return vec![read];
         }
 
-        // Begin a regular read. It needs a write first if the last one had no answer.
+        // Begin a regular read. If the previous read had no answer, the entry counts as lost, and
+        // has to be written again.
         let has_lost_entry = self.attempt.read != ReadState::Answered;
         let partner_rank = self.partner_rank(now);
+        // Routers limit pings. So the new read gets a second try only while this node has the
+        // router's vote to lose, and the partner isn't heard reading too.
         let may_repeat = now < self.keep_until && partner_rank.is_none();
         self.attempt.read = if may_repeat { ReadState::FirstTry } else { ReadState::LastTry };
         self.read_at = now;
@@ -224,8 +232,8 @@ impl Lock {
             return if rank.tenure == Rank::HOLDER { vec![read] } else { Vec::new() };
         }
 
-        let writes = self.try_write(now);
-        if writes { vec![RouterFrame::Write, read] } else { vec![read] }
+        let should_write = self.try_write(now);
+        if should_write { vec![RouterFrame::Write, read] } else { vec![read] }
     }
 
     /// Returns `None` unless this node has recently heard its partner read.
@@ -234,8 +242,8 @@ impl Lock {
         (now < counts_until).then_some(rank)
     }
 
-    /// Records a write. Returns false if this node pauses instead, because its writes have had no
-    /// effect.
+    /// Decides whether to write the lock now, which points the router's ARP or NDP entry at this
+    /// node. Returns true if the caller has to send the write, and false while writing is paused.
     fn try_write(&mut self, now: Instant) -> bool {
         let lease = self.router.lease;
         let attempt = &mut self.attempt;
@@ -258,10 +266,13 @@ impl Lock {
                 self.router.host
             );
         } else if attempt.named_since.is_some() {
+            // The entry did name this node after the previous write. But this function is only
+            // called when the latest read has had no answer, so the entry counts as lost.
             debug!("lock: the router no longer names this node, so it writes again");
         }
 
-        // Rule "Take": each write restarts the wait.
+        // Forget since when the router's entry has named this node. To take VIPs, a node must be
+        // named for a whole lease after its last write (rule "Take").
         attempt.written_at = Some(now);
         attempt.named_since = None;
         true
@@ -283,16 +294,20 @@ impl Lock {
         // Rule "Keep": an answered read extends this node's holds, counted from when it was sent.
         self.keep_until = self.keep_until.max(sent_at + self.hold_time());
 
+        // Only a read that was sent after this node's last write counts towards taking new VIPs.
         let follows_write = self.attempt.written_at.is_some_and(|written_at| written_at <= sent_at);
         if follows_write {
             self.advance_wait(sent_at, now);
         }
     }
 
-    /// Counts an answered read towards the whole lease that this node needs to take VIPs.
+    /// Records that the router has answered the read that this node sent at `sent_at`. An answer
+    /// proves that the router's entry names this node. To take VIPs, this node has to wait until
+    /// the entry has named it for a whole lease.
     fn advance_wait(&mut self, sent_at: Instant, now: Instant) {
         let attempt = &mut self.attempt;
         attempt.unanswered_since = None;
+        // A late answer to an earlier read doesn't mark the current read as answered.
         if sent_at >= self.read_at {
             attempt.read = ReadState::Answered;
         }
@@ -324,12 +339,15 @@ impl Lock {
         }
     }
 
-    /// Learns the partner's rank, and how long it may keep its VIPs (rule "Listen").
+    /// Handles the router's reply to a read of the partner. The reply contains the partner's rank,
+    /// and how long the partner may keep its VIPs. This node doesn't win the lock before that time
+    /// is over (rule "Listen").
     fn handle_partners_echo(&mut self, echo: Echo, now: Instant) {
         let counts_until = now + self.router.lease * RIVAL_LEASES;
         self.attempt.rival = echo.rank.map(|rank| Rival { rank, counts_until });
 
-        // No read counts for longer than `hold_time`, whatever the frame says.
+        // Convert the partner's remaining time to this node's clock, with a margin for drift. A
+        // correct partner never has more than `hold_time` left, so a greater claim is capped.
         let time_left = echo.keep_until.since(echo.sent_at).min(self.hold_time());
         self.partner_keeps_until = self.partner_keeps_until.max(now + time_to_outlast(time_left));
     }

@@ -267,8 +267,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Lets a Service keep the VIPs that the previous plan chose, even if its status lacks them.
-    /// Sharing such a VIP needs a permission.
+    /// Lets a Service keep the VIPs that the previous plan chose for it, even if they aren't in its
+    /// status yet. A VIP is skipped if another Service has it, and the two may not share it.
     fn keep_chosen_vips(&mut self, applicant: &mut Applicant<'a>) {
         for vip in self.previous.assigned_to(applicant.key) {
             if self.allocations.find_refusal(applicant.service, vip).is_none() {
@@ -277,6 +277,8 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Gives a Service a VIP that it had before, unless the address is no longer allowed, or the
+    /// Service conflicts with another one that already has the VIP.
     fn try_to_keep(&mut self, applicant: &mut Applicant<'a>, vip: IpAddr) {
         if applicant.kept.contains(&vip) || !self.inventory.may_keep(vip, self.previous) {
             return;
@@ -292,26 +294,29 @@ impl<'a> Planner<'a> {
     /// Decides which VIPs a Service should have, which to hold for it now, and what to write to it.
     fn assign_vips(&mut self, applicant: &Applicant<'a>) {
         let in_status = applicant.service.status_addresses();
+        // A Service whose wishes are refused stays with the VIPs that it already uses.
         let (assigned, refusal) =
             match self.allocations.choose_vips(applicant.service, &applicant.kept) {
                 Ok(chosen) => (chosen, None),
                 Err(refusal) => (self.established_vips(applicant, &in_status), Some(refusal)),
             };
 
-        // A newly chosen VIP is only held once the status has it.
-        let is_written = assigned == in_status;
-        if is_written {
+        // The nodes only hold newly assigned VIPs once the Service's status lists them. Until then,
+        // the nodes hold the VIPs that the Service already uses.
+        let is_status_current = assigned == in_status;
+        if is_status_current {
             self.hold(applicant, &assigned);
         } else {
             self.hold(applicant, &self.established_vips(applicant, &in_status));
         }
 
-        // A Service gets one update per plan, and correcting its status goes before any report: a
-        // former VIP in the status would lead clients to the next Service that gets this VIP. But a
-        // status is only emptied if kube-vip has written it, and not another controller.
+        // Writing VIPs into the status is always allowed. Emptying the status is only allowed if
+        // its addresses come from kube-vip, and not from another controller.
         let may_write = !assigned.is_empty() || self.inventory.is_ours_to_clear(applicant.service);
         let key = applicant.key;
-        if !is_written && may_write {
+        // A Service gets at most one update per plan. Correcting the status comes first, because an
+        // outdated VIP there would lead clients to the next Service that gets this VIP.
+        if !is_status_current && may_write {
             self.plan.updates.push(ServiceUpdate::SetStatus(key.clone(), assigned.clone()));
         } else if let Some(refusal) = refusal {
             self.plan.updates.push(ServiceUpdate::ReportRefusal(key.clone(), refusal));
@@ -329,7 +334,8 @@ impl<'a> Planner<'a> {
         kept.filter(|vip| in_status.contains(vip) || self.previous.holds(*vip)).collect()
     }
 
-    /// Makes the nodes hold these VIPs of a Service.
+    /// Adds a Service's `vips` to the VIPs that the plan tells the nodes to hold. Also records each
+    /// VIP's obstacle, which is a reason why another node would be a better holder than this one.
     fn hold(&mut self, applicant: &Applicant<'a>, vips: &[IpAddr]) {
         let needs_pod = applicant.service.needs_local_pod();
         let obstacle = match &self.inventory.local_pods {
@@ -338,12 +344,14 @@ impl<'a> Planner<'a> {
             Some(pods) if needs_pod => pods.find_obstacle(applicant.key),
             _ => self.inventory.own_obstacle,
         };
-        // Spreading clients over all nodes with a Pod requires that this node knows its own Pods.
-        // Otherwise it would drop its share of the clients.
+        // The clients of a Service that needs a local Pod can be spread over all nodes that have
+        // one. This node must know its own Pods for that, or it would drop its share of clients.
         let can_spread = needs_pod && self.inventory.local_pods.is_some();
 
         for &vip in vips {
-            // If Services share the VIP, the obstacle that sorts first counts.
+            // Another Service that shares the VIP may have recorded an obstacle already. Any
+            // obstacle wins over none, and of two obstacles, the one that `Obstacle` declares first
+            // wins.
             let held = self.plan.vips.entry(vip).or_default();
             held.obstacle = [held.obstacle, obstacle].into_iter().flatten().min();
 
@@ -358,7 +366,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns what the owner should know about a Service that has its `vips`.
+    /// Returns what to tell the owner of a Service that has got its `vips`: that ready Pods are
+    /// missing or have returned, or else which of the Service's settings have no effect.
+    /// `inventory.has_pod` only has entries for VIPs that have lacked a ready Pod at some time.
     fn find_report(&self, applicant: &Applicant, vips: &[IpAddr]) -> Option<ServiceUpdate> {
         if applicant.service.needs_local_pod()
             && let Some(&has_pod) = vips.iter().find_map(|vip| self.inventory.has_pod.get(vip))
@@ -373,28 +383,32 @@ impl<'a> Planner<'a> {
         Some(ServiceUpdate::ReportLimits(applicant.key.clone(), limits))
     }
 
-    /// Sets the ports that all nodes with a Pod serve, for up to [`MAX_SPREAD_SERVICES`] VIPs.
+    /// Chooses up to [`MAX_SPREAD_SERVICES`] VIPs whose clients are spread over all nodes with a
+    /// Pod, and adds the ports of their Services to the plan. The candidates are sorted by age, so
+    /// the oldest Services win.
     fn spread_oldest_services(&mut self) {
-        let mut spread_vips = 0;
+        let mut spread_vip_count = 0;
         for candidate in &self.spread_candidates {
             debug_assert!(self.plan.holds(candidate.vip), "only held VIPs are candidates");
             let ports = &mut self.plan.vips.entry(candidate.vip).or_default().spread;
 
-            // A VIP that several Services share counts once.
-            let is_counted = !ports.is_empty();
-            if !is_counted && spread_vips >= MAX_SPREAD_SERVICES {
+            // If the VIP already has ports, they are from an older Service that shares the VIP.
+            // Adding more ports to such a VIP doesn't count against the limit.
+            let was_spread = !ports.is_empty();
+            if !was_spread && spread_vip_count >= MAX_SPREAD_SERVICES {
                 continue;
             }
 
             ports.extend(self.inventory.services[candidate.key].spread_ports());
             ports.sort_unstable();
-            if !is_counted && !ports.is_empty() {
-                spread_vips += 1;
+            if !was_spread && !ports.is_empty() {
+                spread_vip_count += 1;
             }
         }
     }
 
-    /// Clears the status of Services that have changed their type, and reports stuck deletions.
+    /// Plans to clear the status of Services that are no longer of type LoadBalancer, and to report
+    /// Services whose deletion is waiting for a cloud provider.
     fn clean_up_former_services(&mut self) {
         for (key, service) in &self.inventory.services {
             if !service.is_load_balancer() && self.inventory.is_ours_to_clear(service) {
@@ -413,8 +427,8 @@ impl<'a> Planner<'a> {
 impl ServiceInventory {
     /// Derives [`Self::of_other_classes`] from the Services.
     pub(crate) fn update_other_classes(&mut self) {
-        let balanced = self.services.values().filter(|service| service.is_load_balancer());
-        let others = balanced.filter(|service| !service.has_class(&self.classes));
+        let load_balancers = self.services.values().filter(|service| service.is_load_balancer());
+        let others = load_balancers.filter(|service| !service.has_class(&self.classes));
         self.of_other_classes = others.flat_map(KubernetesService::status_addresses).collect();
     }
 
@@ -480,7 +494,8 @@ impl ServiceInventory {
     fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, Refusal> {
         let Some(name) = service.pool() else { return Ok(None) };
 
-        // Naming a pool counts as a request for any of its addresses.
+        // Several ranges may have the same pool name. `requested_only` is cleared in the returned
+        // copies, because naming a pool counts as a request for any of its addresses.
         let pools = self.allowed.iter().filter(|pool| pool.name == name);
         let ranges: Vec<_> =
             pools.map(|pool| AddressRange { requested_only: false, ..pool.range }).collect();
@@ -490,8 +505,9 @@ impl ServiceInventory {
         Ok(Some(ranges))
     }
 
-    /// Returns the allowed part of the ConfigMap's ranges for a namespace. If there is none, returns
-    /// all allowed ranges.
+    /// Returns the ranges of `family` from which Services in `namespace` get VIPs. These are the
+    /// overlaps between kube-vip's own ranges (`self.allowed`) and the ranges that the ConfigMap
+    /// (`self.pools`) gives to the namespace. Without any overlap, all of kube-vip's ranges apply.
     fn ranges(&self, namespace: &str, family: IpFamily) -> Vec<AddressRange> {
         let allowed = self
             .allowed
@@ -517,12 +533,15 @@ impl ServiceInventory {
 
     /// Returns the addresses of `ranges` that Services can get without a request, the best first.
     fn addresses_by_preference(&self, ranges: &[AddressRange]) -> AddressIterator<'_> {
-        // This is lazy, because a range of IPv6 addresses is practically endless.
+        // The first choices are produced lazily, because a range of IPv6 addresses is practically
+        // endless. The ranges are copied, because the returned iterator outlives the slice.
         let first_choices = Vec::from(ranges)
             .into_iter()
             .flat_map(AddressRange::addresses)
             .filter(|address| !self.last_choices.contains_key(address));
 
+        // Last choices are addresses that were freed recently, or that another machine uses.
+        // Sorting by `why` puts the address first that has been free for longest.
         let mut last_choices = Vec::new();
         for (&address, &why) in &self.last_choices {
             if ranges.iter().any(|range| range.contains(address) && !range.requested_only) {
@@ -584,6 +603,7 @@ impl<'a> Allocations<'a> {
         let pool = pool.as_deref();
         let mut chosen = self.accept_requests(service, requested, kept, pool)?;
 
+        // For each IP family without a requested VIP, reuse a kept VIP, or else find a new one.
         let mut refusal = None;
         for family in service.ip_families() {
             if chosen.iter().any(|vip| family.contains(*vip)) {
@@ -601,6 +621,8 @@ impl<'a> Allocations<'a> {
             }
         }
 
+        // A family without a VIP is tolerated if the Service has a VIP of the other family and
+        // doesn't require both.
         let can_lack_a_family = !chosen.is_empty() && !service.requires_dual_stack();
         if let Some(refusal) = refusal
             && !can_lack_a_family
@@ -609,6 +631,7 @@ impl<'a> Allocations<'a> {
         }
         self.check_room(&chosen)?;
 
+        // Record the new VIPs as given. The kept VIPs were recorded earlier.
         for &vip in chosen.iter().filter(|vip| !kept.contains(vip)) {
             self.give(service, vip);
         }
@@ -627,7 +650,8 @@ impl<'a> Allocations<'a> {
             return Err(Refusal::OutsidePool(vip));
         }
 
-        // If one IP family is enough, ignore requests for a family that has no range.
+        // Drop the requested VIPs of an IP family for which no range is configured, provided that
+        // another requested VIP remains, and that the Service doesn't require both families.
         let can_serve_some =
             requested.iter().any(|vip| self.inventory.has_range_for(IpFamily::of(*vip)));
         if can_serve_some && !service.requires_dual_stack() {
@@ -692,7 +716,8 @@ impl<'a> Allocations<'a> {
             return None;
         }
 
-        // Ranges that are reserved for requests only count if there are no others.
+        // The Service hasn't requested an address, so skip the ranges that are reserved for
+        // requests (`requested_only`). As an exception, use them if all ranges are reserved.
         let are_all_reserved = ranges.iter().all(|range| range.requested_only);
         let usable = ranges.iter().filter(|range| are_all_reserved || !range.requested_only);
 
@@ -709,6 +734,8 @@ impl<'a> Allocations<'a> {
 
     /// Returns the best address in `ranges` that no Service has.
     fn find_free(&mut self, ranges: Vec<AddressRange>) -> Option<IpAddr> {
+        // `self.free` caches one iterator for each list of ranges, so that each search continues
+        // where the previous one has stopped.
         let candidates = self
             .free
             .entry(ranges)
@@ -725,15 +752,16 @@ impl<'a> Allocations<'a> {
         None
     }
 
-    /// Returns why `service` may not or can't join the Services that have `vip`.
+    /// Returns why `service` can't share `vip` with the Services that already have it: either a
+    /// permission is missing, or their ports or Pods conflict. `None` means that nothing objects.
     fn find_refusal(&self, service: &KubernetesService, vip: IpAddr) -> Option<Refusal> {
         let others = self.services.get(&vip)?;
 
         // Sharing a VIP across namespaces needs a permission. Otherwise the ports and Pods of one
         // owner's Service could disturb the VIP of another owner.
         for other in others {
-            let is_stranger = service.metadata.namespace != other.metadata.namespace;
-            if is_stranger && !self.inventory.can_share(service, other) {
+            let is_other_namespace = service.metadata.namespace != other.metadata.namespace;
+            if is_other_namespace && !self.inventory.can_share(service, other) {
                 return Some(Refusal::OtherNamespace(vip, other.key()));
             }
         }
@@ -749,7 +777,8 @@ impl<'a> Allocations<'a> {
                 return Some(Refusal::SamePort(vip, other.key(), port));
             }
 
-            // A VIP can only follow one set of Pods.
+            // The VIP of a Service that needs a local Pod moves to a node with such a Pod. Two such
+            // Services with different Pods could need the VIP on different nodes.
             let both_follow_pods = service.needs_local_pod() && other.needs_local_pod();
             if both_follow_pods && !service.has_same_pods(other) {
                 return Some(Refusal::OtherPods(vip, other.key()));

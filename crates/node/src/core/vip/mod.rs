@@ -36,9 +36,9 @@ const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
 const IN_USE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Pause before a node that has given way to a rival probes, if this node goes first.
-const FIRST_RIVAL_PAUSE: Duration = Duration::from_millis(500);
+const SHORT_RIVAL_PAUSE: Duration = Duration::from_millis(500);
 /// The pause if the rival goes first. It lets the rival finish its probe and its `gaining` hook.
-const SECOND_RIVAL_PAUSE: Duration = Duration::from_secs(6);
+const LONG_RIVAL_PAUSE: Duration = Duration::from_secs(6);
 
 /// How long a release waits until the clients' connections are reset. The resets are sent from the
 /// VIP, so they have to leave first. On an idle machine that takes less than a millisecond.
@@ -235,7 +235,7 @@ enum Timer {
     Stage,
     /// The obstacle ends.
     Obstacle(Obstacle),
-    /// The holder has borne the obstacle long enough, and it begins to count.
+    /// The holder has tolerated the obstacle long enough, and it begins to count.
     Patience(Obstacle),
 }
 
@@ -305,7 +305,7 @@ impl LocalVip {
         }
     }
 
-    /// Handles one event. The caller takes what follows from it out of [`Self::actions`].
+    /// Handles one input, and appends what has to be done to [`Self::actions`].
     pub(crate) fn handle(&mut self, input: VipInput, now: Instant) {
         match (input, self.stage) {
             (VipInput::Acquire { id, departure, longest_lease }, Stage::Idle) => {
@@ -327,6 +327,7 @@ impl LocalVip {
             }
             (VipInput::GiveWay(rival), Stage::Held) => self.give_way(rival, now),
             (VipInput::Probe, _) => {
+                // Forget the last host that has answered, so that only a new answer shows up.
                 self.tally.conflicting_mac = None;
                 self.actions.push(Action::Keeper(KeeperOrder::Probe));
             }
@@ -375,7 +376,7 @@ impl LocalVip {
 
     /// Returns true if the obstacle counts already, or if the holder still tolerates it until
     /// [`Timer::Patience`] expires.
-    fn has_or_bears(&self, obstacle: Obstacle) -> bool {
+    fn has_or_tolerates(&self, obstacle: Obstacle) -> bool {
         self.obstacles.contains_key(&obstacle)
             || self.timers.contains_key(&Timer::Patience(obstacle))
     }
@@ -387,8 +388,8 @@ impl LocalVip {
         }
     }
 
-    /// Runs the `gained` hook if this node holds the VIP, or `lost` if it is a standby. Does
-    /// nothing during a move, which ends with one of these hooks anyway.
+    /// Runs the hook for the VIP's current state: `gained` on the holder, or `lost` with an empty
+    /// hold on a standby. Does nothing during a move, which ends with one of these hooks anyway.
     pub(crate) fn repeat_hook(&mut self) {
         let action = match self.stage {
             Stage::Idle | Stage::Probing => Action::RunHook(Hook::Lost, Box::default()),
@@ -398,7 +399,7 @@ impl LocalVip {
         self.actions.push(action);
     }
 
-    /// Closes the connections that a lost VIP has left open.
+    /// Closes the clients' connections if they were kept open in case the VIP returns to this node.
     pub(crate) fn close_old_connections(&mut self) {
         if self.clients == Clients::Waiting {
             self.stop_serving();
@@ -408,7 +409,8 @@ impl LocalVip {
 
     // The way in.
 
-    /// Starts a hold, and decides whether the network has to be asked first.
+    /// Starts a hold, and either takes the VIP at once or first waits for a probe, which asks the
+    /// network whether another machine uses the address.
     ///
     /// docs/safety.md: "A node only takes a VIP that had a holder a moment ago, or for which no host
     /// answers".
@@ -424,11 +426,14 @@ impl LocalVip {
             reason,
             left_at: now - ago,
         });
+        // A holder that has vanished may have kept the VIP for up to a lease after `left_at`.
         let was_just_held = previous
             .as_ref()
             .is_some_and(|previous| now < previous.left_at + longest_lease + FREE_TIME);
         self.hold = Hold { id, previous, ..Hold::default() };
 
+        // Skip the probe if a node of this cluster had the VIP a moment ago, so that a failover
+        // isn't delayed. No outside machine is expected to have taken the address in that time.
         if was_just_held && !self.must_probe {
             self.take();
             return;
@@ -437,8 +442,9 @@ impl LocalVip {
         match self.probe {
             // A probe is under way: wait for its end.
             Probe::Unanswered(end) if now < end => self.enter(Stage::Probing, Some(end)),
-            // A probe has just ended without an answer.
+            // A probe has ended without an answer so recently that the VIP still counts as free.
             Probe::Unanswered(end) if now < end + FREE_TIME => self.take(),
+            // There is no usable result, so order a new probe.
             _ => {
                 self.probe = Probe::Ordered;
                 self.actions.push(Action::Keeper(KeeperOrder::Probe));
@@ -447,7 +453,8 @@ impl LocalVip {
         }
     }
 
-    /// Goes on with a VIP that is known to be free: runs `gaining`, and then adds the VIP.
+    /// Begins to take a VIP that no other machine uses. If the VIP has hooks, `gaining` runs first,
+    /// and the VIP is added when that hook has ended. Otherwise the VIP is added at once.
     fn take(&mut self) {
         debug_assert!(self.stage.is_standby(), "a hold takes its VIP only once");
         self.must_probe = false;
@@ -478,6 +485,8 @@ impl LocalVip {
         self.enter(Stage::Adding, None);
     }
 
+    /// Handles the keeper's report that the VIP is on its interface. `took` is the time that the
+    /// keeper needed to add the VIP.
     fn on_added(&mut self, took: Duration, now: Instant) {
         self.enter(Stage::Held, None);
         self.hold.added_at = Some(now);
@@ -488,6 +497,8 @@ impl LocalVip {
         self.actions.push(Action::Log(LogEvent::Held { took }));
         self.run_hook(Hook::Gained);
 
+        // If the VIP returns without another node having held it, tell the history for how long and
+        // why the VIP didn't answer.
         let silence = self.silent_since.take().map(|(since, why)| (now - since, why));
         self.actions.push(Action::RecordArrival(self.hold.clone().into(), silence));
     }
@@ -502,17 +513,18 @@ impl LocalVip {
         self.actions.push(Action::Log(LogEvent::GivingWay(rival.mac)));
         self.tally.conflicting_mac = Some(rival.mac);
 
-        // Only a new probe can show that the rival has gone.
+        // Require a new probe before taking the VIP again, to find out whether the rival has gone.
         self.must_probe = true;
         self.probe = Probe::Void;
 
-        // The rival may give way, too. Different pauses keep both from taking the VIP again at
-        // once.
-        let pause = if rival.goes_first { SECOND_RIVAL_PAUSE } else { FIRST_RIVAL_PAUSE };
+        // The rival may give way too, and the two must not take the VIP again at the same time. If
+        // the rival goes first, this node therefore waits longer.
+        let pause = if rival.goes_first { LONG_RIVAL_PAUSE } else { SHORT_RIVAL_PAUSE };
         self.obstruct_until(Obstacle::AddressConflict, now + pause);
     }
 
-    /// Begins to give up the VIP. The loss of the quorum also cuts short a release that is under way.
+    /// Begins to give up the VIP. A regular release runs the `losing` hook, resets the load
+    /// balancer's clients, and then removes the VIP.
     fn release(&mut self, release: Release, now: Instant) {
         if matches!(self.stage, Stage::Idle | Stage::Removing) {
             return;
@@ -521,12 +533,14 @@ impl LocalVip {
         if matches!(self.stage, Stage::Probing | Stage::Gaining) {
             // The keeper has no order to add the VIP yet, so there is nothing to remove.
             self.hold.release = Some(release);
-            self.finish();
+            self.end_hold();
             return;
         }
 
         self.actions.push(Action::Log(LogEvent::Releasing(release.clone())));
         self.hold.release = Some(release);
+        // Without a quorum, another node may soon take the VIP. Remove the VIP at once, even if a
+        // regular release is already under way.
         if self.hold.has_lost_quorum() {
             self.remove();
             return;
@@ -544,8 +558,9 @@ impl LocalVip {
         }
     }
 
-    /// Resets the load balancer's clients, and then removes the VIP. Without a link no reset would
-    /// arrive, so the connections stay open.
+    /// Resets the connections of the load balancer's clients. The VIP is removed when the stage
+    /// `Resetting` ends. If there are no clients, or no link over which a reset could reach them,
+    /// the VIP is removed at once instead.
     fn reset_clients(&mut self, now: Instant) {
         if self.has_link() && self.clients != Clients::None {
             self.stop_serving();
@@ -568,6 +583,8 @@ impl LocalVip {
         debug_assert!(self.hold.release.is_some(), "only a released hold removes its VIP");
 
         let hold = self.hold.id;
+        // Both orders remove the VIP. `Expire` leaves the clients' connections open, because this
+        // node may get the VIP back when the quorum returns.
         let order = if self.hold.has_lost_quorum() {
             KeeperOrder::Expire { hold }
         } else {
@@ -577,7 +594,8 @@ impl LocalVip {
         self.enter(Stage::Removing, None);
     }
 
-    /// Ends the hold, now that the VIP is gone from this machine.
+    /// Ends the hold, now that the VIP is gone from this machine. `took` is how long the removal
+    /// took.
     fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
         // If this node hasn't ordered the removal, fill in a reason for it. The keeper removes a
         // VIP by itself when the deadline passes, or when it can't keep the VIP.
@@ -591,21 +609,24 @@ impl LocalVip {
             let held_for = now - added_at;
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for }));
 
+            // Record when the outage began: when the link was lost, or else when the removal
+            // started.
             self.hold.ended_without_link_since = self.link_lost_at;
             let last_answered_at = self.link_lost_at.unwrap_or(now - took);
             self.silent_since = Some((last_answered_at, self.explain_silence(why)));
+            // If no other node has the VIP, `holder.since` says since when nobody has had it.
             if self.holder.node.is_none() {
                 self.holder.since = now;
             }
         }
 
         self.keep_or_close_connections(why);
-        // The keeper has read a configuration without this VIP. Don't take the VIP again while this
-        // process catches up with that reload.
+        // `NotConfigured` means that the keeper has reloaded a configuration without this VIP. In
+        // that case, don't take the VIP again until this process has had time to reload too.
         if why == RemovalReason::NotConfigured {
             self.obstruct_until(Obstacle::Refused, now + KEEPER_RELOAD_TIME);
         }
-        self.finish();
+        self.end_hold();
     }
 
     /// Returns the cause that the history gives for the outage after this removal.
@@ -621,32 +642,42 @@ impl LocalVip {
         }
     }
 
-    /// After a removal, keeps the clients' connections only if the VIP may come straight back.
+    /// Decides what happens to the connections of the load balancer's clients after the VIP was
+    /// removed. They stay open if the VIP was lost by accident and no other node has it, because
+    /// they can continue if the VIP returns.
     fn keep_or_close_connections(&mut self, why: RemovalReason) {
         let had_clients = self.hold.added_at.is_some() && self.clients == Clients::Served;
-        let is_given_up = why.ends_connections() && self.has_link();
-        if had_clients && !is_given_up {
+        // `ends_connections` is true if this node has given the VIP up. But if the link is down,
+        // the node had no choice, and the VIP may return together with the link.
+        let is_deliberate = why.ends_connections() && self.has_link();
+        if had_clients && !is_deliberate {
             self.clients = Clients::Waiting;
         } else {
             self.stop_serving();
         }
 
+        // If another node already has the VIP, no connection can continue here. Close all waiting
+        // connections, including any that were marked as waiting just above.
         if self.holder.node.is_some() {
             self.close_old_connections();
         }
     }
 
-    /// Tells the source of the hold that the VIP isn't on this machine, so another node may have it.
-    fn finish(&mut self) {
+    /// Ends the hold and makes the VIP idle. Tells the source that has granted the hold that the
+    /// VIP isn't on this machine, so that another node may have it.
+    fn end_hold(&mut self) {
         debug_assert!(self.stage != Stage::Idle, "a hold ends only once");
 
-        // A holder tolerates some obstacles for a while, such as a lost link. They count from now
-        // on, unless the hold has only ended for lack of a quorum and may soon resume.
+        // A holder tolerates some obstacles for a while, such as a lost link. Stop tolerating them
+        // now that this node is no holder any more. The exception is a hold that has ended for lack
+        // of a quorum, because this node may get the VIP back soon.
         let may_resume = self.hold.has_lost_quorum();
         if !may_resume {
-            self.end_patience();
+            self.stop_tolerating_obstacles();
         }
 
+        // Run `lost` only if this hold got past the probe. Before that, no hook has run whose work
+        // `lost` would have to undo.
         if !self.stage.is_standby() {
             self.run_hook(Hook::Lost);
         }
@@ -664,7 +695,8 @@ impl LocalVip {
             self.tally.conflicting_mac = None;
             self.obstacles.remove(&Obstacle::AddressConflict);
 
-            // This node's last hold can't be resumed any more.
+            // The other node serves the VIP now. That ends the outage that began when this node
+            // lost the VIP, and connections that were kept open here can't continue.
             self.silent_since = None;
             self.close_old_connections();
         }
@@ -674,6 +706,7 @@ impl LocalVip {
         }
 
         if let Some(node) = &holder {
+            // The VIP has a new holder in this cluster, so the next failover needs no probe.
             self.must_probe = false;
 
             // Log only the first holder. The history logs every later move.
@@ -685,11 +718,13 @@ impl LocalVip {
         self.holder = OtherHolder { node: holder, since: now };
     }
 
-    /// Returns true if the keeper was ordered to add the VIP, and `hold` is no older than that order.
+    /// Returns true if a keeper's report about `hold` concerns the current hold: the id isn't that
+    /// of an earlier hold, and the keeper has been ordered to add the VIP.
     fn is_current(&self, hold: HoldId) -> bool {
         hold >= self.hold.id && self.stage >= Stage::Adding
     }
 
+    /// Handles the keeper's report about this VIP. Reports about earlier holds are ignored.
     fn on_report(&mut self, report: KeeperReport, now: Instant) {
         match report {
             KeeperReport::Held { hold, took }
@@ -710,7 +745,7 @@ impl LocalVip {
                 self.actions.push(Action::Log(LogEvent::Link { up }));
             }
             KeeperReport::OwnAddress { missing } => {
-                self.set_bearable_obstacle(Obstacle::NoAddress, missing, now)
+                self.set_tolerable_obstacle(Obstacle::NoAddress, missing, now)
             }
             KeeperReport::InterfaceChosen(name) => self.on_interface_chosen(name),
             KeeperReport::Foreign { present } => self.on_foreign_copy(present),
@@ -742,6 +777,8 @@ impl LocalVip {
         self.actions.push(Action::Log(LogEvent::Foreign { present }));
     }
 
+    /// Records which interface the keeper has chosen for the VIP. The keeper's first choice is only
+    /// stored. A later change is also logged and reported to the hooks.
     fn on_interface_chosen(&mut self, name: InterfaceName) {
         let Some(old) = self.chosen_interface.replace(name) else { return };
         if old == name {
@@ -756,9 +793,10 @@ impl LocalVip {
         }
     }
 
-    /// Backs off after the keeper has refused the VIP.
+    /// Handles the keeper's refusal to add the VIP, by setting an obstacle that keeps this node
+    /// from trying again for a while.
     ///
-    /// A refusal doesn't end the hold: the VIP may be on this machine until its removal is reported.
+    /// The hold doesn't end here, but only when the keeper reports that the VIP is removed.
     fn on_refused(&mut self, why: RefusalReason, now: Instant) {
         self.actions.push(Action::Log(LogEvent::Refused(why)));
         let pause = match why {
@@ -773,6 +811,7 @@ impl LocalVip {
 
     /// Starts the wait for answers, now that the keeper has sent the probe.
     fn on_probing(&mut self, now: Instant) {
+        // If a host has claimed the VIP before, wait longer before concluding that it has gone.
         let was_answered_before = self.tally.conflicting_mac.is_some();
         let wait = if was_answered_before { LONG_PROBE_TIME } else { PROBE_TIME };
         let end = now + wait;
@@ -780,6 +819,7 @@ impl LocalVip {
         // The probe only counts if the interface has a link. Otherwise no answer could arrive, and
         // the VIP would wrongly seem free.
         self.probe = if self.has_link() { Probe::Unanswered(end) } else { Probe::Void };
+        // If a hold is waiting for this probe, enter its stage again to move the timeout to `end`.
         if self.stage == Stage::Probing {
             self.enter(Stage::Probing, Some(end));
         }
@@ -787,15 +827,16 @@ impl LocalVip {
 
     /// Handles a frame in which another host says that it has the VIP.
     fn on_claimed(&mut self, mac: MacAddress, now: Instant) {
-        // After this claim, the last probe no longer shows that the VIP is free. A probe that is
-        // ordered but not yet sent stays valid, because the claim can't be an answer to it.
+        // Void the last probe, which no longer shows that the VIP is free. The exception is a probe
+        // that the keeper hasn't sent yet (`Ordered`), because its result is still to come.
         if self.probe != Probe::Ordered {
             self.probe = Probe::Void;
         }
 
         if self.stage == Stage::Probing && self.probe == Probe::Void {
-            // Leave the VIP alone for a while. It is granted to this node and to no other, so the
-            // host that has answered must be outside the cluster.
+            // The host has answered the probe that this node sent before taking the VIP. Don't take
+            // the VIP for a while: the cluster has granted it to this node, so the host must be an
+            // outside machine that uses the same address.
             self.tally.conflicting_mac = Some(mac);
             self.obstruct_until(Obstacle::AddressConflict, now + IN_USE_PAUSE);
         } else if self.is_held() {
@@ -807,20 +848,25 @@ impl LocalVip {
                 self.actions.push(Action::Log(LogEvent::Conflict(mac)));
             }
         } else if self.holder.node.is_none() {
+            // No node is known to hold the VIP, so remember the host as a possible conflict.
             self.tally.conflicting_mac = Some(mac);
         }
     }
 
+    /// Handles all timers of this VIP that are due.
     fn on_timeout(&mut self, now: Instant) {
         while let Some((&timer, _)) = self.timers.iter().find(|(_, at)| **at <= now) {
             self.timers.remove(&timer);
             match timer {
+                // A temporary obstacle has expired.
                 Timer::Obstacle(obstacle) => {
                     self.obstacles.remove(&obstacle);
                 }
+                // The holder has tolerated this obstacle long enough, so it counts from now on.
                 Timer::Patience(obstacle) => {
                     self.obstacles.insert(obstacle, Scope::Always);
                 }
+                // Resetting the clients takes too long. Remove the VIP without waiting further.
                 Timer::Stage if self.stage == Stage::Resetting => self.remove(),
                 // `Probing` is the only other stage that has a timer.
                 Timer::Stage => self.on_probe_ended(now),
@@ -828,22 +874,26 @@ impl LocalVip {
         }
     }
 
-    /// Takes the VIP if the probe has shown that it is free.
+    /// Handles the timeout of the stage `Probing`. Takes the VIP if no host has answered the probe,
+    /// and the probe has ended less than [`FREE_TIME`] ago.
     fn on_probe_ended(&mut self, now: Instant) {
         debug_assert_eq!(self.stage, Stage::Probing);
 
         match self.probe {
             Probe::Unanswered(end) if now < end + FREE_TIME => self.take(),
-            // The keeper hasn't even confirmed the order.
+            // The keeper hasn't reported sending the probe, so it seems to be frozen. Leave the VIP
+            // to other nodes for as long as after a first refusal by the keeper.
             Probe::Ordered => {
                 self.obstruct_until(Obstacle::FrozenKeeper, now + *REFUSAL_BACKOFF.start())
             }
-            // The result is too old, a host has answered, or the link has failed.
-            Probe::Unanswered(_) | Probe::Void => self.finish(),
+            // End the hold without taking the VIP. Either the result is too old to trust, or the
+            // probe is void because a host has answered or the link has changed.
+            Probe::Unanswered(_) | Probe::Void => self.end_hold(),
         }
     }
 
-    /// Begins a stage, which ends by itself at `end`.
+    /// Switches to `stage`, and replaces the stage's timer. If `end` is `None`, there is no
+    /// timeout.
     fn enter(&mut self, stage: Stage, end: Option<Instant>) {
         if stage != self.stage {
             log::debug!("{}: stage {stage:?}: {}", self.settings.address, stage.describe());
@@ -860,8 +910,8 @@ impl LocalVip {
     ///
     /// On a standby, the obstacle counts at once. On the holder, it only counts after
     /// `settings.patience`, so that a short interruption doesn't move the VIP.
-    fn set_bearable_obstacle(&mut self, obstacle: Obstacle, is_there: bool, now: Instant) {
-        if is_there == self.has_or_bears(obstacle) {
+    fn set_tolerable_obstacle(&mut self, obstacle: Obstacle, is_there: bool, now: Instant) {
+        if is_there == self.has_or_tolerates(obstacle) {
             return;
         }
 
@@ -875,17 +925,18 @@ impl LocalVip {
         }
     }
 
+    /// Handles the news that the VIP's interface has lost or regained its link.
     fn on_link_changed(&mut self, is_up: bool, now: Instant) {
-        // A probe or its answer may have been lost with the link.
+        // Void the last probe, because the probe or an answer may be lost while the link is down.
         self.probe = Probe::Void;
-        self.set_bearable_obstacle(Obstacle::NoLink, !is_up, now);
+        self.set_tolerable_obstacle(Obstacle::NoLink, !is_up, now);
         if !is_up {
             self.link_lost_at = Some(now);
             return;
         }
 
-        // The link is back. If this node has kept the VIP meanwhile, record the outage here,
-        // because no move will show it in the history.
+        // The link is back. If this node still holds the VIP, add the time without a link to the
+        // history as an outage. An outage that has moved the VIP is recorded with the move instead.
         let lost_at = self.link_lost_at.take();
         if let Some(since) = lost_at
             && self.stage == Stage::Held
@@ -896,7 +947,7 @@ impl LocalVip {
 
     /// Makes the obstacles that this node has tolerated as the holder count at once, without
     /// waiting for their [`Timer::Patience`].
-    fn end_patience(&mut self) {
+    fn stop_tolerating_obstacles(&mut self) {
         for timer in self.timers.keys() {
             if let Timer::Patience(obstacle) = timer {
                 self.obstacles.insert(*obstacle, Scope::Always);
