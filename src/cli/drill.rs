@@ -43,7 +43,7 @@ pub(crate) fn run(args: &DrillArgs) -> Outcome {
     let mut faults = Vec::new();
     for plan in query_drill_plans(&config.control_socket, args.vip)? {
         // Kubernetes may have thousands of Services, so their VIPs are left out by default.
-        let is_in_file = config.vips.iter().any(|vip| vip.address == plan.address);
+        let is_in_file = config.vips.iter().any(|vip| vip.address == plan.vip);
         let is_of_service = config.services.is_some() && !is_in_file;
         if is_of_service && args.vip.is_none() {
             continue;
@@ -110,7 +110,7 @@ struct Observations {
 
 impl VipDrill {
     fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, Failure> {
-        let DrillPlan { address: vip, holder, others, .. } = plan;
+        let DrillPlan { vip, holder, others, .. } = plan;
         let vip_config = config.vips.iter().find(|listed| listed.address == vip);
         let vip_config = vip_config.ok_or_else(|| {
             format!(
@@ -266,7 +266,7 @@ impl VipDrill {
         }
 
         // Requests of this machine to itself pass no firewall, so another machine asks, too.
-        let command = ControlCommand::AskAsClient { address: self.vip, port: self.port };
+        let command = ControlCommand::AskAsClient { vip: self.vip, port: self.port };
         send_command(&self.socket, command).map(drop).map_err(|reason| {
             format!(
                 "while {node} has {}, {reason}. Check the service and the firewall there",
@@ -294,7 +294,7 @@ impl VipDrill {
             return Ok(None);
         }
 
-        let command = ControlCommand::Handover { address: Some(self.vip), to: Some(to.to_owned()) };
+        let command = ControlCommand::Handover { vip: Some(self.vip), to: Some(to.to_owned()) };
         Ok(Some(send_command(&self.socket, command)?))
     }
 

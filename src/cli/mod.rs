@@ -110,7 +110,7 @@ fn run_command(command: CliCommand) -> Outcome {
         CliCommand::Start(args) => start::run(&args),
         CliCommand::Status(args) => control::show_status(&args),
         CliCommand::Handover(args) => {
-            send_command(args.config, ControlCommand::Handover { address: args.vip, to: args.to })
+            send_command(args.config, ControlCommand::Handover { vip: args.vip, to: args.to })
         }
         CliCommand::Drill(args) => drill::run(&args),
         CliCommand::Cordon(args) => {

@@ -419,7 +419,7 @@ fn read_keeper_config(
 
     let setup = Setup::new(resolved.config, Vec::new());
     let mut allowed = node::keeper_config(&setup.config, &setup.inventory);
-    allowed.addresses.extend(setup.read_service_vips(VipList::Current));
+    allowed.vips.extend(setup.read_service_vips(VipList::Current));
     Some(allowed)
 }
 
@@ -440,7 +440,7 @@ pub(crate) fn clean_up(args: &CleanupArgs) -> Outcome {
     };
 
     let own = node::keeper_config(&config, &Inventory::from_file(&config, Vec::new()));
-    let report = keeper::remove_leftovers(&own.addresses, &own.state_file, keeps_spread)?;
+    let report = keeper::remove_leftovers(&own.vips, &own.state_file, keeps_spread)?;
 
     let mut lines = describe_cleanup(report);
     if lines.is_empty() {

@@ -51,7 +51,7 @@ pub fn config_for(addresses: Vec<InterfaceVip>) -> KeeperConfig {
         text: String::new(),
         has_services: false,
         old_services: Vec::new(),
-        addresses,
+        vips: addresses,
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),
         peers: None,
@@ -118,7 +118,7 @@ impl KeeperProcess {
                 Self {
                     pid: child,
                     link,
-                    vip: spec.addresses[0].address,
+                    vip: spec.vips[0].address,
                     fenced: false,
                     holding: BTreeMap::new(),
                     length: spec.max_hold,
@@ -152,7 +152,7 @@ impl KeeperProcess {
     /// [`Self::start`] without a child process. Waits for the links and the fence.
     pub fn up(spec: &KeeperConfig, prepare: impl FnOnce()) -> Self {
         let mut k = Self::start(spec, false, prepare);
-        let mut missing: BTreeSet<_> = spec.addresses.iter().map(|place| place.address).collect();
+        let mut missing: BTreeSet<_> = spec.vips.iter().map(|place| place.address).collect();
         let mut has_fence_report = false;
         while !(missing.is_empty() && has_fence_report) {
             match k.report(patient(Duration::from_secs(10))) {

@@ -84,8 +84,12 @@ fn write(old: &[Table], new: &[Table]) {
 #[needs(Namespaces, Root, NfTables)]
 fn the_kernel_has_the_rules_in_the_checked_files() {
     let (address, redirected_to) = (ip(false, 9), Some(ip(false, 1)));
-    let ending =
-        EndingConnections { address, is_present: true, redirected_to, lasting_ports: vec![80] };
+    let ending = EndingConnections {
+        vip: address,
+        is_present: true,
+        redirected_to,
+        lasting_ports: vec![80],
+    };
     for (name, tables) in [
         ("fence", fence(Vec::new(), &[address])),
         ("fence-with-spread-and-services", fence(vec![(address, vec![HTTP])], &[ip(true, 9)])),

@@ -319,7 +319,7 @@ fn cleanup_is_refused_while_a_keeper_runs() {
     network();
     let mut k = start_keeper(VIP);
     k.expect_held(A);
-    let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false)
+    let e = keeper::remove_leftovers(&spec(VIP).vips, &spec(VIP).state_file, false)
         .expect_err("a keeper runs");
     assert_eq!(e.kind, KeeperOpenErrorKind::OtherKeeper);
     // the attempts took a while, and nothing renewed the first keeper's hold meanwhile
@@ -345,7 +345,7 @@ fn clear_errors_before_anything_is_touched() {
     );
     capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty())
         .expect("dropping is allowed");
-    let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false);
+    let e = keeper::remove_leftovers(&spec(VIP).vips, &spec(VIP).state_file, false);
     assert!(e.is_ok(), "nothing to remove needs no permissions: {e:?}");
     let lock = keeper::lock_vip(VIP.parse().expect("an address")).map_err(|e| e.kind());
     assert_eq!(lock.err(), Some(ErrorKind::PermissionDenied), "nobody else can stand in the way");
@@ -368,8 +368,8 @@ fn only_leftover_addresses_are_removed() {
     add_leftover(VIP, "v0");
     add_leftover(VIP, "d0");
     add_leftover("10.9.0.101", "v0");
-    let report = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false)
-        .expect("cleanup");
+    let report =
+        keeper::remove_leftovers(&spec(VIP).vips, &spec(VIP).state_file, false).expect("cleanup");
     assert_eq!(report.removed, ["10.9.0.100/32 on v0", "10.9.0.100/32 on d0"]);
     assert_eq!(report.foreign, ["10.9.0.100/24 on v0"]);
     let left = sh("ip -o -4 addr show | awk '{print $2, $4}' | sort");

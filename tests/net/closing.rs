@@ -102,7 +102,7 @@ fn both_ends_notice(method: ClosingMethod) {
         let mut closer = ConnectionCloser::open(Some(method), &mut nft).expect("it is supported");
         for (address, own) in [(vip4, own4), (vip6, own6)] {
             let ending = EndingConnections {
-                address,
+                vip: address,
                 is_present: true,
                 redirected_to: Some(own),
                 lasting_ports: Vec::new(),

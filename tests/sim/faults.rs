@@ -474,7 +474,7 @@ impl World {
                 since: kube_vip_sys::runtime::now(),
             };
             let service =
-                FailingCheck { address: address_of(vip), obstacle: Obstacle::HealthCheck, result };
+                FailingCheck { vip: address_of(vip), obstacle: Obstacle::HealthCheck, result };
             node.set_health(HealthSummary { failing: vec![service], ..HealthSummary::default() });
         });
         self.begin(ActiveFault::Service { node }, lasts);

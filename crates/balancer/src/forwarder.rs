@@ -256,7 +256,7 @@ impl Forwarder {
                 let is_affected = socket.vip.is_none_or(|bound| bound == vip);
                 if is_affected {
                     failing.push(FailingCheck {
-                        address: vip,
+                        vip,
                         obstacle: Obstacle::NoListener,
                         result: CheckResult::Fails { reason: socket.reason.clone(), since },
                     });

@@ -30,7 +30,7 @@ pub type FailingChecks = Vec<FailingCheck>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailingCheck {
     /// The VIP.
-    pub address: IpAddr,
+    pub vip: IpAddr,
     /// The kind of failure, which decides how much it counts against this node.
     pub obstacle: Obstacle,
     /// How certain the failure is.
@@ -239,7 +239,7 @@ impl VipCheck {
             None => return None,
         };
         let obstacle = if self.strict { Obstacle::StrictCheck } else { Obstacle::HealthCheck };
-        Some(FailingCheck { address: self.vip, obstacle, result })
+        Some(FailingCheck { vip: self.vip, obstacle, result })
     }
 }
 

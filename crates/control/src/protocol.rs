@@ -87,7 +87,7 @@ pub enum ControlCommand {
     /// Move a VIP to another node.
     Handover {
         /// `None`: the only VIP.
-        address: Option<IpAddr>,
+        vip: Option<IpAddr>,
         /// `None`: the best other node.
         to: Option<NodeId>,
     },
@@ -119,7 +119,7 @@ pub enum ControlCommand {
     /// Have a node that doesn't hold a VIP try to reach it, as a client would.
     AskAsClient {
         /// The VIP.
-        address: IpAddr,
+        vip: IpAddr,
         /// `None`: the VIP's known ports.
         port: Option<u16>,
     },
@@ -159,8 +159,8 @@ impl ControlCommand {
     /// Describes the command in one line, for the log.
     pub fn describe(&self) -> String {
         match self {
-            Self::Handover { address, to } => {
-                format!("handover{}{}", optional_word(" ", address), optional_word(" to ", to))
+            Self::Handover { vip, to } => {
+                format!("handover{}{}", optional_word(" ", vip), optional_word(" to ", to))
             }
             Self::Cordon { node, force } => {
                 let flag = if *force { " --force" } else { "" };
@@ -188,7 +188,7 @@ mod tests {
     fn only_complete_messages_can_be_decoded() {
         let long = NodeId::new(&"a".repeat(64)).expect("the longest name");
         let question =
-            ControlRequest::Command(ControlCommand::Handover { address: None, to: Some(long) });
+            ControlRequest::Command(ControlCommand::Handover { vip: None, to: Some(long) });
         let bytes = encode_message(&question);
         assert!(bytes.len() as u64 <= MAX_CONTROL_REQUEST_BYTES);
         assert_eq!(decode_message(&bytes), Some(question));

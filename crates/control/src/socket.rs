@@ -489,11 +489,11 @@ mod tests {
         let talk = executor.run(async {
             let silent = UnixStream::connect(&path).expect("it listens");
             let other = path.clone();
-            let move_it = ControlCommand::Handover { address: None, to: Some(2.into()) };
+            let move_it = ControlCommand::Handover { vip: None, to: Some(2.into()) };
             let result = smol::unblock(move || send_command(&other, move_it));
             assert_eq!(
                 begins.recv().await,
-                Ok(ControlCommand::Handover { address: None, to: Some(2.into()) })
+                Ok(ControlCommand::Handover { vip: None, to: Some(2.into()) })
             );
             let other = path.clone();
             let shown = smol::unblock(move || query_status(&other, OutputFormat::Table)).await;

@@ -26,7 +26,7 @@ pub struct KeeperConfig {
     /// The text of the file that all this comes from. The keeper only passes it to [`ReadConfig`].
     pub text: String,
     /// The VIPs: at most [`super::MAX_KEEPER_VIPS`].
-    pub addresses: Vec<InterfaceVip>,
+    pub vips: Vec<InterfaceVip>,
     /// Maximum duration of a hold.
     pub max_hold: Duration,
     /// File for the ownership record, which only kernels before 5.18 need.

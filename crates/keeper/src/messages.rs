@@ -365,7 +365,7 @@ pub struct SpreadReport {
     /// The [`SpreadState::version`] of the kernel's rules.
     pub version: u64,
     /// One result for each VIP with `spread`.
-    pub addresses: Vec<SpreadResult>,
+    pub vips: Vec<SpreadResult>,
     /// How well this node reaches the servers, by their node addresses.
     pub contacts: Vec<(IpAddr, Contact)>,
 }
@@ -374,7 +374,7 @@ pub struct SpreadReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadResult {
     /// The VIP.
-    pub address: IpAddr,
+    pub vip: IpAddr,
     /// This node's address in the VIP's network, if the rules work.
     pub node_address: Option<IpAddr>,
     /// The OS error number if the kernel has refused the rules, otherwise 0.

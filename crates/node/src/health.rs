@@ -53,7 +53,7 @@ impl Health {
             };
 
             // If several health checks cause one obstacle, the wider scope wins.
-            let of_vip = by_vip.entry(failing.address).or_default();
+            let of_vip = by_vip.entry(failing.vip).or_default();
             let widest_scope = of_vip.entry(failing.obstacle).or_insert(scope);
             *widest_scope = scope.max(*widest_scope);
         }
@@ -95,7 +95,7 @@ impl Health {
             .summary
             .failing
             .iter()
-            .filter(|check| check.address == vip && check.obstacle == obstacle);
+            .filter(|check| check.vip == vip && check.obstacle == obstacle);
         let messages: BTreeSet<&str> = checks
             .map(|check| match &check.result {
                 CheckResult::Pending => "not checked yet",
@@ -130,7 +130,7 @@ impl Health {
     }
 
     fn find_failed_check(&self, vip: IpAddr) -> Option<Failure> {
-        for check in self.summary.failing.iter().filter(|check| check.address == vip) {
+        for check in self.summary.failing.iter().filter(|check| check.vip == vip) {
             if let CheckResult::Fails { reason, since } = &check.result {
                 let cause = Cause { obstacle: check.obstacle, detail: Some(reason.clone()) };
                 return Some(Failure { cause, since: *since, balancer: None });

@@ -108,7 +108,7 @@ pub fn keeper_config(config: &Config, inventory: &Inventory) -> KeeperConfig {
     });
     KeeperConfig {
         text: config.text.to_string(),
-        addresses: inventory.vips.iter().map(keeper_vip).collect(),
+        vips: inventory.vips.iter().map(keeper_vip).collect(),
         max_hold: hold_time(inventory.longest_lease),
         // The keeper records its VIPs in this file. A reboot removes the VIPs, so the file lies
         // next to the control socket, in a directory that a reboot clears too.

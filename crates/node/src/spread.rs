@@ -126,7 +126,7 @@ impl Spread {
             log_servers(state, &mut logged_lines);
 
             // Without a spread VIP in the Raft log or the kernel, no periodic check is needed.
-            let is_unused = state.tables.is_empty() && work.report.borrow().addresses.is_empty();
+            let is_unused = state.tables.is_empty() && work.report.borrow().vips.is_empty();
             if is_unused {
                 node.next_change().await;
             } else {
@@ -203,7 +203,7 @@ impl Spread {
         let me = &self.node.me;
         let report = self.work.report.borrow();
         let new_vips = configured.iter().copied().filter(|vip| state.table(*vip).is_none());
-        let known_vips = state.tables.iter().map(|table| table.address);
+        let known_vips = state.tables.iter().map(|table| table.vip);
 
         // Plan on a scratch copy of the state. Only the resulting `changes` are used.
         let mut planned = state.clone();
@@ -256,7 +256,7 @@ impl Spread {
         });
         let takes_clients = has_service && !is_hindered && !self.work.is_draining.get();
 
-        let in_kernel = report.addresses.iter().find(|result| result.address == vip);
+        let in_kernel = report.vips.iter().find(|result| result.vip == vip);
         VipFacts {
             address: vip,
             node_address: in_kernel.and_then(|result| result.node_address),
@@ -320,7 +320,7 @@ impl Spread {
         let applied = self.node.wait_until(|| {
             let report = self.work.report.borrow();
             // A kernel without any spread VIP has no slots to update.
-            report.version >= version || report.addresses.is_empty()
+            report.version >= version || report.vips.is_empty()
         });
         let _ = runtime::timeout(CONFIRM_TIMEOUT, applied).await;
     }
@@ -370,7 +370,7 @@ impl Spread {
 
         let report = self.work.report.borrow();
         let counts =
-            report.addresses.iter().filter_map(|result| result.busy).map(|busy| busy.connections);
+            report.vips.iter().filter_map(|result| result.busy).map(|busy| busy.connections);
         let left = self.node.config().drain_timeout.saturating_sub(now() - since);
         Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
     }
@@ -378,13 +378,13 @@ impl Spread {
     /// Returns true if the node gets new clients of the VIP, whether or not it is the holder.
     pub(crate) fn has_share(&self, vip: IpAddr, node: &NodeId) -> bool {
         self.any_table(&|table| {
-            table.address == vip && table.server(node).is_some_and(|server| server.owned != 0)
+            table.vip == vip && table.server(node).is_some_and(|server| server.owned != 0)
         })
     }
 
     /// Returns true if some node is ready for the clients that the holder of the VIP passes on.
     pub(crate) fn has_open_server(&self, vip: IpAddr) -> bool {
-        self.any_table(&|table| table.address == vip && table.servers.iter().any(Server::is_open))
+        self.any_table(&|table| table.vip == vip && table.servers.iter().any(Server::is_open))
     }
 
     pub(crate) fn servers(&self, vip: IpAddr) -> Vec<ServerStatus> {
@@ -414,7 +414,7 @@ impl Spread {
         }
 
         let report = self.work.report.borrow();
-        let in_kernel = report.addresses.iter().find(|result| result.address == vip.address);
+        let in_kernel = report.vips.iter().find(|result| result.vip == vip.address);
         if let Some(result) = in_kernel {
             if result.errno != 0 {
                 return Some(describe_spread_refusal(result.errno));
@@ -457,14 +457,12 @@ fn log_new_problems(before: &SpreadReport, report: &SpreadReport) {
     // A nonzero `errno` means that the kernel has refused the nftables rules for spreading a VIP.
     // Without the rules, this node gets no share of the clients from another holder: it serves the
     // VIP only while it holds the VIP itself.
-    for refused in report.addresses.iter().filter(|result| result.errno != 0) {
-        let was_logged = before
-            .addresses
-            .iter()
-            .any(|old| old.address == refused.address && old.errno == refused.errno);
+    for refused in report.vips.iter().filter(|result| result.errno != 0) {
+        let was_logged =
+            before.vips.iter().any(|old| old.vip == refused.vip && old.errno == refused.errno);
         if !was_logged {
             let reason = describe_spread_refusal(refused.errno);
-            warn!("this node only serves {} while it has it: {reason}", refused.address);
+            warn!("this node only serves {} while it has it: {reason}", refused.vip);
         }
     }
 }
@@ -493,7 +491,7 @@ fn describe_table(table: &SlotTable) -> Option<String> {
         return None;
     }
 
-    Some(format!("{} is served by {}", table.address, explanation::describe_servers(&servers)))
+    Some(format!("{} is served by {}", table.vip, explanation::describe_servers(&servers)))
 }
 
 fn list_spread_vips(inventory: &Inventory) -> Vec<IpAddr> {

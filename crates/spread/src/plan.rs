@@ -190,8 +190,8 @@ impl SpreadState {
     ) {
         for table in &self.tables {
             let is_unwanted = table.servers.iter().all(|server| server.weight == 0);
-            if is_unwanted && !is_spread(table.address) {
-                changes.push(SpreadChange::Remove(table.address));
+            if is_unwanted && !is_spread(table.vip) {
+                changes.push(SpreadChange::Remove(table.vip));
             }
 
             for server in table.servers.iter().filter(|server| is_silent(&server.node)) {
@@ -205,7 +205,7 @@ impl SpreadState {
                 } else {
                     continue;
                 };
-                changes.push(SpreadChange::Server(table.address, server.node.clone(), change));
+                changes.push(SpreadChange::Server(table.vip, server.node.clone(), change));
             }
         }
     }

@@ -101,7 +101,7 @@ impl Server {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotTable {
     /// The VIP.
-    pub address: IpAddr,
+    pub vip: IpAddr,
     /// The [`SpreadState::version`] of the last change that all nodes have to know.
     pub version: u64,
     /// All nodes know this version, so only the owners get new clients.
@@ -145,7 +145,7 @@ pub enum SlotChange {
 impl SpreadState {
     /// Returns `None` if the VIP has no servers. Its holder then serves all clients.
     pub fn table(&self, vip: IpAddr) -> Option<&SlotTable> {
-        self.tables.iter().find(|table| table.address == vip)
+        self.tables.iter().find(|table| table.vip == vip)
     }
 
     /// Returns false if a state from a file or a peer is too large, or has slots that don't exist.
@@ -199,7 +199,7 @@ impl SpreadState {
 
 impl SlotTable {
     pub(crate) fn new(vip: IpAddr) -> Self {
-        Self { address: vip, version: 0, is_known: false, servers: Vec::new() }
+        Self { vip, version: 0, is_known: false, servers: Vec::new() }
     }
 
     /// Returns `None` unless the node wants clients, or may still have some.
@@ -228,7 +228,7 @@ impl SlotTable {
 
     fn is_affected_by(&self, change: &SpreadChange) -> bool {
         match change {
-            SpreadChange::Server(vip, ..) | SpreadChange::Remove(vip) => *vip == self.address,
+            SpreadChange::Server(vip, ..) | SpreadChange::Remove(vip) => *vip == self.vip,
             SpreadChange::Known(version) => self.version <= *version,
         }
     }

@@ -280,7 +280,7 @@ fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillPlan {
     /// The VIP.
-    pub address: IpAddr,
+    pub vip: IpAddr,
     /// The node that has the VIP before the drill.
     pub holder: NodeId,
     /// The other nodes that could serve the VIP.
@@ -319,7 +319,7 @@ pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, Str
     if others.is_empty() && faults.is_empty() {
         return Err(format!("no other node can have {address} at the moment"));
     }
-    Ok(DrillPlan { address, holder, others, faults })
+    Ok(DrillPlan { vip: address, holder, others, faults })
 }
 
 /// Returns e.g. `1 of 3 nodes is available, but 2 are needed. pi1 and pi3 don't answer: start one

@@ -59,7 +59,7 @@ impl ClusterState {
 
     pub(crate) fn apply_command(&mut self, id: &LogId, command: ClusterCommand) {
         match command {
-            ClusterCommand::Handover { address: vip, to, node, ordered_by } => {
+            ClusterCommand::Handover { vip, to, node, ordered_by } => {
                 self.handovers.insert(vip, Handover { number: id.index, to, node, ordered_by });
                 if self.handovers.len() > MAX_HANDOVERS {
                     self.forget_oldest_handover();
@@ -112,7 +112,7 @@ mod tests {
         let (to, ordered_by) = (RunId([7, 7]), node("c"));
         state.apply_command(
             &id(1),
-            ClusterCommand::Handover { address, to, node: node("b"), ordered_by },
+            ClusterCommand::Handover { vip: address, to, node: node("b"), ordered_by },
         );
         assert_eq!(state.handovers[&address].number, 1);
         state.apply_command(

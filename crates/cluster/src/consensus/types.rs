@@ -124,7 +124,7 @@ pub enum ClusterCommand {
     /// Moves a VIP to a process.
     Handover {
         /// The VIP, or the first one of its group.
-        address: IpAddr,
+        vip: IpAddr,
         /// The process that should hold the VIP.
         to: RunId,
         /// The node that runs the process `to`.

@@ -65,7 +65,7 @@ pub fn ids(names: &str) -> Vec<NodeId> {
 pub const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 0, 12));
 
 pub fn hand_over(address: IpAddr, to: &str) -> ClusterCommand {
-    ClusterCommand::Handover { address, to: RunId([7, 7]), node: id(to), ordered_by: id("a") }
+    ClusterCommand::Handover { vip: address, to: RunId([7, 7]), node: id(to), ordered_by: id("a") }
 }
 
 #[derive(Default)]

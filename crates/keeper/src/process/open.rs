@@ -46,7 +46,7 @@ impl Keeper {
         secret: &ExitSecret,
         read_config: ReadConfig,
     ) -> Result<Self, KeeperOpenError> {
-        let count = config.addresses.len();
+        let count = config.vips.len();
         if count > MAX_KEEPER_VIPS {
             let text = format!("there are {count} addresses; one node can have {MAX_KEEPER_VIPS}");
             return Err(KeeperOpenError::new(KeeperOpenErrorKind::Interface, text));
@@ -57,7 +57,7 @@ impl Keeper {
         let _ = process::raise_fd_limit();
         let mut locks = VipLocks::default();
         let mut locked_vips = Vec::new();
-        for vip in config.addresses.iter().chain(&config.old_services) {
+        for vip in config.vips.iter().chain(&config.old_services) {
             if locks.wait_for_lock(vip.address).is_ok() {
                 locked_vips.push(vip.clone());
             }
@@ -95,7 +95,7 @@ impl Keeper {
     ) -> io::Result<Self> {
         let [term, int, hup] = CONTROL_SIGNALS;
         // If another keeper has locked one of the VIPs, the loop tries that lock again at once.
-        let lacks_a_lock = config.addresses.iter().any(|vip| !locks.has(vip.address));
+        let lacks_a_lock = config.vips.iter().any(|vip| !locks.has(vip.address));
         let lock_retry_at = lacks_a_lock.then(clock::now);
 
         Ok(Self {
@@ -313,7 +313,7 @@ fn open_frame_sockets(
     host: &Host,
 ) -> Result<Option<FrameSockets>, KeeperOpenError> {
     let mut needs_announcements = config.has_services;
-    for vip in &config.addresses {
+    for vip in &config.vips {
         // A VIP needs announcements unless its interface is known to have no MAC address. An
         // interface that doesn't exist yet may turn out to have one.
         match host.link_named(&vip.interface) {

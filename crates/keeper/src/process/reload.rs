@@ -71,15 +71,15 @@ impl Keeper {
 
     /// Applies all changes of the VIPs, the peers and the lease, or none.
     fn apply_config(&mut self, config: KeeperConfig) -> Result<(), KeeperReloadError> {
-        let file_vip_count = config.addresses.iter().filter(|vip| !vip.spread.is_service).count();
+        let file_vip_count = config.vips.iter().filter(|vip| !vip.spread.is_service).count();
         let has_no_vips = file_vip_count == 0 && !self.config.has_services;
         if has_no_vips || file_vip_count > MAX_KEEPER_VIPS {
             return Err(KeeperReloadError::InvalidFile);
         }
-        self.lock_new_vips(&config.addresses)?;
+        self.lock_new_vips(&config.vips)?;
 
         self.config.text = config.text;
-        self.config.addresses = config.addresses;
+        self.config.vips = config.vips;
         self.config.max_hold = config.max_hold;
         for row in &mut self.rows {
             row.decisions.set_max_hold(config.max_hold);
@@ -112,7 +112,7 @@ impl Keeper {
 
     /// Locks all new VIPs, or none if another keeper has one of them.
     fn lock_new_vips(&self, vips: &[InterfaceVip]) -> Result<(), KeeperReloadError> {
-        let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|vip| vip.address).collect();
+        let known: BTreeSet<IpAddr> = self.config.vips.iter().map(|vip| vip.address).collect();
         let new_vips = vips.iter().map(|vip| vip.address).filter(|vip| !known.contains(vip));
 
         let mut locks = self.locks.get();
@@ -136,7 +136,7 @@ impl Keeper {
     pub(super) fn use_configured_vips(&mut self) {
         let mut locked = Vec::new();
         let mut lacks_a_lock = false;
-        for vip in &self.config.addresses {
+        for vip in &self.config.vips {
             if self.locks.get().lock(vip.address).is_ok() {
                 locked.push(vip.clone());
             } else {

@@ -248,7 +248,7 @@ impl VipRow {
 
         let lasting = self.lasting_ports().iter().filter(|port| !port.is_udp);
         EndingConnections {
-            address: self.vip.address,
+            vip: self.vip.address,
             is_present: self.decisions.has_vip(),
             redirected_to: own.map(|own| own.addr()),
             lasting_ports: lasting.map(|port| port.port).collect(),

@@ -23,7 +23,7 @@ const LAST_PRIORITY: i32 = 400;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndingConnections {
     /// The VIP.
-    pub address: IpAddr,
+    pub vip: IpAddr,
     /// This host still has the VIP.
     pub is_present: bool,
     /// The address of this host that the connections may have been redirected to. Other connections
@@ -35,7 +35,7 @@ pub struct EndingConnections {
 
 /// Returns the table that turns the answers of these connections into resets.
 pub fn table(ending: &EndingConnections) -> Table {
-    let vip = ending.address;
+    let vip = ending.vip;
     let ip = Ip::of(vip);
 
     // Keep the keeper's stray segments, which provoke the answers, out of connection tracking. A

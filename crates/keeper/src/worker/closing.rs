@@ -71,7 +71,7 @@ impl ConnectionCloser {
         let by_vip: EndingByVip<'_> = ending
             .iter()
             .filter(|vip| vip.is_present || can_destroy)
-            .map(|vip| (vip.address, vip))
+            .map(|vip| (vip.vip, vip))
             .collect();
 
         let mut reset_tables = ResetTables::default();
@@ -190,7 +190,7 @@ fn provoke_answers(
 /// Checks that the kernel accepts the rules for resets, and opens the sockets. IPv6 may be missing.
 fn open_reset_senders(nft: &mut Nft) -> io::Result<PerFamily<Option<PacketSender>>> {
     let sample = EndingConnections {
-        address: Ipv4Addr::UNSPECIFIED.into(),
+        vip: Ipv4Addr::UNSPECIFIED.into(),
         is_present: true,
         redirected_to: None,
         lasting_ports: Vec::new(),
@@ -213,7 +213,7 @@ struct ResetTables {
 impl ResetTables {
     /// Adds the table for a VIP, unless that has been done.
     fn add_once(&mut self, ending: &EndingConnections, nft: &mut Nft) {
-        if self.vips.contains(&ending.address) {
+        if self.vips.contains(&ending.vip) {
             return;
         }
 
@@ -222,7 +222,7 @@ impl ResetTables {
         transaction.write(None, &table);
         let _ = nft.commit(transaction); // if this fails, the connections stay open
 
-        self.vips.push(ending.address);
+        self.vips.push(ending.vip);
         self.ids.push(table.id);
     }
 }

@@ -205,7 +205,7 @@ impl Worker {
             closer.close_all(ending, &mut self.tables.nft, MAX_CLOSING_TIME);
         }
         self.outcomes
-            .push(Outcome::Closed(ending.iter().map(|connections| connections.address).collect()));
+            .push(Outcome::Closed(ending.iter().map(|connections| connections.vip).collect()));
     }
 
     /// Does a small part of the work between jobs: closes queued connections, writes a table, and

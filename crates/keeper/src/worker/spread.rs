@@ -90,10 +90,7 @@ impl SpreadWatch {
     ) -> Instant {
         let report = SpreadReport {
             version: orders.state.version,
-            addresses: serving
-                .spread_vips()
-                .map(|served| self.result_for(served, tables))
-                .collect(),
+            vips: serving.spread_vips().map(|served| self.result_for(served, tables)).collect(),
             contacts: self.contacts(serving.probe_interval),
         };
         if report == self.reported {
@@ -112,7 +109,7 @@ impl SpreadWatch {
         let has_rules = table_result == Some(Ok(()));
 
         SpreadResult {
-            address: served.address,
+            vip: served.address,
             node_address: if has_rules { served.own.map(|own| own.addr()) } else { None },
             errno: table_result.map_or(0, errno_of) as u32,
             busy: self.busy.get(&served.address).map(|last| last.busy),

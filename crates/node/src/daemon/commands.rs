@@ -80,7 +80,7 @@ impl Daemon {
     /// Carries out a command, and returns the message for the user.
     async fn execute(&self, command: &ControlCommand) -> Result<String, CommandError> {
         match command {
-            ControlCommand::Handover { address: vip, to } => {
+            ControlCommand::Handover { vip, to } => {
                 self.run_alone(command, self.hand_over(*vip, to.as_deref())).await
             }
             ControlCommand::Cordon { node, force } => {
@@ -102,7 +102,7 @@ impl Daemon {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
             }
             ControlCommand::Drain => self.drain_this_node().await,
-            ControlCommand::AskAsClient { address: vip, port } => {
+            ControlCommand::AskAsClient { vip, port } => {
                 let asker = drill::ask_from_outside(&self.node, *vip, *port).await?;
                 Ok(format!("{asker} gets answers at {vip}"))
             }
@@ -317,7 +317,7 @@ pub async fn hand_over(
     let anchor = node.inventory().vip(vip).and_then(|known| known.config.group);
     let moving = list_moving_vips(node, vip, anchor, run);
     let command = ClusterCommand::Handover {
-        address: anchor.unwrap_or(vip),
+        vip: anchor.unwrap_or(vip),
         to: run,
         node: successor.clone(),
         ordered_by: node.me.clone(),
