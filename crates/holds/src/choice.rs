@@ -136,6 +136,7 @@ impl Reason {
             Self::Unable => "unable",
             Self::Removed => "removed",
             Self::Cordoned => "cordoned",
+            // Another node was fitter, so the last holder was the unhealthy one.
             Self::Fitter => "unhealthy",
             Self::Together => "group",
             Self::Handover => "handover",

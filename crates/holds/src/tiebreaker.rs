@@ -301,7 +301,7 @@ impl Negotiator {
         }
 
         // Adopt the partner's proposal, or else the newer of the epochs that the two nodes have
-        // saved.
+        // saved. If there is no epoch at all, there is no agreement either.
         let their_epoch = theirs.valid_epoch();
         let newest = self.saved_epoch().max(their_epoch);
         let epoch = match theirs.proposed_epoch(newest) {

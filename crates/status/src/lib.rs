@@ -63,7 +63,7 @@ pub struct NodeStatus {
     /// `None` unless two nodes are listed.
     pub tiebreaker: Option<TiebreakerStatus>,
     /// A Lease in Kubernetes is the tiebreaker of the two voters.
-    pub lease_votes: bool,
+    pub is_lease_tiebreaker: bool,
     /// The only node of the Kubernetes control plane. Without it, nobody gets a Lease.
     pub only_api_server: Option<NodeId>,
     /// The whole cluster in one word. Set by [`judge()`].

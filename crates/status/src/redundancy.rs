@@ -82,7 +82,8 @@ pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
 
     // A Lease can only break the tie while an API server answers. This node can't predict that: an
     // etcd on just these two machines stops when one fails, but the database may run elsewhere.
-    let condition = if status.lease_votes { ", if an API server still answers then" } else { "" };
+    let condition =
+        if status.is_lease_tiebreaker { ", if an API server still answers then" } else { "" };
     let text = format!("survives the loss of any one machine{condition}");
     Some(Redundancy { is_safe: true, text })
 }
@@ -281,11 +282,11 @@ fn find_survivors<'a>(
     status: &'a NodeStatus,
     failing: &MachineStatus,
 ) -> Result<Vec<Survivor<'a>>, Loss> {
-    if status.lease_votes && has_only_api_server(status, failing) {
+    if status.is_lease_tiebreaker && has_only_api_server(status, failing) {
         return Err(Loss::NoHolder(NO_API_SERVER.to_owned()));
     }
 
-    let has_tiebreaker = status.lease_votes || pair::partner(status).is_some();
+    let has_tiebreaker = status.is_lease_tiebreaker || pair::partner(status).is_some();
     let half = status.voters.len() / 2;
     // A quorum is more than half of the voters. A tiebreaker supplies one of these votes.
     let needed = if has_tiebreaker { half } else { half + 1 };

@@ -358,7 +358,7 @@ fn predicts_nothing_without_a_holder_or_a_cluster() {
 
 #[test]
 fn the_only_api_server_can_not_break_the_tie_of_its_own_loss() {
-    let mut status = NodeStatus { lease_votes: true, ..healthy("ab") };
+    let mut status = NodeStatus { is_lease_tiebreaker: true, ..healthy("ab") };
     assert_eq!(text(&status), format!("{SAFE}, if an API server still answers then"));
 
     status.only_api_server = Some(id("b"));

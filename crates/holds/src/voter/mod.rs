@@ -319,8 +319,8 @@ impl Voter {
             return;
         }
 
-        // End the session if its first heartbeat comes more than a lease after it was opened
-        // (`heard_at`). This voter may have been frozen, and then the heartbeat and the bids are
+        // Until the first heartbeat, `heard_at` is when the session was opened. If that was more
+        // than a lease ago, this voter may have been frozen, and the heartbeat and the bids are
         // outdated. `end_session` opens a new session for the candidate, which is still connected.
         let is_first = session.validity.is_none();
         if is_first && now > session.heard_at + heartbeat.lease {
@@ -329,9 +329,9 @@ impl Voter {
             return;
         }
 
-        // A standby that has grants but can't acquire blocks these VIPs for other nodes. If it
-        // can't receive, it never returns the grants. Let them expire: renew with a lease of zero,
-        // which extends nothing, and send no acknowledgement.
+        // A standby that has grants but can't acquire blocks these VIPs for other nodes. A recall
+        // may not help, because the cause may be that no messages reach it. So let the grants
+        // expire: renew with a lease of zero, which extends nothing, and send no acknowledgement.
         let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);

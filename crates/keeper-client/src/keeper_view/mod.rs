@@ -147,6 +147,7 @@ impl KeeperView {
         }
 
         self.sources[source as usize].deadline = deadline;
+        // This doesn't extend holds that have been given up.
         self.publish_deadline(source);
         must_give_up
     }
@@ -250,8 +251,8 @@ impl KeeperView {
     /// Returns when the daemon has to wake up to check the holds of a source. `None` if the source
     /// has no holds.
     fn next_check_of(&self, source: HoldSource) -> Option<Instant> {
-        // If the holds have been given up, the keeper has no time limit any more. What remains to
-        // be checked is whether the kernel has ended them.
+        // The keeper has no time limit if there are no holds, or if they have been given up. In the
+        // second case, it remains to check whether the kernel has ended them.
         let Some(unresponsive_at) = self.unresponsive_at(source) else {
             return self.next_removal_check(source);
         };

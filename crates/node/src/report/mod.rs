@@ -40,7 +40,7 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         at: wall_time().as_secs(),
         raft_role: RaftRole::Single,
         quorum: node.has_quorum(),
-        lease_votes: leases.could_break_ties,
+        is_lease_tiebreaker: leases.could_break_ties,
         only_api_server: leases.only_api_server,
         disk_ok: true,
         witness: node.config().witness,

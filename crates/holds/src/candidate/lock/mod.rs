@@ -284,6 +284,7 @@ impl Lock {
             return self.handle_partners_echo(echo, now);
         }
 
+        // This node reads the lock by pinging the router. The echo answers the read of `sent_at`.
         let sent_at = echo.sent_at;
         // Ignore a time in the future, and a read from before this lock was created, which may have
         // gone to another router.
