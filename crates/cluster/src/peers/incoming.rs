@@ -189,6 +189,9 @@ fn log_refusal(network: &PeerNetwork, from: IpAddr, why: &str) {
     let log_once = peer.as_ref().map_or(&network.stranger_log, |peer| &peer.error_log);
     if log_once.should_log(now(), line.clone()) {
         warn!("{line}");
+    } else if peer.is_none() {
+        // A refused peer tries several times a second, which would fill the debug log.
+        log::debug!("{line}");
     }
 }
 
