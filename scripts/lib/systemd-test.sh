@@ -264,6 +264,19 @@ reconfigured() {
     done
     as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can change the configuration'
     settled 'a change on one machine is reported, and copied to the others'
+    debugged
+}
+
+debugged() {
+    local directory=/etc/systemd/system/kube-vip.service.d
+    on pi3 mkdir -p "$directory"
+    printf '[Service]\nEnvironment=KUBE_VIP_LOG=debug\n' | on pi3 tee "$directory/debug.conf" >/dev/null
+    typed pi3 'systemctl daemon-reload'
+    typed pi3 'systemctl restart kube-vip'
+    settled 'a restart with the debug log'
+    [[ $(on pi3 journalctl -u kube-vip) == *' bids: '* ]] || fail 'the journal has no bids'
+
+    on pi3 sh -c "rm $directory/debug.conf; rmdir --ignore-fail-on-non-empty $directory; systemctl daemon-reload"
 }
 
 # Sends enough data through the load balancer that it uses splice(2), to check that the system call filter allows it.
@@ -627,7 +640,7 @@ all_typed() {
     local missing
     missing=$(
         sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((.\/kube-vip|kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
-            grep -vE 'sample (manifest|config)|start -c|kube-apiserver|kube-vip-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
+            grep -vE 'sample (manifest|config)|start -c|kube-apiserver|-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
     ) || true
     [[ ! $missing ]] || die 'the pages show commands that this test has not typed' "$missing"
     ok 'the commands of the pages were typed'
