@@ -5,7 +5,7 @@ use super::board::Board;
 use super::options::Options;
 use super::transfer::Servers;
 use super::view::View;
-use kube_vip_status::RaftRole;
+use kube_vip_status::{Problem, RaftRole};
 use lab::net::VIP4;
 use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::ErrorKind;
@@ -105,10 +105,14 @@ impl TestRun {
         for board in &mut self.boards {
             let status = wait_for("kube-vip status answers", STEP_TIMEOUT, || board.status());
             let address = &status.vips[0];
-            let problem = status.machine.problems.iter().find(|it| it.topic == "fence");
-            let what = match (problem.map(|it| &it.text), address.fence_armed) {
+            let problem = status
+                .machine
+                .problems()
+                .iter()
+                .find(|problem| matches!(problem, Problem::NoFence { .. }));
+            let what = match (problem, address.fence_armed) {
                 (_, true) => "kernel fence in place".to_owned(),
-                (Some(why), _) => format!("no kernel fence: {why}"),
+                (Some(problem), _) => format!("no kernel fence: {}", problem.describe(&status.id)),
                 (None, _) => "no kernel fence".to_owned(),
             };
             note(&format!("kube-vip status on {}: {:?}, {what}", status.id, status.raft_role));
@@ -177,7 +181,7 @@ impl TestRun {
     fn pause(&mut self, time: Duration) {
         let mut resume = None;
         let (old, at) =
-            self.fault(&format!("a pause of {time:?} of"), |it| resume = Some(it.pause()));
+            self.fault(&format!("a pause of {time:?} of"), |board| resume = Some(board.pause()));
         self.view.wait_holder(Some(old), STEP_TIMEOUT);
         std::thread::sleep(time.saturating_sub(at.elapsed()));
         let resumed_at = Instant::now();
@@ -296,14 +300,18 @@ impl TestRun {
 
     fn verdict(&mut self) -> i32 {
         step("who answered for the VIP (seconds after power on)");
-        self.view.story().iter().for_each(|line| note(line));
+        for line in &self.view.story() {
+            note(line);
+        }
         let restless = self.view.changes().saturating_sub(self.moves.len());
         if restless > 0 {
             note(&format!(
                 "it moved {restless} times by itself: this machine was too busy for that lease"
             ));
         }
-        self.moves.iter().for_each(|line| note(line));
+        for line in &self.moves {
+            note(line);
+        }
         note(&format!("pings were lost at: {}", self.view.describe_outages()));
         let (proven, all) = self.view.doubles();
         match (proven, all) {
@@ -323,7 +331,9 @@ impl TestRun {
         if self.faults.is_empty() {
             return 0;
         }
-        self.faults.iter().for_each(|fault| println!("FAILED {fault}"));
+        for fault in &self.faults {
+            println!("FAILED {fault}");
+        }
         process::print_logs();
         1
     }

@@ -76,8 +76,9 @@ impl View {
     /// Lists when pings got no answer, and for how long.
     pub fn describe_outages(&self) -> String {
         let outages = self.prober.outages().into_iter();
-        let texts =
-            outages.map(|it| format!("{:.1} s ({} ms)", self.at(it.from), it.length.as_millis()));
+        let texts = outages.map(|outage| {
+            format!("{:.1} s ({} ms)", self.at(outage.from), outage.length.as_millis())
+        });
         texts.collect::<Vec<_>>().join(", ")
     }
 

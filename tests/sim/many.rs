@@ -146,8 +146,12 @@ fn print_failure(setup: &Setup, failure: &Failure) {
         failure.violation
     );
     println!("{setup:?}");
-    failure.nodes.iter().for_each(|line| println!("  {line}"));
-    failure.events.iter().for_each(|line| println!("  {line}"));
+    for line in &failure.nodes {
+        println!("  {line}");
+    }
+    for line in &failure.events {
+        println!("  {line}");
+    }
     let Setup { nodes, seed, services, .. } = setup;
     let addresses =
         if *services > 0 { format!(" --addresses {}", setup.addresses()) } else { String::new() };
