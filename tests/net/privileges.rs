@@ -54,6 +54,28 @@ fn a_script_that_anybody_can_change_is_found_in_the_directory_of_its_own_user() 
     assert!(find().is_some_and(|place| place.path == Path::new(script)));
 }
 
+/// As in a Pod, the limit can't be removed. The keeper's worker has dropped CAP_IPC_LOCK by then.
+#[test]
+#[needs(Namespaces, Root)]
+fn other_threads_get_memory_while_the_limit_on_locking_is_tested() {
+    use kube_vip_sys::capabilities::{CapabilitySet, keep_only_capabilities};
+
+    keep_only_capabilities(CapabilitySet::IPC_LOCK).expect("root has it");
+    let worker = std::thread::spawn(|| {
+        keep_only_capabilities(CapabilitySet::empty()).expect("anybody may drop them");
+        for _ in 0..20_000 {
+            // So large that the allocator asks the kernel each time.
+            Vec::<u8>::new().try_reserve(256 << 20).expect("there is memory");
+        }
+    });
+
+    while !worker.is_finished() {
+        let needed = kube_vip_sys::process::lift_memory_lock_limit();
+        assert!(needed.is_ok(), "{needed:?}");
+    }
+    worker.join().expect("no allocation has failed");
+}
+
 #[test]
 #[needs(Namespaces, Root)]
 fn root_refuses_a_file_that_another_user_can_change() {

@@ -5,7 +5,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
-use rustix::mm::{MlockAllFlags, mlockall, munlockall};
+use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{getpriority_process, setpriority_process};
 use rustix::thread::CapabilitySet;
 use std::io;
@@ -197,11 +197,12 @@ pub fn lift_memory_lock_limit() -> io::Result<CapabilitySet> {
 
     // The limit can't be removed, but CAP_IPC_LOCK would exempt this process from it. In a user
     // namespace that capability has no effect, so test it: with the limit set to 0 for a moment,
-    // mlockall(2) only succeeds for an exempt process (`can_do_mlock` in mm/mlock.c).
+    // mlock(2) only succeeds for an exempt thread (`can_do_mlock` in mm/mlock.c). The test must lock
+    // nothing, or allocations of other threads would fail meanwhile.
     let (_, limit) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
     setrlimit(Resource::RLIMIT_MEMLOCK, 0, limit)?;
-    let is_exempt = mlockall(MlockAllFlags::FUTURE).is_ok();
-    munlockall()?;
+    // SAFETY: the range is empty, so the kernel touches no memory.
+    let is_exempt = unsafe { libc::mlock(std::ptr::null(), 0) } == 0;
     setrlimit(Resource::RLIMIT_MEMLOCK, limit, limit)?;
 
     if !is_exempt {
