@@ -295,7 +295,13 @@ impl World {
         self.network_fault(NetworkFault::Cut { from: holder, to: deaf }, lease * 4);
         let later = lease * 5 / 4 + self.faults.rng.below(lease);
         let follow_up = match name {
-            RESTARTS => FollowUp::Restart { node },
+            RESTARTS => {
+                // Then the holder can't tell the restarted voter what it has granted.
+                if self.faults.rng.chance(0.5) {
+                    self.hub.after(later, SimEvent::FollowUp(FollowUp::CutOff { node: holder }));
+                }
+                FollowUp::Restart { node }
+            }
             REBOOTS => FollowUp::Reboot { node },
             _ => {
                 self.network_fault(NetworkFault::Delay { from: Some(node), upto: lease }, later);
