@@ -16,11 +16,30 @@ pub struct Entry {
     pub change: Change,
 }
 
+/// A time in which a node's processes were frozen or starved.
+pub struct Pause {
+    pub node: String,
+    pub time: Range<Duration>,
+}
+
 impl Entry {
     /// Returns when clients got no answer. An unknown start counts as the earliest one.
     fn outage(&self) -> Range<Duration> {
         let length = self.change.event.outage_ms().map_or(self.at, |length| ms(length.into()));
         self.at.saturating_sub(length)..self.at
+    }
+
+    /// A paused node reads a message late, and can't know when it was sent. So an outage of which it
+    /// learned in a pause, or at its end, may be as old as that pause.
+    fn outage_with(&self, pauses: &[Pause]) -> Range<Duration> {
+        let outage = self.outage();
+        let mut own_pauses = pauses.iter().filter(|pause| self.change.node == *pause.node);
+        match own_pauses
+            .find(|pause| (pause.time.start..pause.time.end + ms(500)).contains(&outage.start))
+        {
+            Some(pause) => pause.time.start..outage.end,
+            None => outage,
+        }
     }
 
     fn is_move_to(&self, node: &str) -> bool {
@@ -45,6 +64,7 @@ pub fn compare(
     entries: &[Entry],
     periods: &[Period],
     blind: &[Range<Duration>],
+    pauses: &[Pause],
 ) -> Option<Finding> {
     let entries: Vec<&Entry> =
         entries.iter().filter(|entry| entry.change.event.vips().contains(&vip)).collect();
@@ -52,7 +72,7 @@ pub fn compare(
     let gaps: Vec<Range<Duration>> = silent.map(|pair| pair[0].from..pair[1].from).collect();
 
     let complaint = find_missing_move(&entries, periods)
-        .or_else(|| find_missing_outage(&entries, &gaps, blind))
+        .or_else(|| find_missing_outage(&entries, &gaps, blind, pauses))
         .or_else(|| find_invented_outage(&entries, &[&gaps, blind].concat()))?;
     Some(Check::History.fails(format!("{vip}: {complaint}")))
 }
@@ -77,13 +97,15 @@ fn find_missing_outage(
     entries: &[&Entry],
     gaps: &[Range<Duration>],
     blind: &[Range<Duration>],
+    pauses: &[Pause],
 ) -> Option<String> {
     for gap in gaps {
         if blind.iter().any(|time| !overlap(gap, time).is_zero()) {
             continue;
         }
 
-        let told: Duration = entries.iter().map(|entry| overlap(gap, &entry.outage())).sum();
+        let told: Duration =
+            entries.iter().map(|entry| overlap(gap, &entry.outage_with(pauses))).sum();
         if told + TOLERANCE < gap.end - gap.start {
             return Some(format!(
                 "nobody answered in {gap:.2?}, but the history has only {told:.2?} of that"

@@ -50,6 +50,7 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
+    pub pauses: Vec<history::Pause>,
     /// When and where all tables of nftables were deleted.
     pub firewall_flushes: Vec<(Duration, Host)>,
     /// Steps of this round that haven't ended, apart from those that wait for a failover.
@@ -446,7 +447,8 @@ impl World {
                     .chain(&stalls)
                     .map(|trouble| trouble.from..trouble.until.unwrap_or(Duration::MAX))
                     .collect();
-                self.report(history::compare(ip, entries, &periods, &blind));
+                let finding = history::compare(ip, entries, &periods, &blind, &self.state().pauses);
+                self.report(finding);
             }
         }
 
