@@ -77,6 +77,12 @@ fn a_cluster_with_two_new_disks_still_fails_over() {
     assert_passes("two-reflashed");
 }
 
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_split_pair_records_no_outage_for_the_time_that_the_partner_served() {
+    assert_passes("split-pair-takes-turns");
+}
+
 /// Plays a plan that does harm behind the judge's back. Each check must fail with these words.
 fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
     let plan = format!("spread no\n{plan}"); // which would need root

@@ -150,11 +150,31 @@ impl SharedHistory {
     ) {
         let has_moved = hold.previous.as_ref().is_some_and(|previous| previous.node != node.me);
         if !has_moved && let Some((time, why)) = silence {
-            self.record_silence(node, vip, time, why);
+            // A node of a pair that returns with only the router's vote can't know whether its partner
+            // has served the VIP meanwhile. It only knows how long the outage was at most.
+            let was_cut_off = why == Silence::NoQuorum && !node.has_quorum();
+            let is_leased = node.core().vip(vip).is_some_and(|local| local.is_leased());
+            if was_cut_off && !is_leased && time > node.config().lease {
+                self.record_return(node, vip, time);
+            } else {
+                self.record_silence(node, vip, time, why);
+            }
             return;
         }
 
         let arrival = self.describe_arrival(node, vip, hold);
+        self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
+    }
+
+    /// Records that this node has a VIP again, after it was cut off for the time `absence`.
+    fn record_return(self: &Rc<Self>, node: &Rc<Context>, vip: IpAddr, absence: Duration) {
+        let arrival = Arrival {
+            from: Some(node.me.clone()),
+            reason: Some(Reason::Lost),
+            lacked_quorum: true,
+            outage_ms: Some(to_outage_ms(absence)),
+            ..Arrival::default()
+        };
         self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
     }
 
