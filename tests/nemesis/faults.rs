@@ -1,6 +1,5 @@
 //! Carries out the steps of a round, each on its own thread, so that they overlap.
 
-use crate::nemesis::history::Pause;
 use crate::nemesis::judge::{Check, Scope, Trouble};
 use crate::nemesis::machine::{Machine, send};
 use crate::nemesis::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
@@ -90,8 +89,7 @@ fn wait_out(world: &World, length: Length, id: &str) {
 /// Tells the judge what a step that has just ended excuses.
 fn record_trouble(world: &World, Step { length, fault, .. }: &Step, id: &str, from: Duration) {
     if matches!(fault, Fault::Freeze(_) | Fault::Starve(_)) {
-        let pause = Pause { node: id.to_owned(), time: from..world.now() };
-        world.state().pauses.push(pause);
+        world.state().pauses.push(from..world.now());
     }
 
     let scope = match length {

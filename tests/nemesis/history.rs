@@ -17,10 +17,7 @@ pub struct Entry {
 }
 
 /// A time in which a node's processes were frozen or starved.
-pub struct Pause {
-    pub node: String,
-    pub time: Range<Duration>,
-}
+pub type Pause = Range<Duration>;
 
 impl Entry {
     /// Returns when clients got no answer. An unknown start counts as the earliest one.
@@ -29,15 +26,13 @@ impl Entry {
         self.at.saturating_sub(length)..self.at
     }
 
-    /// A paused node reads a message late, and can't know when it was sent. So an outage of which it
-    /// learned in a pause, or at its end, may be as old as that pause.
+    /// A paused node reads a message late, and can't know when it was sent. As a voter, it passes that
+    /// late time on. So an outage that seems to begin in a pause may be as old as that pause.
     fn outage_with(&self, pauses: &[Pause]) -> Range<Duration> {
         let outage = self.outage();
-        let mut own_pauses = pauses.iter().filter(|pause| self.change.node == *pause.node);
-        match own_pauses
-            .find(|pause| (pause.time.start..pause.time.end + ms(500)).contains(&outage.start))
+        match pauses.iter().find(|pause| (pause.start..pause.end + ms(500)).contains(&outage.start))
         {
-            Some(pause) => pause.time.start..outage.end,
+            Some(pause) => pause.start..outage.end,
             None => outage,
         }
     }
