@@ -1,7 +1,7 @@
 //! The thread for everything that can take long: it makes the kernel's tables equal to the wanted
 //! ones, closes connections, and watches the servers of `spread`.
 //!
-//! The keeper's loop gives it [`Job`]s and never waits for them. They come first: the rest of the
+//! The keeper's loop gives it jobs and never waits for them. They come first: the rest of the
 //! work is done in small steps between them.
 
 pub mod closing;
