@@ -8,7 +8,7 @@ mod world;
 
 use kube_vip_balancer::health;
 use kube_vip_cluster::consensus::ConsensusRequest;
-use kube_vip_cluster::history::History;
+use kube_vip_status::history::History;
 use kube_vip_cluster::peers::PeerMessage;
 use kube_vip_cluster::peers::frame::{self, FrameBody, MAX_FRAME_BYTES};
 use kube_vip_cluster::peers::noise::{Cipher, Offers, accept_offer};
@@ -132,6 +132,7 @@ fn holds(data: &[u8]) {
             PeerMessage::Heartbeat(it) => voter.handle(VoterInput::Heartbeat(from, it), now),
             PeerMessage::Voter(it) => candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => candidate.handle(CandidateInput::Ack(from, it), now),
+            PeerMessage::Facts(_) => {}
             PeerMessage::History(_) if choice & 2 == 0 => voter.handle(VoterInput::Saved, now),
             PeerMessage::History(_) => {
                 voter.handle(VoterInput::Disconnected(from.clone()), now);
