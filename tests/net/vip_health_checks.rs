@@ -164,7 +164,7 @@ fn a_check_command_runs_without_privileges() {
     let mut config = NodeConfig::single(&host);
     config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
     let node = Node::start(&host, &config);
-    let checked = |why: &String| why != "command: not checked yet";
+    let checked = |why: &String| why != "not checked yet";
     let why = wait_for("it has ended", MOVE, || node.service_problem().filter(checked));
     let inherited =
         // inherited from the process that started the test
