@@ -244,7 +244,8 @@ mod tests {
     #[test]
     fn a_script_in_an_argument_must_not_be_replaceable() {
         let open = std::env::temp_dir().join(format!("kube-vip-arguments-{}", std::process::id()));
-        let (script, missing) = (open.join("hook.sh"), open.join("later.sh"));
+        let script = open.join("hook.sh");
+        let missing = open.join("later.sh");
         fs::create_dir(&open).expect("created");
         fs::write(&script, "true").expect("written");
         fs::set_permissions(&open, Permissions::from_mode(0o777)).expect("changed");

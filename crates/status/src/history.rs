@@ -437,7 +437,8 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_does_not_change_the_order() {
-        let (mut first, mut second) = (History::default(), History::default());
+        let mut first = History::default();
+        let mut second = History::default();
         second.merge(moved(&mut first, 1_800_000_000, 2, Reason::Lost, 1));
         first.merge(moved(&mut second, 5, 1, Reason::Lost, 2));
         assert_eq!((first.last_holder(VIP), &first), (Some(&2.into()), &second));
@@ -456,7 +457,9 @@ mod tests {
         let mut history = History::default();
         let oldest = moved(&mut history, 1, 1, Reason::Lost, 2);
         assert_eq!(history.merge(oldest.clone()), []);
-        (2..300).for_each(|secs| drop(moved(&mut history, secs, 1, Reason::Lost, 2)));
+        for secs in 2..300 {
+            moved(&mut history, secs, 1, Reason::Lost, 2);
+        }
         assert_eq!((history.merge(oldest), history.changes().len()), (vec![], MAX_CHANGES));
     }
 

@@ -138,7 +138,8 @@ mod tests {
         let here = r#"[{"nodeName": "n2"}, {"nodeName": "n1", "conditions": {"ready": true}}]"#;
         let not_ready = r#"[{"nodeName": "n1", "conditions": {"ready": false}}]"#;
         let ending = r#"[{"nodeName": "n1", "conditions": {"ready": false, "serving": true}}]"#;
-        let (no_pod, mut pods) = (Some(Obstacle::NoPod), LocalPods::default());
+        let no_pod = Some(Obstacle::NoPod);
+        let mut pods = LocalPods::default();
         for (event, expected) in [
             (ObjectEvent::Listed(vec![slice("a", here), slice("b", "null")]), None),
             (ObjectEvent::Changed(slice("a", not_ready)), no_pod),

@@ -168,7 +168,8 @@ fn the_address_is_gone_only_when_the_keeper_says_that_of_this_hold() {
 
 #[test]
 fn the_pause_doubles_with_each_refusal() {
-    let (mut vip, mut ms) = (LocalVip::started(PLAIN), 1);
+    let mut vip = LocalVip::started(PLAIN);
+    let mut ms = 1;
     for (hold, secs) in [(1, 5), (2, 10), (3, 20), (4, 40), (5, 60), (6, 60)] {
         vip.expect([
             (ms, take_over(hold, 0), &format!("serve, add {hold}")),
