@@ -6,7 +6,7 @@ write_files:
   - path: /etc/kube-vip/config.yaml
     permissions: "0600"
     content: |
-      nodes: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]
+      nodes: ["pi1:192.168.0.11", "pi2:192.168.0.12", "pi3:192.168.0.13"]
       vip: 192.168.0.100
   - path: /etc/kube-vip/secret
     permissions: "0600"

@@ -3,14 +3,14 @@
 
 # All nodes. Each finds itself by its address, so all can have the same file.
 nodes:
-- {id: server1, address: 192.168.0.1}
-- {id: server2, address: 192.168.0.2}
-- {id: server3, address: 192.168.0.3}
+- {id: server1, address: 192.168.0.11}
+- {id: server2, address: 192.168.0.12}
+- {id: server3, address: 192.168.0.13}
 # Or, in place of `nodes`: this node, and the others.
-#localPeer: {id: server1, address: 192.168.0.1, port: 10000}
+#localPeer: {id: server1, address: 192.168.0.11, port: 10000}
 #remotePeers:
-#- {id: server2, address: 192.168.0.2, port: 10000}
-#- {id: server3, address: 192.168.0.3, port: 10000}
+#- {id: server2, address: 192.168.0.12, port: 10000}
+#- {id: server3, address: 192.168.0.13, port: 10000}
 
 # The virtual IP: an unused address of the nodes' network.
 vip: 192.168.0.100

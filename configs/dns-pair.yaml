@@ -2,12 +2,12 @@
 # the DNS server there fails, the VIP moves to the other machine, so both always answer.
 # Either machine may fail: their router is the tiebreaker.
 nodes:
-  - {id: pi1, address: 192.168.0.1}
-  - {id: pi2, address: 192.168.0.2}
+  - {id: pi1, address: 192.168.0.11}
+  - {id: pi2, address: 192.168.0.12}
 healthCheck: dns   # asks for `localhost`, which needs no Internet
 # For DNS servers that answer from the machine's address. With firewalld, it opens the port for
 # everybody. Pi-hole and dnsmasq work without it.
 redirect: [53/udp]
 vip:
-  - {address: 192.168.0.12, prefer: pi1}
-  - {address: 192.168.0.13, prefer: pi2}
+  - {address: 192.168.0.100, prefer: pi1}
+  - {address: 192.168.0.101, prefer: pi2}

@@ -41,7 +41,7 @@ configurations() {
     local file
     awk -v to="$work/config" '/^ *```/ { n += (inside = /yaml/ && !inside); next } inside { print >(to "-" n) }' "${pages[@]}"
     for file in "$work"/config-*; do
-        grep -q '^nodes:' "$file" || echo 'nodes: [pi1:192.168.0.1, pi2:192.168.0.2]' >>"$file"
+        grep -q '^nodes:' "$file" || echo 'nodes: [pi1:192.168.0.11, pi2:192.168.0.12]' >>"$file"
         grep -q '^vip:' "$file" || echo 'vip: 192.168.0.100' >>"$file"
         "$KUBE_VIP_BIN" check -c "$file" 2>&1 | grep -v "no problems" || true
     done

@@ -67,7 +67,7 @@ macro_rules! command_with_keys {
             /// the virtual IP, or several with commas between them
             #[argh(option, arg_name = "address")]
             pub vip: Option<String>,
-            /// all nodes, like pi1:192.168.0.1,pi2:192.168.0.2,nas:192.168.0.3:witness
+            /// all nodes, like pi1:192.168.0.11,pi2:192.168.0.12,nas:192.168.0.13:witness
             #[argh(option, arg_name = "list")]
             pub nodes: Option<String>,
             /// the network interface for the virtual IP. Default: the one in its network

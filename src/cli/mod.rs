@@ -33,7 +33,7 @@ First steps, as root:
   1. On the first machine, with an unused address of your network:
        kube-vip init --vip 192.168.0.100
   2. On each other machine, with the first machine's address:
-       kube-vip join 192.168.0.1
+       kube-vip join 192.168.0.11
 
 Or write the configuration yourself, the same for all machines:
   1. kube-vip sample config > config.yaml   then edit nodes and vip

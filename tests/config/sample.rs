@@ -8,7 +8,7 @@ use std::path::Path;
 fn the_sample_passes_check_and_reads_back_as_given() {
     let (code, plain, err) = run(&["sample", "config"]);
     assert_eq!((code, err.as_str()), (0, ""));
-    let config = load(&plain, &["192.168.0.1"]).expect("the sample as printed is sound");
+    let config = load(&plain, &["192.168.0.11"]).expect("the sample as printed is sound");
     assert_eq!((config.remotes.len(), config.vips.len(), config.balancers.len()), (2, 1, 0));
     let effective = plain.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).count();
     assert_eq!(effective, 5, "nodes and vip:\n{plain}");
@@ -48,7 +48,7 @@ fn the_sample_passes_check_and_reads_back_as_given() {
         "without a port of its own: the load balancer's"
     );
     let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--set", "statusPage=8080"]);
-    let config = load(&text, &["192.168.0.1"]).expect("sound");
+    let config = load(&text, &["192.168.0.11"]).expect("sound");
     assert!(
         config.balancers.is_empty() && config.status_page.is_some(),
         "nobody asked for a load balancer"
@@ -158,7 +158,7 @@ fn flags_override_the_file() {
 #[test]
 fn a_sample_with_impossible_values_says_so() {
     for (flag, says) in [
-        ("--vip=192.168.0.1", "is the node address of nodes[0]"),
+        ("--vip=192.168.0.11", "is the node address of nodes[0]"),
         ("--lbPort=70000", "port: 70000 is not allowed"),
         ("--addPeersAsBackends=maybe", "addPeersAsBackends: maybe is neither true nor false"),
         ("--lbBackends=10.0.0.1:web", "is not an IP address"),
@@ -282,7 +282,7 @@ fn a_flag_can_have_keys_of_its_own() {
         ["sample", "config", "--health-check", "{tcp: 443}", "--set=hooks={gained: [/a, 'b, c']}"];
     let (code, text, err) = run(&flags);
     assert_eq!((code, err.as_str()), (0, ""), "{text}");
-    let vip = load(&text, &["192.168.0.1"]).expect("sound").vips.remove(0);
+    let vip = load(&text, &["192.168.0.11"]).expect("sound").vips.remove(0);
     assert_eq!(vip.health_check.expect("healthCheck").checks[0].1.port, Some(443));
     assert_eq!(vip.hooks.gained, ["/a", "b, c"]);
 }

@@ -202,7 +202,7 @@ fn join_nodes(
             "needs localPeer with this node's id and address. Or list all nodes in `nodes` instead";
         return Err(diagnostics.places.problem("remotePeers", text));
     } else if others.is_empty() {
-        let text = "there is no other node. List them in remotePeers; if this is the only one, write its entry in `nodes` instead, e.g. `nodes: [pi1:192.168.0.1]`";
+        let text = "there is no other node. List them in remotePeers; if this is the only one, write its entry in `nodes` instead, e.g. `nodes: [pi1:192.168.0.11]`";
         return Err(diagnostics.places.problem("localPeer", text));
     }
 

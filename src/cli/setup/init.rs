@@ -114,7 +114,7 @@ fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
         };
         if let Some(reason) = describe_conflict(interface, vip.address, &[]) {
             return Err(format!(
-                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
+                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.11` here, with the node address of one of them"
             ).into());
         }
 

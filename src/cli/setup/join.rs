@@ -94,7 +94,7 @@ fn write_witness_file(directory: &Path, name: &str, text: &str) -> io::Result<()
 /// Gets the configuration from the node in `args`, and checks that it fits this machine.
 fn fetch_files(args: &JoinArgs, secret_file: Option<&Path>) -> Result<ClusterFiles, Failure> {
     let node = parse_node_address(&args.node).ok_or(
-        "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.1`",
+        "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.11`",
     )?;
     let id = NodeId::new(&host::node_name())
         .map_err(|reason| format!("can't use the name of this machine: it {reason}"))?;

@@ -7,7 +7,7 @@
 #       - role: kube-vip
 #         kube_vip_url: https://…           # the address of the release
 #         kube_vip_secret: "{{ … }}"        # `kube-vip sample secret` prints one
-#         kube_vip_config: {vip: 192.168.0.100, nodes: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]}
+#         kube_vip_config: {vip: 192.168.0.100, nodes: ["pi1:192.168.0.11", "pi2:192.168.0.12", "pi3:192.168.0.13"]}
 - name: Download the binary
   ansible.builtin.get_url:
     url: "{{ kube_vip_url }}/kube-vip-{{ ansible_facts.architecture | regex_replace('v6l$|(?<=v7)l$', '') }}"

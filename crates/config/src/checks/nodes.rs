@@ -48,14 +48,14 @@ fn has_spread(file: &FileKeys) -> bool {
 /// Checks all listed nodes.
 pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
     if nodes.is_empty() {
-        let text = "missing; list all nodes with their id and address, e.g. `nodes: [pi1:192.168.0.1, pi2:192.168.0.2]`";
+        let text = "missing; list all nodes with their id and address, e.g. `nodes: [pi1:192.168.0.11, pi2:192.168.0.12]`";
         diagnostics.add_problem("nodes", text);
         return;
     }
 
     for (index, node) in nodes.iter().enumerate() {
         if nodes.len() > 1 && node.address.is_none() {
-            let text = "has no `address`. Write the node's own one, e.g. `{id: server1, address: 192.168.0.1}`";
+            let text = "has no `address`. Write the node's own one, e.g. `{id: server1, address: 192.168.0.11}`";
             diagnostics.add_problem(&item_path("nodes", index), text);
         }
         check_duplicate(node, &nodes[..index], diagnostics);

@@ -118,7 +118,7 @@ pub(crate) enum Election {
     Lease,
 }
 
-/// In `nodes`. Short form: `pi1:192.168.0.1`.
+/// In `nodes`. Short form: `pi1:192.168.0.11`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NodeKeys {

@@ -76,7 +76,7 @@ fn advise_on_key(key: &str) -> Option<&str> {
             Some("use `prefer: [pi1, pi2]` at the top level of the file, with the best node first")
         }
         "witness" => Some(
-            "it is a key of a node. Write e.g. `{id: nas, address: 192.168.0.3, witness: true}` under `nodes`",
+            "it is a key of a node. Write e.g. `{id: nas, address: 192.168.0.13, witness: true}` under `nodes`",
         ),
         "group" => Some(
             "it is a key of an address. Write e.g. `{address: 192.168.0.100, group: router}` under `vip`",
