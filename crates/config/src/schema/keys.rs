@@ -16,96 +16,237 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Required: `nodes` and `vip`, except in Kubernetes.
+/// These keys are at the top level of the file. Only `nodes` and `vip` are required. The keys from
+/// `kubeconfig` on are for [Kubernetes](kubernetes.md), and need the binary `kube-vip-kubernetes`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct FileKeys {
-    /// All nodes. Each finds itself by its IP address. `[single]` takes the VIP without asking.
+    /// Lists all machines of the cluster. Each machine finds its own entry by its IP address, so
+    /// all of them can use the same file.
+    ///
+    /// To run on one machine only, write one name without an address, such as `nodes: [single]`.
+    /// That node needs no votes to take the VIP, so never use such a file on two machines.
+    ///
+    /// - Type: list of [nodes](#a-node)
+    /// - Default: none; required, except in Kubernetes
+    /// - Example: `nodes: [pi1:192.168.0.11, pi2:192.168.0.12, pi3:192.168.0.13]`
     #[serde(deserialize_with = "read::non_empty")]
     pub nodes: Vec<NodeKeys>,
-    /// The virtual IP: an unused IPv4 or IPv6 address of the nodes' network, or a list of them.
+
+    /// Sets the virtual IP (VIP), the address that moves between the nodes. Choose an unused IPv4
+    /// or IPv6 address of the nodes' network, outside the range that DHCP gives out.
+    ///
+    /// - Type: list of up to 256 [VIPs](#a-vip)
+    /// - Default: none; required, unless `services` is set
+    /// - Example: `vip: 192.168.0.100`
     #[serde(deserialize_with = "read::non_empty")]
     pub vip: Vec<VipKeys>,
-    /// The network interface that gets the VIP. Without it, the one in the same network. If there are
-    /// several, the one with the node address.
+
+    /// Names the network interface that gets the VIP. You rarely need this key. If several
+    /// interfaces are in the VIP's network, kube-vip chooses the one that has the node address.
+    ///
+    /// - Type: name of a network interface
+    /// - Default: the interface that is in the VIP's network
+    /// - Example: `interface: eth0`
     #[serde(deserialize_with = "read::interface")]
     pub interface: Option<String>,
-    /// Nodes that should have the VIP, the best one first, e.g. [pi1, pi2]. It moves to the
-    /// first that has been ready for 10s (longer after repeated failures), also after
-    /// `kube-vip handover`. Without this key, it stays where it is.
+
+    /// Lists the nodes that should hold the VIP, the best one first. The VIP moves to the first of
+    /// them that has been ready for 10 seconds, even after `kube-vip handover`. A node that has
+    /// failed repeatedly must be ready for longer.
+    ///
+    /// - Type: list of node names
+    /// - Default: none, so the VIP stays where it is
+    /// - Example: `prefer: [pi1, pi2]`
     #[serde(deserialize_with = "read::node_ids")]
     pub prefer: Vec<NodeId>,
-    /// A service that must work on the node with the VIP, e.g. dns or {tcp: 443}. If it fails
-    /// there, the VIP moves.
+
+    /// Checks a service that must work on the node that holds the VIP. If the service fails there,
+    /// the VIP moves to a node on which it works.
+    ///
+    /// - Type: [health check](#a-health-check)
+    /// - Default: none; with `spread`, a check of those ports
+    /// - Example: `healthCheck: {tcp: 443}`
     pub health_check: Option<CheckKeys>,
-    /// Programs to run when the VIP moves, e.g. {gained: /usr/local/bin/start-it}.
+
+    /// Names programs that run when the VIP arrives at a node or leaves it.
+    ///
+    /// - Type: [hook programs](#hook-programs)
+    /// - Default: none
+    /// - Example: `hooks: {gained: /usr/local/bin/start-it}`
     pub hooks: Option<Hooks>,
-    /// Ports that NAT translates to the node's address, e.g. [53/udp], for a service that
-    /// answers or listens only there. firewalld lets everybody reach them.
+
+    /// Passes packets for these ports of the VIP to the node address, using NAT. Use it for a
+    /// service that listens only on the node address, or that sends its UDP replies from there.
+    ///
+    /// firewalld lets everybody reach these ports, whatever its zones say.
+    ///
+    /// - Type: list of up to 16 ports; TCP unless `/udp` follows
+    /// - Default: none
+    /// - Example: `redirect: [53/udp, 8080]`
     #[serde(deserialize_with = "read::ports")]
     pub redirect: Vec<SpreadPort>,
-    /// Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run
-    /// on every node. Clients stay with their nodes when the VIP moves.
+
+    /// Lets [all nodes serve](recipes.md#all-nodes-serve) these ports of the VIP at the same time.
+    /// The services must run on every node. Each client stays with its node when the VIP moves.
+    ///
+    /// - Type: list of up to 16 ports; TCP unless `/udp` follows
+    /// - Default: none, so only the holder serves
+    /// - Example: `spread: [80, 443, 53/udp]`
     #[serde(deserialize_with = "read::ports")]
     pub spread: Vec<SpreadPort>,
-    /// Load balancers for TCP and UDP, e.g. [{listen: vip:80, backends: [web1:8080, web2:8080]}].
+
+    /// Forwards TCP connections or UDP packets to other servers.
+    ///
+    /// - Type: list of [load balancers](#a-load-balancer)
+    /// - Default: none
+    /// - Example: `loadBalancers: [{listen: vip:80, backends: [web1:8080, web2:8080]}]`
     pub load_balancers: Vec<BalancerKeys>,
-    /// With spread: how long a node that is stopped or cordoned waits for its open connections.
-    /// Default: `30s`.
+
+    /// Limits how long a node waits for its open connections to end when you stop or cordon it. It
+    /// only applies to the ports in `spread`.
+    ///
+    /// - Type: duration, from `0s` to `1h`
+    /// - Default: `30s`
+    /// - Example: `drainTimeout: 2m`
     #[serde(deserialize_with = "read::drain_timeout")]
     pub drain_timeout: Option<Duration>,
-    /// If the node with the VIP fails, another one takes over after this time. Pauses and lost
-    /// packets of up to two thirds of it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least
-    /// 5s. Default: `3s`.
+
+    /// Sets how long the other nodes wait for a silent holder before one of them takes the VIP. A
+    /// shorter lease gives a faster failover. A longer one tolerates more: a pause or a loss of
+    /// packets moves nothing if it lasts for up to two thirds of the lease.
+    ///
+    /// If a Kubernetes Lease chooses the holder, it lasts at least 5 seconds, and a change of its
+    /// duration needs a restart.
+    ///
+    /// - Type: duration, from `50ms` to `1m`
+    /// - Default: `3s`
+    /// - Example: `lease: 1s`
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
-    /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
-    /// networks, or false (none, and so no failover). Default: `true`.
+
+    /// Chooses the third vote for a cluster of [two nodes](two-nodes.md). With `true`, the default
+    /// router has it. With an address, that host has it, and must be in one of the nodes' networks.
+    /// With `false`, there is no third vote, and therefore no failover.
+    ///
+    /// - Type: `true`, `false` or an IP address
+    /// - Default: `true`
+    /// - Example: `tiebreaker: 192.168.0.1`
     #[serde(deserialize_with = "read::router")]
     pub tiebreaker: TiebreakerChoice,
-    /// With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP
-    /// range. Its ARP entry is their lock. Without this key: a link-local IPv6 address.
+
+    /// Two nodes use the router's ARP or neighbour entry for this address as their lock. You only
+    /// need this key if the router has no IPv6. Choose an unused address of the router's network,
+    /// outside the range that DHCP gives out.
+    ///
+    /// - Type: IP address
+    /// - Default: a link-local IPv6 address
+    /// - Example: `lockAddress: 192.168.0.101`
     #[serde(deserialize_with = "read::lock_address")]
     pub lock_address: Option<IpAddr>,
-    /// Port, or address:port, of a read-only status page. It has /metrics for Prometheus.
+
+    /// Serves a read-only [status page](metrics.md), and `/metrics` for Prometheus. If you write
+    /// only a port, the page is on all addresses of the machine. It has no password.
+    ///
+    /// - Type: port, or `ADDRESS:PORT`
+    /// - Default: none, so there is no page
+    /// - Example: `statusPage: 8080`
     #[serde(deserialize_with = "read::page")]
     pub status_page: Option<SocketAddr>,
-    /// File with the secret by which the nodes recognize each other. Without this key:
-    /// /etc/kube-vip/secret, if it exists.
+
+    /// Names the file that contains the secret by which the nodes recognize each other.
+    ///
+    /// - Type: path
+    /// - Default: the file `/etc/kube-vip/secret`, if it exists
+    /// - Example: `secretFile: /etc/kube-vip/cluster-secret`
     #[serde(deserialize_with = "read::path")]
     pub secret_file: Option<PathBuf>,
-    /// Where the node remembers its votes, instead of /var/lib/kube-vip/ID or systemd's
-    /// $STATE_DIRECTORY.
+
+    /// Names the directory in which the node keeps its votes and its Raft log across restarts.
+    ///
+    /// - Type: path
+    /// - Default: a directory named after the node, in systemd's `$STATE_DIRECTORY` or else in `/var/lib/kube-vip`
+    /// - Example: `stateDir: /data/kube-vip`
     #[serde(deserialize_with = "read::path")]
     pub state_dir: Option<PathBuf>,
-    /// User of the process that talks to nodes and clients, instead of the one who starts kube-vip.
+
+    /// Runs the daemon as this user. The daemon is the process that talks to other nodes and to
+    /// clients.
+    ///
+    /// - Type: user name
+    /// - Default: the user who starts kube-vip
+    /// - Example: `user: kube-vip`
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// Path of a kubeconfig file; not needed in a Pod. Without `nodes`, a Lease in that cluster
-    /// decides who has the VIP.
+
+    /// Names the kubeconfig file with which kube-vip reaches a Kubernetes cluster. If you leave out
+    /// `nodes`, a Lease in that cluster decides which machine holds the VIP.
+    ///
+    /// - Type: path
+    /// - Default: none; a Pod uses its service account
+    /// - Example: `kubeconfig: /etc/kubernetes/admin.conf`
     #[serde(deserialize_with = "read::path")]
     pub kubeconfig: Option<PathBuf>,
-    /// That Lease, as NAME in kube-system or as NAMESPACE/NAME. Each installation in a cluster needs its
-    /// own. Further names are [Leases to wait for](from-go-kube-vip.md#leases). Default: `plndr-cp-lock`.
+
+    /// Names the Kubernetes Lease that decides which machine holds the VIP. It is in `kube-system`
+    /// unless you name a namespace. Each installation in a cluster needs its own Lease.
+    ///
+    /// If you list several, kube-vip uses the first, and [waits until the Go program has given
+    /// up](from-go-kube-vip.md#leases) the others.
+    ///
+    /// - Type: list of `NAME` or `NAMESPACE/NAME`
+    /// - Default: `plndr-cp-lock`
+    /// - Example: `leaseName: second`
     #[serde(deserialize_with = "read::lease_names")]
     pub lease_name: Option<LeaseNames>,
-    /// Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250].
-    /// `public=203.0.113.8/29` names a range; `requested` after it keeps it for Services that
-    /// request it. `requested` alone allows any address of the nodes' networks.
+
+    /// Gives VIPs from these ranges to Kubernetes Services of type LoadBalancer. Write `NAME=`
+    /// before a range to name it. Write `requested` after a range to reserve it for Services that
+    /// ask for it.
+    ///
+    /// With `services: requested`, there are no ranges, and a Service can ask for any address of
+    /// the nodes' networks.
+    ///
+    /// - Type: list of addresses, ranges and networks, or `requested`
+    /// - Default: none, so Services get no VIPs
+    /// - Example: `services: [192.168.0.200-192.168.0.250, public=203.0.113.8/29 requested]`
     #[serde(deserialize_with = "read::services")]
     pub services: Option<ServiceRanges>,
-    /// Only Services of these classes get addresses; none stands for those without a class. Leave that
-    /// out beside another load balancer. Default: `[kube-vip.io/kube-vip-class, none]`.
+
+    /// Only Services of these classes get VIPs. The word `none` stands for Services without a
+    /// class. Leave it out if another load balancer, such as MetalLB, serves those.
+    ///
+    /// - Type: list of class names
+    /// - Default: `[kube-vip.io/kube-vip-class, none]`
+    /// - Example: `loadBalancerClass: kube-vip.io/kube-vip-class`
     #[serde(deserialize_with = "read::classes")]
     pub load_balancer_class: ServiceClasses,
-    /// Who chooses the node for a Service: nodes (they themselves, even while no API server
-    /// answers), or lease (one Lease for all, as in the Go program). Default: `nodes`.
+
+    /// Sets how the holder of a Service's VIP is chosen. With `nodes`, the nodes vote among
+    /// themselves, which works even while no API server answers. With `lease`, one Kubernetes Lease
+    /// chooses one holder for all Services, as in the Go program.
+    ///
+    /// - Type: `nodes` or `lease`
+    /// - Default: `nodes`
+    /// - Example: `election: lease`
     pub election: Election,
-    /// Like leaseName, for Services. With `election: nodes`, it only keeps the Go program away from them.
-    /// Default: `plndr-svcs-lock`.
+
+    /// Names the Lease for the VIPs of Services, in the same way as `leaseName`. With
+    /// `election: nodes`, this Lease chooses no holder, and only keeps the Go program away from the
+    /// Services.
+    ///
+    /// - Type: list of `NAME` or `NAMESPACE/NAME`
+    /// - Default: `plndr-svcs-lock`
+    /// - Example: `servicesLeaseName: second-services`
     #[serde(deserialize_with = "read::lease_names")]
     pub services_lease_name: Option<LeaseNames>,
-    /// The TCP and UDP port of nodes that find each other through Kubernetes. Default: `10000`.
+
+    /// Sets the TCP and UDP port on which the nodes talk if they find each other through
+    /// Kubernetes.
+    ///
+    /// - Type: port
+    /// - Default: `10000`
+    /// - Example: `clusterPort: 10001`
     #[serde(deserialize_with = "read::port")]
     pub cluster_port: Option<u16>,
 }
@@ -118,24 +259,54 @@ pub(crate) enum Election {
     Lease,
 }
 
-/// In `nodes`. Short form: `pi1:192.168.0.11`.
+/// Each entry of `nodes` describes one machine. The short form `pi1:192.168.0.11` stands for
+/// `{id: pi1, address: 192.168.0.11}`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NodeKeys {
-    /// A unique name.
+    /// Names the node in the log, in commands and in `prefer`. Each node needs a different name.
+    ///
+    /// - Type: name
+    /// - Default: none; required
+    /// - Example: `nodes: [{id: pi1, address: 192.168.0.11}, pi2:192.168.0.12]`
     #[serde(deserialize_with = "read::node_id")]
     pub id: NodeId,
-    /// The node's own IP address, optionally with the TCP and UDP port that the others connect to
-    /// instead of 10000. The only node may have none: it then opens no port, and needs a restart to get a partner.
+
+    /// Sets the node address: the machine's own IP address, which never moves. The other nodes
+    /// connect to it on TCP and UDP port 10000, unless you add another port.
+    ///
+    /// If the only node has no address, it opens no port, and needs a restart before a second node
+    /// can join.
+    ///
+    /// - Type: IP address, or `ADDRESS:PORT`
+    /// - Default: none; required if there are several nodes
+    /// - Example: `nodes: [{id: pi1, address: 192.168.0.11:10001}, pi2:192.168.0.12]`
     #[serde(default, deserialize_with = "read::node_address")]
     pub address: Option<SocketAddr>,
-    /// true: the node only votes and never gets the VIP. It needs no root. Default: `false`.
+
+    /// Makes the node a witness, which votes but never holds a VIP. A witness doesn't need root.
+    ///
+    /// - Type: `true` or `false`
+    /// - Default: `false`
+    /// - Example: `nodes: [pi1:192.168.0.11, pi2:192.168.0.12, {id: nas, address: 192.168.0.13, witness: true}]`
     #[serde(default, deserialize_with = "read::switch")]
     pub witness: bool,
-    /// With spread: the node's share of the clients, up to 100. Default: `1`.
+
+    /// Sets the node's share of the clients of `spread`. A node with weight 2 gets about twice as
+    /// many as a node with weight 1.
+    ///
+    /// - Type: number, from 1 to 100
+    /// - Default: `1`
+    /// - Example: `nodes: [{id: pi1, address: 192.168.0.11, weight: 2}, pi2:192.168.0.12]`
     #[serde(default = "one", deserialize_with = "read::node_weight")]
     pub weight: u8,
-    /// Replaces `interface` of the file on this node.
+
+    /// Names the interface that gets the VIP on this node. Use it if the machines have different
+    /// names for their interfaces.
+    ///
+    /// - Type: name of a network interface
+    /// - Default: the top-level [`interface`](#interface)
+    /// - Example: `nodes: [{id: pi1, address: 192.168.0.11, interface: end0}, pi2:192.168.0.12]`
     #[serde(default, deserialize_with = "read::interface")]
     pub interface: Option<String>,
 }
@@ -146,122 +317,310 @@ impl NodeKeys {
     }
 }
 
-/// In `vip`. Short form: only the address.
+/// An entry of `vip` is usually only an address. Write it with keys if one VIP needs other settings
+/// than the rest. Such a key replaces the top-level key of the same name for this VIP.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct VipKeys {
-    /// The VIP. If the interface has no other one in its network, add the prefix length,
-    /// like 203.0.113.10/29.
+    /// Sets the VIP itself. Add the prefix length if the interface has no other address in the
+    /// VIP's network.
+    ///
+    /// - Type: IP address, or `ADDRESS/PREFIX`
+    /// - Default: none; required
+    /// - Example: `vip: [{address: 203.0.113.10/29, interface: eth1}]`
     #[serde(deserialize_with = "read::vip")]
     pub address: IpNet,
-    /// Any name. VIPs with the same one stay on the same node, e.g. the two of a router.
+
+    /// Keeps all VIPs with the same group name on one node, such as the inner and the outer address
+    /// of [a router](recipes.md#a-router-with-two-vips).
+    ///
+    /// - Type: any name
+    /// - Default: none, so the VIP moves on its own
+    /// - Example: `vip: [{address: 192.168.0.100, group: web}, {address: 192.168.0.101, group: web}]`
     #[serde(default)]
     pub group: String,
-    /// Replaces that of the file for this VIP. So do the following keys.
+
+    /// Names the interface that gets this VIP.
+    ///
+    /// - Type: name of a network interface
+    /// - Default: the node's `interface`, or else the top-level [`interface`](#interface)
+    /// - Example: `vip: [{address: 192.168.0.100, interface: eth1}]`
     #[serde(default, deserialize_with = "read::interface")]
     pub interface: Option<String>,
+
+    /// Lists the nodes that should hold this VIP and the rest of its `group`, the best one first.
+    ///
+    /// - Type: list of node names
+    /// - Default: the top-level [`prefer`](#prefer)
+    /// - Example: `vip: [{address: 192.168.0.100, prefer: pi1}, {address: 192.168.0.101, prefer: pi2}]`
     #[serde(default, deserialize_with = "read::node_ids")]
     pub prefer: Vec<NodeId>,
+
+    /// Checks a service that must work on the node that holds this VIP.
+    ///
+    /// - Type: [health check](#a-health-check)
+    /// - Default: the top-level [`healthCheck`](#healthcheck)
+    /// - Example: `vip: [{address: 192.168.0.100, healthCheck: dns}]`
     pub health_check: Option<CheckKeys>,
+
+    /// Names programs that run when this VIP arrives at a node or leaves it.
+    ///
+    /// - Type: [hook programs](#hook-programs)
+    /// - Default: the top-level [`hooks`](#hooks)
+    /// - Example: `vip: [{address: 192.168.0.100, hooks: {gained: /usr/local/bin/start-it}}]`
     pub hooks: Option<Hooks>,
+
+    /// Passes packets for these ports of this VIP to the node address.
+    ///
+    /// - Type: list of up to 16 ports
+    /// - Default: the top-level [`redirect`](#redirect)
+    /// - Example: `vip: [{address: 192.168.0.100, redirect: [53/udp]}]`
     #[serde(default, deserialize_with = "read::ports")]
     pub redirect: Option<Vec<SpreadPort>>,
+
+    /// Lets all nodes serve these ports of this VIP at the same time.
+    ///
+    /// - Type: list of up to 16 ports
+    /// - Default: the top-level [`spread`](#spread)
+    /// - Example: `vip: [{address: 192.168.0.100, spread: [80, 443]}]`
     #[serde(default, deserialize_with = "read::ports")]
     pub spread: Option<Vec<SpreadPort>>,
 }
 
-/// In `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`, `http` (for
-/// `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
+/// VIPs and load balancers have the same keys under `healthCheck`. For a VIP, each node checks its
+/// own service: the holder asks at the VIP, and a standby at its node address. For a load balancer,
+/// each node checks all backends.
 ///
-/// For a load balancer, each node checks all backends. For a VIP, it checks its own services: the
-/// holder at the VIP, and a standby at its node address.
+/// Set at least one of `dns`, `tcp`, `http`, `unit` and `command`. If you set several, all must
+/// succeed.
+///
+/// The common checks have short forms. `healthCheck: dns` stands for `{dns: localhost}`, `http` for
+/// `{http: /}`, and `tcp` for `{tcp: true}`. `kube-apiserver` checks a Kubernetes API server on
+/// port 6443, and `kube-apiserver:PORT` on another port.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct CheckKeys {
-    /// The server must answer a query for this name, with anything but SERVFAIL and REFUSED.
+    /// Sends a DNS query for this name. Any answer counts as a success, except SERVFAIL and
+    /// REFUSED.
+    ///
+    /// - Type: host name
+    /// - Default: none
+    /// - Example: `healthCheck: {dns: pi.hole}`
     #[serde(deserialize_with = "read::host_name")]
     pub dns: Option<String>,
-    /// This port must accept connections. true: the backend's own.
+
+    /// Checks that this port accepts a TCP connection. In a load balancer, `true` stands for the
+    /// port of each backend.
+    ///
+    /// - Type: port, or `true`
+    /// - Default: none
+    /// - Example: `healthCheck: {tcp: 443}`
     #[serde(deserialize_with = "read::port_or_own")]
     pub tcp: Option<PortOrOwn>,
-    /// The server must answer a request for this path or URL. The host of a URL goes into the
-    /// Host header, and localhost also sets the key of that name. https needs kube-vip-kubernetes,
-    /// and accepts any certificate.
+
+    /// Sends an HTTP request for this path, and checks the status code of the response.
+    ///
+    /// Write a whole URL if the server needs a certain Host header. The request still goes to the
+    /// VIP, node or backend that is being checked. The exception is a VIP's check with the host
+    /// `localhost` or `127.0.0.1`, which works as if you had set
+    /// [`localhost: true`](#healthchecklocalhost).
+    ///
+    /// An `https` URL needs the binary `kube-vip-kubernetes`. The check accepts any certificate.
+    ///
+    /// - Type: path or URL
+    /// - Default: none
+    /// - Example: `healthCheck: {http: /healthz}`
     #[serde(deserialize_with = "read::http_target")]
     pub http: Option<String>,
-    /// Only for a VIP: this systemd unit must be active.
+
+    /// Checks that this systemd unit is active. It works for a VIP, but not for a load balancer.
+    ///
+    /// - Type: name of a systemd unit
+    /// - Default: none
+    /// - Example: `healthCheck: {unit: haproxy}`
     #[serde(deserialize_with = "read::unit")]
     pub unit: Option<String>,
-    /// This program must exit with code 0. It finds a backend in KUBE_VIP_BACKEND and
-    /// KUBE_VIP_BACKEND_PORT.
+
+    /// Runs this program, which must exit with code 0. In a load balancer, the variables
+    /// `KUBE_VIP_BACKEND` and `KUBE_VIP_BACKEND_PORT` tell the program which backend to check.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `healthCheck: {command: /usr/local/bin/check-it --quick}`
     #[serde(deserialize_with = "read::non_empty")]
     pub command: Vec<String>,
-    /// With dns, http or command: instead of the port of the URL, the backend or the protocol.
+
+    /// Sets the port for a `dns`, `http` or `command` check.
+    ///
+    /// - Type: port
+    /// - Default: the port in the URL, or else the backend's port, or else 53, 80 or 443
+    /// - Example: `healthCheck: {http: /primary, port: 8008}`
     #[serde(deserialize_with = "read::port")]
     pub port: Option<u16>,
-    /// With tcp: true, or the host name to ask for. The port must begin a TLS handshake.
+
+    /// Makes a `tcp` check begin a TLS handshake, which the server must answer. If you write a host
+    /// name, the check asks the server for that name.
+    ///
+    /// - Type: `true`, `false` or a host name
+    /// - Default: `false`
+    /// - Example: `healthCheck: {tcp: 443, tls: www.example.com}`
     #[serde(deserialize_with = "read::tls")]
     pub tls: TlsChoice,
-    /// With tcp: send this text, e.g. "PING\r\n". `text` must come back.
+
+    /// Makes a `tcp` check send this text. You must also set `text` to the answer that you expect.
+    ///
+    /// - Type: text
+    /// - Default: none
+    /// - Example: `healthCheck: {tcp: 6379, send: "PING\r\n", text: PONG}`
     #[serde(deserialize_with = "read::text")]
     pub send: String,
-    /// With tcp or http: the response (of http, its first 64 KiB) must contain this text, or these
-    /// texts in order.
+
+    /// Requires that the response to a `tcp` or `http` check contains this text. Several texts must
+    /// appear in the listed order. Only the first 64 KiB of an HTTP response are searched.
+    ///
+    /// - Type: list of texts
+    /// - Default: none
+    /// - Example: `healthCheck: {http: /healthz, text: ok}`
     #[serde(deserialize_with = "read::texts")]
     pub text: Vec<String>,
-    /// With http: the good status code, or a range. Default: `200-399`.
+
+    /// Sets the status codes with which an `http` check succeeds.
+    ///
+    /// - Type: status code, or a range of them
+    /// - Default: `200-399`
+    /// - Example: `healthCheck: {http: /, status: 200-499}`
     #[serde(deserialize_with = "read::status_range")]
     pub status: Option<(u16, u16)>,
-    /// Run command as this user, not without privileges. Works only if root starts kube-vip.
+
+    /// Runs `command` as this user. That only works if [root starts
+    /// kube-vip](operations.md#programs-as-root).
+    ///
+    /// - Type: user name
+    /// - Default: none, so the program runs without privileges
+    /// - Example: `healthCheck: {command: /usr/local/bin/check-it, user: root}`
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// Time between two checks. Default: `2s`.
+
+    /// Sets the time between two checks.
+    ///
+    /// - Type: duration, from `100ms` to `1h`
+    /// - Default: `2s`
+    /// - Example: `healthCheck: {tcp: 443, interval: 5s}`
     #[serde(deserialize_with = "read::check_interval")]
     pub interval: Option<Duration>,
-    /// How long a check may take. Default: `1s`.
+
+    /// Limits how long one check may take. A slower check counts as a failure.
+    ///
+    /// - Type: duration, from `10ms` to `1h`
+    /// - Default: `1s`
+    /// - Example: `healthCheck: {tcp: 443, timeout: 500ms}`
     #[serde(deserialize_with = "read::check_timeout")]
     pub timeout: Option<Duration>,
-    /// After this many successes in a row, the service works again. Default: `2`.
+
+    /// Sets how many checks in a row must succeed before a failed service counts as healthy again.
+    ///
+    /// - Type: number, from 1 to 100
+    /// - Default: `2`
+    /// - Example: `healthCheck: {tcp: 443, rise: 5}`
     #[serde(deserialize_with = "read::check_count")]
     pub rise: Option<u32>,
-    /// After this many failures in a row, it has failed. Default: `3`.
+
+    /// Sets how many checks in a row must fail before the service counts as down.
+    ///
+    /// - Type: number, from 1 to 100
+    /// - Default: `3`
+    /// - Example: `healthCheck: {tcp: 443, fall: 2}`
     #[serde(deserialize_with = "read::check_count")]
     pub fall: Option<u32>,
-    /// Only for a VIP. true: ask at 127.0.0.1 or else at the node's address, for a service
-    /// that isn't meant for clients.
-    /// Default: `false`.
+
+    /// Checks the service at 127.0.0.1, or else at the node address, and never at the VIP. Use it
+    /// for a port that isn't meant for clients. It works for a VIP, but not for a load balancer.
+    ///
+    /// - Type: `true` or `false`
+    /// - Default: `false`
+    /// - Example: `healthCheck: {tcp: 8008, localhost: true}`
     #[serde(deserialize_with = "read::switch")]
     pub localhost: bool,
-    /// Only for a VIP. true: if the service works on no node, none has the VIP, and it is normal
-    /// that it fails on a standby. Always true with a Kubernetes Lease. Default: `false`.
+
+    /// Decides what happens if the check fails on all nodes. Normally one of them still holds the
+    /// VIP. With `true`, none does, and a check that fails on a standby counts as normal. Use that
+    /// to follow the primary of a database.
+    ///
+    /// It works for a VIP, but not for a load balancer. If a Kubernetes Lease chooses the holder,
+    /// checks are always strict.
+    ///
+    /// - Type: `true` or `false`
+    /// - Default: `false`
+    /// - Example: `healthCheck: {http: /primary, port: 8008, strict: true}`
     #[serde(deserialize_with = "read::switch")]
     pub strict: bool,
 }
 
-/// In `hooks`. Those of one VIP run one after another, and without privileges unless `user` is set. Their
-/// environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`.
-/// The reason is a fixed code, such as `lease-expired`. `gained` also gets `_TEXT`, a sentence about the move.
+/// The keys under `hooks` name [programs that run when a VIP
+/// moves](recipes.md#a-program-when-the-vip-moves). On each node, the hooks of one VIP run one
+/// after another.
+///
+/// A hook finds the VIP, its interface, this node and its own name in the variables
+/// `KUBE_VIP_ADDRESS`, `KUBE_VIP_INTERFACE`, `KUBE_VIP_NODE` and `KUBE_VIP_HOOK`. `KUBE_VIP_FROM`
+/// and `KUBE_VIP_TO` name the old and the new holder, and `KUBE_VIP_REASON` is a fixed code such as
+/// `lease-expired`. `gained` also gets a sentence about the move in `KUBE_VIP_TEXT`, and
+/// `KUBE_VIP_OUTAGE_MS` if it is known how long the move took.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hooks {
-    /// Runs before the node gets the VIP, which waits for it.
+    /// Runs before the node adds the VIP. The node waits for the program to end.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `hooks: {gaining: /usr/local/bin/prepare-it}`
     pub gaining: Vec<String>,
-    /// Runs whenever the VIP has been added, and up to ten more times until it succeeds. So it
-    /// must be safe to repeat. It is killed when the VIP leaves.
+
+    /// Runs whenever the node has added the VIP. If the program fails, it is tried up to ten more
+    /// times, so it must be safe to repeat. It is killed if it still runs when the VIP leaves.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `hooks: {gained: /usr/local/bin/start-it}`
     pub gained: Vec<String>,
-    /// Runs before the VIP leaves, which waits for it. Doesn't run if the node fails.
+
+    /// Runs before the node hands the VIP over. The handover waits for the program to end. This
+    /// hook doesn't run if the node fails.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `hooks: {losing: /usr/local/bin/stop-it}`
     pub losing: Vec<String>,
-    /// Runs when the VIP is gone from the node, and when the node starts. Like gained, it is repeated
-    /// until it succeeds. No other node waits for it.
+
+    /// Runs after the VIP has left the node, and also when the node starts. Like `gained`, it is
+    /// tried again if it fails. The next holder doesn't wait for it.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `hooks: {lost: /usr/local/bin/stop-it}`
     pub lost: Vec<String>,
-    /// Runs when a fault, such as a broken link, keeps the VIP from the node. lost follows when the
-    /// fault has ended.
+
+    /// Runs when a fault, such as a broken link, prevents the node from holding the VIP. When the
+    /// fault has ended, `lost` runs.
+    ///
+    /// - Type: command
+    /// - Default: none
+    /// - Example: `hooks: {unable: [logger, "this node cannot hold the VIP"]}`
     pub unable: Vec<String>,
-    /// Run the programs as this user. Works only if root starts kube-vip.
+
+    /// Runs the hooks as this user. That only works if [root starts
+    /// kube-vip](operations.md#programs-as-root).
+    ///
+    /// - Type: user name
+    /// - Default: none, so the hooks run without privileges
+    /// - Example: `hooks: {gained: systemctl start dnsmasq, user: root}`
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// A program that takes longer is killed. Without this key: 30s for gained and lost, and 2s for
-    /// the others.
+
+    /// Limits how long each hook may run. A program that takes longer is killed.
+    ///
+    /// - Type: duration, from `10ms` to `10m`
+    /// - Default: 30 seconds for `gained` and `lost`, and 2 seconds for the others
+    /// - Example: `hooks: {gained: /usr/local/bin/start-it, timeout: 90s}`
     #[serde(deserialize_with = "read::hook_timeout")]
     pub timeout: Option<Duration>,
 }
@@ -284,57 +643,127 @@ impl Hooks {
     }
 }
 
-/// In `loadBalancers`. Required: `listen` and `backends`.
+/// Each entry of `loadBalancers` forwards one port, as [Load balancing](load-balancing.md)
+/// explains. The examples in this section and the next are lines of such an entry.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct BalancerKeys {
-    /// Name in the log and in `kube-vip status`, instead of one like port-80.
+    /// Names the load balancer in the log and in `kube-vip status`.
+    ///
+    /// - Type: text
+    /// - Default: made from the port, such as `port-80` or `udp-53`
+    /// - Example: `name: web`
     #[serde(default)]
     pub name: String,
-    /// `80`: this port on all addresses of every node, always. `vip:80`: on the VIPs,
-    /// while the node has them. `192.168.0.100:80`: on this VIP only. For UDP, add `/udp`.
+
+    /// Sets where clients connect. With `vip:80`, a node serves port 80 on the VIPs that it holds.
+    /// With `192.168.0.100:80`, it serves only that VIP. With `80` alone, every node serves the
+    /// port on all its addresses, whether or not it holds a VIP.
+    ///
+    /// - Type: `PORT`, `vip:PORT` or `ADDRESS:PORT`; TCP unless `/udp` follows
+    /// - Default: none; required
+    /// - Example: `listen: vip:53/udp`
     #[serde(deserialize_with = "read::listen")]
     pub listen: Listen,
-    /// The servers that get the connections.
+
+    /// Lists the servers to which the connections are forwarded.
+    ///
+    /// - Type: list of [backends](#a-backend)
+    /// - Default: none; required
+    /// - Example: `backends: [192.168.0.70:8080, 192.168.0.71:8080]`
     #[serde(deserialize_with = "read::non_empty")]
     pub backends: Vec<BackendKeys>,
-    /// roundRobin (each backend in turn), leastConnections, or sourceHash (a client always gets the
-    /// same one). Default: `roundRobin`.
+
+    /// Sets how the backend for a new connection is chosen. `roundRobin` takes each backend in
+    /// turn. `leastConnections` takes the one with the fewest open connections. `sourceHash` always
+    /// gives a client the same backend.
+    ///
+    /// - Type: `roundRobin`, `leastConnections` or `sourceHash`
+    /// - Default: `roundRobin`
+    /// - Example: `balance: leastConnections`
     #[serde(default)]
     pub balance: BalancePolicy,
-    /// How to check the backends, e.g. tcp or {http: /healthz}. Without it, a backend is down only
-    /// after a client couldn't be connected to it.
+
+    /// Checks each backend regularly. Without a health check, a backend only counts as down after a
+    /// client couldn't be connected to it.
+    ///
+    /// - Type: [health check](#a-health-check)
+    /// - Default: none
+    /// - Example: `healthCheck: {http: /healthz}`
     pub health_check: Option<CheckKeys>,
-    /// true: reset the connections of a backend that healthCheck takes down, or that is removed, so
-    /// that the clients of a database reach the new primary. A backup never has clients at the same
-    /// time as the others. Default: `false`.
+
+    /// Resets the open connections of a backend when its health check fails, or when you remove it.
+    /// The clients of a database then reconnect, and reach the new primary. With this key, a backup
+    /// never has clients at the same time as the other backends.
+    ///
+    /// - Type: `true` or `false`
+    /// - Default: `false`
+    /// - Example: `closeWhenDown: true`
     #[serde(default, deserialize_with = "read::switch")]
     pub close_when_down: bool,
-    /// v1 or v2: send the client's address in a PROXY protocol header. The backends must expect it.
+
+    /// Sends the client's address to the backend, in a PROXY protocol header of this version. The
+    /// backends must be configured to expect the header. It only works with TCP.
+    ///
+    /// - Type: `v1` or `v2`
+    /// - Default: none, so no header is sent
+    /// - Example: `sendProxy: v2`
     pub send_proxy: Option<ProxyVersion>,
-    /// How long to wait for a backend before trying the next one. Default: `2s`.
+
+    /// Limits how long a backend may take to accept a connection before the next backend is tried.
+    ///
+    /// - Type: duration, from `1s` to `5m`
+    /// - Default: `2s`
+    /// - Example: `connectTimeout: 5s`
     #[serde(default, deserialize_with = "read::connect_timeout")]
     pub connect_timeout: Option<Duration>,
-    /// Close connections after this time without data. With UDP, the default is 2m. Default: `1h`.
+
+    /// Closes a TCP connection or a UDP session that has carried no data for this long.
+    ///
+    /// - Type: duration, from `1s` to `30d`
+    /// - Default: `1h` for TCP, and `2m` for UDP
+    /// - Example: `idleTimeout: 12h`
     #[serde(default, deserialize_with = "read::idle_timeout")]
     pub idle_timeout: Option<Duration>,
 }
 
-/// In `backends`. Short form: only the address, e.g. `web1` or `192.168.0.70:8080`.
+/// An entry of `backends` is usually only an address, such as `web1` or `192.168.0.70:8080`. Write
+/// it with keys if the backend needs other settings.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct BackendKeys {
-    /// IP address or host name, with a port unless it is that of listen. All IPv4 addresses of a
-    /// name are used, or its IPv6 addresses if it has none.
+    /// Sets the address of the server. Without a port, the port of `listen` is used. A host name
+    /// stands for all its IPv4 addresses, or for its IPv6 addresses if it has no others.
+    ///
+    /// - Type: IP address or host name, optionally with `:PORT`
+    /// - Default: none; required
+    /// - Example: `backends: [{address: web.example:8080}]`
     #[serde(deserialize_with = "read::server")]
     pub address: ServerAddress,
-    /// The backend's share of the connections, up to 256. 0: no new ones. Default: `1`.
+
+    /// Sets the backend's share of the connections. A backend with weight 0 keeps its open
+    /// connections, but gets no new ones.
+    ///
+    /// - Type: number, from 0 to 256
+    /// - Default: `1`
+    /// - Example: `backends: [192.168.0.70, {address: 192.168.0.71, weight: 2}]`
     #[serde(default = "one", deserialize_with = "read::backend_weight")]
     pub weight: u16,
-    /// true: gets connections only while no other backend works. Default: `false`.
+
+    /// Makes the backend a backup, which only gets connections while no regular backend works.
+    ///
+    /// - Type: `true` or `false`
+    /// - Default: `false`
+    /// - Example: `backends: [192.168.0.70, {address: 192.168.0.71, backup: true}]`
     #[serde(default, deserialize_with = "read::switch")]
     pub backup: bool,
-    /// For each address of the backend. When all backends are full, new clients wait.
+
+    /// Limits the open connections to each address of the backend. When all backends are full, new
+    /// clients wait.
+    ///
+    /// - Type: number, from 1 to 1000000
+    /// - Default: no limit
+    /// - Example: `backends: [{address: 192.168.0.70, maxConnections: 500}]`
     #[serde(default, deserialize_with = "read::connections")]
     pub max_connections: Option<u32>,
 }
