@@ -1,175 +1,125 @@
-//! Measures the cost of forwarding TCP and UDP, and compares kube-vip with HAProxy, nginx and the
-//! kernel. `scripts/bench forward` starts it.
+//! Measures how much CPU time kube-vip, HAProxy and nginx need to forward the same work.
+//! `scripts/bench forward` starts it, and docs/benchmarks.md explains the figures.
 //!
 //! ```text
-//!   options ─▶ main ─▶ contest: one forwarder at a time ──▶ client ═ forwarder ═ server   (scene: three namespaces)
-//!                │        └─ measure: load ⇄ server, cost: CPU, memory, calls of the forwarder's processes
-//!                └─▶ figures, table (pure)
+//!   this process:  clients ──▶ ┌ veth ┐ ──▶ a proxy, in a network
+//!                  backend ◀── └ pair ┘ ◀── namespace of its own
 //! ```
 //!
-//! CPU time is that of the forwarder's own processes, measured by the scheduler. The kernel charges
-//! network work to the process that causes it: sending, up to the receiver's socket, is charged to
-//! the sender. So the forwarder pays for what it sends, and load generator and server pay for what
-//! they send to it. This is the same for all programs. For the kernel's own forwarding (DNAT), no
-//! process remains that could be charged.
+//! The speed of a machine changes from second to second. So all proxies run at once on one core, take
+//! turns of a few milliseconds, and are compared within each round. Only their own CPU time counts,
+//! so this program needs no optimization.
 
-mod contest;
-mod cost;
-mod datagrams;
-mod figures;
-mod load;
-mod measure;
-mod options;
-mod pattern;
-mod scene;
-mod server;
-mod table;
+mod proxy;
+mod report;
+mod work;
 
-use figures::{Job, Program, Results, rotated};
-use lab::{isolated_program, secs};
-use measure::Bench;
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::unistd::Pid;
-use options::Options;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Instant;
+use lab::{Users, secs, sh};
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use nix::unistd::{Pid, getpid};
+use proxy::{Program, Proxy};
+use report::Samples;
+use work::{Load, Work};
 
-/// Limit of file descriptors for this process and each program: two for each held connection.
-const DESCRIPTORS: u64 = 19_500;
+/// Rounds that don't count, because buffers and TCP windows still grow.
+const WARM_UP_ROUNDS: usize = 3;
+/// How often each program is started to measure its memory.
+const MEMORY_TRIALS: usize = 3;
 
 fn main() {
-    let words: Vec<String> = std::env::args().skip(1).filter(|a| a != "--bench").collect();
-    if words.is_empty() {
-        return; // `cargo bench` without arguments or `cargo test --benches`: nothing to do
-    }
-    let options = Options::parse(words.into_iter()).unwrap_or_else(|why| {
-        eprintln!("{why}");
+    let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
+    let rounds = match words.as_slice() {
+        [] => return eprintln!("`scripts/bench forward` starts this"),
+        [option, number] if option == "--rounds" => number.parse().ok(),
+        _ => None,
+    };
+    let Some(rounds @ 1..) = rounds else {
+        eprintln!("usage: scripts/bench forward [--rounds N]");
         std::process::exit(64);
-    });
-    isolated_program(lab::Users::usual(), secs(7200), || std::process::exit(run(&options)));
+    };
+
+    lab::isolated_program(Users::of_machine_if_root(), secs(7200), || run(rounds));
 }
 
-/// Runs the requested measurements. Returns 1 if a program failed in any of them.
-fn run(options: &Options) -> i32 {
-    if let Err(why) = descriptors() {
-        eprintln!("{why}");
-        return 1;
+fn run(rounds: usize) {
+    report::print_versions();
+    sh(proxy::TCP_SETTINGS);
+    stay_on_one_core();
+
+    let memory = measure_idle_memory();
+
+    let proxies = Program::ALL.map(Proxy::start);
+    for proxy in &proxies {
+        for pid in proxy.pids() {
+            disable_preemption(*pid);
+        }
     }
-    let began = Instant::now();
-    let who: Vec<Program> = options.who.iter().copied().filter(|who| is_available(*who)).collect();
-    println!("{}\n", header(options, &who));
-    let bench = Bench::new(options.quick);
-    let mut results = Results::default();
-    for round in 0..options.rounds {
-        for who in rotated(&who, round) {
-            let jobs: Vec<Job> = options
-                .jobs
-                .iter()
-                .copied()
-                .filter(|job| round == 0 || *job != Job::Calls)
-                .collect();
-            let done =
-                catch_unwind(AssertUnwindSafe(|| bench.contestant(who, &jobs, &mut results)));
-            if done.is_err() {
-                for job in jobs.iter() {
-                    results.fail(who, *job, "the bench itself failed, see above");
-                }
+    disable_preemption(getpid());
+    let cpu = Work::ALL.map(|work| (work, measure_cpu(work, &proxies, rounds)));
+
+    report::print_ratios(&cpu, rounds);
+    report::print_costs(&cpu, &memory);
+}
+
+/// Also applies to all processes that this thread starts later.
+fn stay_on_one_core() {
+    let mut cores = CpuSet::new();
+    cores.set(sched_getcpu().expect("Linux names the core")).expect("the core fits into a set");
+    sched_setaffinity(Pid::from_raw(0), &cores).expect("a thread may stay where it is");
+}
+
+/// With SCHED_BATCH, a thread that wakes up doesn't interrupt the running one. So the clients send a
+/// whole batch before the proxy runs, and every proxy finds the same work.
+fn disable_preemption(pid: Pid) {
+    sh(&format!("chrt --batch --all-tasks --pid 0 {pid}"));
+}
+
+/// Returns MiB. Each program runs alone, because PSS divides shared pages among their users.
+fn measure_idle_memory() -> Samples {
+    eprintln!("measuring idle memory");
+    let mut samples = Samples::new();
+    for _ in 0..MEMORY_TRIALS {
+        for program in [Program::KubeVip, Program::HaProxy, Program::Nginx] {
+            let proxy = Proxy::start(program);
+            Load::new(Work::Connections { at_once: 1 }, &proxy).run(1);
+            proxy.wait_idle();
+            samples.entry(program).or_default().push(proxy.pss_mib());
+        }
+    }
+    samples
+}
+
+/// Returns µs per unit of work, in the order of the rounds.
+fn measure_cpu(work: Work, proxies: &[Proxy], rounds: usize) -> Samples {
+    eprintln!("measuring {work}");
+    let capable = proxies.iter().filter(|proxy| work.is_supported_by(proxy.program));
+    let mut loads: Vec<Load> = capable.map(|proxy| Load::new(work, proxy)).collect();
+
+    let mut samples = Samples::new();
+    for round in 0..WARM_UP_ROUNDS + rounds {
+        fastrand::shuffle(&mut loads);
+        for load in &mut loads {
+            let cost = measure_turn(load);
+            if round >= WARM_UP_ROUNDS {
+                samples.entry(load.proxy.program).or_default().push(cost);
             }
         }
-        eprintln!(
-            "round {} of {} done after {:.1} min",
-            round + 1,
-            options.rounds,
-            began.elapsed().as_secs_f64() / 60.0
-        );
     }
-    println!("{}", table::render(&results, &who, &options.jobs));
-    println!(
-        "took {:.1} min, estimated {:.1} min",
-        began.elapsed().as_secs_f64() / 60.0,
-        minutes(options, &who)
-    );
-    i32::from(!results.failures().is_empty())
+    samples
 }
 
-/// Returns true if the program takes part. Otherwise prints why not.
-fn is_available(who: Program) -> bool {
-    let why = contest::missing(who);
-    if let Some(why) = &why {
-        println!("{} is skipped: {why}", who.title());
-    }
-    why.is_none()
-}
+/// Returns µs per unit of work.
+fn measure_turn(load: &mut Load) -> f64 {
+    let batches = load.work.batches_per_turn();
 
-fn header(options: &Options, who: &[Program]) -> String {
-    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let [forwarder, client, server] =
-        cpus().map(|cpu| cpu.map_or("any".to_owned(), |n| n.to_string()));
-    format!(
-        "{}, load at the start {}. {}\nForwarder on CPU {forwarder}, load on {client}, server on {server}; client, forwarder and server in namespaces \
-         joined by veth pairs.\nOne thread each, no log, no checks; requests of {} bytes, responses of {}. Estimated: {:.1} min.",
-        machine(options),
-        load.split(' ').next().unwrap_or_default(),
-        contest::versions(),
-        pattern::REQUEST,
-        pattern::RESPONSE,
-        minutes(options, who)
-    )
-}
+    // Another proxy has just filled the processor's caches.
+    load.run(batches.div_ceil(8));
+    load.proxy.wait_idle();
 
-fn machine(options: &Options) -> String {
-    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let plural = if options.rounds == 1 { "" } else { "s" };
-    format!("{cores} cores, Linux {}, {} round{plural}", kernel.trim(), options.rounds)
-}
+    let before = load.proxy.cpu_time();
+    load.run(batches);
+    load.proxy.wait_idle();
+    let used = load.proxy.cpu_time() - before;
 
-/// Estimates the duration, based on a run on an idle machine.
-fn minutes(options: &Options, who: &[Program]) -> f64 {
-    let job = |job: &Job| match job {
-        Job::Calls => 0.0,
-        job => measure::seconds(*job, options.quick),
-    };
-    let calls = if options.jobs.contains(&Job::Calls) {
-        measure::seconds(Job::Calls, options.quick)
-    } else {
-        0.0
-    };
-    let round: f64 = 0.5 + options.jobs.iter().map(job).sum::<f64>();
-    who.len() as f64 * (round * options.rounds as f64 + calls) / 60.0
-}
-
-fn descriptors() -> Result<(), String> {
-    let (soft, hard) =
-        getrlimit(Resource::RLIMIT_NOFILE).map_err(|e| format!("limit of open files: {e}"))?;
-    if hard < DESCRIPTORS {
-        return Err(format!(
-            "the limit of open files is {hard}, {DESCRIPTORS} are needed: ulimit -Hn {DESCRIPTORS}, as root"
-        ));
-    }
-    setrlimit(Resource::RLIMIT_NOFILE, soft.max(DESCRIPTORS), hard)
-        .map_err(|e| format!("limit of open files: {e}"))
-}
-
-/// Returns CPUs for forwarder, load generator and server. If there are at least two, the forwarder
-/// has its own.
-fn cpus() -> [Option<usize>; 3] {
-    let set = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
-    let all: Vec<usize> =
-        (0..CpuSet::count()).filter(|cpu| set.is_set(*cpu).unwrap_or(false)).collect();
-    match all[..] {
-        [] | [_] => [None; 3],
-        [a, b] => [Some(a), Some(b), Some(b)],
-        [a, b, c, ..] => [Some(a), Some(b), Some(c)],
-    }
-}
-
-/// Pins the calling thread to `cpu`.
-fn pin(cpu: Option<usize>) {
-    let Some(cpu) = cpu else { return };
-    let mut set = CpuSet::new();
-    if set.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &set)).is_err() {
-        eprintln!("can't stay on CPU {cpu}");
-    }
+    used.as_secs_f64() * 1e6 / (batches as f64 * load.work.units_per_batch())
 }

@@ -3,13 +3,10 @@
 //!
 //! Three nodes have the same service, and each contestant has three new ones. CPU time is that of the
 //! whole machine, because the kernel's share belongs to no process.
-#![allow(dead_code)] // it shares these modules with other benchmarks
+//! It includes clients and servers, so compare each column with the one without a load balancer.
 
-#[path = "forward/load.rs"]
 mod load;
-#[path = "forward/pattern.rs"]
 mod pattern;
-#[path = "forward/server.rs"]
 mod server;
 
 use lab::net::VIP4;
@@ -51,9 +48,6 @@ enum Contestant {
     Ipvs,
 }
 use Contestant::*;
-
-/// For `server`. Where threads run is left to the kernel.
-fn pin(_: Option<usize>) {}
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -141,7 +135,7 @@ impl Scene {
         lab::sessions::add_crowd(client, &scene.hosts);
         client.sh("ip neigh flush all; echo 1 > /proc/sys/net/ipv4/tcp_tw_reuse");
         for host in &scene.hosts {
-            server::Server::start(host, ([0; 4], LOAD_PORT).into(), None);
+            server::start(host, ([0; 4], LOAD_PORT).into());
         }
         scene.machines = (0..3).map(|n| scene.boot(n)).collect();
         scene.wait_ready();

@@ -2,7 +2,6 @@
 //! edge-triggered events, like the forwarder.
 
 use super::pattern::{PIECE, Pattern, REQUEST, parse, start_of};
-use super::pin;
 use kube_vip_sys::epoll::{Epoll, ReadyEvent};
 use kube_vip_sys::tcp;
 use lab::Host;
@@ -10,21 +9,11 @@ use std::collections::VecDeque;
 use std::io::ErrorKind::WouldBlock;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 
 /// Token of its only listener. Those of connections are their slots.
 const LISTENER: u64 = 1 << 32;
 /// Maximum number of sends to one connection before the others get their turn.
 const SENDS: usize = 32;
-
-/// Counters of the server that the measuring thread can read.
-#[derive(Clone, Default)]
-pub struct Server {
-    open: Arc<AtomicI64>,
-    wrong: Arc<AtomicU64>,
-    thread: Arc<AtomicI64>,
-}
 
 struct Peer {
     fd: OwnedFd,
@@ -36,41 +25,13 @@ struct Peer {
     ended: bool,
 }
 
-impl Server {
-    /// Starts the server on `host`. It runs until the end of the process.
-    pub fn start(host: &Host, address: SocketAddr, cpu: Option<usize>) -> Server {
-        let (server, host) = (Server::default(), host.clone());
-        let told = server.clone();
-        let (ready, listens) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            host.join_namespace();
-            pin(cpu);
-            told.thread.store(nix::unistd::gettid().as_raw().into(), SeqCst);
-            let listener = tcp::listen(address, false, 4096).expect("the server can listen");
-            ready.send(()).expect("the bench waits");
-            serve(&told, &listener);
-        });
-        listens.recv().expect("the server starts");
-        server
-    }
-
-    /// Returns the number of open connections.
-    pub fn open(&self) -> i64 {
-        self.open.load(SeqCst)
-    }
-
-    /// Returns the number of invalid requests.
-    pub fn wrong(&self) -> u64 {
-        self.wrong.load(SeqCst)
-    }
-
-    /// Returns the id of its thread.
-    pub fn thread(&self) -> i32 {
-        self.thread.load(SeqCst) as i32
-    }
+/// Starts the server on `host`. It runs until the end of the process.
+pub fn start(host: &Host, address: SocketAddr) {
+    let listener = host.enter(|| tcp::listen(address, false, 4096)).expect("the server can listen");
+    std::thread::spawn(move || serve(&listener));
 }
 
-fn serve(told: &Server, listener: &OwnedFd) {
+fn serve(listener: &OwnedFd) {
     let pattern = Pattern::new();
     let mut epoll = Epoll::new().expect("epoll");
     epoll.add_source(listener, LISTENER).expect("epoll takes a listener");
@@ -82,7 +43,7 @@ fn serve(told: &Server, listener: &OwnedFd) {
             .expect("epoll works");
         for event in (0..n).map(|i| epoll.event(i)).collect::<Vec<ReadyEvent>>() {
             if event.token == LISTENER {
-                accept_all(told, &epoll, listener, &mut peers, &mut free);
+                accept_all(&epoll, listener, &mut peers, &mut free);
                 continue;
             }
             if let Some(Some(peer)) = peers.get_mut(event.token as usize) {
@@ -93,13 +54,12 @@ fn serve(told: &Server, listener: &OwnedFd) {
         for _ in 0..again.len() {
             let Some(slot) = again.pop_front() else { break };
             let Some(Some(peer)) = peers.get_mut(slot) else { continue };
-            match turn(peer, &pattern, told) {
+            match turn(peer, &pattern) {
                 Turn::Wait => {}
                 Turn::Again => again.push_back(slot),
                 Turn::Close => {
                     peers[slot] = None;
                     free.push(slot);
-                    told.open.fetch_sub(1, SeqCst);
                 }
             }
         }
@@ -107,7 +67,6 @@ fn serve(told: &Server, listener: &OwnedFd) {
 }
 
 fn accept_all(
-    told: &Server,
     epoll: &Epoll,
     listener: &OwnedFd,
     peers: &mut Vec<Option<Peer>>,
@@ -119,12 +78,7 @@ fn accept_all(
             return;
         }
         let peer = Peer { fd, request: [0; REQUEST], have: 0, at: 0, left: 0, ended: false };
-        if slot == peers.len() {
-            peers.push(Some(peer))
-        } else {
-            peers[slot] = Some(peer)
-        }
-        told.open.fetch_add(1, SeqCst);
+        if slot == peers.len() { peers.push(Some(peer)) } else { peers[slot] = Some(peer) }
     }
 }
 
@@ -134,7 +88,7 @@ enum Turn {
     Close,
 }
 
-fn turn(peer: &mut Peer, pattern: &Pattern, told: &Server) -> Turn {
+fn turn(peer: &mut Peer, pattern: &Pattern) -> Turn {
     for _ in 0..SENDS {
         if peer.left > 0 {
             match tcp::send(
@@ -165,7 +119,6 @@ fn turn(peer: &mut Peer, pattern: &Pattern, told: &Server) -> Turn {
         }
         peer.have = 0;
         let Some((number, len)) = parse(&peer.request) else {
-            told.wrong.fetch_add(1, SeqCst);
             return Turn::Close;
         };
         (peer.at, peer.left) = (start_of(number), len);

@@ -3,8 +3,6 @@
 
 /// Size of a request in bytes.
 pub const REQUEST: usize = 128;
-/// Size of the response to a small request in bytes.
-pub const RESPONSE: u64 = 512;
 /// The pattern repeats after this many bytes. A prime, so that lost, duplicated or moved blocks of
 /// any common size are noticed.
 const PERIOD: u64 = 1_000_003;

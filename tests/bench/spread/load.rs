@@ -25,7 +25,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub elapsed: Duration,
-    pub bytes: u64,
     /// Time in ns from the start of each request (for new connections: from connect) to the last
     /// byte, unordered.
     pub latencies: Vec<u32>,
@@ -207,7 +206,6 @@ impl<'a> Load<'a> {
                 return Err(format!("wrong bytes after {} of {}", peer.got, self.work.length));
             }
             peer.got += n;
-            self.out.bytes += n;
             if peer.got == self.work.length {
                 let took = peer.began.elapsed().as_nanos();
                 self.out.latencies.push(u32::try_from(took).unwrap_or(u32::MAX));
