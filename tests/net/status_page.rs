@@ -6,9 +6,10 @@
 use kube_vip_status::Problem;
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
+use lab::node::{SECRET_FILE, write_config};
 use lab::{Backend, Browser, CommandOutput, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -203,26 +204,62 @@ fn expect_page(browser: &Browser, words: &[&str]) {
     });
 }
 
+/// The cluster in the screenshot. It has the addresses that the documentation uses.
+const EXAMPLE_FILE: &str = "\
+nodes:
+- {id: pi1, address: 192.168.0.11}
+- {id: pi2, address: 192.168.0.12}
+- {id: pi3, address: 192.168.0.13, witness: true}
+vip: 192.168.0.100
+prefer: pi1
+healthCheck: {tcp: 443}
+statusPage: 8080
+loadBalancers:
+- name: web
+  listen: vip:80
+  healthCheck: tcp
+  backends: [192.168.0.70:8080, 192.168.0.71:8080]
+";
+const EXAMPLE_VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 0, 100);
+
+/// Connects a host that also has the address 192.168.0.`number`.
+fn example_host(lab: &Lab, name: &str, number: u8) -> Host {
+    let host = lab.host(name);
+    host.sh(&format!("ip addr add 192.168.0.{number}/24 dev eth0"));
+    host
+}
+
+// Without root, the nodes can't lock their memory, and the screenshot would warn of that.
 #[test]
-#[needs(Namespaces, Program("chromedriver"), Program("chromium"))]
+#[needs(Namespaces, Root, Program("chromedriver"), Program("chromium"))]
 fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
     let lab = Lab::new();
-    let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
-    let (nodes, desk) = nodes(&lab, |config| {
-        config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]);
-        config.extra.push("healthCheck: {tcp: 443}\nprefer: pi1".to_owned());
-        (config.witness, config.own_file) = (config.id == "pi3", true);
+    let desk = example_host(&lab, "desk", 50);
+    let _backends = [("web1", 70), ("web2", 71)].map(|(name, number)| {
+        let host = example_host(&lab, name, number);
+        Backend::start_on(&host, [192, 168, 0, number].into(), 8080, Kind::Web)
     });
-    let [first, second, watched] = &nodes[..] else { unreachable!("there are three") };
-    let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-    let (_service, standby_service) = (listen(first), listen(second));
+
+    let hosts = [("pi1", 11), ("pi2", 12), ("pi3", 13)]
+        .map(|(name, number)| example_host(&lab, name, number));
+    let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+    let _service = listen(&hosts[0]);
+    let standby_service = listen(&hosts[1]);
+
+    let file = write_config("example", &format!("{EXAMPLE_FILE}secretFile: {SECRET_FILE}\n"));
+    let [first, second, watched] = &hosts.map(|host| {
+        let config = NodeConfig { vip: EXAMPLE_VIP.into(), ..NodeConfig::single(&host) };
+        Node::start_file(&host, &config, &file)
+    });
+
     let browser = Browser::start(&desk);
     wait_until("pi1 has the VIP", LONG, || first.has_vip());
     browser.open(&format!("http://{}/", page(watched)));
     browser.evaluate("window.neverLoadedAgain = true");
-    let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
+    expect_page(&browser, &["All is well"]);
+    let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((EXAMPLE_VIP, 80))));
     expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
-    assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
+    assert_eq!(browser.evaluate("document.title"), "pi1 has 192.168.0.100");
 
     drop(standby_service);
     expect_page(
@@ -234,7 +271,7 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
     }
     assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("Fails"));
 
-    let _standby_service = listen(second);
+    let _standby_service = listen(&second.host);
     first.kill_both();
     expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
     second.kill_both();
