@@ -6,7 +6,7 @@ FROM $BASE
 # First what builds and emulates, then what the tests start.
 RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
         gcc libc6-dev clang qemu-user \
-        bind9-dnsutils curl dnsmasq-base git haproxy iproute2 iputils-ping libnginx-mod-stream nftables nginx openssl \
+        bind9-dnsutils bird2 curl dnsmasq-base git haproxy iproute2 iputils-ping libnginx-mod-stream nftables nginx openssl \
         procps python3 systemd unbound \
     && rm -rf /var/lib/apt/lists/*
 

@@ -37,6 +37,7 @@ mod quiet; // what the log says while nothing changes
 mod redirect; // local services of the holder
 mod reload; // configuration changes while a node runs
 mod reporting; // any node reports where a VIP is, and why
+mod routed; // the recipe for BIRD in docs/recipes.md
 mod second_network; // an address in another network than the one of the nodes
 mod secrets; // secrets, and a witness without privileges
 mod spread; // addresses that all nodes serve at the same time

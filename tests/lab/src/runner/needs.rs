@@ -112,6 +112,7 @@ fn debian_packages(program: &str) -> Option<&str> {
     let packages = match program {
         "etcd" | "helm" | "kube-apiserver" | "kube-proxy" | "kubeadm" | "kubectl" => return None,
         "/usr/lib/nginx/modules/ngx_stream_module.so" => "libnginx-mod-stream",
+        "bird" => "bird2",
         "chromedriver" => "chromium-driver",
         "dig" => "bind9-dnsutils",
         "dnsmasq" => "dnsmasq-base",
