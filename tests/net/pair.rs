@@ -460,18 +460,33 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
 fn status_does_not_count_on_a_router_that_the_file_no_longer_allows() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     let node = pair.node(holder);
-    let counts_on_router = || {
-        node.wait_status()
-            .machine
-            .facts
-            .and_then(|facts| facts.votes.clone())
-            .is_some_and(|votes| votes.has_router)
-    };
-    wait_until("it counts on the router", PATIENCE, counts_on_router);
+    wait_until("it counts on the router", PATIENCE, || counts_on_router(node));
 
     pair.power_off(standby);
     node.reload_with(|text| text + "lockAddress: 10.99.0.99\n").expect("applied");
-    assert!(!counts_on_router());
+    assert!(!counts_on_router(node));
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_third_node_that_has_not_joined_yet_does_not_cost_the_router() {
+    let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
+
+    for node in &pair.cluster.nodes {
+        wait_until("it counts on the router", PATIENCE, || counts_on_router(node));
+        node.reload_with(|text| text.replacen("\n- ", "\n- {id: n3, address: 10.99.0.33}\n- ", 1))
+            .expect("applied");
+        assert_eq!(node.wait_status().peers.len(), 2);
+        assert!(counts_on_router(node));
+    }
+
+    pair.power_off(holder);
+    pair.wait_holder(standby);
+}
+
+fn counts_on_router(node: &Node) -> bool {
+    let facts = node.wait_status().machine.facts;
+    facts.and_then(|facts| facts.votes.clone()).is_some_and(|votes| votes.has_router)
 }
 
 #[test]

@@ -65,10 +65,13 @@ fn lock_address(node: &Context) -> IpAddr {
 
     // Derive the lock address from the addresses of both nodes. A new pair then gets a new lock,
     // which the machine that was replaced can't disturb. The hashes are summed, so that both nodes
-    // get the same result although they list the nodes in different orders.
+    // get the same result although they list the nodes in different orders. A third node in
+    // the file doesn't count: until it votes, the pair goes on with the lock that it has.
+    let partner = partner(node);
     let pair_hash = node
         .inventory()
         .nodes()
+        .filter(|member| member.id == node.me || Some(&member.id) == partner.as_ref())
         .map(|member| fingerprint(member.address.to_string().bytes()) as u32)
         .fold(0, u32::wrapping_add);
     link_local_lock(pair_hash)
