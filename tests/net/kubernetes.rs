@@ -112,16 +112,20 @@ fn services_get_addresses(cluster: &Kubernetes, client: &Host, web: &Host) {
     let address =
         || cluster.kubectl_ok("get service c -o jsonpath={.status.loadBalancer.ingress[*].ip}");
     wait_until("it gets the address of the second", MOVE, || address() == LAST.to_string());
-    cluster.create(&self::service("d", &format!("loadBalancerIP: {WEB},"), web, None));
-    wait_until("who wants another's address is told", MOVE, || {
-        events().contains("is taken: default/a uses port 80/TCP there")
-    });
+    let rival = self::service("d", &format!("loadBalancerIP: {WEB},"), web, None);
+    let refusals = || events().matches("is taken: default/a uses port 80/TCP there").count();
+    cluster.create(&rival);
+    wait_until("who wants another's address is told", MOVE, || refusals() > 0);
     cluster.kubectl_ok("delete service d");
     cluster.kubectl_ok("annotate service c kube-vip.io/ignore=true");
     wait_until("that of an ignored one goes", MOVE, || {
         !cluster.hosts.iter().any(|host| host.has(LAST))
     });
-    cluster.kubectl_ok("delete service c");
+
+    let earlier_refusals = refusals();
+    cluster.create(&rival);
+    wait_until("a new Service with that name is told too", MOVE, || refusals() > earlier_refusals);
+    cluster.kubectl_ok("delete service c d");
 }
 
 fn an_address_stays_with_the_machine_that_has_it(cluster: &Kubernetes, printer: &Host, web: &Host) {

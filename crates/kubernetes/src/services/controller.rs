@@ -498,6 +498,9 @@ impl ServiceController {
                 continue;
             }
 
+            // A Service that is created again under its old name has to get its updates again.
+            written.retain(|key, _| self.inventory.borrow().services.contains_key(key));
+
             // No update is due, so this is a good time to write the queued Kubernetes events.
             self.event_writer_wakeup.notify();
             // Each client has a connection. Keep one for the next write, and close the others.
