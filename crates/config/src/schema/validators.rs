@@ -144,6 +144,11 @@ pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
         if !url.authority.is_empty() {
             hosts::parse_url(text)?;
         }
+
+        let has_query_without_path = text.contains('?') && !url.path.contains('?');
+        if has_query_without_path {
+            return Err("has a query, but no path. Write a / before the ?".into());
+        }
     } else if !text.starts_with('/') {
         let reason =
             "is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz";
@@ -267,6 +272,12 @@ mod tests {
             check_http_target("localhost:80").is_err()
                 && check_http_target("https://a b/").is_err()
         );
+    }
+
+    #[test]
+    fn a_query_needs_a_path() {
+        assert_eq!(check_http_target("http://web/?a=b"), Ok(()));
+        assert!(check_http_target("http://web?a=b").is_err());
     }
 
     #[test]
