@@ -25,7 +25,8 @@ pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
         // Directives such as `.else` and `.endif` start with a dot, and apply in any branch.
         let is_active = first.starts_with('.') || conditions.iter().all(|counts| *counts);
         apply_condition(first, &mut conditions);
-        if let [_, name, value] = &words[..]
+        if is_active
+            && let [_, name, value] = &words[..]
             && matches!(first.as_str(), "setenv" | "presetenv")
         {
             variables.insert(name.clone(), value.clone());
@@ -167,6 +168,17 @@ fn expand(text: &str, variables: &Variables) -> Option<(String, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_skipped_branch_sets_no_variable() {
+        let text = ".if defined(A)\nsetenv LAN 10.0.0\n.else\nsetenv LAN 10.0.1\n.endif\n";
+        let file = SourceFile { name: "haproxy.cfg".into(), text: text.to_owned() };
+        let mut variables = Variables::new();
+
+        parse(&file, &mut variables);
+
+        assert_eq!(variables["LAN"], "10.0.0");
+    }
 
     #[test]
     fn words_are_split_like_in_haproxy() {
