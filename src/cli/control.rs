@@ -126,7 +126,7 @@ pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
     };
 
     let answer = setup::ask(&format!(
-        "kube-vip: there is no connection to {unreachable}. If that is only cut off, going on is split brain. Do you promise that each is off, and will reach this node when it starts? Type yes:"
+        "kube-vip: there is no connection to {unreachable}. Going on causes split brain if a missing node still runs. Do you promise that every missing node is off, and will reach this node when it starts? Type yes:"
     ));
     if answer != "yes" {
         return Err("nothing was changed. In a script, add --yes".into());

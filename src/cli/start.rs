@@ -175,7 +175,7 @@ fn failed_to(what: &str) -> impl FnOnce(io::Error) -> Failure + '_ {
 /// Logs the most important settings in one line.
 fn log_summary(Setup { config, inventory, .. }: &Setup) {
     info!(
-        "starting kube-vip {} on {}: {}, {}, {}, {} load balancer(s)",
+        "starting kube-vip {} on {}: {}, {}, {}, load balancers: {}",
         env!("CARGO_PKG_VERSION"),
         config.local.id,
         describe_vips(config),

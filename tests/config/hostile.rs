@@ -90,7 +90,7 @@ fn no_mutation_of_a_configuration_makes_it_panic() {
             mutate(&mut bytes, &mut rng);
         }
         let text = String::from_utf8_lossy(&bytes);
-        match load(&text, &["192.168.0.1"]) {
+        match load(&text, &["192.168.0.1", "192.168.0.11"]) {
             Ok(config) => {
                 sound += 1;
                 assert_sound(&config, &text);

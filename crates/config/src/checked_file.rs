@@ -349,7 +349,7 @@ impl CheckedFile {
             1 => "; 1 load balancer".to_owned(),
             count => format!("; {count} load balancers"),
         };
-        format!("{nodes}; address {}{balancers}", vips.join(", "))
+        format!("{nodes}; VIP {}{balancers}", vips.join(", "))
     }
 }
 

@@ -213,7 +213,7 @@ impl Problem {
             Self::NodeAddressClaimed { mac } => format!("another machine ({mac}) has the same address as {node}. Give that machine another one"),
             Self::VipClaimed { vip, mac } => format!("another machine ({mac}) uses {vip}, too. Give that machine another address"),
             Self::Late { ms } => format!("the daemon reacted up to {ms} ms late in the last minute, because the machine was busy or paused"),
-            Self::MemoryUnlocked => "its memory isn't locked, so a slow disk can cost it the VIPs. Give kube-vip the capability IPC_LOCK".to_owned(),
+            Self::MemoryUnlocked => "kube-vip's memory isn't locked, so a slow disk can cause a failover. Give kube-vip the capability IPC_LOCK".to_owned(),
             Self::NoFence { errno } => format!(
                 "the kernel can't disable a VIP if kube-vip crashes, because nf_tables doesn't work: {}",
                 io::Error::from_raw_os_error(*errno)

@@ -338,7 +338,8 @@ fn explain_too_few(status: &NodeStatus) -> String {
         );
     }
     if !missing.is_empty() {
-        return format!("{} is already missing", join_with(missing, "and"));
+        let verb = if missing.len() == 1 { "is" } else { "are" };
+        return format!("{} {verb} already missing", join_with(missing, "and"));
     }
 
     // All voters run, but there are too few of them.

@@ -163,7 +163,7 @@ fn print_what_is_left(config: Option<&Config>) {
     }
     if !config.remotes.is_empty() {
         print(&format!(
-            "The other nodes count {} as failed until you remove it from their `nodes`.",
+            "If the other nodes still list {} in `nodes`, they count it as failed.",
             config.local.id
         ));
     }

@@ -133,7 +133,7 @@ fn report(program: &Program<'_>, used: &[&Program<'_>], hooks: &Hooks) {
         return;
     }
 
-    statement.report_changed("It is in `hooks`, which all machines run, for a minute at most. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
+    statement.report_changed("It became a hook, so every node runs it, and ends it after a minute. `gained` and `lost` run again if they fail, so they must be safe to repeat.");
     programs::report_user(statement, &program.user, &hooks.user);
     if let Some(own) = program.instance.own
         && programs::list_addresses(&program.command).contains(&own)

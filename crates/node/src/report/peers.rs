@@ -131,7 +131,7 @@ pub(crate) async fn list_outdated_peers(node: &Node) -> Vec<String> {
 
     for peer in node.config().remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
         lines.push(format!(
-            "{} doesn't answer. Make sure that it has this file and the same secret",
+            "{} doesn't answer. If it is new, run `kube-vip join` there. Otherwise, it needs this file and the same secret",
             peer.id
         ));
     }

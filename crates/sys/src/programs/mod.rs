@@ -62,7 +62,7 @@ pub enum ProgramError {
         why: String,
     },
     /// The program has ended with another code than 0, or by a signal.
-    #[error("{status}:{output}")]
+    #[error("{status}{}{output}", if output.is_empty() { "" } else { ":" })]
     Failed {
         /// How the program has ended, such as `exit status: 3`.
         status: String,
