@@ -4,6 +4,7 @@
 //! The nodes have no list of each other. Each line of the output is a row of the table: what happened,
 //! and the result.
 
+use lab::figures::in_seconds;
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::observe::count_answering;
@@ -74,10 +75,14 @@ fn main() {
             scene.measure(what, *fault);
         }
         if is_chosen("api-servers") {
-            scene.stop_servers();
+            for _ in 0..TRIALS {
+                scene.stop_servers();
+            }
         }
         if is_chosen("reboots") {
-            scene.reboot_all();
+            for _ in 0..TRIALS {
+                scene.reboot_all();
+            }
         }
         if is_chosen("costs") {
             scene.costs("1 Service");
@@ -114,14 +119,11 @@ fn row(what: &str, result: &str) {
     println!("| {what} | {result} |");
 }
 
-/// Prints the rows for both addresses: median and longest outage.
+/// Prints the rows for both addresses: the median and the range of their outages.
 fn outage_rows(what: &str, [vip, web]: [Vec<Duration>; 2]) {
-    for (whose, mut outages) in [("control plane", vip), ("Service", web)] {
-        outages.sort();
-        if let Some(longest) = outages.last() {
-            let ms = [outages[outages.len() / 2], *longest].map(|outage| outage.as_millis());
-            row(&format!("{what}: {whose}"), &format!("{}, {} ms", ms[0], ms[1]));
-        }
+    for (whose, outages) in [("control plane", vip), ("Service", web)] {
+        let trials = outages.len();
+        row(&format!("{what}: {whose}"), &format!("{} s, trials: {trials}", in_seconds(outages)));
     }
 }
 
@@ -349,6 +351,13 @@ impl Scene {
 
     /// Measures an idle cluster.
     fn costs(&self, what: &str) {
+        // Each new Service gets an Event, and those are written last.
+        wait_until("all Services have their Event", LIMIT, || {
+            let events =
+                "get events -n default --field-selector involvedObject.kind=Service -o name";
+            self.cluster.kubectl_ok(events).lines().count() >= self.held()
+        });
+
         let cpu = || self.nodes.iter().map(cpu).collect::<Vec<u64>>();
         let before = cpu();
         row(

@@ -81,10 +81,9 @@ impl Setting {
     }
 
     /// Returns why `fault` can't be tested with this program.
-    pub fn lacks(&self, fault: Fault, handover_known: bool) -> Option<&'static str> {
+    pub fn lacks(&self, fault: Fault) -> Option<&'static str> {
         match (fault, self.kind) {
             (Fault::Handover, Kind::Keepalived) => Some("has no such command"),
-            (Fault::Handover, Kind::Ours) if !handover_known => Some("command not in this build"),
             _ => None,
         }
     }

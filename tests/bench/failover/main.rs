@@ -71,9 +71,6 @@ fn measure(options: &Options) -> i32 {
     let scene = Scene::new();
     let mut run = Run { scene, plan, cells: Vec::new(), rates: Vec::new() };
     println!("{}\n", run.plan.header());
-    if options.quick {
-        first_holder(&run.scene, options.trials.min(5));
-    }
     run.all();
     println!("{}", table::render(&run.cells));
     run.print_rates();
@@ -141,8 +138,7 @@ impl Run {
             }
         }
         for fault in self.plan.faults.clone() {
-            let skipped =
-                missing.clone().or(setting.lacks(fault, self.plan.handover).map(str::to_owned));
+            let skipped = missing.clone().or(setting.lacks(fault).map(str::to_owned));
             let mut cell = Cell {
                 setting: setting.clone(),
                 fault,
@@ -329,15 +325,4 @@ fn progress(cell: &Cell) {
         cell.setting.title,
         cell.fault.title()
     );
-}
-
-fn first_holder(scene: &Scene, trials: usize) {
-    match ours::first_holder_times(scene, trials) {
-        Ok(times) => {
-            let times = spread(times.iter().map(|t| t.as_secs_f64() * 1000.0))
-                .map_or(String::new(), |t| t.map(span).join(" / "));
-            println!("first holder after the start of a new cluster: min / median / max {times}\n");
-        }
-        Err(why) => eprintln!("first holder: {why}"),
-    }
 }

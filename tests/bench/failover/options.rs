@@ -6,8 +6,6 @@ pub struct Options {
     pub trials: usize,
     /// Parts of the names of faults and programs. If empty, everything is measured.
     pub only: Vec<String>,
-    /// Only measure first holder, SIGTERM and cable, with the default lease.
-    pub quick: bool,
     /// Only measure two machines with their router.
     pub pair: bool,
     /// Only measure disturbances in which no machine fails.
@@ -15,16 +13,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// Parses the arguments after `failover`, or `quick N`.
+    /// Parses the arguments after `failover`.
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
         let mut options = Options { trials: 20, ..Options::default() };
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match word.as_str() {
-                "quick" => {
-                    options.quick = true;
-                    options.trials = number(&value()?)?;
-                }
                 "--pair" => options.pair = true,
                 "--weather" => options.weather = true,
                 "--trials" => options.trials = number(&value()?)?,

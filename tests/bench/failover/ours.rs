@@ -9,7 +9,6 @@ use lab::process::{alive, children};
 use lab::{Node, NodeConfig, ms, secs};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::time::Duration;
 
 /// Port of the load balancer.
 pub const BALANCER: u16 = 80;
@@ -184,27 +183,4 @@ impl Contestant for Ours {
     fn setting(&self) -> &Setting {
         &self.setting
     }
-}
-
-/// Returns true if this build has `kube-vip handover`.
-pub fn knows_handover() -> bool {
-    let help = kube_vip().arg("--help").output().map(|out| out.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&help).lines().any(|line| line.trim_start().starts_with("handover"))
-}
-
-/// Measures `trials` times how long three nodes without any state need from their start until the
-/// first answered ping.
-pub fn first_holder_times(scene: &Scene, trials: usize) -> Result<Vec<Duration>, String> {
-    use lab::{Prober, net::VIP4};
-    let mut ours = Ours::new(Setting::ours(ms(3000)));
-    let mut times = Vec::new();
-    for _ in 0..trials {
-        let prober = Prober::start(&scene.client, VIP4);
-        let start = std::time::Instant::now();
-        ours.start(scene)?;
-        let first = until("the VIP answers", secs(30), || prober.first_answer_after(start))?;
-        times.push(first - start);
-        ours.end(scene);
-    }
-    Ok(times)
 }

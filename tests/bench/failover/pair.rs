@@ -4,8 +4,10 @@
 use super::contest::Setting;
 use super::keepalived::{self, Keepalived};
 use super::options::Options;
+use super::plan::FOREIGN_TRIALS;
 use super::scene::until;
 use kube_vip_status::RaftRole;
+use lab::figures::in_seconds;
 use lab::net::VIP4;
 use lab::process::children;
 use lab::{ArpWatch, Host, Lab, Node, NodeConfig, Process, ms, secs, sh};
@@ -88,7 +90,7 @@ pub fn measure(options: &Options) -> bool {
         host.sh(&format!("ip route add default via {}", stage.router.ip4()));
     }
     println!(
-        "| fault | program | split brain | moved | failover: median, max | longest gap: median, max |"
+        "| fault | program | split brain | moved | failover, s: median (range) | longest gap, s |"
     );
     println!("|---|---|---:|---:|---:|---:|");
     let mut doubles = 0;
@@ -97,6 +99,7 @@ pub fn measure(options: &Options) -> bool {
     for (name, key) in locks.into_iter().filter(|(name, _)| is_chosen(name)) {
         let start = |host| {
             let mut config = NodeConfig::member(host, &stage.hosts, false);
+            config.lease.clear(); // for the default
             config.extra.push(key.to_owned());
             Program::Ours(Node::start(host, &config).into())
         };
@@ -107,7 +110,7 @@ pub fn measure(options: &Options) -> bool {
     match keepalived::version() {
         Ok(_) if is_chosen("keepalived") => {
             stage.programs = (0..2).map(|index| stage.start_keepalived(index)).collect();
-            stage.run("keepalived", trials.div_ceil(5));
+            stage.run("keepalived", trials.min(FOREIGN_TRIALS));
         }
         Ok(_) => {}
         Err(why) => println!("{why}"),
@@ -123,9 +126,9 @@ impl Stage {
             let seen: Vec<Seen> = (0..trials).map(|_| self.trial(lost, also)).collect();
             let doubles = seen.iter().filter(|trial| trial.is_double).count();
             let failovers: Vec<Duration> = seen.iter().filter_map(|trial| trial.failover).collect();
-            let (moved, gaps) =
-                (failovers.len(), seen.iter().map(|trial| trial.longest_gap).collect());
-            let (failovers, gaps) = (median_and_max(failovers), median_and_max(gaps));
+            let moved = failovers.len();
+            let failovers = in_seconds(failovers);
+            let gaps = in_seconds(seen.iter().map(|trial| trial.longest_gap));
             println!(
                 "| {name} | {program} | {doubles} of {trials} | {moved} | {failovers} | {gaps} |"
             );
@@ -253,11 +256,4 @@ impl Stage {
             Keepalived::new(Setting::keepalived(secs(1))).launch(index, &self.hosts[index]);
         Program::Theirs(process.unwrap_or_else(|why| panic!("{why}")))
     }
-}
-
-fn median_and_max(mut times: Vec<Duration>) -> String {
-    times.sort_unstable();
-    let text =
-        |max: &Duration| format!("{}, {} ms", times[times.len() / 2].as_millis(), max.as_millis());
-    times.last().map(text).unwrap_or_default()
 }

@@ -2,12 +2,12 @@
 
 use super::contest::{Kind, Setting};
 use super::fault::Fault;
+use super::keepalived;
 use super::options::Options;
-use super::{keepalived, ours};
 use lab::ms;
 
 /// More trials of another program give no new information.
-const FOREIGN_TRIALS: usize = 5;
+pub const FOREIGN_TRIALS: usize = 5;
 /// After this many trials in which another program permanently had split brain, skip the rest,
 /// because each takes long and ends the same way.
 pub const ENDLESS_ENOUGH: usize = 2;
@@ -16,7 +16,6 @@ pub struct Plan {
     pub settings: Vec<Setting>,
     pub faults: Vec<Fault>,
     pub trials: usize,
-    pub handover: bool,
     /// keepalived's version, or why it can't take part.
     pub keepalived: Result<String, String>,
     /// Also measure keepalived with intervals that cause as much traffic as kube-vip.
@@ -40,17 +39,14 @@ impl Plan {
         let chosen = |parts: &[&str], name: &str| {
             parts.is_empty() || parts.iter().any(|part| name.contains(part))
         };
-        settings.retain(|s| chosen(&who, &s.name) && (!options.quick || s.name == "lease-2s"));
-        let quick = |f: &Fault| !options.quick || [Fault::Term, Fault::Cable].contains(f);
-        let faults =
-            Fault::ALL.into_iter().filter(|f| chosen(&what, f.name()) && quick(f)).collect();
+        settings.retain(|s| chosen(&who, &s.name));
+        let faults = Fault::ALL.into_iter().filter(|f| chosen(&what, f.name())).collect();
         Ok(Plan {
             settings,
             faults,
             trials: options.trials,
-            handover: ours::knows_handover(),
             keepalived: keepalived::version(),
-            equal_rates: who.is_empty() && !options.quick,
+            equal_rates: who.is_empty(),
         })
     }
 
@@ -68,9 +64,7 @@ impl Plan {
             Kind::Ours => 2.2,
             Kind::Keepalived => 2.5 + 3.2 * s.period.as_secs_f64(), // some are skipped
         };
-        let tried = |s: &Setting| {
-            self.faults.iter().filter(|f| s.lacks(**f, self.handover).is_none()).count()
-        };
+        let tried = |s: &Setting| self.faults.iter().filter(|f| s.lacks(**f).is_none()).count();
         let usable =
             self.settings.iter().filter(|s| s.kind == Kind::Ours || self.keepalived.is_ok());
         usable.map(|s| one(s) * (tried(s) * self.trials_of(s)) as f64).sum::<f64>() / 60.0

@@ -2,6 +2,7 @@
 //! them at the same time, in one network with a router, and all with their defaults.
 
 use super::keepalived;
+use lab::figures::{in_seconds, median_and_range};
 use lab::process::{children, spent};
 use lab::{ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process};
 use lab::{ms, secs, sh, wait_for, wait_until};
@@ -16,7 +17,8 @@ const NAMES: [&str; 4] = ["a plain address", "keepalived", "a pair", "three node
 const ECHO_PORT: u16 = 7;
 /// Time between two pings, and between two ARP requests.
 const TICK: Duration = ms(20);
-const IDLE_TIME: Duration = secs(40);
+const IDLE_TRIALS: usize = 5;
+const IDLE_TIME: Duration = secs(10);
 /// How long the observers go on after a disturbance: a late move still counts.
 const REST: Duration = secs(4);
 /// The time of a failover varies with the moment of the cut, so fewer say little.
@@ -91,13 +93,18 @@ struct Observers {
     pings: [Prober; 2],
 }
 
-/// The sum of several trials.
-#[derive(Clone, Copy, Default)]
+/// What a disturbance has done to one contender.
 struct Outcome {
-    moves: usize,
-    broken_connections: usize,
-    doubles: usize,
+    has_moved: bool,
+    has_broken_connection: bool,
+    has_split_brain: bool,
     silence: Duration,
+}
+
+/// What the processes of an idle holder use.
+struct IdleCost {
+    percent_of_core: f64,
+    wake_ups_per_second: f64,
 }
 
 struct Field {
@@ -114,36 +121,32 @@ pub fn measure(trials: usize) -> bool {
     let contenders = [0, 1, 2, 3].map(|number| Contender::start(&lab, &router, number));
     let field = Field { client, router, contenders };
     field.wait_calm();
+
+    println!("Seconds without an answer: median (least to greatest).\n");
     print_row("", NAMES.map(str::to_owned));
     println!("|---|---|---|---|---|");
     field.print_idle_costs();
-    let mut total = [Outcome::default(); 4];
-    let mut has_doubles = false;
-    let mut run = |(trouble, millis): (Trouble, u64), total: &mut [Outcome; 4]| {
-        let mut sums = [Outcome::default(); 4];
-        for trial in 0..trials {
-            field.wait_calm();
-            // At another time between two heartbeats.
-            sleep(ms(1000 * trial as u64 / trials as u64));
-            for (n, outcome) in field.meet(trouble, ms(millis)).into_iter().enumerate() {
-                for sum in [&mut sums[n], &mut total[n]] {
-                    sum.add(outcome);
-                }
-                has_doubles |= n >= 2 && outcome.doubles > 0;
-            }
-        }
-        print_row(&format!("{trials} × {}", trouble.describe(ms(millis))), sums.map(Outcome::cell));
-    };
-    for hiccup in HICCUPS {
-        run(hiccup, &mut total);
+
+    let mut all = Vec::new();
+    for (trouble, millis) in HICCUPS {
+        all.extend(field.repeat(trouble, ms(millis), trials));
     }
-    print_row(&format!("all {} hiccups", trials * HICCUPS.len()), total.map(Outcome::cell));
-    for pause in LONG_TROUBLES {
-        run(pause, &mut total);
+    print_outcomes(&format!("all {} hiccups", all.len()), &all);
+    for (trouble, millis) in LONG_TROUBLES {
+        all.extend(field.repeat(trouble, ms(millis), trials));
     }
     field.wait_calm();
     field.print_failovers(trials.max(MIN_POWER_CUTS));
-    !has_doubles
+
+    all.iter().all(|[_, _, pair, three]| !pair.has_split_brain && !three.has_split_brain)
+}
+
+fn print_outcomes(title: &str, trials: &[[Outcome; 4]]) {
+    let cells = std::array::from_fn(|contender| {
+        let outcomes: Vec<&Outcome> = trials.iter().map(|trial| &trial[contender]).collect();
+        describe_outcomes(&outcomes)
+    });
+    print_row(title, cells);
 }
 
 fn print_row(title: &str, cells: [String; 4]) {
@@ -165,24 +168,19 @@ impl Trouble {
     }
 }
 
-impl Outcome {
-    fn add(&mut self, other: Self) {
-        self.moves += other.moves;
-        self.broken_connections += other.broken_connections;
-        self.doubles += other.doubles;
-        self.silence += other.silence;
-    }
+fn describe_outcomes(outcomes: &[&Outcome]) -> String {
+    let moves = outcomes.iter().filter(|outcome| outcome.has_moved).count();
+    let broken = outcomes.iter().filter(|outcome| outcome.has_broken_connection).count();
+    let split = outcomes.iter().filter(|outcome| outcome.has_split_brain).count();
 
-    fn cell(self) -> String {
-        let counts = [
-            (self.moves, "moves"),
-            (self.broken_connections, "broken connections"),
-            (self.doubles, "with split brain"),
-        ];
-        let counts = counts.iter().filter(|(count, _)| *count > 0);
-        let counts: String = counts.map(|(count, what)| format!(", {count} {what}")).collect();
-        format!("{:.1} s{counts}", self.silence.as_secs_f64())
+    let mut parts = vec![in_seconds(outcomes.iter().map(|outcome| outcome.silence))];
+    for (count, what) in [(moves, "moves"), (broken, "broken connections"), (split, "split brain")]
+    {
+        if count > 0 {
+            parts.push(format!("{what}: {count}"));
+        }
     }
+    parts.join(", ")
 }
 
 impl Contender {
@@ -284,24 +282,53 @@ impl Field {
     }
 
     fn print_idle_costs(&self) {
+        sleep(secs(20)); // for the announcements of the start, and the trial of the router
+        let trials: [_; IDLE_TRIALS] = std::array::from_fn(|_| self.measure_idle_costs());
+
+        let cpu = std::array::from_fn(|n| {
+            median_and_range(trials.iter().map(|costs| costs[n].percent_of_core), 2)
+        });
+        print_row(&format!("{IDLE_TRIALS} × an idle holder: % of a core"), cpu);
+        let wake_ups = std::array::from_fn(|n| {
+            median_and_range(trials.iter().map(|costs| costs[n].wake_ups_per_second), 0)
+        });
+        print_row(&format!("{IDLE_TRIALS} × an idle holder: wake-ups a second"), wake_ups);
+    }
+
+    fn measure_idle_costs(&self) -> [IdleCost; 4] {
         let holders = self.wait_calm();
         let pids = [0, 1, 2, 3].map(|n| self.contenders[n].processes(holders[n]));
-        let read = |n: usize| {
-            let all = || pids[n].iter().map(|pid| spent(*pid));
-            [
-                all().map(|spent| spent.nanoseconds).sum::<u64>(),
-                all().map(|spent| spent.sleeps).sum(),
-            ]
-        };
-        sleep(secs(20)); // for the announcements of the start, and the trial of the router
-        let before = [0, 1, 2, 3].map(read);
+        let before: [Vec<_>; 4] =
+            pids.each_ref().map(|pids| pids.iter().copied().map(spent).collect());
         sleep(IDLE_TIME);
-        let cell = |n: usize| {
-            let [nanoseconds, wake_ups] =
-                [0, 1].map(|at| (read(n)[at] - before[n][at]) as f64 / IDLE_TIME.as_secs_f64());
-            format!("{:.2} %, {wake_ups:.0}", nanoseconds / 1e7)
-        };
-        print_row("an idle holder: share of a core, wake-ups a second", [0, 1, 2, 3].map(cell));
+
+        std::array::from_fn(|n| {
+            let mut nanoseconds = 0;
+            let mut wake_ups = 0;
+            for (pid, before) in pids[n].iter().zip(&before[n]) {
+                let after = spent(*pid);
+                nanoseconds += after.nanoseconds - before.nanoseconds;
+                wake_ups += after.sleeps - before.sleeps;
+            }
+            IdleCost {
+                percent_of_core: 100.0 * nanoseconds as f64 / IDLE_TIME.as_nanos() as f64,
+                wake_ups_per_second: wake_ups as f64 / IDLE_TIME.as_secs_f64(),
+            }
+        })
+    }
+
+    /// Causes a disturbance several times, and prints its row. Returns the outcomes of each trial.
+    fn repeat(&self, trouble: Trouble, time: Duration, trials: usize) -> Vec<[Outcome; 4]> {
+        let mut outcomes = Vec::new();
+        for trial in 0..trials {
+            self.wait_calm();
+            // At another time between two heartbeats.
+            sleep(ms(1000 * trial as u64 / trials as u64));
+            outcomes.push(self.meet(trouble, time));
+        }
+
+        print_outcomes(&format!("{trials} × {}", trouble.describe(time)), &outcomes);
+        outcomes
     }
 
     fn observe(&self) -> [Observers; 4] {
@@ -363,9 +390,9 @@ impl Field {
             connection.set_read_timeout(Some(secs(2))).expect("it is not zero");
             let echo = connection.write_all(b"?").and_then(|()| connection.read_exact(&mut [0]));
             Outcome {
-                moves: watch.answers().iter().any(|reply| reply.mac != first).into(),
-                broken_connections: echo.is_err().into(),
-                doubles: (!watch.doubles().is_empty()).into(),
+                has_moved: watch.answers().iter().any(|reply| reply.mac != first),
+                has_broken_connection: echo.is_err(),
+                has_split_brain: !watch.doubles().is_empty(),
                 silence: observers[n].silence(),
             }
         })
@@ -379,16 +406,11 @@ impl Field {
             rows.push(self.cut_power());
         }
 
-        let cell = |n: usize| {
-            let seconds = || rows.iter().map(|row| row[n].as_secs_f64());
-            let mean = seconds().sum::<f64>() / trials as f64;
-            let shortest = seconds().fold(f64::MAX, f64::min);
-            let longest = seconds().fold(0.0, f64::max);
-            format!("{mean:.2} s ({shortest:.1} to {longest:.1})")
-        };
+        let [keepalived, pair, three] =
+            std::array::from_fn(|n| in_seconds(rows.iter().map(|row| row[n])));
         print_row(
-            &format!("a power cut, mean of {trials}"),
-            ["never".to_owned(), cell(0), cell(1), cell(2)],
+            &format!("{trials} × a power cut"),
+            ["never".to_owned(), keepalived, pair, three],
         );
     }
 

@@ -28,6 +28,7 @@ pub mod backend;
 pub mod browser;
 pub mod dns;
 pub mod fence;
+pub mod figures;
 pub mod kernel;
 pub mod kubernetes;
 pub mod namespaces;
