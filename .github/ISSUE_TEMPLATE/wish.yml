@@ -5,5 +5,5 @@ body:
   id: task
   attributes:
     label: What do you want to achieve, with which machines and services?
-    description: The task rather than the setting; docs/design.md lists what was left out on purpose.
+    description: The task rather than the setting; "Limits" in the README lists what was left out on purpose.
   validations: {required: true}

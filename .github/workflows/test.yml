@@ -17,7 +17,7 @@ jobs:
         steps: >-
           ${{ fromJSON(github.event_name == 'schedule'
           && '["oldest", "fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
-          || '["format shell rules", "clippy", "rustdoc", "dependencies", "build plans demo docs", "build tests"]') }}
+          || '["format shell rules samples", "clippy", "rustdoc", "dependencies", "build plans demo docs", "build tests"]') }}
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the test of upgrades builds the latest release
