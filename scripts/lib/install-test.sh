@@ -122,7 +122,7 @@ install_refused() {
 
     on refuse1 systemd-run --quiet systemd-socket-activate -l 8080 true
     wait_for 'the port is taken' 10 on refuse1 grep -q :1F90 /proc/net/tcp6
-    write_single refuse1 /tmp/bad.yaml 'loadBalancers: [{listen: 8080, backends: ["192.168.0.7:80"]}]'
+    write_single refuse1 /tmp/bad.yaml 'loadBalancers: [{listen: 8080, backends: ["192.168.0.70:80"]}]'
     pid=$(keeper refuse1)
     ! on refuse1 kube-vip install -c /tmp/bad.yaml &>/dev/null && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
     on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the refused file is still in place'
@@ -198,7 +198,7 @@ from_keepalived() {
     typed old1 './kube-vip check -c config.yaml'
     each typed 'systemctl disable --now keepalived'
     typed old1 './kube-vip install -c config.yaml'
-    on old1 cat /etc/kube-vip/secret | typed old2 './kube-vip join 192.168.0.1'
+    on old1 cat /etc/kube-vip/secret | typed old2 './kube-vip join 192.168.0.11'
     wait_for 'the hooks have run' 20 roles_are_true
 
     number=$(holders)
@@ -217,9 +217,9 @@ vrrp_script check {
 vrrp_instance home {
   interface eth0
   virtual_router_id 7
-  unicast_src_ip 192.168.0.$1
+  unicast_src_ip 192.168.0.1$1
   unicast_peer {
-    192.168.0.$((3 - $1))
+    192.168.0.1$((3 - $1))
   }
   virtual_ipaddress {
     $vip/24

@@ -21,7 +21,8 @@ debian() {
     echo "$packages" >"$1/complete"
 }
 
-# boxes_begin DIRECTORY: prepares the network. The machines' disks and logs go to DIRECTORY.
+# boxes_begin DIRECTORY: prepares the network, in which the caller's namespace is the router 192.168.0.1.
+# The machines' disks and logs go to DIRECTORY.
 boxes_begin() {
     box_home=$1
     declare -gA box_pid=() box_outer=()
@@ -31,8 +32,8 @@ boxes_begin() {
     mkdir "$box_home/cgroup"
     mount -t cgroup2 cgroup2 "$box_home/cgroup"
     ip link set lo up
-    ip link add br0 address 02:00:00:00:00:c8 type bridge stp_state 0 forward_delay 0 mcast_snooping 0 # or it follows its ports
-    ip addr add 192.168.0.200/24 dev br0
+    ip link add br0 address 02:00:00:00:00:01 type bridge stp_state 0 forward_delay 0 mcast_snooping 0 # or it follows its ports
+    ip addr add 192.168.0.1/24 dev br0
     ip link set br0 up
 }
 
@@ -124,7 +125,7 @@ box_inside() {
         (umask 077 && printf '[connection]\nid=lan\ntype=ethernet\ninterface-name=eth0\n[ipv4]\nmethod=manual\naddress=%s\n' "$4" \
             >"$r/etc/NetworkManager/system-connections/lan.nmconnection")
         ;;
-    *) printf '[Match]\nName=eth0\n[Network]\nAddress=%s\nGateway=192.168.0.200\n' "$4" >"$r/etc/systemd/network/lan.network" ;;
+    *) printf '[Match]\nName=eth0\n[Network]\nAddress=%s\nGateway=192.168.0.1\n' "$4" >"$r/etc/systemd/network/lan.network" ;;
     esac
     chroot "$r" systemctl --quiet enable "$5"
     mkdir -p "$r/mnt/host"

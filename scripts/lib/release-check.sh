@@ -5,7 +5,7 @@
 set -euo pipefail
 # shellcheck source=scripts/lib/systemd-test.sh
 . "$(dirname "$0")/systemd-test.sh"
-home=$here/target/release-check release=$1 image=$2 from=http://192.168.0.200:8000
+home=$here/target/release-check release=$1 image=$2 from=http://192.168.0.1:8000
 
 main() {
     ((EUID == 0)) || die 'this needs root'
@@ -34,8 +34,8 @@ inside() {
     local name way
     box_disk=4g # for images
     boxes_begin "$home/boxes"
-    python3 -m http.server --bind 192.168.0.200 --directory "$release" 8000 >"$home/web.log" 2>&1 &
-    for name in "${nodes[@]}"; do box "$name" "${name#pi}" "$home/debian"; done
+    python3 -m http.server --bind 192.168.0.1 --directory "$release" 8000 >"$home/web.log" 2>&1 &
+    for name in "${nodes[@]}"; do box "$name" "1${name#pi}" "$home/debian"; done
     for name in "${nodes[@]}"; do wait_for "$name has booted" 120 box_is_up "$name"; done
     wait_for 'the release is served' 60 on pi1 curl -fs -o /dev/null "$from/install.sh"
     for way in installer package image; do
@@ -79,12 +79,12 @@ by_image() {
     [[ $(on pi1 podman run --rm "$image" sample manifest) == *"$image"* ]] || fail "manifests don't name $image"
     for name in pi1 pi2; do
         typed "$name" "mkdir /etc/kube-vip; podman run --rm $image sample config --vip $vip \
-            --nodes pi1:192.168.0.1,pi2:192.168.0.2,pi3:192.168.0.3:witness >/etc/kube-vip/config.yaml"
+            --nodes pi1:192.168.0.11,pi2:192.168.0.12,pi3:192.168.0.13:witness >/etc/kube-vip/config.yaml"
         typed "$name" "echo $secret >/etc/kube-vip/secret; chgrp 65534 /etc/kube-vip/secret && chmod 640 /etc/kube-vip/secret"
         typed "$name" "cd /root && curl -fsSLO $from/compose.yaml && podman-compose up -d"
     done
     typed pi3 "podman run -d --restart always --network host --read-only --cap-drop ALL --user 65534 -e vip_secret=$secret \
-        -v kube-vip:/var/lib/kube-vip $image join --witness 192.168.0.1"
+        -v kube-vip:/var/lib/kube-vip $image join --witness 192.168.0.11"
     wait_for 'all three are there' 60 is_safe "${in_container[@]}"
     [[ $(on pi1 sh -c 'for pid in $(pidof kube-vip); do grep ^Uid /proc/$pid/status; done' | cut -f2 | sort | xargs) == '0 65534' ]] ||
         fail 'the daemon of the container is root'

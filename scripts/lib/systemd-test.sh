@@ -100,6 +100,12 @@ typed() {
     on "$1" sh -c "cd ${directory:-/etc/kube-vip} 2>/dev/null; $2" >"$box_home/typed.$1" 2>&1 || fail "$1: $2: $(tail -n 20 "$box_home/typed.$1")"
 }
 
+# fails_as_typed NAME COMMAND: like `typed`, for a command whose failure a page shows.
+fails_as_typed() {
+    echo "$2" >>"$box_home/commands"
+    ! on "$1" sh -c "$2" &>"$box_home/typed.$1" || fail "$1: $2 has succeeded"
+}
+
 # block PAGE WORD: prints the fenced block of a page that contains the word.
 block() { awk -v RS='```[a-z]*\n' -v word="$2" 'NR % 2 == 0 && index($0, word) { printf "%s", $0; exit }' "$here/docs/$1"; }
 
@@ -120,25 +126,43 @@ boot() {
     local name
     for name; do
         case $name in
-        pi1) box pi1 1 "$home/bookworm" networking ;;
-        pi2) box pi2 2 "$home/trixie" NetworkManager ;;
-        pi3) box pi3 3 "$home/bookworm" ;;
-        new) box new 13 "$home/bookworm" NetworkManager ;;
-        [a-e]) box "$name" "$(tr abcde 12312 <<<"$name")" "$home/bookworm" ;;
-        *1) box "$name" 1 "$home/bookworm" ;;
-        *2) box "$name" 2 "$home/trixie" ;;
+        pi1) box pi1 11 "$home/bookworm" networking ;;
+        pi2) box pi2 12 "$home/trixie" NetworkManager ;;
+        pi3) box pi3 13 "$home/bookworm" ;;
+        new) box new 14 "$home/bookworm" NetworkManager ;;
+        [a-e]) box "$name" "1$(tr abcde 12312 <<<"$name")" "$home/bookworm" ;;
+        *1) box "$name" 11 "$home/bookworm" ;;
+        *2) box "$name" 12 "$home/trixie" ;;
         esac
     done
     for name; do wait_for "$name has booted" 60 box_is_up "$name"; done
 }
 
-# install_package NAME [now|next]
-install_package() { echo y | typed "$1" "apt install /mnt/host/${2:-now}.deb"; }
+# install_package NAME [now|next]: the file gets the name that docs/installation.md shows, whatever its version.
+install_package() {
+    local file=kube-vip_0.1.0_amd64.deb
+    on "$1" install -m644 "/mnt/host/${2:-now}.deb" "/tmp/$file"
+    echo y | directory=/tmp typed "$1" "apt install ./$file"
+}
 
 # Creates the user pi, who may use sudo and log in by ssh.
 add_ssh_user() {
     on "$1" sh -c 'id pi || useradd -m pi; echo "pi ALL=(ALL) NOPASSWD: ALL" >/etc/sudoers.d/pi' &>/dev/null
     write "$1" /home/pi/.ssh/authorized_keys "$(<"$box_home/key.pub")"
+}
+
+# Lets root on pi1 log in on all nodes.
+allow_ssh_from_pi1() {
+    each add_ssh_user
+    on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
+}
+
+# copy_and_reload FILE: copies a file from pi1 to the other nodes, and reloads them.
+copy_and_reload() {
+    local address
+    for address in $(on pi1 grep -owE '192\.168\.0\.1[2-4]' "$config"); do
+        typed pi1 "cat $1 | ssh pi@$address 'sudo tee $1 >/dev/null && sudo kube-vip reload'"
+    done
 }
 
 # install_by_ssh NAME NUMBER
@@ -158,7 +182,7 @@ init_and_join() {
     exec {enter}>"$box_home/enter"
     wait_for 'init prints a secret' 10 grep -qsE '[0-9a-f]{64}' "$up"
     for name in "${nodes[@]:1}"; do
-        grep -oE '[0-9a-f]{64}' "$up" | typed "$name" "${program:-kube-vip} join 192.168.0.1" &
+        grep -oE '[0-9a-f]{64}' "$up" | typed "$name" "${program:-kube-vip} join 192.168.0.11" &
         pids+=($!)
     done
     wait_for 'the others have joined' 20 have_joined "$up"
@@ -210,7 +234,7 @@ nothing_left() {
 prepared() {
     local name
     boot "${nodes[@]}"
-    for name in "${nodes[@]}"; do install_by_ssh "$name" "${name#pi}"; done
+    for name in "${nodes[@]}"; do install_by_ssh "$name" "1${name#pi}"; done
     init_and_join
     settled 'three machines have booted'
 }
@@ -253,15 +277,11 @@ confined() {
 }
 
 reconfigured() {
-    local at
     append pi1 'drainTimeout: 40s'
     typed pi1 'systemctl reload kube-vip'
     status_says pi2 'the files differ in drainTimeout' || fail "status doesn't name the other file"
-    each add_ssh_user
-    on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
-    for at in 2 3; do
-        typed pi1 "cat $config | ssh pi@192.168.0.$at 'sudo tee $config >/dev/null && sudo kube-vip reload'"
-    done
+    allow_ssh_from_pi1
+    copy_and_reload "$config"
     as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can change the configuration'
     settled 'a change on one machine is reported, and copied to the others'
     debugged
@@ -274,18 +294,28 @@ debugged() {
     typed pi3 'systemctl daemon-reload'
     typed pi3 'systemctl restart kube-vip'
     settled 'a restart with the debug log'
-    [[ $(on pi3 journalctl -u kube-vip) == *' bids: '* ]] || fail 'the journal has no bids'
+    typed pi3 'journalctl -u kube-vip -o short-iso-precise'
+    has_printed pi3 ' bids: '
+
+    move_to pi2
+    typed pi1 'kube-vip handover --to pi1'
+    wait_for 'the journal has the move' 10 has_logged pi1 'handover from pi2 to pi1'
 
     on pi3 sh -c "rm $directory/debug.conf; rmdir --ignore-fail-on-non-empty $directory; systemctl daemon-reload"
+}
+
+has_logged() {
+    typed "$1" 'journalctl -u kube-vip --since "10 minutes ago"'
+    grep -qF -- "$2" "$box_home/typed.$1"
 }
 
 # Sends enough data through the load balancer that it uses splice(2), to check that the system call filter allows it.
 forwarded() {
     mkdir "$box_home/web"
     head -c 64M /dev/urandom >"$box_home/web/file"
-    python3 -m http.server --bind 192.168.0.200 --directory "$box_home/web" 8080 &>/dev/null &
-    wait_for 'the backend listens' 60 curl -sf -o /dev/null http://192.168.0.200:8080/
-    edit '$a loadBalancers: [{listen: vip:80, backends: [192.168.0.200:8080]}]'
+    python3 -m http.server --bind 192.168.0.1 --directory "$box_home/web" 8080 &>/dev/null &
+    wait_for 'the backend listens' 60 curl -sf -o /dev/null http://192.168.0.1:8080/
+    edit '$a loadBalancers: [{listen: vip:80, backends: [192.168.0.1:8080]}]'
     move_to pi3
     if on pi3 systemctl --quiet is-active firewalld; then
         ! curl -sf -m 3 -o /dev/null "http://$vip/" || fail 'a port that firewalld has closed is open at the VIP'
@@ -302,11 +332,11 @@ replaced() {
     nodes=(pi1 pi2)
     wait_for 'another node has the VIP' 30 one_holds
     wait_for 'its loss is noticed' 30 eval 'status_says pi1 "not seen" && status_says pi2 "not seen"'
-    edit 's/192\.168\.0\.3\b/192.168.0.13/'
+    edit 's/192\.168\.0\.13\b/192.168.0.14/'
     nodes+=(new)
     boot new
     install_package new
-    on pi1 cat /etc/kube-vip/secret | typed new 'kube-vip join 192.168.0.1'
+    on pi1 cat /etc/kube-vip/secret | typed new 'kube-vip join 192.168.0.11'
     settled 'a new machine has replaced a dead one'
 }
 
@@ -371,10 +401,10 @@ like_pis() {
     settled 'link flaps move nothing'
 
     move_to pi1
-    on pi1 ip address del 192.168.0.1/24 dev eth0
+    on pi1 ip address del 192.168.0.11/24 dev eth0
     wait_for 'the VIP leaves the node without an address' 20 one_holds_other_than pi1
     ! on pi1 systemctl restart kube-vip 2>/dev/null || fail 'kube-vip has started without its node address'
-    on pi1 ip address add 192.168.0.1/24 dev eth0
+    on pi1 ip address add 192.168.0.11/24 dev eth0
     settled 'an address that goes, and comes after the start'
     move_to pi1
     is_on_cable pi1 || fail 'the VIP is on Wi-Fi'
@@ -431,18 +461,29 @@ all_rebooted() {
     settled 'a reboot of all machines at once'
 }
 
+# The steps of "Rotate the secret" in docs/operations.md.
 secret_replaced() {
-    local at
-    on pi1 rm /etc/kube-vip/secret
-    typed pi1 'kube-vip sample secret /etc/kube-vip/secret'
-    on pi2 cat /etc/kube-vip/secret | on pi1 tee -a /etc/kube-vip/secret >/dev/null
-    each add_ssh_user
-    for at in $(on pi1 kube-vip status | grep ' votes ' | grep -oE '192\.168\.0\.(2|3|13)\b'); do
-        typed pi1 "cat /etc/kube-vip/secret | ssh pi@$at sudo install -g kube-vip -m 640 /dev/stdin /etc/kube-vip/secret"
-    done
-    each reload
-    each on sed -i 2d /etc/kube-vip/secret
-    each reload
+    local secret=/etc/kube-vip/secret old_secret
+    old_secret=$(on pi1 cat "$secret")
+    allow_ssh_from_pi1
+
+    typed pi1 "kube-vip sample secret | sudo tee -a $secret >/dev/null"
+    reload pi1
+    has_printed pi1 'the lists of secrets differ'
+    copy_and_reload "$secret"
+    settled 'a second secret'
+
+    typed pi1 "sed -i '\$!d' $secret"
+    reload pi1
+    copy_and_reload "$secret"
+    ! on pi2 grep -q "$old_secret" "$secret" || fail 'pi2 still has the old secret'
+
+    # The commands for a first secret create files that the daemon can read.
+    on pi2 rm "$secret"
+    typed pi2 "kube-vip sample secret $secret"
+    as_user pi2 kube-vip test -r "$secret" || fail "the daemon can't read a new secret"
+    typed pi1 "cat $secret | ssh pi@192.168.0.12 sudo install -g kube-vip -m 640 /dev/stdin $secret"
+
     each on systemctl restart kube-vip
     settled 'a new secret'
 }
@@ -578,13 +619,13 @@ as_pair() {
     nodes=(b c)
     boot b c
     wait_for 'one machine has the VIP after a power cut' 30 answers
-    install_by_ssh c 3
+    install_by_ssh c 13
     start_dns_server c
     echo yes | typed b 'kube-vip node recover'
-    on b sed -i 's/192\.168\.0\.1\b/192.168.0.3/' "$config"
+    on b sed -i 's/192\.168\.0\.11\b/192.168.0.13/' "$config"
     reload b
-    on b cat /etc/kube-vip/secret | typed c 'kube-vip join 192.168.0.2'
-    install_by_ssh c 3
+    on b cat /etc/kube-vip/secret | typed c 'kube-vip join 192.168.0.12'
+    install_by_ssh c 13
     settled 'one of two machines is replaced, and upgraded by scripts/install'
     move_to b
     unplug b
@@ -601,8 +642,8 @@ without_ipv6() {
     sysctl -qw net.ipv6.conf.all.disable_ipv6=1
     nodes=(d e)
     boot d e
-    install_by_ssh d 1
-    install_by_ssh e 2
+    install_by_ssh d 11
+    install_by_ssh e 12
     init_and_join 192.168.0.99
     grep -q 'survives the loss of any one machine' "$box_home/typed.d" || fail "init ends with: $(tail -n3 "$box_home/typed.d")"
     move_to d
@@ -627,6 +668,8 @@ tutorial() {
     edit '/^vip: /d'
     wait_for 'the address returns' 60 has_vip a
     typed a 'kube-vip drill'
+    fails_as_typed a 'kube-vip drill --port 80'
+    has_printed a 'Connection refused'
     typed a 'kube-vip cordon'
     one_holds_other_than a || fail 'the cordoned node has the VIP'
     typed a 'kube-vip uncordon'
@@ -639,7 +682,7 @@ tutorial() {
 all_typed() {
     local missing
     missing=$(
-        sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((.\/kube-vip|kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
+        sed -nE '/^ *```/,/^ *```/d; s/  +#.*//; s/^ {4,}(\$ )?(sudo )?((.\/kube-vip|kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|journalctl|cat|sed|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
             grep -vE 'sample (manifest|config)|start -c|kube-apiserver|-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
     ) || true
     [[ ! $missing ]] || die 'the pages show commands that this test has not typed' "$missing"
