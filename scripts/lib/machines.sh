@@ -86,6 +86,9 @@ box_add_wifi() {
 
 # unplug NAME: cuts the power.
 unplug() {
+    # A network namespace outlives its processes for a while, and would go on answering pings.
+    ip link set "to-$1" down 2>/dev/null || true
+    ip link set "air-$1" down 2>/dev/null || true
     kill -KILL "${box_outer[$1]}"
     until box_is_off "$1"; do sleep 0.05; done
 }
