@@ -36,9 +36,9 @@ impl Recipe {
         let mut blocks = section.split("```").skip(1).step_by(2);
         let mut next_block = |language: &str| {
             let block = blocks.next().and_then(|block| block.strip_prefix(language));
-            block.expect("the recipe has a block of YAML, and then three of text").to_owned()
+            block.expect("the recipe has two blocks of YAML, and then three of text").to_owned()
         };
-        let yaml = next_block("yaml");
+        let yaml = next_block("yaml") + &next_block("yaml");
         let bird_on_pi1 = next_block("text");
         let bird_on_router = next_block("text");
         let sysctls_on_router = next_block("text");
