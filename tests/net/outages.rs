@@ -58,6 +58,32 @@ fn a_time_without_any_backend_is_one_problem_and_then_in_the_history() {
 
 #[test]
 #[needs(Namespaces)]
+fn a_time_without_any_backend_counts_from_the_first_failed_check() {
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let backend = Backend::start(&lab.host("web"), 8080, Kind::Name).address();
+    let check = "{tcp: true, interval: 500ms, fall: 8, rise: 1}";
+    let extra = vec![format!(
+        "loadBalancers: [{{listen: 80, healthCheck: {check}, backends: ['{backend}']}}]"
+    )];
+    let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
+    wait_until("it has the VIP", PATIENCE, || node.has_vip() && node.held());
+    node.wait_status_says("8080  up");
+
+    host.sh(&format!("ip {BLOCK_BACKEND}"));
+    node.wait_status_says("its load balancer reaches no backend");
+    host.sh(&format!("ip {}", BLOCK_BACKEND.replace("add", "del")));
+
+    let find_outage = || node.wait_status().history.pop().filter(|entry| entry.is_failure);
+    let outage = wait_for("it is in the history", PATIENCE, find_outage);
+    assert!(
+        outage.change.event.outage_ms() > Some(2500),
+        "seven more checks have failed: {outage:?}"
+    );
+}
+
+#[test]
+#[needs(Namespaces)]
 fn without_checks_an_outage_ends_with_the_last_refused_client_of_its_own_balancer() {
     let lab = Lab::new();
     let host = lab.host("n1");

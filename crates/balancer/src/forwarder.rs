@@ -25,7 +25,7 @@ use kube_vip_sys::reactor::sleep;
 use smol::stream::StreamExt;
 use smol::{LocalExecutor, Task};
 use std::cell::{RefCell, RefMut};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -79,10 +79,14 @@ pub(super) fn run_forwarder(
     forwarder.engine().close_all();
 }
 
+/// See [`HealthSummary::failing_since`].
+type FailingSince = Rc<RefCell<BTreeMap<String, Instant>>>;
+
 /// Everything that runs on the forwarder's thread.
 pub struct Forwarder {
     engine: Rc<RefCell<ForwardingEngine>>,
     health_checker: Rc<HealthChecker>,
+    failing_since: FailingSince,
     resolver: Resolver,
     pub(super) vip_monitor: VipMonitor,
     /// The [`HealthSummary`] may have changed.
@@ -112,8 +116,9 @@ impl Forwarder {
         let spawner = TaskSpawner::new(executor);
         let changed = Rc::new(Event::new());
 
-        let health_checker =
-            Rc::new(HealthChecker::new(spawner.clone(), pass_findings_to(engine.clone())));
+        let failing_since = FailingSince::default();
+        let on_finding = pass_findings_to(engine.clone(), failing_since.clone());
+        let health_checker = Rc::new(HealthChecker::new(spawner.clone(), on_finding));
         let resolver = Resolver::new(
             spawner.clone(),
             resolve::RESOLVE_INTERVAL,
@@ -124,6 +129,7 @@ impl Forwarder {
         Rc::new(Self {
             engine,
             health_checker,
+            failing_since,
             resolver,
             vip_monitor: VipMonitor::new(spawner.clone(), changed.clone()),
             changed,
@@ -149,8 +155,12 @@ impl Forwarder {
             let changed = self.changed.listen();
             let pools = self.engine().pool_states();
             let refused_until = self.engine().refused_until();
-            let summary =
-                HealthSummary { failing: self.vip_monitor.list_failing(), pools, refused_until };
+            let summary = HealthSummary {
+                failing: self.vip_monitor.list_failing(),
+                pools,
+                failing_since: self.failing_since.borrow().clone(),
+                refused_until,
+            };
 
             if summary != *known {
                 return summary;
@@ -267,13 +277,21 @@ impl Forwarder {
     }
 }
 
-/// Returns a callback that tells the engine which backends are up.
-fn pass_findings_to(engine: Rc<RefCell<ForwardingEngine>>) -> FindingCallback {
+/// Returns a callback that tells the engine which backends are up, and notes when failures began.
+fn pass_findings_to(
+    engine: Rc<RefCell<ForwardingEngine>>,
+    failing_since: FailingSince,
+) -> FindingCallback {
     Box::new(move |subject, finding| {
         let CheckSubject::Backend(backend) = subject else { return };
         let health = match finding {
             HealthFinding::Up => BackendHealth::Up,
-            HealthFinding::Down { reason, .. } => BackendHealth::Down(reason),
+            HealthFinding::Down { reason, since, .. } => {
+                let mut by_balancer = failing_since.borrow_mut();
+                let latest = by_balancer.entry(backend.balancer.clone()).or_insert(since);
+                *latest = since.max(*latest);
+                BackendHealth::Down(reason)
+            }
             HealthFinding::InDoubt(_) => return, // only matters for the health checks of a VIP
         };
         engine.borrow_mut().on_health_result(backend, health);

@@ -33,10 +33,17 @@ impl Health {
     pub(crate) fn update(&mut self, summary: HealthSummary, now: Instant) {
         let before = std::mem::take(&mut self.without_backend);
         for (name, pool) in &summary.pools {
-            if pool.errors().is_some() {
-                let since = before.get(name).copied().unwrap_or(now);
-                self.without_backend.insert(name.clone(), since);
+            if pool.errors().is_none() {
+                continue;
             }
+
+            // If health checks have just taken the last backend out, clients have had no answer since
+            // the first of those checks. Any other cause, such as a reload, begins now.
+            let failing_since = summary.failing_since.get(name);
+            let has_just_failed = failing_since != self.summary.failing_since.get(name);
+            let start = if has_just_failed { failing_since } else { None };
+            let since = before.get(name).or(start).copied().unwrap_or(now);
+            self.without_backend.insert(name.clone(), since);
         }
         self.summary = summary;
     }
