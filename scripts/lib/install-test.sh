@@ -68,6 +68,11 @@ by_one_binary() {
     done
     has_printed lone2 "in place of $(on lone2 /tmp/new/kube-vip --version)"
 
+    on lone1 install -m 644 "$config" /tmp/copy.yaml
+    typed lone1 'kube-vip check --here -c /tmp/copy.yaml'
+    [[ $(as_user lone1 daemon kube-vip check --here -c /tmp/copy.yaml 2>&1) != *'install -d'* ]] ||
+        fail "check advises another user to take the service's directories"
+
     pid=$(keeper lone1)
     each append 'drainTimeout: 40s'
     each install_again

@@ -38,10 +38,12 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError>
     let mut findings = Findings { file, has_warnings: false };
     let mut resolved = preflight::resolve_here(checked)?;
 
-    let is_file_of_unit = file == default_config_path() && install::has_unit();
-    if is_file_of_unit {
+    if install::has_unit() {
+        // Any other file would also be used by the service, after `install -c`.
         install::assume_unit_user(&mut resolved.config);
-        findings.check_unit_permission(&resolved.config);
+        if file == default_config_path() {
+            findings.check_unit_permission(&resolved.config);
+        }
     }
     findings.run_health_checks(&resolved.config);
     findings.check_vip_conflicts(&resolved.config);

@@ -198,10 +198,15 @@ fn check_directory(
         return;
     }
 
-    let existing = quote_path(existing);
-    let text = format!(
-        "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
-    );
+    // Don't advise taking a directory away from another user. That is usually the installed service.
+    let is_of_other_user =
+        existing.metadata().is_ok_and(|meta| meta.uid() != 0 && meta.uid() != uid.as_raw());
+    let remedy = if is_of_other_user && !Uid::effective().is_root() {
+        "It belongs to another user. Try it with sudo".to_owned()
+    } else {
+        format!("Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`")
+    };
+    let text = format!("can't write to {}: {error}. {remedy}", quote_path(existing));
     if usage == DirectoryUse::ControlSocket {
         // This is only a warning, because the daemon can put its socket in another directory.
         diagnostics.add_warning(key, text);
