@@ -261,6 +261,17 @@ fn with_own_etc(host: &Host, words: &[&str]) -> Command {
     command
 }
 
+#[test]
+#[needs(Namespaces)]
+fn init_refuses_the_machines_own_address_before_it_writes_anything() {
+    let host = Lab::new().host("pi1");
+
+    let out = host.run(&with_own_etc(&host, &["init", "--vip", &host.ip4().to_string()]));
+
+    assert!(String::from_utf8_lossy(&out.stderr).contains("this machine's own address"), "{out:?}");
+    assert!(!etc_of(&host).join("kube-vip/secret").exists());
+}
+
 /// Other services may be private, and firewalld would accept what is redirected.
 #[test]
 #[needs(Namespaces)]

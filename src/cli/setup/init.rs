@@ -77,6 +77,12 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     }
 
     let node_address = choose_node_address(&vips)?;
+    if vips.iter().any(|vip| vip.address == node_address) {
+        return Err(usage_error(format!(
+            "{node_address} is this machine's own address. The VIP must be one that no machine uses, outside the router's DHCP range"
+        )));
+    }
+
     check_possible()?;
     set_up_with_joining_nodes(overrides, node_address)
 }
@@ -336,7 +342,7 @@ fn wait_for_joining_nodes(
             let has_input_ended = matches!(read, Ok(0) | Err(_));
             if has_input_ended {
                 return Err(
-                    "no other machine is there. If they can't, list all machines with --nodes"
+                    "no other machine has joined. To let them join later, list all machines with --nodes"
                         .into(),
                 );
             }
