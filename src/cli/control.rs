@@ -67,6 +67,11 @@ fn explain_no_socket() -> String {
 
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
         "Set up the first machine with `sudo kube-vip init --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
+    } else if install::has_unit() {
+        format!(
+            "`sudo journalctl -eu kube-vip` shows why it has ended. Start it with `{}`",
+            install::start_command()
+        )
     } else {
         format!("Start it with `{}`", install::start_command())
     };
@@ -129,7 +134,9 @@ pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
         "kube-vip: there is no connection to {unreachable}. Going on causes split brain if a missing node still runs. Do you promise that every missing node is off, and will reach this node when it starts? Type yes:"
     ));
     if answer != "yes" {
-        return Err("nothing was changed. In a script, add --yes".into());
+        return Err(
+            "nothing was changed, because the answer was not `yes`. In a script, add --yes".into(),
+        );
     }
 
     let summary = socket::send_command(&socket, ControlCommand::Recover { is_promised: true })?;

@@ -120,7 +120,7 @@ fn a_secret_is_added_and_replaced_node_by_node() {
     };
     let watch = ArpWatch::start(&cluster.client, VIP4);
     reload(&cluster.nodes[0], &old).expect("a first secret is never refused");
-    cluster.nodes[0].wait_status_says("this node has a secret and it has none");
+    cluster.nodes[0].wait_status_says("only this node has a secret");
     cluster.nodes[1..].iter().for_each(|node| drop(reload(node, &old).expect("applied")));
     wait_until_content(&cluster);
 

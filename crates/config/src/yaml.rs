@@ -82,7 +82,7 @@ fn explain(error: &Error) -> ConfigProblem {
         Error::MultipleDocuments { .. } => "Remove the `---` line and everything after it",
         Error::Budget { .. } => "`kube-vip sample config` prints a configuration to edit",
         _ => {
-            "Check this line and the one before it. Indent with spaces, and put one after each colon"
+            "Check this line and its neighbours. Indent with spaces, and put one after each key's colon"
         }
     };
 

@@ -190,8 +190,8 @@ pub enum ReloadError {
     /// The daemon and `kube-vip reload` have read different texts.
     #[error(
         "the running node uses {0}, whose text differs from the file that was just checked. \
-         Specify that file with `-c`. If it is mounted into a container and was replaced, restart \
-         the container"
+         Edit that file, or replace it with `sudo kube-vip install -c FILE`. If it is mounted into \
+         a container and was replaced, restart the container"
     )]
     OtherText(PathBuf),
     /// The file has mistakes, or doesn't fit this machine.

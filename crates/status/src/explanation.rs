@@ -210,7 +210,7 @@ pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> String 
         _ => format!(", in {} at the earliest", format_elapsed(left_secs * 1000)),
     };
     format!(
-        "{vip} returns to {node} when that has worked for {}{earliest}, because it failed {failures} times in a row. `kube-vip handover {vip} --to {node}` moves it at once",
+        "{vip} returns to {node} when that has worked for {}{earliest}, because it failed {failures} times in a row. While {node} works, `kube-vip handover {vip} --to {node}` moves it at once",
         format_elapsed(probation_secs * 1000),
     )
 }

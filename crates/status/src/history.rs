@@ -385,7 +385,7 @@ impl Arrival {
     pub fn describe(&self, to: &NodeId) -> String {
         let Some(from) = &self.from else { return "first holder".to_owned() };
         let Some(reason) = self.reason else {
-            return format!("the nodes were off, or had no quorum, since {from} had it");
+            return format!("{from} had it last, and then the nodes were off or had no quorum");
         };
 
         let cause = self.cause.as_ref().map(|cause| format!(" ({cause})")).unwrap_or_default();

@@ -148,7 +148,7 @@ impl Obstacle {
         Some(match self {
             Self::NotConfigured => "Give all nodes the same `vip`",
             Self::NoInterface => {
-                "See `ip address`. If the interface was renamed, correct `interface`, and restart kube-vip"
+                "See `ip address`. If the network has changed, correct `vip`. If the interface was renamed, correct `interface`, and restart kube-vip"
             }
             Self::NoLink => "Check its cable, and `ip link`",
             Self::FrozenKeeper => "If this lasts, restart kube-vip there",
@@ -165,7 +165,7 @@ impl Obstacle {
             Self::NoAddress => "Check its DHCP client, and `ip address`",
             Self::NoRoute => "See `ip address` and `ip rule`",
             Self::NoBackend => {
-                "Start a backend, or check the route and the firewall on the way to it"
+                "Start a backend, or check the route, the firewall and the `healthCheck`"
             }
             Self::NoPod => "Start a Pod of the Service",
             Self::NodeNotReady => "See `kubectl describe node`",

@@ -179,7 +179,7 @@ impl Problem {
                 "{node} waits for the Raft log of {other}, and starts no new cluster. {other} must run, with the same `nodes`. If it is off for good or has lost its disk, or if this lasts, run `sudo kube-vip node recover`"
             ),
             Self::RemovedBy(other) => format!(
-                "{node} was removed or replaced: {other} has gone on without it. Stop kube-vip on {node}, or add it to `nodes` on the others again"
+                "{node} was removed or replaced: {other} has gone on without it. Uninstall kube-vip on {node}, or add it to `nodes` on the others again"
             ),
             Self::LeftBehindBy(other) => format!(
                 "{other} has gone on with other voters, so {node} takes no VIP until it has that Raft log. If this lasts, run `sudo kube-vip node recover` on {other}, or else on {node}. If {other} is off for good, restart kube-vip on {node}"

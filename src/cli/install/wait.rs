@@ -53,11 +53,7 @@ impl Awaited {
 
     fn describe(self, status: &NodeStatus) -> String {
         match self {
-            Self::Nodes => {
-                let missing = status.peers.iter().filter(|peer| !peer.is_running);
-                let names: Vec<&str> = missing.map(|peer| peer.id.as_str()).collect();
-                format!("Waiting for {}.", to_printable(&join_with(names, "and")))
-            }
+            Self::Nodes => format!("Waiting for {}.", list_missing(status)),
             Self::Holder => "Waiting until a node holds the VIP.".to_owned(),
             Self::RouterTest => {
                 "Waiting for the test of whether the router can be the tiebreaker.".to_owned()
@@ -65,6 +61,13 @@ impl Awaited {
             Self::Standby => "Waiting until another node could take over.".to_owned(),
         }
     }
+}
+
+/// Returns the names of the nodes that don't answer.
+fn list_missing(status: &NodeStatus) -> String {
+    let missing = status.peers.iter().filter(|peer| !peer.is_running);
+    let names: Vec<&str> = missing.map(|peer| peer.id.as_str()).collect();
+    to_printable(&join_with(names, "and"))
 }
 
 /// Waits until the cluster is complete enough that another node may be restarted. Gives up if this
@@ -88,5 +91,14 @@ pub(super) fn wait_for_cluster(socket: &Path) {
 
 /// Prints where the VIPs are, and whether they survive the loss of a machine.
 pub(super) fn print_summary(socket: &Path) -> Outcome {
+    // The first node of a new cluster has no quorum yet, and nothing is wrong with that.
+    let status = socket::query_node_status(socket)?;
+    if status.voters.is_empty() && Awaited::find(&status) == Some(Awaited::Nodes) {
+        return Ok(print(&format!(
+            "This node waits for {}. Install kube-vip there. If it runs already, `sudo kube-vip status` says what is wrong.",
+            list_missing(&status)
+        )));
+    }
+
     Ok(print(&socket::query_status(socket, OutputFormat::Summary)?.text))
 }

@@ -191,7 +191,7 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
 /// Explains where to find the secret, for users who mistyped it.
 fn secret_hint(node: IpAddr) -> String {
     format!(
-        "Type the one that `kube-vip init` printed on {node}. It is also in {} there",
+        "Type the one that `kube-vip init` printed on {node}. It is also in {} there. If that cluster has no secret, use `kube-vip install -c FILE` instead",
         secret::DEFAULT_SECRET_PATH
     )
 }

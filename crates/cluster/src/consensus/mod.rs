@@ -121,8 +121,8 @@ impl Consensus {
     /// Raft log, and after it was removed.
     pub fn members(&self) -> Members {
         // A removed node gets an empty list, with which it holds no VIP. Otherwise, removed nodes
-        // could form a second quorum. See docs/safety.md, "A node that is refused by a node with a
-        // newer list of members".
+        // could form a second quorum. See docs/safety.md, "A node that learns of its removal holds
+        // no VIP".
         if self.removed_by().is_some() {
             return Members::default();
         }

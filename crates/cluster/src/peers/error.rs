@@ -79,7 +79,7 @@ pub enum ProtocolError {
     OnlyPeerHasSecret,
     /// This node has a secret, and the other one has none.
     #[error(
-        "this node has a secret and it has none: copy this node's secret file there, then run `sudo kube-vip reload` there"
+        "only this node has a secret: copy this node's secret file there, then run `sudo kube-vip reload` there"
     )]
     OnlyThisNodeHasSecret,
     /// Both nodes have secrets, but none in common.

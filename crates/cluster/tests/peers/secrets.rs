@@ -186,11 +186,7 @@ fn different_and_missing_secrets_are_reported_on_both_nodes() {
     for (node, of) in [(0, "b"), (1, "a")] {
         assert!(why(node, of).starts_with("it has a different secret: copy"), "{}", why(node, of));
     }
-    assert!(
-        why(0, "c").starts_with("this node has a secret and it has none: copy"),
-        "{}",
-        why(0, "c")
-    );
+    assert!(why(0, "c").starts_with("only this node has a secret: copy"), "{}", why(0, "c"));
     assert!(
         why(2, "a").starts_with("it has a secret and this node has none: copy"),
         "{}",

@@ -412,8 +412,7 @@ impl Candidate {
     /// Updates `superseded_by`: a voter whose list of members supersedes this node's list. If the
     /// result changes, all VIPs are marked for review.
     ///
-    /// docs/safety.md: "A node takes no VIP while a voter has a list of members whose quorums
-    /// needn't overlap with its own".
+    /// docs/safety.md: "A node takes no VIP while a voter has a conflicting list of members".
     fn compare_lists(&mut self) {
         let superseding = self.lists_of_voters.iter().find(|(voter, list)| {
             self.members.has_vote(voter) && self.members.is_superseded_by(list)

@@ -285,7 +285,7 @@ fn programs_run_when_they_ran_before() {
             "user: nobody\n  timeout: 1m",
         ],
     );
-    assert_has(&summary, &["(and 2 more): It is in `hooks`"]);
+    assert_has(&summary, &["(and 2 more): It became a hook"]);
 
     let (config, _) = instance(
         "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",

@@ -395,8 +395,7 @@ impl Vip {
 
     /// Returns which node had the VIP last, and why and how long ago the VIP left that node. If no
     /// such node is known, the result is `None`, and this node checks that no other machine uses
-    /// the VIP before adding it (docs/safety.md: "A node only takes a VIP that had a holder a
-    /// moment ago").
+    /// the VIP before adding it (docs/safety.md: "A node checks that no host answers for a VIP").
     fn last_departure(&self, now: Instant, me: &NodeId, claim: &LeaseClaim) -> Option<Departure> {
         // This node is a candidate if it removed the VIP after the last write of another process.
         let this_node = match self.last_removal {

@@ -98,7 +98,7 @@ impl Sessions {
                 self.voter.handle(VoterInput::Message(from, message), now)
             }
             PeerMessage::Heartbeat(mut heartbeat) => {
-                // docs/safety.md: "A voter allows no longer lease than its own file does".
+                // docs/safety.md: "A voter limits each lease to what its own file allows".
                 heartbeat.lease = heartbeat.lease.min(self.max_lease);
                 self.voter.handle(VoterInput::Heartbeat(from, heartbeat), now)
             }

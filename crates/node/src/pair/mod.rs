@@ -268,8 +268,8 @@ impl Pair {
     /// report. `None` means that this node should have no agreement.
     fn revise(&self, node: &Context, partner: &NodeId) -> Option<Agreement> {
         // Drop the agreement if the partner says that this node was removed from the pair, so that
-        // this node can't take VIPs with the router's vote. See docs/safety.md: "A node that is
-        // refused by a node with a newer list of members".
+        // this node can't take VIPs with the router's vote. See docs/safety.md: "A node that
+        // learns of its removal holds no VIP".
         let is_excluded =
             node.peers().iter().any(|peer| peer.id == *partner && peer.excludes_this_node);
         if is_excluded {

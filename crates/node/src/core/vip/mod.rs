@@ -412,8 +412,7 @@ impl LocalVip {
     /// Starts a hold, and either takes the VIP at once or first waits for a probe, which asks the
     /// network whether another machine uses the address.
     ///
-    /// docs/safety.md: "A node only takes a VIP that had a holder a moment ago, or for which no host
-    /// answers".
+    /// docs/safety.md: "A node checks that no host answers for a VIP before it takes it".
     fn acquire(
         &mut self,
         id: HoldId,
