@@ -534,16 +534,23 @@ impl Player {
     /// Returns what isn't as it should be in a calm cluster, for clients and on this member.
     fn find_complaint(&self, member: &str, status: &Status) -> Option<String> {
         let members = &self.administrator.members;
+        let json = self.site.machine(member).command(&["status", "--json"]).unwrap_or_default();
+        let json: Value = serde_json::from_str(&json).unwrap_or_default();
+
+        // While an intruder is reported, the last line counts the problems instead of giving the promise.
+        let promises = if status.is_healthy {
+            status.text.contains(PROMISE)
+        } else {
+            json["redundancy"]["isSafe"] == true
+        };
         let should_promise = members.len() > 1;
-        if !self.is_content(status) || status.text.contains(PROMISE) != should_promise {
+        if !self.is_content(status) || promises != should_promise {
             return Some(format!("`status` on {member} says: {}", status.text));
         }
         if let Some(outage) = self.site.find_outage(members) {
             return Some(outage);
         }
 
-        let json = self.site.machine(member).command(&["status", "--json"]).unwrap_or_default();
-        let json: Value = serde_json::from_str(&json).unwrap_or_default();
         let list = |key: &str| json[key].as_array().into_iter().flatten();
 
         if json["leader"].is_null() {
