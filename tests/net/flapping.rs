@@ -16,7 +16,7 @@ fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
     preferred.unplug();
     cluster.wait_holder_other_than(0);
     preferred.plug();
-    wait_until("it is back", secs(40), || cluster.holders() == [0]);
+    wait_until("all nodes know that it is back", secs(40), || cluster.settled() == Some(0));
     preferred.unplug();
     for node in &cluster.nodes[1..] {
         wait_until("status says until when it stays away, and why", secs(40), || {
