@@ -176,6 +176,14 @@ impl Board {
 
 impl Drop for Board {
     fn drop(&mut self) {
+        // The console's file ends with the test's namespaces. Lines with `@` only answer the test.
+        if std::thread::panicking() {
+            println!("---- the console of {}", self.id());
+            for line in self.text().lines().filter(|line| !line.starts_with('@')) {
+                println!("{line}");
+            }
+        }
+
         if self.is_on() {
             self.cut_power();
         }
