@@ -27,7 +27,7 @@ need_target() {
 # For a machine whose rustup can't download a target for 32-bit ARM. Cargo then compiles Rust's standard library, and
 # Zig compiles musl. This version of Zig has musl 1.2.5 unchanged, like rustup.
 libraries_from_source() {
-    local cpu zig file
+    local cpu zig file flags
     case $1 in
     armv7-*) cpu=generic+v7a+vfp3-d32+thumb2-neon ;;
     arm-*) cpu=generic+v6+strict_align+vfp2-d32 ;;
@@ -51,7 +51,9 @@ libraries_from_source() {
     export RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std,panic_abort
     # Macros are compiled again whenever RUSTC_BOOTSTRAP changes, and then everything for all other targets.
     export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/from-source
-    export "CARGO_TARGET_$(tr a-z- A-Z_ <<<"$1")_RUSTFLAGS=-Clink-self-contained=yes -Lnative=$KUBE_VIP_MUSL"
+    for flags in RUSTFLAGS RUSTDOCFLAGS; do # rustdoc links the examples in the documentation
+        export "CARGO_TARGET_$(tr a-z- A-Z_ <<<"$1")_$flags=-Clink-self-contained=yes -Lnative=$KUBE_VIP_MUSL"
+    done
 }
 
 # emulator_of TARGET: prints the command that runs its programs, or nothing if this machine needs none.
