@@ -3,7 +3,7 @@
 use kube_vip_status::history::{OutageCause, Silence};
 use kube_vip_status::metrics::render_metrics;
 use lab::net::VIP4;
-use lab::{Cluster, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
+use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, Prober, ms, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::thread::sleep;
 use std::time::Duration;
@@ -32,6 +32,31 @@ fn timed_a_stall_of_a_second_costs_no_packet() {
     assert!(pings.outages().is_empty(), "{:?}", pings.outages());
     let address = &holder.wait_status().vips[0];
     assert_eq!((address.gains, address.silent_ms.len()), (1, 0));
+}
+
+/// On a busy machine, the two processes don't get their turns at the same time.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_holder_resumes_although_its_keeper_wakes_up_late() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let watch = ArpWatch::start(&cluster.client, VIP4);
+    watch.wait_answer_by(&holder.host, secs(10));
+
+    holder.signal_daemon(Signal::SIGSTOP);
+    holder.signal(Signal::SIGSTOP);
+    wait_until("the deadline has passed", secs(10), || {
+        watch.last().is_some_and(|answer| answer.at.elapsed() > ms(50))
+    });
+    holder.signal_daemon(Signal::SIGCONT);
+    sleep(ms(150));
+    holder.signal(Signal::SIGCONT);
+
+    let gains = |node: &Node| node.wait_status().vips[0].gains;
+    wait_until("the VIP is held again", secs(10), || {
+        cluster.nodes.iter().map(gains).sum::<u64>() > 1
+    });
+    assert_eq!(gains(holder), 2, "needless move");
 }
 
 /// Waits until the log, the history and a metric report a silence. Returns its length in ms.

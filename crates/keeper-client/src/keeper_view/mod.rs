@@ -20,8 +20,12 @@ use std::time::Duration;
 
 /// A healthy keeper notices the end of a deadline within this time.
 const EXPIRY_REPORT_TIMEOUT: Duration = Duration::from_millis(10);
-/// How long to wait for the keeper's reports if the daemon lets a deadline pass without an order.
-const UNASKED_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for the keeper's own report that a hold has ended, after a deadline that the
+/// daemon has let pass, an order, or the previous report.
+///
+/// After a pause of the whole machine, the keeper may get its turn well after the daemon. If it
+/// counted as frozen then, this node would give away VIPs that it could resume.
+const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How much later than the deadline the kernel fence may take effect.
 ///
 /// Its timeout starts when the kernel processes the message, not when the keeper reads the clock. A
@@ -33,9 +37,6 @@ const FIRST_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A keeper that follows the deadline is stuck if it answers no order for this long. Other programs
 /// can delay it for a second with their changes of addresses or firewall rules.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A keeper that removes many VIPs reports one after the other. It only counts as frozen after
-/// this time without an answer.
-const MIN_ANSWER_GAP: Duration = Duration::from_millis(50);
 /// How often to check whether the kernel has removed VIPs at the end of their lifetime.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -265,7 +266,7 @@ impl KeeperView {
         // All orders are answered, so the keeper only has to keep up with new deadlines. Each call
         // of `set_deadline` checks that without a wake-up. In case no new deadline comes, wake up
         // when the current one has expired and the keeper has had time to report the expiry.
-        Some(unresponsive_at.max(view.deadline.until + UNASKED_REPORT_TIMEOUT))
+        Some(unresponsive_at.max(view.deadline.until + REMOVAL_REPORT_TIMEOUT))
     }
 
     /// Gives up the holds of an unresponsive keeper. Then forgets each given-up hold that the
@@ -357,10 +358,10 @@ impl KeeperView {
         let mut check_at = view.ends_by? + FENCE_TOLERANCE;
 
         if !self.has_keeper_ended {
-            // Wait until the keeper has been silent for a moment. It may still be reporting one
-            // removal after the other.
+            // Wait until the keeper has been silent for a moment. It may only just have got its
+            // order, or still be reporting one removal after the other.
             let silent_since = view.waiting_since.max(self.last_answer);
-            check_at = check_at.max(silent_since + MIN_ANSWER_GAP);
+            check_at = check_at.max(silent_since + REMOVAL_REPORT_TIMEOUT);
         }
         if view.unfenced_until.is_some() {
             // Checking unfenced holds means listing all addresses of the host, so limit the rate.

@@ -48,15 +48,16 @@ fn new_view() -> KeeperView {
     KeeperView::new(Arc::new(SharedDeadlines::new().expect("a page")))
 }
 
-/// Returns a view of a keeper that holds two addresses until 190 ms.
+/// Returns a view of a keeper that has held two addresses for a while, and may do so until 190 ms.
 fn held(is_fenced: bool) -> KeeperView {
+    let ordered_at = at(0) - Duration::from_secs(1);
     let mut view = new_view();
     view.renew(0, is_fenced);
     for n in [1, 2] {
-        view.order_hold(address(n), HoldId(n), SOURCE, at(0));
+        view.order_hold(address(n), HoldId(n), SOURCE, ordered_at);
         view.read();
         let held = KeeperReport::Held { hold: HoldId(n), took: Duration::ZERO };
-        assert!(view.handle_report(address(n), held, at(0)));
+        assert!(view.handle_report(address(n), held, ordered_at));
     }
     view
 }
@@ -83,7 +84,7 @@ fn no_deadline_is_valid_for_holds_that_were_given_up() {
     view.order_hold(address(3), HoldId(3), SOURCE, at(201));
     view.renew(205, true);
     assert_eq!(view.read().0, Instant::default(), "a keeper that continues now could go on");
-    assert_eq!(view.declared(251, true), [1, 2, 3]);
+    assert_eq!(view.declared(701, true), [1, 2, 3]);
     assert_eq!(view.read(), (at(395), HoldId(3)), "the deadline is only for later holds");
 }
 
@@ -161,9 +162,17 @@ fn a_release_that_is_not_answered_is_confirmed_by_withdrawing_the_deadline() {
 fn a_keeper_that_is_busy_removing_addresses_reports_them_itself() {
     let mut view = held(true);
     assert!(view.handle_report(address(1), removed(1), at(205)));
-    assert!(view.declared(254, true).is_empty());
-    assert!(view.handle_report(address(2), removed(2), at(254)));
+    assert!(view.declared(704, true).is_empty());
+    assert!(view.handle_report(address(2), removed(2), at(704)));
     assert_eq!(view.next_check(), None);
+}
+
+#[test]
+fn a_keeper_that_wakes_up_after_the_daemon_reports_its_removals_itself() {
+    let mut view = held(true);
+    assert!(view.order_release(address(1), at(300)));
+    assert!(view.declared(799, true).is_empty(), "declared too early");
+    assert_eq!(view.declared(800, true), [1, 2]);
 }
 
 #[test]
