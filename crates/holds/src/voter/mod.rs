@@ -383,7 +383,7 @@ impl Voter {
         &mut self,
         node: NodeId,
         run: RunId,
-        bids: BTreeMap<IpAddr, Bid>,
+        mut bids: BTreeMap<IpAddr, Bid>,
         now: Instant,
     ) {
         self.connections.insert(node.clone(), run);
@@ -392,6 +392,10 @@ impl Voter {
         // not while this voter is quiet after a restart: it has then forgotten its sessions, and
         // still honours their acknowledgements.
         let has_expired = !self.sessions.contains_key(&run) && !self.is_quiet();
+        if has_expired {
+            doubt_holding_bids(&mut bids);
+        }
+
         let session = match self.sessions.entry(run) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -464,13 +468,7 @@ impl Voter {
         }
 
         if self.connections.get(&node) == Some(&run) {
-            // Copy the bids to the new session, but downgrade `Holding` to `Acquiring` and clear
-            // the handover (0 means none). The VIPs may be long gone when the process is heard
-            // again. A process that still has its VIPs sends its `Holding` bids again.
-            for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
-                bid.stance = Stance::Acquiring;
-                bid.handover = 0;
-            }
+            doubt_holding_bids(&mut bids);
             self.open_session(node, run, bids, now);
         }
     }
@@ -623,6 +621,18 @@ impl Voter {
         if let Some(lease) = self.ledger.start_saving(longest) {
             self.outputs.push_back(VoterOutput::Save(lease));
         }
+    }
+}
+
+/// Downgrades `Holding` to `Acquiring`, and clears the handover (0 means none), in the bids of a
+/// process whose session has expired.
+///
+/// The process made these bids before it knew that, so they must not displace a new holder. If it
+/// still has its VIPs after the `Welcome`, it sends its `Holding` bids again.
+fn doubt_holding_bids(bids: &mut BTreeMap<IpAddr, Bid>) {
+    for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
+        bid.stance = Stance::Acquiring;
+        bid.handover = 0;
     }
 }
 

@@ -341,3 +341,27 @@ fn a_holder_whose_clock_has_stopped_gives_up_at_the_first_answer() {
         );
     }
 }
+
+/// It connects again, and says that it has the VIP. Then its heartbeats overtake the correction.
+#[test]
+fn a_holder_whose_clock_has_stopped_does_not_displace_its_successor() {
+    let mut world = scene((3, 3));
+    let holder = world.holder(FIRST).expect("a holder");
+    let others = [1, 2].map(|step| (holder + step) % 3);
+    for other in others {
+        world.break_between(holder, other, MS);
+    }
+    world.pause_with_clock(holder, 5 * SECOND);
+
+    world.released.clear();
+    while world.released.is_empty() {
+        world.run_for(1);
+    }
+    for other in others {
+        world.paths[holder][other].stalls_streams = true;
+    }
+    world.run_for(200 * MS);
+    world.heal_network();
+    world.run_for(SECOND);
+    assert!(world.released.iter().all(|released| released.node == holder), "needless move");
+}

@@ -68,6 +68,19 @@ fn a_holder_that_is_back_within_its_lease_resumes() {
     }
 }
 
+/// The holder extends its deadline at the last moment, but its keeper reads that too late.
+#[test]
+fn a_holder_whose_keeper_misses_the_new_deadline_gets_the_vip_back() {
+    for (mut world, step) in clusters(2).zip(0..).chain(clusters(3).zip(0..)) {
+        world.freeze(0, 1750 * MS);
+        world.run_for(1750 * MS + step * MS / 4);
+        world.expire(0);
+
+        world.run_for(50 * MS);
+        assert_eq!(world.holder(FIRST), Some(0), "needless move");
+    }
+}
+
 #[test]
 fn a_power_cut_costs_at_most_a_lease_with_two_nodes_as_with_three() {
     for mut world in clusters(2).chain(clusters(3)) {
