@@ -184,17 +184,22 @@ impl TestRun {
             self.fault(&format!("a pause of {time:?} of"), |board| resume = Some(board.pause()));
         self.view.wait_holder(Some(old), STEP_TIMEOUT);
         std::thread::sleep(time.saturating_sub(at.elapsed()));
+
+        // Only the time until its release is excused. After that, a second answer is split brain.
+        let count_releases = || self.boards[old].lines_with(&format!("released {VIP4}/"));
+        let earlier_releases = count_releases();
         let resumed_at = Instant::now();
         resume.expect("it was paused")();
-        self.wait_all_in();
-        wait_until("it has removed the VIP", STEP_TIMEOUT, || !self.has_vip(old));
+        wait_until("it has released the VIP", STEP_TIMEOUT, || count_releases() > earlier_releases);
         self.view.excused.push(at..Instant::now());
+
         let overlap = self.view.answered(old, resumed_at).map(|(_, last)| last - resumed_at);
         self.moves.push(format!(
             "pause of {time:?}: {} answered for {} ms after it",
             self.boards[old].id(),
             overlap.unwrap_or_default().as_millis()
         ));
+        self.returned(old, "runs again");
     }
 
     fn planned_stop(&mut self) {
