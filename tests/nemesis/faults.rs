@@ -1,5 +1,6 @@
 //! Carries out the steps of a round, each on its own thread, so that they overlap.
 
+use crate::nemesis::history::Completeness;
 use crate::nemesis::judge::{Check, Scope, Trouble};
 use crate::nemesis::machine::{Machine, send};
 use crate::nemesis::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
@@ -66,11 +67,26 @@ fn take_step(world: &World, step: &Step) {
     world.say(&format!("{id}: {fault}"));
     let from = world.now();
     let machine = world.state().members[&id].clone();
+    if may_lose_events(world, fault, &id) {
+        world.state().history = Completeness::MayLackEvents;
+    }
     inflict(world, &machine, fault, &|| wait_out(world, step.length, &id));
     world.say(&format!("{id}: end of {fault}"));
 
     record_trouble(world, step, &id, from);
     world.state().claims.retain(|claim| !claims.contains(claim));
+}
+
+/// Returns true if the fault ends a process that may have the only copy of its newest events: it
+/// can't write to its disk, and as one of a pair it can take VIPs without reaching another node.
+/// docs/troubleshooting.md names that limit of the history.
+fn may_lose_events(world: &World, fault: &Fault, id: &str) -> bool {
+    use Fault::*;
+    let ends_process =
+        matches!(fault, Kill(_) | Restart | Power(Disk::Kept) | TrustStatus | LateDhcp);
+    let has_full_disk = world.state().claims.contains(&Claim::Part(id.to_owned(), "disk"));
+    let is_pair = world.router.is_some();
+    ends_process && has_full_disk && is_pair
 }
 
 /// Waits for as long as a fault on the node `id` lasts.

@@ -19,6 +19,14 @@ pub struct Entry {
 /// A time in which a node's processes were frozen or starved.
 pub type Pause = Range<Duration>;
 
+/// Whether the faults of a round have left the nodes a way to keep each event.
+#[derive(Clone, Copy, Default)]
+pub enum Completeness {
+    #[default]
+    Complete,
+    MayLackEvents,
+}
+
 impl Entry {
     /// Returns when clients got no answer. An unknown start counts as the earliest one.
     fn outage(&self) -> Range<Duration> {
@@ -60,15 +68,19 @@ pub fn compare(
     periods: &[Period],
     blind: &[Range<Duration>],
     pauses: &[Pause],
+    completeness: Completeness,
 ) -> Option<Finding> {
     let entries: Vec<&Entry> =
         entries.iter().filter(|entry| entry.change.event.vips().contains(&vip)).collect();
     let silent = periods.windows(2).filter(|pair| pair[0].holders.is_empty());
     let gaps: Vec<Range<Duration>> = silent.map(|pair| pair[0].from..pair[1].from).collect();
 
-    let complaint = find_missing_move(&entries, periods)
-        .or_else(|| find_missing_outage(&entries, &gaps, blind, pauses))
-        .or_else(|| find_invented_outage(&entries, &[&gaps, blind].concat()))?;
+    let missing = match completeness {
+        Completeness::Complete => find_missing_move(&entries, periods)
+            .or_else(|| find_missing_outage(&entries, &gaps, blind, pauses)),
+        Completeness::MayLackEvents => None,
+    };
+    let complaint = missing.or_else(|| find_invented_outage(&entries, &[&gaps, blind].concat()))?;
     Some(Check::History.fails(format!("{vip}: {complaint}")))
 }
 

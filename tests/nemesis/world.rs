@@ -51,6 +51,7 @@ pub struct State {
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
     pub pauses: Vec<history::Pause>,
+    pub history: history::Completeness,
     /// When and where all tables of nftables were deleted.
     pub firewall_flushes: Vec<(Duration, Host)>,
     /// Steps of this round that haven't ended, apart from those that wait for a failover.
@@ -137,6 +138,7 @@ impl World {
     fn play_round(&self, steps: &[Step]) {
         let begin = self.now();
         self.state().troubles.clear();
+        self.state().history = history::Completeness::Complete;
         self.state().is_log_at_risk = steps.iter().any(|step| step.fault.loses_disk());
         faults::play(self, steps);
         self.expect_service_with_different_files();
@@ -447,7 +449,10 @@ impl World {
                     .chain(&stalls)
                     .map(|trouble| trouble.from..trouble.until.unwrap_or(Duration::MAX))
                     .collect();
-                let finding = history::compare(ip, entries, &periods, &blind, &self.state().pauses);
+                let state = self.state();
+                let finding =
+                    history::compare(ip, entries, &periods, &blind, &state.pauses, state.history);
+                drop(state);
                 self.report(finding);
             }
         }
