@@ -146,9 +146,10 @@ fn helm_installs_and_upgrades_the_chart() {
     cluster.kubectl_ok(&format!("{may} -n default lease/mine"));
 }
 
-/// The nodes start with the VIPs that they have saved, so this needs no API server.
+/// The nodes start with the VIPs that they have saved, so this needs no API server. Three nodes that
+/// are both emulated and unoptimized are too slow to keep their leases with so many VIPs.
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, NoEmulator)]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
     const COUNT: usize = 1000;
     lab::node::use_program_with_kubernetes();

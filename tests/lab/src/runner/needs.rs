@@ -16,8 +16,8 @@ pub enum Need {
     Root,
     /// nf_tables in the kernel, and nft(8).
     NfTables,
-    /// No QEMU between the program and the kernel. It lacks seccomp and some socket options, and
-    /// needs memory for each socket.
+    /// No QEMU between the program and the kernel. It lacks seccomp and some socket options,
+    /// needs memory for each socket, and is many times slower.
     NoEmulator,
     /// The programs of a control plane, for [`crate::kubernetes::Kubernetes`].
     Kubernetes,
