@@ -303,7 +303,7 @@ pub(crate) struct DrillArgs {
     /// the configuration of the running node. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
-    /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `healthCheck`
+    /// TCP port that the client connects to. Default: those of `spread`, `redirect` and the load balancers, or else those in `healthCheck`
     #[argh(option, arg_name = "n")]
     pub port: Option<u16>,
     /// the VIP. Default: all
