@@ -59,6 +59,9 @@ pub enum CandidateInput {
     TestWrite,
     /// An interface of this machine has got its link back.
     LinkUp,
+    /// The keeper is removing all VIPs, because it hasn't got a new deadline in time. They may be
+    /// resumed once all of them are gone, as after any deadline that has passed.
+    DeadlineMissed,
     /// The time of [`Candidate::next_deadline`] has come.
     Timeout,
 }
@@ -358,6 +361,7 @@ impl Candidate {
                     lock.end_pause();
                 }
             }
+            CandidateInput::DeadlineMissed => self.expire_deadline(now),
             CandidateInput::Timeout => self.fire_timers(now),
         }
     }
@@ -478,10 +482,7 @@ impl Candidate {
         // If this node hasn't asked for the removal, assume that the deadline has passed for lack
         // of a quorum. Start a release anyway, so that a bid tells the voters this reason.
         if vip.is_held() {
-            // The deadline may have been extended a moment too late for the keeper. The one that
-            // the keeper followed has then passed just now.
-            let passed_at = self.holds_until().min(now);
-            self.start_release(&mut vip, Reason::NoQuorum, self.lapse_after(passed_at, now));
+            self.start_release(&mut vip, Reason::NoQuorum, now);
             self.send_bid(ip, &mut vip, now);
             self.mark_group_for_review(ip);
         }
@@ -498,11 +499,11 @@ impl Candidate {
         }
     }
 
-    /// Begins to release a VIP. If the VIP was on its interface, this also records the `lapse`: a
-    /// short time in which this node may resume the hold.
-    fn start_release(&mut self, vip: &mut Vip, reason: Reason, lapse: Option<Lapse>) {
+    /// Begins to release a VIP. If the VIP was on its interface and the deadline has only just
+    /// passed, this also records a lapse: a short time in which this node may resume the hold.
+    fn start_release(&mut self, vip: &mut Vip, reason: Reason, now: Instant) {
         if vip.state == VipState::Added
-            && let Some(lapse) = lapse
+            && let Some(lapse) = self.current_lapse(now)
         {
             vip.lapse = Some(lapse);
             self.may_resume_until = lapse.until;
@@ -510,14 +511,10 @@ impl Candidate {
         vip.start_release(reason);
     }
 
-    /// Returns the deadline of the VIPs on this machine. It is long past if there are none.
-    fn holds_until(&self) -> Instant {
-        self.fence.deadline().map_or(Instant::LONG_AGO, |deadline| deadline.until)
-    }
-
-    /// Returns the period between a deadline at `since` and the end of this node's sessions, if
-    /// `now` is in that period. Within the period, the node may still resume its holds.
-    fn lapse_after(&self, since: Instant, now: Instant) -> Option<Lapse> {
+    /// Returns the period between this node's deadline and the end of its sessions, if `now` is in
+    /// that period. Within the period, the node may still resume its holds.
+    fn current_lapse(&self, now: Instant) -> Option<Lapse> {
+        let since = self.fence.deadline()?.until;
         // This node only relies on a part of each lease. The voters keep its sessions for the rest,
         // which is lengthened here by a margin for clock drift.
         let unused_part = self.timing.lease - usable_part(self.timing.lease);
@@ -588,6 +585,11 @@ impl Candidate {
         }
         self.changed.extend(self.vips.keys());
 
+        self.expire_deadline(now);
+    }
+
+    /// Lets the deadline pass now, which ends all holds.
+    fn expire_deadline(&mut self, now: Instant) {
         if let Some(deadline) = self.fence.deadline() {
             let deadline = self.fence.tighten_to(Deadline { until: now, ..deadline });
             self.emit_deadline(deadline);
@@ -721,7 +723,7 @@ impl Candidate {
         // The cohort of a VIP is the list of voters that grant it.
         let cohort: Vec<NodeId> = vip.grants.keys().cloned().collect();
         if let Some(release) = vip.find_release(self.quorum_to_keep(), &self.view) {
-            self.start_release(&mut vip, release.reason, self.lapse_after(self.holds_until(), now));
+            self.start_release(&mut vip, release.reason, now);
             self.emit(HoldEvent::Release(ip, release));
         } else if self.should_acquire(&vip, now) {
             self.acquire(ip, &mut vip, &cohort, now);

@@ -1,6 +1,6 @@
 //! Pauses, link flaps and power cuts with the default lease, at every moment between two heartbeats.
 
-use kube_vip_holds::{Fitness, Offer, Reason, Tiebreaker};
+use kube_vip_holds::{CandidateInput, Fitness, Offer, Reason, Tiebreaker};
 use kube_vip_holds_simulator::pair::router;
 use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, Time, World, name, timing, vip};
 
@@ -68,12 +68,14 @@ fn a_holder_that_is_back_within_its_lease_resumes() {
     }
 }
 
-/// The holder extends its deadline at the last moment, but its keeper reads that too late.
+/// The holder extends its deadline at the last moment, but too late for its keeper.
 #[test]
 fn a_holder_whose_keeper_misses_the_new_deadline_gets_the_vip_back() {
     for (mut world, step) in clusters(2).zip(0..).chain(clusters(3).zip(0..)) {
         world.freeze(0, 1750 * MS);
         world.run_for(1750 * MS + step * MS / 4);
+        world.deliver(0, CandidateInput::DeadlineMissed);
+        world.run_for(1);
         world.expire(0);
 
         world.run_for(50 * MS);

@@ -717,6 +717,12 @@ impl Core {
             KeeperReport::Link { up: true } if !vip.has_link() => {
                 self.tell_candidate(CandidateInput::LinkUp, now)
             }
+            // All VIPs share the deadline, so the others will follow.
+            KeeperReport::Removed { hold, why: RemovalReason::Deadline, .. }
+                if vip.is_meant_to_stay(hold) && !vip.is_leased() =>
+            {
+                self.tell_candidate(CandidateInput::DeadlineMissed, now)
+            }
             // kube-vip on another machine holds this VIP too.
             KeeperReport::Rival(rival) if vip.is_held() => self.on_rival(ip, rival, now),
             _ => {}

@@ -203,6 +203,21 @@ fn a_single_node_does_not_take_an_address_that_another_machine_uses() {
     assert_eq!(scene.after(1000).holder(1), Some(0), "a claim doesn't end a hold");
 }
 
+/// A hold that was ordered sooner could expire with the others, again and again.
+#[test]
+fn after_a_missed_deadline_no_vip_resumes_until_all_are_gone() {
+    let mut scene = Scene::settled(1, &[plain(1), plain(2)]);
+    scene.are_keepers_frozen = true;
+    scene.lose(RemovalReason::Deadline).after(10);
+    assert_eq!(scene.cores[0].vip(ip(1)).unwrap().stage, Stage::Idle);
+
+    scene.are_keepers_frozen = false;
+    let hold = scene.cores[0].vip(ip(2)).unwrap().hold.id;
+    scene.obey(0, ip(2), KeeperOrder::Expire { hold });
+    scene.after(10);
+    assert_eq!([scene.holder(1), scene.holder(2)], [Some(0); 2]);
+}
+
 #[test]
 fn a_failover_does_not_wait_for_a_probe() {
     let mut scene = Scene::settled(3, &[plain(1)]);

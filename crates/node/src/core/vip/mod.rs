@@ -365,6 +365,11 @@ impl LocalVip {
         self.hold.added_at.is_some() && self.stage != Stage::Idle
     }
 
+    /// Returns true if the keeper was ordered to begin this hold, and no release has begun since.
+    pub(crate) fn is_meant_to_stay(&self, hold: HoldId) -> bool {
+        self.is_current(hold) && self.hold.release.is_none()
+    }
+
     /// Returns true if a Lease in Kubernetes chooses its holder.
     pub(crate) fn is_leased(&self) -> bool {
         self.settings.source != HoldSource::Sessions
