@@ -2,11 +2,12 @@
 //! two.
 
 use kube_vip_status::RaftRole;
-use lab::process::{alive, spent};
+use lab::process::{alive, cpu_time};
 use lab::{
     ArpWatch, Cluster, CommandOutput, Lab, Node, NodeConfig, never_within, secs, wait_until,
 };
 use nix::sys::signal::Signal;
+use std::time::Duration;
 
 /// Time limit for a move. Generous, because test machines are busy; the benchmark measures the real
 /// times.
@@ -54,10 +55,10 @@ fn three_nodes_elect_one_holder() {
 fn no_idle_node_spins() {
     let cluster = Cluster::start(&Lab::new(), 3);
     cluster.wait_settled();
-    let read = || cluster.nodes.iter().map(|node| spent(node.daemon_pid()).nanoseconds).sum();
-    let before: u64 = read();
+    let read = || cluster.nodes.iter().map(|node| cpu_time(node.daemon_pid())).sum();
+    let before: Duration = read();
     never_within("the nodes use a quarter of a core", secs(4), || {
-        Some(read() - before).filter(|nanoseconds| *nanoseconds > 1_000_000_000)
+        Some(read() - before).filter(|used| *used > secs(1))
     });
 }
 

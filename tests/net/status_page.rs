@@ -7,6 +7,7 @@ use kube_vip_status::Problem;
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
 use lab::node::{SECRET_FILE, write_config};
+use lab::process::cpu_time;
 use lab::{Backend, Browser, CommandOutput, Host, Kind, Lab, Node, NodeConfig, secs, wait_until};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -156,16 +157,6 @@ fn a_thousand_connections_to_the_page_disturb_nobody() {
         "deadlines of heartbeats fired at most {:?} ms late",
         holder.wait_status().loop_delay_ms
     );
-}
-
-/// Returns the CPU time of all threads of a process.
-fn cpu_time(pid: i32) -> Duration {
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten();
-    let nanos = tasks.filter_map(|task| {
-        let text = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
-        text.split(' ').next()?.parse::<u64>().ok()
-    });
-    Duration::from_nanos(nanos.sum())
 }
 
 #[test]

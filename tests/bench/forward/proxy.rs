@@ -3,7 +3,6 @@
 use lab::process::{alive, children, sum};
 use lab::{Host, LAB_DIR, Lab, Process, secs, sh, wait_until};
 use nix::sys::signal::Signal;
-use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -137,8 +136,7 @@ impl Proxy {
 
     /// Returns the CPU time of all threads so far, in user space and in the kernel.
     pub fn cpu_time(&self) -> Duration {
-        let read_clock = |pid| clock_getcpuclockid(pid)?.now();
-        self.pids.iter().map(|pid| Duration::from(read_clock(*pid).expect("the proxy runs"))).sum()
+        self.pids.iter().map(|pid| lab::process::cpu_time(pid.as_raw())).sum()
     }
 
     pub fn pss_mib(&self) -> f64 {

@@ -219,19 +219,23 @@ pub fn print_logs() {
     }
 }
 
+/// Returns the CPU time of a process, including that of threads that have ended.
+pub fn cpu_time(pid: i32) -> Duration {
+    let clock = nix::time::clock_getcpuclockid(Pid::from_raw(pid));
+    clock.and_then(|clock| clock.now()).expect("it runs").into()
+}
+
 /// What all threads of a process have used so far.
-#[derive(Default)]
 pub struct Spent {
     pub sleeps: u64,
     pub nanoseconds: u64,
 }
 
 pub fn spent(pid: i32) -> Spent {
-    let mut spent = Spent::default();
+    let mut spent = Spent { sleeps: 0, nanoseconds: cpu_time(pid).as_nanos() as u64 };
     for task in std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten() {
         let task = task.path().display().to_string();
         spent.sleeps += sum(&format!("{task}/status"), "voluntary_ctxt");
-        spent.nanoseconds += sum(&format!("{task}/schedstat"), "");
     }
     spent
 }
