@@ -1,6 +1,7 @@
 //! No machine fails, but something pauses. That must move nothing, and no silence may stay a secret.
 
-use kube_vip_status::history::{OutageCause, Silence};
+use kube_vip_common::encoding::decode_file;
+use kube_vip_status::history::{Event, History, OutageCause, Silence};
 use kube_vip_status::metrics::render_metrics;
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, Prober, ms, secs, wait_for, wait_until};
@@ -101,4 +102,22 @@ fn timed_each_silence_without_a_move_is_reported() {
     wait_until("it gives up the address", secs(10), || !node.has_vip());
     node.host.attach();
     wait_silence(node, Silence::NoQuorum);
+}
+
+/// Further outages are only saved after 10 s.
+#[test]
+#[needs(Namespaces)]
+fn timed_a_move_after_an_outage_is_saved_at_once() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let saved_moves = || {
+        let file = std::fs::read(holder.state_dir().join("history")).unwrap_or_default();
+        let history: History = decode_file(&file).unwrap_or_default();
+        history.changes().iter().filter(|it| matches!(it.event, Event::Moved { .. })).count()
+    };
+
+    holder.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
+    wait_silence(holder, Silence::Removed);
+    assert!(holder.run_command(&["handover"]).success);
+    wait_until("the move is saved", secs(3), || saved_moves() >= 2);
 }

@@ -14,6 +14,7 @@ use kube_vip_status::history::{
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::{info, warn};
+use smol::future::poll_once;
 use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -48,6 +49,8 @@ pub(crate) struct SharedHistory {
     pending: RefCell<BTreeMap<Origin, Vec<Event>>>,
     is_saved: Cell<bool>,
     must_save: Notify,
+    /// Ends a [`SAVE_PAUSE`] early.
+    end_pause: Notify,
     file_lock: Mutex<()>,
 }
 
@@ -60,6 +63,7 @@ impl SharedHistory {
             pending: RefCell::default(),
             is_saved: Cell::new(true),
             must_save: Notify::default(),
+            end_pause: Notify::default(),
             file_lock: Mutex::new(()),
         }
     }
@@ -68,6 +72,8 @@ impl SharedHistory {
     pub(crate) async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
         loop {
             self.must_save.wait().await;
+            // This write covers all news so far, so none of it has to end the next pause.
+            poll_once(self.end_pause.wait()).await;
             self.save(&node).await;
 
             let was_outage = self
@@ -79,7 +85,7 @@ impl SharedHistory {
             // Pause after saving an outage. A backend that fails over and over would otherwise
             // cause enough writes to wear out an SD card.
             if was_outage {
-                runtime::sleep(SAVE_PAUSE).await;
+                let _ = runtime::timeout(SAVE_PAUSE, self.end_pause.wait()).await;
             }
         }
     }
@@ -263,6 +269,10 @@ impl SharedHistory {
             self.log_change(change);
         }
 
+        // Only outages may wait. A move often follows one, and says who had the VIP last.
+        if news.iter().any(|change| !matches!(change.event, Event::Outage { .. })) {
+            self.end_pause.notify();
+        }
         self.save_again();
         self.update_placements(node);
     }
