@@ -113,7 +113,11 @@ fn timed_a_move_after_an_outage_is_saved_at_once() {
     let saved_moves = || {
         let file = std::fs::read(holder.state_dir().join("history")).unwrap_or_default();
         let history: History = decode_file(&file).unwrap_or_default();
-        history.changes().iter().filter(|it| matches!(it.event, Event::Moved { .. })).count()
+        history
+            .changes()
+            .iter()
+            .filter(|change| matches!(change.event, Event::Moved { .. }))
+            .count()
     };
 
     holder.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
