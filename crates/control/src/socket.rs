@@ -22,10 +22,13 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum time for a client to send its request, and also to read the response.
-const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the daemon may take for a status. It asks the other nodes first.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time for a client to send its request, and also to read the response. On a busy machine, a
+/// client may get no processor time for a second or two.
+const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait after a connection couldn't be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the daemon may take for a status. It waits up to 2 s for the other nodes first.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum duration of a command, in addition to three leases: the time to remove a VIP and
 /// for what follows an election.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -185,7 +188,7 @@ pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Err(_) => {
                 // Probably too many files are open. Try again in a moment.
-                reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
+                reactor::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             }
         };

@@ -15,8 +15,8 @@ use std::thread;
 use std::time::Duration;
 
 /// How long a secret check waits. A node that doesn't answer in time, for example because it is
-/// down, isn't reported.
-const SECRET_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+/// down, isn't reported. A busy node must not be mistaken for one.
+const SECRET_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a node that the user has named.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A running node answers faster than this. `kube-vip init` answers only when all machines have
