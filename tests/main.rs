@@ -18,9 +18,7 @@ mod static_build; // the scripts for the static binaries
 use std::process::ExitCode;
 
 /// These begin first, so that the run doesn't end with one of them alone. Tests about time still come last.
-const LONGEST: [&str; 16] = [
-    "timed_eight",
-    "timed_a_stall",
+const LONGEST: [&str; 14] = [
     "two_new_disks",
     "pair::a_router",
     "nemesis::",
@@ -32,8 +30,8 @@ const LONGEST: [&str; 16] = [
     "half_closed",
     "health_checks",
     "members",
-    "keeper::vip",
-    "keeper::fence",
+    "routed",
+    "keeper::",
     "net::",
 ];
 

@@ -128,6 +128,7 @@ fn without_pipes_it_copies() {
 }
 
 #[test]
+#[needs(Processor)]
 fn two_thousand_connections_of_random_size_arrive_intact() {
     let rig = Rig::new(&[backend(echo), backend(echo)]);
     let pattern = Arc::new(Pattern::new(11));

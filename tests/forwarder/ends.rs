@@ -118,8 +118,8 @@ fn reading_slowly_from_a_full_pipe_counts_as_activity() {
     lab::sh("echo '4096 1048576 4194304' > /proc/sys/net/ipv4/tcp_rmem");
     lab::sh("echo '4096 8192 8192' > /proc/sys/net/ipv4/tcp_wmem");
     let len = 4 << 20;
-    let two = Duration::from_secs(2);
-    let (rig, mut c) = half_closed_download(len, two, |rig| {
+    let idle = Duration::from_secs(5);
+    let (rig, mut c) = half_closed_download(len, idle, |rig| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
         socket.set_recv_buffer_size(8 << 10).expect("option");
         socket
@@ -127,7 +127,7 @@ fn reading_slowly_from_a_full_pipe_counts_as_activity() {
             .expect("the forwarder listens");
         with_timeouts(socket.into())
     });
-    assert_eq!(read_slowly_then_fast(&mut c, 3000, 3 * two), len);
+    assert_eq!(read_slowly_then_fast(&mut c, 3000, 3 * idle), len);
     rig.until("closed", |s| s.open == 0);
 }
 

@@ -104,10 +104,15 @@ fn without_descriptors_accept_pauses_and_resumes() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let hard = getrlimit(Resource::RLIMIT_NOFILE).expect("limit").1;
     setrlimit(Resource::RLIMIT_NOFILE, next + 7, hard).expect("limit");
+    let began = Instant::now();
     drop(stopped);
+
+    let count_pauses = || rig.ask(|c| c.engine().accept_pauses());
+    lab::wait_until("it pauses", LONG, || count_pauses() > 0);
     thread::sleep(Duration::from_millis(1500));
-    let pauses = rig.ask(|c| c.engine().accept_pauses());
-    assert!((1..20).contains(&pauses), "it pauses, and doesn't spin: {pauses} pauses in 1.5 s");
+    let pauses = count_pauses();
+    let time = began.elapsed();
+    assert!(u128::from(pauses) * 75 < time.as_millis(), "it spins: {pauses} pauses in {time:?}");
     let (mut echoed, mut reset) = (0, 0);
     for (mut c, i) in clients.into_iter().zip(0..) {
         match read_one(&mut c) {

@@ -163,6 +163,7 @@ fn host_names_add_and_remove_backends() {
 }
 
 #[test]
+#[needs(Processor)]
 fn all_clients_are_served_and_counted_during_changes() {
     let backends = [backend(echo), backend(echo), backend(echo)];
     let capped = move |i: usize, weight| BackendConfig {

@@ -9,6 +9,7 @@ use std::thread::{self};
 use std::time::{Duration, Instant};
 
 #[test]
+#[needs(Processor)]
 fn messages_are_handled_under_load() {
     let rig = Rig::new(&[backend(echo)]);
     let (done, pattern) = (AtomicBool::new(false), Pattern::new(1));
@@ -34,7 +35,8 @@ fn messages_are_handled_under_load() {
         asker.join().expect("it is answered");
     });
     eprintln!("{count} questions under full load, the slowest answer after {worst:?}");
-    assert!(count > 20 && worst < Duration::from_secs(3), "{count} questions, worst {worst:?}");
+    assert!(count > 20, "only {count} questions were answered");
+    assert!(worst < lab::with_margin(Duration::from_secs(3)), "one answer took {worst:?}");
 }
 
 #[test]
@@ -70,10 +72,12 @@ fn an_idle_forwarder_sleeps() {
         assert!(Instant::now() < end, "the pool never shrank");
         thread::sleep(Duration::from_millis(100));
     }
-    thread::sleep(Duration::from_millis(1200)); // one last cleanup may still run
-    let before = sleeps();
-    thread::sleep(Duration::from_millis(2500));
-    assert_eq!(sleeps(), before, "nothing woke it");
+    // One last cleanup may still run.
+    lab::wait_until("nothing wakes it for 2.5 s", Duration::from_secs(5), || {
+        let before = sleeps();
+        thread::sleep(Duration::from_millis(2500));
+        sleeps() == before
+    });
 }
 
 #[test]

@@ -193,7 +193,7 @@ fn sessions_end_with_their_address() {
 #[test]
 fn idle_sessions_end_and_those_with_a_single_query_first() {
     let mut one = udp(BindAddress::All, &[letter_backend('a')]);
-    one.timeouts.idle = Duration::from_secs(1);
+    one.timeouts.idle = Duration::from_secs(4);
     let rig = Rig::with(spec(vec![one]));
     let c = client([127, 0, 0, 1], rig.ports[0]);
     assert_eq!(ask(&c, b"1").0, 'a');

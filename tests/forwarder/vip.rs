@@ -9,6 +9,7 @@ use std::thread::{self};
 use std::time::Instant;
 
 #[test]
+#[needs(Processor)]
 fn connections_to_the_vip_last_only_while_it_is_held() {
     let (address, taken) = manual_backend();
     let rig =

@@ -1,7 +1,7 @@
 //! One deadline for all addresses of a source: it may become earlier, it never revives an address,
 //! and it is kept while thousands of addresses change.
 
-use crate::keeper::fence::{SLACK, outlives_a_hold, sleep_until, start_keeper_with};
+use crate::keeper::fence::{outlives_a_hold, slack, sleep_until, start_keeper_with};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, interface_address, ms};
 use crate::keeper::vip::{effort, id};
 use kube_vip_keeper::{
@@ -46,7 +46,7 @@ fn a_new_address_falls_silent_at_its_earlier_deadline() {
     k.expect_at(OTHER, "the second hold", is_held);
     k.signal(Signal::SIGSTOP);
     pings.wait_answer(secs(10));
-    sleep_until(until + SLACK);
+    sleep_until(until + slack());
     let now = Instant::now();
     std::thread::sleep(ms(300));
     assert!(host.has(OTHER), "the address ended by itself: this shows nothing");
@@ -73,7 +73,7 @@ fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
     let declared = Instant::now();
     k.hold_at(THIRD, id(3), HOLD);
     k.signal(Signal::SIGCONT);
-    let next = k.report(patient(secs(10)));
+    let next = k.report(lab::with_margin(secs(10)));
     assert!(matches!(next, Some(FromKeeper::Vip(THIRD, r)) if is_held(&r)), "{next:?}");
     assert_eq!(k.report(ms(300)), None, "each end is reported once");
     assert_eq!([VIP, OTHER, THIRD].map(|address| host.has(address)), [false, false, true]);
@@ -116,7 +116,7 @@ const MANY_ADDRESSES: usize = 2000;
 
 /// With a lease of 250 ms.
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, Processor)]
 fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses() {
     let lab = Lab::new();
     let host = lab.host("n1");

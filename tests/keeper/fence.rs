@@ -10,7 +10,7 @@ use kube_vip_keeper::{
 };
 use kube_vip_sys::clock;
 
-use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms};
+use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, SHORT_HOLD, ms};
 use lab::fence::{has_nf_tables, lifetime};
 use lab::net::{VIP4, VIP6};
 use lab::packet::{PacketSocket, icmp6_type};
@@ -25,11 +25,16 @@ const fn id(number: u64) -> HoldId {
 }
 
 const A: HoldId = id(1);
-/// How much a kernel tick and a busy machine may delay the last answer.
-pub const SLACK: Duration = ms(15);
+
 /// Long enough to be sure that nothing is answered any more, and well within the lifetime of the
 /// address.
 const SILENCE_CHECK: Duration = ms(400);
+
+/// Returns how late the last answer may be: by a tick of the kernel, and by as long as the keeper was
+/// interrupted while it renewed the fence.
+pub fn slack() -> Duration {
+    if lab::is_timed_run() { ms(15) } else { ms(500) }
+}
 
 /// Starts a keeper on a host of the lab.
 pub fn start_keeper(host: &Host, vip: IpAddr) -> KeeperProcess {
@@ -49,7 +54,7 @@ pub fn start_keeper_with(
 
 /// Returns true if the address would stay well beyond a hold, so that only the fence can silence it.
 pub fn outlives_a_hold(host: &Host, address: IpAddr) -> bool {
-    lifetime(host, address) > HOLD + secs(2)
+    lifetime(host, address) > HOLD + secs(3)
 }
 
 /// Renews the hold as a daemon does, for `span` and until the address [`outlives_a_hold`]. Returns the
@@ -58,7 +63,7 @@ fn hold_for(k: &mut KeeperProcess, host: &Host, span: Duration) -> clock::Instan
     let start = clock::now();
     let mut until = start;
     while clock::now() - start < span || !outlives_a_hold(host, k.vip) {
-        until = k.hold(A, HOLD);
+        until = k.hold(A, k.length);
         k.stop_renewing(k.vip); // or `report` would renew it too
         assert_eq!(k.report(ms(50)), None, "an undisturbed hold has no news");
     }
@@ -117,7 +122,7 @@ fn assert_silent(
     pings: &Prober,
     until: clock::Instant,
 ) {
-    sleep_until(until + SLACK);
+    sleep_until(until + slack());
     let (now, round) = (Instant::now(), watch.map(ArpWatch::rounds));
     match watch {
         Some(_) => std::thread::sleep(SILENCE_CHECK),
@@ -131,10 +136,7 @@ fn assert_silent(
     assert!(host.has(vip), "the address ended by itself: this shows nothing");
     assert_eq!(pings.first_answer_after(now), None, "a ping was answered after the deadline");
     let late = watch.and_then(|w| w.last()).filter(|a| Some(a.round) > round);
-    assert!(
-        late.is_none(),
-        "a question asked later than {SLACK:?} after the deadline was answered: {late:?}"
-    );
+    assert!(late.is_none(), "a question after the deadline was answered: {late:?}");
 }
 
 #[test]
@@ -180,7 +182,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
 
 /// The kernel changes one program's rules at a time, and kube-proxy loads thousands at once.
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
     let lab = Lab::new();
     let (host, client) = (lab.host("n1"), lab.host("client"));
@@ -189,7 +191,9 @@ fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
     let file = format!("{LAB_DIR}/rules.nft");
     std::fs::write(&file, format!("table ip other {{\nchain all {{\n{rules}}}\n}}\n"))
         .expect("a file");
-    let mut k = start_keeper(&host, VIP4.into());
+    let config =
+        KeeperConfig { max_hold: SHORT_HOLD, ..keeper_process::config("eth0", VIP4.into()) };
+    let mut k = start_keeper_with(&host, &config, || {});
     let (watch, pings) = (ArpWatch::start(&client, VIP4), Prober::start(&client, VIP4));
     k.expect_held(A);
     pings.wait_answer(secs(10));
@@ -219,7 +223,7 @@ fn a_fenced_host_learns_the_next_holder() {
     // Linux protects a new neighbour entry from changes for 1 s
     let until = hold_for(&mut k, &host, ms(1100));
     k.signal(Signal::SIGSTOP);
-    sleep_until(until + SLACK);
+    sleep_until(until + slack());
     next.enter(|| {
         let socket = PacketSocket::open();
         for kind in [frames::FrameKind::Announce, frames::FrameKind::AnnounceReply] {

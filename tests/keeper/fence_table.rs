@@ -1,6 +1,6 @@
 //! One kernel fence for several addresses: each falls silent at the deadline of its source, and not earlier.
 
-use crate::keeper::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
+use crate::keeper::fence::{has_table, outlives_a_hold, slack, sleep_until, start_keeper_with};
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms};
 use crate::keeper::vip::id;
 use kube_vip_keeper::{HoldSource, InterfaceVip, KeeperConfig, KeeperReport, RemovalReason};
@@ -9,12 +9,10 @@ use lab::net::{VIP4, VIP6};
 use lab::{ArpWatch, Host, Lab, Prober, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const OTHER4: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 101);
 const OTHER: IpAddr = IpAddr::V4(OTHER4);
-/// Long enough for a busy machine.
-const LONG_HOLD: Duration = ms(1000);
 
 /// Starts a keeper that holds three addresses, each from another source, and pings all of them.
 fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, [Prober; 3]) {
@@ -38,7 +36,7 @@ fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, 
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
+fn timed_addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
     let lab = Lab::new();
     let host = lab.host("n1");
     let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
@@ -54,7 +52,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
         assert_eq!(k.report(ms(20)), None, "an undisturbed hold has no news");
     }
     k.signal(Signal::SIGSTOP);
-    sleep_until(short + SLACK);
+    sleep_until(short + slack());
     let now = Instant::now();
     // Earlier pings may have been lost while the client resolved the MAC address.
     let outages = pings[1].outages();
@@ -62,7 +60,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
     let answers = || [0, 1, 2].map(|n| pings[n].first_answer_after(now).is_some());
     wait_until("the others still answer", HOLD, || answers()[0] && answers()[2]);
     assert!(!answers()[1], "answered after its hold had ended");
-    sleep_until(known + SLACK + ms(50));
+    sleep_until(known + slack() + ms(50));
     let now = Instant::now();
     std::thread::sleep(ms(200));
     assert!(
@@ -87,16 +85,19 @@ fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
     let lab = Lab::new();
     let host = lab.host("n1");
     let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
+    k.renew_until("long lifetimes", || addresses.iter().all(|a| outlives_a_hold(&host, *a)));
     k.signal(Signal::SIGKILL);
     k.wait_exit();
-    let killed = Instant::now();
+    std::thread::sleep(HOLD + slack());
+    let hold_ended_at = Instant::now();
+    assert!(host.has(addresses[0]), "the address ended by itself: this shows nothing");
     let mut k = start_keeper_with(&host, &keeper_process::config("eth0", OTHER), || {});
     assert!(
         addresses.iter().all(|address| !host.has(*address)),
         "its fence is gone, and they are not"
     );
     assert!(!has_table(&host, addresses[0]) && has_table(&host, OTHER));
-    let late = pings[0].first_answer_after(killed + HOLD + SLACK);
+    let late = pings[0].first_answer_after(hold_ended_at);
     assert_eq!(late, None, "answered after its hold had ended");
     k.expect_held(id(1));
     pings[1].wait_answer(secs(10));
@@ -136,14 +137,13 @@ fn a_keeper_renews_no_fence_but_its_own() {
         let mut keepers = addresses.map(|addresses| {
             let places = addresses.map(|ip| keeper_process::interface_address("eth0", ip));
             let config = KeeperConfig {
-                max_hold: LONG_HOLD,
                 state_file: format!("/run/kube-vip-test/{}", addresses[0]).into(),
                 ..keeper_process::config_for(places.into())
             };
             start_keeper_with(&host, &config, || {})
         });
         let renew = |k: &mut KeeperProcess, addresses: [IpAddr; 2]| {
-            let until = [1, 2].map(|n| k.hold_at(addresses[n - 1], id(n as u64), LONG_HOLD))[1];
+            let until = [1, 2].map(|n| k.hold_at(addresses[n - 1], id(n as u64), HOLD))[1];
             k.holding.clear(); // or `report` would renew them too
             while k.report(ms(20)).is_some() {}
             until
@@ -153,7 +153,7 @@ fn a_keeper_renews_no_fence_but_its_own() {
         let pings = [0, 1].map(|n| Prober::start(&clients[n], addresses[killed][n]));
         let mut until = clock::now();
         let is_answered = |since| pings.iter().all(|p| p.first_answer_after(since).is_some());
-        let warm = Instant::now() + LONG_HOLD; // by then, frames have renewed both fences
+        let warm = Instant::now() + HOLD; // by then, frames have renewed both fences
         wait_until("both addresses answer", secs(20), || {
             renew(&mut keepers[1 - killed], addresses[1 - killed]);
             until = renew(&mut keepers[killed], addresses[killed]);
@@ -166,7 +166,7 @@ fn a_keeper_renews_no_fence_but_its_own() {
                 renew(&mut keepers[1 - killed], addresses[1 - killed]);
             }
         };
-        go_on(until + ms(200));
+        go_on(until + ms(200) + slack());
         let now = Instant::now();
         let arp = ArpWatch::start(&clients[0], [VIP4, OTHER4][killed]);
         go_on(clock::now() + ms(500));

@@ -10,7 +10,7 @@ use kube_vip_keeper::{
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::reactor;
-use lab::patient;
+use lab::{secs, with_margin};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
@@ -20,7 +20,9 @@ use std::time::Duration;
 
 /// The longest hold in these tests: long enough for a busy machine, and shorter than the lifetime
 /// of the address in the kernel.
-pub const HOLD: Duration = Duration::from_millis(1200);
+pub const HOLD: Duration = Duration::from_secs(3);
+/// For tests that must not outlast the shortest lifetime of an address, or that want a hold at risk.
+pub const SHORT_HOLD: Duration = ms(1200);
 
 /// The time between two renewals.
 const HEARTBEAT: Duration = ms(50);
@@ -68,10 +70,8 @@ pub fn exit_secret() -> &'static ExitSecret {
 pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) -> Duration {
     let start = clock::now();
     while !done() {
-        assert!(
-            clock::now() - start < patient(Duration::from_secs(20)),
-            "waited 20 s (or longer, see `patient`) for {what}"
-        );
+        let waited = clock::now() - start;
+        assert!(waited < with_margin(secs(20)), "waited {waited:?} for {what}");
         std::thread::sleep(ms(2));
     }
     clock::now() - start
@@ -155,7 +155,7 @@ impl KeeperProcess {
         let mut missing: BTreeSet<_> = spec.vips.iter().map(|place| place.address).collect();
         let mut has_fence_report = false;
         while !(missing.is_empty() && has_fence_report) {
-            match k.report(patient(Duration::from_secs(10))) {
+            match k.report(with_margin(secs(10))) {
                 Some(FromKeeper::Vip(address, KeeperReport::Link { up: true })) => {
                     missing.remove(&address);
                 }
@@ -248,10 +248,8 @@ impl KeeperProcess {
         let start = clock::now();
         while !done() {
             assert_eq!(self.report(ms(20)), None, "an undisturbed hold has no news");
-            assert!(
-                clock::now() - start < patient(Duration::from_secs(20)),
-                "waited 20 s (or longer, see `patient`) for {what}"
-            );
+            let waited = clock::now() - start;
+            assert!(waited < with_margin(secs(20)), "waited {waited:?} for {what}");
         }
     }
 
@@ -291,7 +289,7 @@ impl KeeperProcess {
         wanted: impl Fn(&FromKeeper) -> bool,
     ) -> FromKeeper {
         let mut others = Vec::new();
-        while let Some(r) = self.report(patient(Duration::from_secs(10))) {
+        while let Some(r) = self.report(with_margin(secs(10))) {
             if wanted(&r) {
                 return r;
             }

@@ -11,9 +11,9 @@ use kube_vip_sys::capabilities;
 use kube_vip_sys::clock;
 use kube_vip_sys::host::find_interface_index;
 
-use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
+use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, SHORT_HOLD, ms, wait_for};
 use kube_vip_sys::reactor;
-use lab::{patient, sh};
+use lab::{patient, sh, with_margin};
 use nix::sys::signal::Signal;
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
@@ -83,7 +83,7 @@ fn a_hold_is_renewed_and_released() {
     assert!(!shown.contains("noprefixroute"), "FRR 10 wouldn't announce it");
     assert!(!shown.contains("forever"), "it has a lifetime: {shown}");
     let start = clock::now();
-    while clock::now() - start < Duration::from_secs(5) {
+    while clock::now() - start < keeper::MAX_VIP_LIFETIME {
         assert_eq!(k.report(ms(100)), None, "an undisturbed hold has no news");
         assert!(present(VIP), "renewed beyond its lifetime");
     }
@@ -134,7 +134,8 @@ fn a_suspended_keeper_removes_the_address_when_it_continues() {
     k.stop_renewing(k.vip);
     k.signal(Signal::SIGSTOP);
     // After the deadline, but within the kernel's address lifetime.
-    std::thread::sleep(HOLD + ms(200));
+    k.renew(HoldSource::Sessions, SHORT_HOLD);
+    std::thread::sleep(SHORT_HOLD + ms(200));
     assert!(present(VIP), "nobody removed it yet");
     k.signal(Signal::SIGCONT);
     let took = wait_for("the removal", || !present(VIP));
@@ -157,7 +158,7 @@ fn the_kernel_removes_the_address_of_a_killed_keeper() {
             "{vip}: the kernel removed it {took:?} after SIGKILL; the bound is {:?}",
             keeper::MAX_VIP_LIFETIME
         );
-        assert!(took < keeper::MAX_VIP_LIFETIME + ms(500), "{took:?}");
+        assert!(took < with_margin(keeper::MAX_VIP_LIFETIME + ms(500)), "{took:?}");
         k.expect("the end", |r| {
             matches!(r, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. })
         });
@@ -205,7 +206,7 @@ fn a_stop_signal_lets_the_daemon_hand_over_and_ends_one_that_does_not() {
         k.renew(HoldSource::Sessions, HOLD);
         std::thread::sleep(ms(20));
         assert!(
-            clock::now() - start < Duration::from_secs(10),
+            clock::now() - start < with_margin(Duration::from_secs(10)),
             "held for ever by a daemon that does not stop"
         );
     }
@@ -430,12 +431,24 @@ fn gratuitous_arp_updates_neighbours() {
         frames(&request).len() >= 3 && frames(&reply).len() >= 3
     });
     let seen = frames("ffffffffffff02000000000a0806");
-    assert!(seen.iter().all(|f| *f == request || *f == reply), "nothing else: {seen:?}");
+    // After 2 s the holder also probes, which is a request without a sender's address.
+    let probe = request.replacen("0a090064", "00000000", 1);
+    assert!(
+        seen.iter().all(|frame| [&request, &reply, &probe].contains(&frame)),
+        "nothing else: {seen:?}"
+    );
     k.release();
-    let count = frames("").len();
+    // When the capture has this request, it has all that came before.
+    UdpSocket::bind("10.9.0.1:0")
+        .and_then(|socket| socket.send_to(b"?", "10.9.0.77:9"))
+        .expect("sent");
+    wait_for("a request for another address", || {
+        frames("").iter().any(|frame| frame.ends_with("0a09004d"))
+    });
+    let count = frames(&request).len();
     // the next announcement would have come 1.1 s after the third
     std::thread::sleep(ms(1500));
-    assert_eq!(frames("").len(), count, "silent after the hold");
+    assert_eq!(frames(&request).len(), count, "silent after the hold");
 }
 
 #[test]
@@ -456,7 +469,7 @@ fn neighbour_advertisements_update_neighbours() {
     // skip the checksum, which unit tests cover
     let after = frames(&want)[0][want.len() + 4..].to_owned();
     assert_eq!(after, "20000000fd0900000000000000000000000000640201".to_owned() + "02000000000a");
-    let answer = sh("ip netns exec lan timeout 2 bash -c '</dev/tcp/fd09::64/9' 2>&1 || true");
+    let answer = sh("ip netns exec lan timeout 20 bash -c '</dev/tcp/fd09::64/9' 2>&1 || true");
     assert!(answer.contains("refused"), "it does not answer at once: {answer}");
     k.release();
 }
@@ -498,7 +511,7 @@ fn a_silent_foreign_machine_is_found_and_the_address_announced_again() {
 /// Anybody on the network can send claims, as many as they like.
 #[test]
 #[needs(Namespaces)]
-fn a_flood_of_claims_costs_little() {
+fn timed_a_flood_of_claims_costs_little() {
     let lab = lab::Lab::new();
     let (host, stranger) = (lab.host("n1"), lab.host("stranger"));
     let mut k = crate::keeper::fence::start_keeper_with(

@@ -8,7 +8,7 @@ use kube_vip_keeper::{
     KeeperReloadError, KeeperReport, RefusalReason, RemovalReason, ToKeeper,
 };
 use kube_vip_sys::clock;
-use lab::{patient, sh};
+use lab::{patient, sh, with_margin};
 use nix::sys::signal::Signal;
 use std::time::Duration;
 
@@ -118,14 +118,14 @@ fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
     let start = clock::now();
     let mut left = 8;
     while left > 0 {
-        other.report(ms(5));
+        other.report(ms(50));
         let now = count_present(&places);
         if now != left {
             println!("{now} left {:?} after SIGKILL", clock::now() - start);
         }
         left = now;
         assert!(
-            clock::now() - start < keeper::MAX_VIP_LIFETIME,
+            clock::now() - start < with_margin(keeper::MAX_VIP_LIFETIME),
             "{left} are there after {:?}",
             keeper::MAX_VIP_LIFETIME
         );
@@ -232,7 +232,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
         false,
     );
     while !answered || !ends.is_empty() {
-        match k.report(patient(Duration::from_secs(10))).expect("more to hear") {
+        match k.report(with_margin(Duration::from_secs(10))).expect("more to hear") {
             FromKeeper::Vip(address, KeeperReport::Removed { why, .. }) => {
                 k.stop_renewing(address);
                 ends.retain(|end| *end != (address, why));

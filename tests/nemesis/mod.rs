@@ -8,7 +8,8 @@
 //!
 //! `life` has plans of another kind, in which the cluster grows and shrinks.
 //!
-//! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
+//! The tests here play a few short plans, and `.ci/run plans` some random ones.
+//! `scripts/test nemesis --help` tells how to play more.
 
 mod faults;
 mod history;
@@ -25,25 +26,17 @@ mod setup;
 mod world;
 
 use judge::Check;
-use plan::Plan;
-use scenario::Scenario;
-
-/// `.ci/run plans` plays such plans with a witness, with five nodes and with two.
-#[test]
-#[needs(Namespaces, Root, NfTables)]
-fn three_nodes_survive_random_faults() {
-    let plan = Plan::from_seed(5, 1);
-    assert_eq!(plan.nodes, 3, "choose another seed");
-
-    let outcome = run::run("three-nodes", &Scenario::Rounds(plan));
-    assert!(outcome.findings.is_empty(), "{}", outcome.report());
-}
 
 /// Plays a file in `plans`. Each has once made the program fail.
 fn assert_passes(name: &str) {
     let file = format!("{}/tests/nemesis/plans/{name}.plan", env!("CARGO_MANIFEST_DIR"));
     let plan = run::read_plan(file.as_ref()).expect("a plan");
-    let outcome = run::run(name, &plan);
+    let mut outcome = run::run(name, &plan);
+
+    // A busy machine causes gaps by itself.
+    if !lab::is_timed_run() {
+        outcome.findings.retain(|finding| finding.check != Check::Stays);
+    }
     assert!(outcome.findings.is_empty(), "{}", outcome.report());
 }
 
@@ -61,7 +54,7 @@ fn two_removed_machines_stay_out_although_they_are_a_quorum() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn the_split_brain_of_a_partner_with_an_old_secret_ends() {
+fn timed_the_split_brain_of_a_partner_with_an_old_secret_ends() {
     assert_passes("partner-with-old-secret");
 }
 
@@ -79,7 +72,7 @@ fn a_cluster_with_two_new_disks_still_fails_over() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_split_pair_records_no_outage_for_the_time_that_the_partner_served() {
+fn timed_a_split_pair_records_no_outage_for_the_time_that_the_partner_served() {
     assert_passes("split-pair-takes-turns");
 }
 
@@ -110,7 +103,7 @@ fn a_second_holder_and_a_crash_are_found() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_move_during_a_hiccup_is_found() {
+fn timed_a_move_during_a_hiccup_is_found() {
     let plan = "round\n0 hiccup 10.99.0.100 kill daemon";
     assert_finds("hiccup", plan, &[(Check::Stays, "but it lost 10.99.0.100")]);
 }
@@ -146,7 +139,7 @@ fn a_client_without_an_answer_is_found() {
 #[needs(Namespaces, NfTables)]
 fn a_status_that_is_not_content_is_found() {
     let plan = format!(
-        "patience 3\nround
+        "patience 15\nround
         0 0 n3 sh mount -n --bind /run/lab/n3/run /run/kube-vip; {:?} cordon",
         lab::node::kube_vip()
     );

@@ -2,11 +2,12 @@
 //! never taken from another machine, never left behind.
 
 use kube_vip_status::RaftRole;
+use lab::fence::{has_nf_tables, lifetime};
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, unsolicited_na};
 use lab::{
-    ArpWatch, Backend, Capture, Cluster, Kind, Lab, Node, NodeConfig, Prober, ms, never_within,
-    secs, wait_until,
+    ArpWatch, Backend, Capture, Cluster, Kind, Lab, Node, NodeConfig, Prober, never_within, secs,
+    wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::Read;
@@ -83,12 +84,14 @@ fn neighbour_advertisement_updates_a_silent_hosts_entry() {
     });
     // RFC 4861 section 4.4: the source is an address of the interface. The sender chooses which
     // one.
-    let frame = capture
-        .frames()
-        .into_iter()
-        .map(|f| f.bytes)
-        .find(|f| f[..12] == unsolicited_na(new.mac(), VIP6, VIP6)[..12]);
-    let frame = frame.expect("an advertisement to all nodes was seen");
+    let addresses = &unsolicited_na(new.mac(), VIP6, VIP6)[..12];
+    let frame = wait_for("an advertisement to all nodes is seen", SOON, || {
+        capture
+            .frames()
+            .into_iter()
+            .map(|frame| frame.bytes)
+            .find(|bytes| bytes.starts_with(addresses))
+    });
     let source = Ipv6Addr::from(<[u8; 16]>::try_from(&frame[22..38]).expect("16 bytes"));
     assert!(
         source == VIP6 || source.is_unicast_link_local() || source == new.ip6(),
@@ -144,8 +147,9 @@ fn a_removed_vip_is_restored_and_announced() {
         let heard_since = |since: Instant| {
             capture.frames().iter().any(|f| f.at >= since && f.bytes[..14] == frame[..14])
         };
+        let capturing_since = Instant::now();
         wait_until("the first announcements are over", secs(20), || {
-            !heard_since(Instant::now() - secs(2))
+            capturing_since.elapsed() > secs(2) && !heard_since(Instant::now() - secs(2))
         });
         for round in 0..3 {
             let before = Instant::now();
@@ -197,20 +201,31 @@ fn an_ipv6_vip_works_end_to_end() {
     wait_until("it answers through the next holder", SOON, || ask().as_deref() == Some("web\n"));
 }
 
+/// Kills both processes of a holder at a moment when its VIP has seconds left to live.
+fn kill_and_leave_the_vip(node: &Node) {
+    // Without a fence, lifetimes are always short.
+    wait_until("the VIP has a long lifetime", SOON, || {
+        !has_nf_tables() || lifetime(&node.host, VIP4.into()) >= secs(6)
+    });
+    node.kill_both();
+    assert!(node.has_vip(), "nothing was left to remove");
+}
+
 /// Both processes of a holder die at once, and the address is still there when the program starts
 /// again.
 #[test]
 #[needs(Namespaces)]
 fn leftover_addresses_are_removed_at_start() {
-    // A long lease gives the address a lifetime of seconds, so that the cleanup at start removes it
-    // and not the kernel.
-    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "3s".into());
-    let old = cluster.wait_settled();
-    let node = &cluster.nodes[old];
-    node.kill_both();
-    assert!(node.has_vip(), "nothing was left to sweep");
+    // A long lease gives the address a long lifetime, so that the cleanup at start removes it and not
+    // the kernel.
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "10s".into());
+    let node = &cluster.nodes[cluster.wait_settled()];
+    kill_and_leave_the_vip(node);
+
+    // The daemon only starts when the keeper has cleaned up.
     node.restart();
-    wait_until("the left-over is swept", ms(1500), || !node.has_vip());
+    node.wait_status();
+    assert!(!node.has_vip(), "the leftover is still there");
     cluster.wait_settled();
 }
 
@@ -219,11 +234,10 @@ fn leftover_addresses_are_removed_at_start() {
 fn cleanup_removes_only_our_addresses() {
     let lab = Lab::new();
     let host = lab.host("n1");
-    let node = Node::start(&host, &NodeConfig { lease: "3s".into(), ..NodeConfig::single(&host) });
+    let node = Node::start(&host, &NodeConfig::single(&host));
     wait_until("the VIP is held", SOON, || node.has_vip());
     host.sh("ip addr add 10.99.0.200/32 dev eth0");
-    node.kill_both();
-    assert!(node.has_vip(), "nothing was left to clean");
+    kill_and_leave_the_vip(&node);
     let out = host.run(lab::node::kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     assert!(!node.has_vip(), "cleanup left the VIP");

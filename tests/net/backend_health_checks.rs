@@ -4,7 +4,7 @@
 use kube_vip_status::{BackendState, BackendStatus};
 use lab::net::VIP4;
 use lab::{
-    Backend, Cluster, CommandOutput, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms,
+    A_WHILE, Backend, Cluster, CommandOutput, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms,
     never_within, secs, wait_for, wait_until,
 };
 use std::collections::BTreeMap;
@@ -15,8 +15,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-const TCP: &str = "{tcp: true, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
-const HTTP: &str = "{http: /healthz, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
+// No check may fail for being slow.
+const TCP: &str = "{tcp: true, interval: 200ms, timeout: 20s, rise: 2, fall: 2}";
+const HTTP: &str = "{http: /healthz, interval: 200ms, timeout: 20s, rise: 2, fall: 2}";
 
 /// Adds a load balancer on VIP:80 with a health check. `backends` are in YAML.
 fn web(config: &mut NodeConfig, backends: &[String], check: &str) {
@@ -91,7 +92,10 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
     let hosts = ["b1", "b2", "b3"].map(|name| lab.host(name));
     let mut backends: Vec<Backend> =
         hosts.iter().map(|host| Backend::start(host, 80, Kind::Name)).collect();
-    let node = single(&host, |c| web(c, &yaml(&backends), TCP));
+    // The checks use another port, so that the test decides when they notice a death.
+    let mut checked: Vec<Backend> =
+        hosts.iter().map(|host| Backend::start(host, 81, Kind::Name)).collect();
+    let node = single(&host, |c| web(c, &yaml(&backends), &TCP.replace("true", "81")));
     for b in backends.iter() {
         wait_state(&node, b.address(), BackendState::Up);
     }
@@ -100,9 +104,15 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
     let dying = backends.remove(1);
     let address = dying.address();
     dying.kill(&hosts[1]);
+    let answers = visits(&client, 6);
+    assert!(answers.keys().eq(["b1", "b3"]), "before any check has failed: {answers:?}");
+
+    checked.remove(1).kill(&hosts[1]);
+    node.wait_for_log(&format!("backend {address} is down"), secs(20));
     let down = wait_state(&node, address, BackendState::Down);
     assert_eq!(down.why.as_deref(), Some("connect: Connection refused"));
     let failed = down.failed;
+    assert!(failed > 0, "no client was sent to the dead backend");
     assert_eq!(visits(&client, 20), seen(&[("b1", 10), ("b3", 10)]));
     assert_eq!(
         wait_state(&node, address, BackendState::Down).failed,
@@ -110,10 +120,10 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
         "no client's connect was spent on it"
     );
 
-    let CommandOutput { stdout: table, .. } = node.run_command(&["status"]);
-    assert!(table.contains("is down: connect: Connection refused"), "{table}");
+    node.wait_status_says("is down: connect: Connection refused");
 
     backends.push(Backend::start(&hosts[1], 80, Kind::Name));
+    checked.push(Backend::start(&hosts[1], 81, Kind::Name));
     wait_state(&node, address, BackendState::Up);
     assert_eq!(visits(&client, 9), seen(&[("b1", 3), ("b2", 3), ("b3", 3)]));
     let told = |what: &str| {
@@ -282,10 +292,8 @@ fn backends_with_the_same_address_follow_their_own_checks() {
     let _dns = Dns::start(&lab.host("dns"), &[server.ip4()]);
     let backend = Backend::start(&server, 80, Kind::Web);
     let node = single(&host, |c| {
-        // No check may time out, even in an emulator on a busy machine.
-        let check = HTTP.replace("200ms", "500ms");
-        web(c, &["a.lan:80".into(), "b.lan:80".into()], &check);
-        let other = check.replace("/healthz", "http://c.lan/healthz");
+        web(c, &["a.lan:80".into(), "b.lan:80".into()], HTTP);
+        let other = HTTP.replace("/healthz", "http://c.lan/healthz");
         let yaml = backend.yaml();
         c.balancers
             .push(format!("{{name: other, listen: 81, healthCheck: {other}, backends: [{yaml}]}}"));
@@ -336,9 +344,7 @@ fn local_resource_shortages_mark_no_backend_as_down() {
     let lab = Lab::new();
     let host = lab.host("n1");
     let backend = Backend::start(&lab.host("b1"), 8080, Kind::Web);
-    // No check may fail for being slow.
-    let check = "{http: /healthz, interval: 200ms, timeout: 10s, rise: 2, fall: 2}";
-    let node = single(&host, |c| web(c, &[backend.yaml()], check));
+    let node = single(&host, |c| web(c, &[backend.yaml()], HTTP));
     wait_state(&node, backend.address(), BackendState::Up);
     let limit =
         |soft: u32| lab::sh(&format!("prlimit --pid {} --nofile={soft}:", node.daemon_pid()));
@@ -443,7 +449,7 @@ fn a_silent_dns_server_blocks_nothing() {
     let cluster = Cluster::start_with(&lab, 2, false, |c| web(c, &backends, TCP));
     let holder = cluster.wait_settled();
     wait_until("names are asked for", secs(20), || dns.asked() > 2);
-    never_within("the address moved", secs(4), || (cluster.holders() != [holder]).then_some(()));
+    never_within("the address moved", A_WHILE, || (cluster.holders() != [holder]).then_some(()));
     assert_eq!(visits(&cluster.client, 10), seen(&[("b1", 10)]));
     cluster.nodes[holder].wait_for_log("can't resolve a.lan", secs(20));
     let delay = cluster.nodes[holder].wait_status().loop_delay_ms;

@@ -4,7 +4,8 @@
 use kube_vip_status::RaftRole;
 use lab::process::{alive, cpu_time};
 use lab::{
-    ArpWatch, Cluster, CommandOutput, Lab, Node, NodeConfig, never_within, secs, wait_until,
+    A_WHILE, ArpWatch, Cluster, CommandOutput, Lab, Node, NodeConfig, never_within, secs,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -222,7 +223,7 @@ fn death_and_return_of_another_node_do_not_move_the_vip() {
     let other = &cluster.nodes[(before + 1) % 3];
     for _ in 0..2 {
         other.kill_both();
-        never_within("the holder changed while another node was dead", secs(3), || {
+        never_within("the holder changed while another node was dead", A_WHILE, || {
             let holders = cluster.holders();
             (holders != [before]).then_some(holders)
         });
@@ -249,7 +250,7 @@ fn without_a_quorum_nobody_holds() {
     }
     wait_until("the lone holder drops the VIP", secs(5), || !cluster.nodes[old].has_vip());
     watch.wait_silence(20, secs(5));
-    never_within("a lone node held the VIP", secs(4), || {
+    never_within("a lone node held the VIP", A_WHILE, || {
         (!cluster.holders().is_empty()).then_some(())
     });
     cluster.nodes[others[0]].restart();
@@ -326,9 +327,9 @@ fn five_nodes_survive_two_deaths() {
     let cluster = Cluster::start(&Lab::new(), 5);
     let watch = watch(&cluster);
     let first = cluster.wait_settled();
-    assert!(cluster.nodes[first].stop(Signal::SIGTERM).success());
+    cluster.nodes[first].host.power_off();
     let second = cluster.wait_holder_other_than(first);
-    assert!(cluster.nodes[second].stop(Signal::SIGTERM).success());
+    cluster.nodes[second].host.power_off();
     let third = cluster.wait_holder_other_than(second);
     watch.wait_answer_by(&cluster.nodes[third].host, MOVE);
     assert_ne!(third, first);
@@ -494,8 +495,8 @@ fn a_witness_votes_and_never_holds() {
     watch.wait_answer_by(&cluster.nodes[second].host, MOVE);
     // Handing over to the witness is refused, so it never holds the VIP, even as the only
     // candidate.
-    wait_until("the dead node is known as lost", MOVE, || cluster.nodes[second].status().is_some());
-    run_err(&cluster.nodes[second], &["handover", "--to", "n1"]);
+    let error = run_err(&cluster.nodes[second], &["handover", "--to", "n1"]);
+    assert!(error.contains("witness"), "{error}");
     assert!(!cluster.nodes[0].has_vip());
     assert_eq!(cluster.nodes[0].wait_status().vips[0].gains, 0);
 }

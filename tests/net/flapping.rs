@@ -1,6 +1,5 @@
 //! A node that fails again and again, for example because of a bad cable.
 
-use lab::node::LONG_LEASE;
 use lab::{Cluster, Lab, secs, wait_until};
 use std::time::Instant;
 
@@ -9,7 +8,6 @@ use std::time::Instant;
 fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         config.extra.push("prefer: n1".into());
-        config.lease = LONG_LEASE.to_owned();
     });
     let preferred = &cluster.nodes[0].host;
     wait_until("it is on the preferred node", secs(40), || cluster.settled() == Some(0));

@@ -93,8 +93,8 @@ fn connections_are_spread_evenly_and_around_a_dead_backend() {
     // The reset may arrive before connect returns.
     let reset = connect(&single.client, VIP4, 80).and_then(read_text);
     assert_eq!(reset.expect_err("no backend is left").kind(), ErrorKind::ConnectionReset);
-    let status = single.node.wait_status();
-    assert!(status.machine.balancers[0].no_backend >= 1, "{status:?}");
+    let balancer = single.node.wait_balancer();
+    assert!(balancer.no_backend >= 1, "{balancer:?}");
     // A backend that comes back is used again.
     let _back = Backend::start(&host, 8080, Kind::Name);
     wait_until("the returned backend answers", secs(30), || {
@@ -182,9 +182,7 @@ fn losing_the_vip_closes_its_connections() {
     let mut stream = connect(&cluster.client, VIP4, 80).expect("VIP:80 accepts");
     stream.write_all(b"x").expect("goes out");
     stream.read_exact(&mut [0]).expect("comes back");
-    wait_until("status counts it", secs(10), || {
-        cluster.nodes[old].wait_status().machine.balancers[0].open >= 1
-    });
+    wait_until("status counts it", secs(10), || cluster.nodes[old].wait_balancer().open >= 1);
     cluster.nodes[old].signal(Signal::SIGTERM);
     cluster.wait_holder_other_than(old);
     // Closed by the old holder while it could still send, or reset by the new one, which

@@ -4,10 +4,16 @@ use kube_vip_common::encoding::decode_file;
 use kube_vip_status::history::{Event, History, OutageCause, Silence};
 use kube_vip_status::metrics::render_metrics;
 use lab::net::VIP4;
-use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, Prober, ms, secs, wait_for, wait_until};
+use lab::{
+    ArpWatch, Cluster, Lab, Node, NodeConfig, Prober, SHORT_LEASE, ms, secs, wait_for, wait_until,
+};
 use nix::sys::signal::Signal;
 use std::thread::sleep;
 use std::time::Duration;
+
+fn start_cluster() -> Cluster {
+    Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = SHORT_LEASE.into())
+}
 
 /// Stops the keeper and the daemon for a time. The kernel goes on.
 fn stall(node: &Node, time: Duration) {
@@ -20,7 +26,7 @@ fn stall(node: &Node, time: Duration) {
 #[test]
 #[needs(Namespaces)]
 fn timed_a_stall_of_a_second_costs_no_packet() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+    let cluster = start_cluster();
     let holder = &cluster.nodes[cluster.wait_settled()];
     let pings = Prober::start(&cluster.client, VIP4);
     pings.wait_answer(secs(10));
@@ -39,7 +45,7 @@ fn timed_a_stall_of_a_second_costs_no_packet() {
 #[test]
 #[needs(Namespaces, NfTables)]
 fn timed_a_holder_resumes_although_its_keeper_wakes_up_late() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+    let cluster = start_cluster();
     let holder = &cluster.nodes[cluster.wait_settled()];
     let watch = ArpWatch::start(&cluster.client, VIP4);
     watch.wait_answer_by(&holder.host, secs(10));
@@ -80,6 +86,7 @@ fn wait_silence(node: &Node, silence: Silence) -> u64 {
 fn timed_each_silence_without_a_move_is_reported() {
     let lab = Lab::new();
     let cluster = Cluster::start_with(&lab, 3, false, |config: &mut NodeConfig| {
+        config.lease = SHORT_LEASE.into();
         config.extra.push("prefer: n1".into());
     });
     let node = &cluster.nodes[0];
@@ -108,7 +115,7 @@ fn timed_each_silence_without_a_move_is_reported() {
 #[test]
 #[needs(Namespaces)]
 fn timed_a_move_after_an_outage_is_saved_at_once() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+    let cluster = start_cluster();
     let holder = &cluster.nodes[cluster.wait_settled()];
     let saved_moves = || {
         let file = std::fs::read(holder.state_dir().join("history")).unwrap_or_default();

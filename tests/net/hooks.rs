@@ -1,11 +1,11 @@
 //! Hooks: programs that run when an address moves. They run in the right order, whatever they do.
 
 use lab::net::VIP4;
-use lab::node::LONG_LEASE;
+
 use lab::process::alive;
 use lab::{
-    Backend, Cluster, CommandOutput, Kind, LAB_DIR, Lab, Node, NodeConfig, secs, wait_for,
-    wait_until,
+    Backend, Cluster, CommandOutput, Kind, LAB_DIR, Lab, Node, NodeConfig, never_within, secs,
+    wait_for, wait_until,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -44,15 +44,19 @@ fn hooks_run_in_order_in_every_move() {
         let all = ["gaining", "gained", "losing", "lost"]
             .map(|hook| format!("{hook}: {program}"))
             .join(", ");
-        config.extra.push(format!("hooks: {{{all}, timeout: 1s}}"));
-        config.lease = LONG_LEASE.to_owned();
+        config.extra.push(format!("hooks: {{{all}, timeout: 3s}}"));
     });
+    let log = || std::fs::read_to_string(format!("{LAB_DIR}/hooks.log")).expect("its log");
+    let begun = |hook: &str| log().matches(&format!(" {hook} begins")).count();
+
     let mut order = vec![cluster.wait_settled()];
     for n in 0..MOVES {
         wait_until("`gained` has run", secs(20), || {
             let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log"));
             moves.is_ok_and(|text| text.lines().count() > n)
         });
+        wait_until("`lost` has run", secs(20), || begun("lost") >= n);
+
         let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
         let CommandOutput { success: good, stderr: why, .. } =
             cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
@@ -60,8 +64,7 @@ fn hooks_run_in_order_in_every_move() {
         assert_eq!(cluster.wait_holder_other_than(from), to, "move {n}");
         order.push(to);
     }
-    let log = || std::fs::read_to_string(format!("{LAB_DIR}/hooks.log")).expect("its log");
-    let begun = |hook: &str| log().matches(&format!(" {hook} begins")).count();
+
     wait_for("the last has begun", secs(20), || {
         (begun("lost") == MOVES && begun("gained") == MOVES + 1).then_some(())
     });
@@ -112,7 +115,7 @@ fn check(log: &str, order: &[usize]) {
     }
 }
 
-/// `losing` takes a second, `gaining` half a second.
+/// `gaining` takes half a second, and `losing` as long as there is a file `block`.
 #[test]
 #[needs(Namespaces)]
 fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has_come() {
@@ -122,8 +125,12 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
     let cluster = Cluster::start_with(&lab, 3, false, |config| {
         config.balancer("web", 80, false, &[backend.yaml()]);
         let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
-        let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
-        config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
+        let losing = format!(
+            "[sh, -c, 'touch {marker}; while test -e {LAB_DIR}/block; do sleep 0.05; done']"
+        );
+        config
+            .extra
+            .push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}, timeout: 2m}}"));
     });
     let from = cluster.wait_settled();
     let to = (from + 1) % 3;
@@ -143,19 +150,18 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
         stream.and_then(read).map(|_| name)
     };
     wait_until("the new holder serves", secs(10), || serves().is_ok());
+    lab::sh(&format!("touch {LAB_DIR}/block"));
     cluster.nodes[to].signal(Signal::SIGTERM);
     let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
-    let is_running = || std::fs::exists(&marker).expect("readable");
-    wait_until("its program runs", secs(10), is_running);
-    // After the program, clients are reset, and then the address is removed.
-    let mut served = 0;
-    while is_running() {
-        match serves() {
-            Ok(name) => served += usize::from(name == "server\n"),
-            Err(why) => assert!(!is_running(), "{why} after {served} answers"),
-        }
-    }
-    assert!(served > 0, "the address was gone at once, so this shows nothing");
+    wait_until("its program runs", secs(10), || std::fs::exists(&marker).expect("readable"));
+    never_within("a client isn't served while the program runs", secs(1), || {
+        let answer = serves().map_err(|error| error.kind());
+        let is_served = answer == Ok("server\n".to_owned()) && cluster.nodes[to].has_vip();
+        (!is_served).then_some(answer)
+    });
+
+    lab::sh(&format!("rm {LAB_DIR}/block"));
+    cluster.wait_holder_other_than(to);
 }
 
 /// Returns the daemon and its child that runs programs as their users.

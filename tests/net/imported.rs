@@ -9,7 +9,7 @@ use lab::kubernetes::Kubernetes;
 use lab::net::VIP4;
 use lab::node::write_config;
 use lab::{
-    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, Process, STEADY, secs, sh,
+    Backend, Cluster, Host, Kind, LAB_DIR, LEASE, Lab, Node, NodeConfig, Process, secs, sh,
     wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
@@ -36,7 +36,7 @@ fn start(lab: &Lab, machines: &[Host], files: &[&str]) -> Cluster {
     });
     let text = text.replace("nodes:\n", &format!("nodes:\n{}", third.unwrap_or_default()));
     println!("{text}\n{}", made.summary);
-    let file = write_config("converted", &format!("{text}lease: {STEADY}\n"));
+    let file = write_config("converted", &format!("{text}lease: {LEASE}\n"));
     let start = |host: &Host| Node::start_file(host, &NodeConfig::single(host), &file);
     let nodes = machines.iter().map(start).collect();
     Cluster { nodes, client: lab.host("client"), vip: VIP4.into() }
@@ -226,7 +226,7 @@ fn patroni(host: &Host) -> Process {
 
 /// The old primary runs on without Patroni and accepts writes, until its clients are disconnected.
 #[test]
-#[needs(Namespaces, Root, Program("patroni"), Program("etcd"))]
+#[needs(Namespaces, Root, Program("patroni"), Program("etcd"), Processor)]
 fn clients_of_postgresql_lose_no_write_when_patroni_chooses_a_new_primary() {
     let lab = Lab::new();
     let machines = ["db1", "db2", "witness"].map(|name| lab.host(name));

@@ -149,7 +149,7 @@ fn helm_installs_and_upgrades_the_chart() {
 /// The nodes start with the VIPs that they have saved, so this needs no API server. Three nodes that
 /// are both emulated and unoptimized are too slow to keep their leases with so many VIPs.
 #[test]
-#[needs(Namespaces, NoEmulator)]
+#[needs(Namespaces, NoEmulator, Processor)]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
     const COUNT: usize = 1000;
     lab::node::use_program_with_kubernetes();
@@ -160,6 +160,7 @@ fn timed_a_thousand_addresses_are_held_and_taken_over() {
         std::fs::create_dir_all(&state_dir).expect("it is the test's own");
         let list: String = (0..COUNT).map(line).collect();
         std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
+        config.lease = lab::SHORT_LEASE.into();
         config.extra.push("services: 10.99.4.0/22\nkubeconfig: /dev/null".into());
     });
     let held = |nodes: &[Node]| -> usize {

@@ -4,7 +4,7 @@
 use lab::backend::{Checksum, Pattern};
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, PacketSocket, unsolicited_na};
-use lab::{ArpWatch, Backend, Capture, Kind, Lab, Prober, ms, secs, sh, wait_until};
+use lab::{ArpWatch, Backend, Capture, Kind, Lab, Prober, secs, sh, wait_until};
 use std::io::Read;
 use std::net::{Shutdown, TcpStream};
 
@@ -99,15 +99,18 @@ fn measure_outage(a: &lab::Host, client: &lab::Host, vip: std::net::IpAddr) {
     a.sh(&format!("ip addr add {vip}/{prefix} dev eth0"));
     let prober = Prober::start(client, vip);
     prober.wait_answer(secs(5));
+    let began = std::time::Instant::now();
     a.detach();
-    let until = std::time::Instant::now() + ms(150);
-    wait_until("150 ms have passed", secs(5), || std::time::Instant::now() > until);
+    let sent = prober.probes().len();
+    wait_until("75 probes are lost", secs(5), || prober.probes().len() > sent + 75);
     a.attach();
     prober.wait_answer(secs(5));
-    let outage = prober.longest_outage();
-    assert!(outage > ms(120), "{vip}: a silence of 150 ms was measured as {outage:?}");
-    assert!(outage < secs(5), "{vip}: a silence of 150 ms was measured as {outage:?}");
-    println!("{vip}: {outage:?} of 150 ms, {} probes", prober.probes().len());
+
+    // The outage begins with the last probe that was answered.
+    let outage = *prober.outages().last().expect("an outage");
+    assert!(outage.length > Prober::EVERY * 70, "{vip}: {outage:?}");
+    assert!(outage.from + outage.length > began, "{vip}: {outage:?}");
+    assert!(outage.length < outage.from.elapsed(), "{vip}: {outage:?}");
 }
 
 #[test]

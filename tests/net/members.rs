@@ -3,7 +3,8 @@
 use lab::net::VIP4;
 use lab::node::{NodeConfig, with_node, without_node, write_config};
 use lab::{
-    ArpWatch, Cluster, CommandOutput, Host, Lab, Node, Prober, ms, never_within, secs, wait_until,
+    A_WHILE, ArpWatch, Cluster, CommandOutput, Host, Lab, Node, Prober, ms, never_within, secs,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -159,7 +160,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
     });
     cluster.nodes[other].kill_both();
     wait_until("one of three holds nothing", secs(30), || cluster.holders().is_empty());
-    never_within("the one that was removed made a quorum", secs(5), || {
+    never_within("the one that was removed made a quorum", A_WHILE, || {
         cluster.holders().first().copied()
     });
     watch.assert_one_holder();
@@ -195,7 +196,7 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
     let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
     never_within("it has got the log", secs(8), has_vote);
     stale.host.detach();
-    never_within("the stale node's silence has ended its refusal", secs(8), has_vote);
+    never_within("the stale node's silence has ended its refusal", A_WHILE * 2, has_vote);
     stale.host.attach();
     wait_until("it is back", CHANGE, || stale.wait_status().quorum);
     edit_all([stale], |text| with_node(text, "n3", &host));

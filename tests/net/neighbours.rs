@@ -83,7 +83,7 @@ fn an_address_that_is_alone_in_its_network_has_a_route() {
 
 /// As on a host that starts its containers. The kernel drops events if they come faster than they are read.
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, Processor)]
 fn hundreds_of_new_interfaces_move_nothing() {
     let cluster = Cluster::start(&Lab::new(), 3);
     let first = cluster.wait_settled();

@@ -2,7 +2,9 @@
 
 use crate::net::secrets::keygen;
 use lab::net::VIP4;
-use lab::{ArpWatch, Cluster, Lab, Node, Prober, STEADY, never_within, secs, wait_until};
+use lab::{
+    ArpWatch, Cluster, LEASE, Lab, Node, Prober, SHORT_LEASE, never_within, secs, wait_until,
+};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -58,7 +60,7 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
     cluster.wait_settled();
     let (nodes, watch) = (&cluster.nodes, ArpWatch::start(&cluster.client, VIP4));
     nodes[1..].iter().for_each(Node::kill_both);
-    let edit = |text| add_address(text).replace(STEADY, "3s") + "prefer: n1\n";
+    let edit = |text| add_address(text).replace(LEASE, "5s") + "prefer: n1\n";
     let said = nodes[0].reload_with(edit).expect("applied");
     assert!(said.contains("was applied: lease, prefer, vip"), "{said}");
     assert!(said.contains("n2 doesn't answer"), "{said}");
@@ -78,7 +80,7 @@ fn a_longer_lease_only_counts_when_a_quorum_has_it() {
     let cluster = Cluster::start(&Lab::new(), 3);
     let holder = cluster.wait_settled();
     let [holder, other] = [0, 1].map(|n| &cluster.nodes[(holder + n) % 3]);
-    let lengthen = |text: String| text.replace(STEADY, "60s");
+    let lengthen = |text: String| text.replace(LEASE, "60s");
     let long_hold = || holder.wait_status().vips[0].hold_left_ms.filter(|ms| *ms > 10_000);
     holder.reload_with(lengthen).expect("applied");
     never_within("the holder relies on its long lease", secs(3), long_hold);
@@ -90,11 +92,12 @@ fn a_longer_lease_only_counts_when_a_quorum_has_it() {
 #[test]
 #[needs(Namespaces)]
 fn timed_another_lease_needs_no_restart() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = SHORT_LEASE.into());
     let holder = cluster.wait_settled();
     let pings = Prober::start(&cluster.client, VIP4);
     pings.wait_answer(secs(20));
-    let all = [STEADY, "20s", "3s", "800ms"];
+    let all = [SHORT_LEASE, "20s", "3s", "800ms"];
     for change in all.windows(2) {
         for node in &cluster.nodes {
             node.reload_with(|text| text.replace(change[0], change[1])).expect("applied");
@@ -140,6 +143,22 @@ fn a_secret_is_added_and_replaced_node_by_node() {
     standby.restart();
     standby.wait_status_says("it has a different secret");
     watch.assert_one_holder();
+}
+
+/// A peer that doesn't answer the test of a new secret counts as switched off.
+#[test]
+#[needs(Namespaces)]
+fn timed_a_reload_waits_for_a_busy_peer_before_it_believes_in_a_new_secret() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let secret = keygen(&cluster.client, "new").display().to_string();
+
+    let busy = cluster.nodes[1].daemon_pid();
+    lab::sh(&format!("kill -STOP {busy}; (sleep 1; kill -CONT {busy}) >/dev/null 2>&1 &"));
+    let result = cluster.nodes[0].reload_with(|text| text.replace(lab::node::SECRET_FILE, &secret));
+
+    let why = result.expect_err("it would be cut off");
+    assert!(why.contains("no other node has the new secret"), "{why}");
 }
 
 #[test]

@@ -6,20 +6,18 @@ use kube_vip_keeper::frames::{FrameKind, build_frame};
 use kube_vip_status::{NodeStatus, Problem, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
-use lab::node::{LONG_LEASE, SECRET_FILE, write_config};
+use lab::node::{SECRET_FILE, write_config};
 use lab::packet::PacketSocket;
 use lab::sessions::{NameService, Session, add_crowd};
 use lab::{
-    ArpWatch, Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, Prober, ms,
-    never_within, secs, wait_for, wait_until,
+    A_WHILE, ArpWatch, Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, Prober,
+    is_timed_run, ms, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-/// Longer than a holder could go on without a vote, and than a failover.
-const A_WHILE: Duration = secs(6);
 /// Longer than the pause between two tests of the router, and two tests.
 const PATIENCE: Duration = secs(100);
 const LOCK: &str = "10.99.0.99";
@@ -132,6 +130,20 @@ impl Pair {
         assert_eq!(gains(), before);
         self.watch.assert_one_holder();
     }
+
+    /// Like [`Self::assert_stays`], for a holder that needs the router's vote. No setting makes that vote
+    /// last longer than 2 s, so on a busy machine it is enough if the holder has the VIP afterwards.
+    #[track_caller]
+    fn assert_stays_by_router(&self, holder: usize, fault: impl FnOnce()) {
+        if is_timed_run() {
+            return self.assert_stays(holder, fault);
+        }
+
+        fault();
+        std::thread::sleep(A_WHILE); // until the partner's vote has expired
+        self.wait_holder(holder);
+        self.watch.assert_one_holder();
+    }
 }
 
 #[track_caller]
@@ -180,7 +192,7 @@ fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
 
     pair.power_on(holder);
     pair.wait_status(standby, "survives the loss of any one machine");
-    pair.assert_stays(standby, || pair.power_off(holder));
+    pair.assert_stays_by_router(standby, || pair.power_off(holder));
 
     // All lose power, and only the former standby returns.
     pair.power_off(standby);
@@ -252,7 +264,7 @@ fn one_of_a_pair_gets_a_new_address_and_the_other_one_reloads() {
 /// partner of the highest rank.
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_host_behind_the_router_can_not_silence_the_survivor() {
+fn timed_a_host_behind_the_router_can_not_silence_the_survivor() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, IPV4_LOCK);
     let outsider = Lab::separate_host("outsider");
     pair.router.sh("echo 1 >/proc/sys/net/ipv4/ip_forward
@@ -290,7 +302,7 @@ fn a_host_behind_the_router_can_not_silence_the_survivor() {
 /// Linux drops the entry sooner.
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
+fn timed_a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     for (lease, of_lock) in [("1900ms", r#""secs":1"#), ("10s", r#""secs":2"#)] {
         for node in &pair.cluster.nodes {
@@ -336,7 +348,7 @@ fn addresses_in_a_network_without_a_router_fail_over_too() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
+fn timed_in_a_split_the_holder_stays_even_if_the_switch_floods() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     let pings = Prober::start(&pair.router, VIP4);
     pings.wait_answer(PATIENCE);
@@ -738,7 +750,7 @@ fn a_split_brain_with_a_removed_partner_ends_by_itself_with_ipv6() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn of_two_holders_that_have_only_the_router_one_stays() {
+fn timed_of_two_holders_that_have_only_the_router_one_stays() {
     let lab = Lab::new();
     let (pair, kept, former) = Pair::with_router(&lab, false, "");
     remove(&pair, former);
@@ -774,7 +786,7 @@ fn of_two_holders_that_have_only_the_router_one_stays() {
 /// Its kernel answers for the VIP, as a device with proxy ARP does, and it announces the VIP too.
 #[test]
 #[needs(Namespaces, NfTables)]
-fn the_survivor_does_not_give_way_to_a_device_that_answers_for_the_vip() {
+fn timed_the_survivor_does_not_give_way_to_a_device_that_answers_for_the_vip() {
     let lab = Lab::new();
     let (pair, holder, standby) = Pair::with_router(&lab, false, "");
     pair.power_off(standby);
@@ -795,8 +807,7 @@ fn the_survivor_does_not_give_way_to_a_device_that_answers_for_the_vip() {
 fn one_node_becomes_a_pair_without_a_gap() {
     let lab = Lab::new();
     let hosts = [lab.host("n1"), lab.host("n2")];
-    let config =
-        |host| NodeConfig { lease: LONG_LEASE.into(), ..NodeConfig::member(host, &hosts, false) };
+    let config = |host| NodeConfig::member(host, &hosts, false);
     let both = config(&hosts[0]).yaml();
     let file = write_config("n1", &lab::node::without_node(both.clone(), "n2"));
     let first = Node::start_file(&hosts[0], &config(&hosts[0]), &file);
@@ -875,7 +886,7 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
     let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
     pair.add_routes(&host);
     let replace = |text| lab::node::with_node(text, &id, &host);
-    pair.assert_stays(standby, || drop(run(pair.node(standby), &RECOVER)));
+    pair.assert_stays_by_router(standby, || drop(run(pair.node(standby), &RECOVER)));
     pair.node(standby).reload_with(replace).expect("applied");
     std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
     let file =

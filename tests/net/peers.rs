@@ -3,13 +3,12 @@
 
 use lab::node::RAFT_PORT;
 use lab::{
-    ArpWatch, Cluster, CommandOutput, Host, Lab, Node, NodeConfig, never_within, secs, sh,
+    A_WHILE, ArpWatch, Cluster, CommandOutput, Host, Lab, Node, NodeConfig, never_within, secs, sh,
     wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 fn steady(lab: &Lab) -> Cluster {
     Cluster::start(lab, 3)
@@ -103,7 +102,7 @@ fn slow_connections_and_port_scans_disturb_nobody() {
     for _ in 0..500 {
         drop(connect(&stranger, holder));
     }
-    never_within("the holder changed under a port scan", secs(3), || {
+    never_within("the holder changed under a port scan", A_WHILE, || {
         let holders = cluster.holders();
         (holders != [before]).then_some(holders)
     });
@@ -141,7 +140,7 @@ fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
         cluster.nodes.iter().any(told)
     });
     let holder = good.iter().find(|n| n.has_vip()).expect("a holder");
-    never_within("the odd node took a VIP", Duration::from_secs(5), || odd.has_vip().then_some(()));
+    never_within("the odd node took a VIP", A_WHILE, || odd.has_vip().then_some(()));
     assert_eq!(
         (holder.wait_status().vips[0].gains, holder.held()),
         (1, true),
@@ -199,7 +198,7 @@ fn the_address_stays_without_datagrams(filter: &str) {
         "nft 'table bridge firewall {{ chain forward {{
             type filter hook forward priority 0; {filter} udp dport {RAFT_PORT} drop; }}; }}'"
     ));
-    never_within("the address moved", secs(4), || (cluster.holders() != [first]).then_some(()));
+    never_within("the address moved", A_WHILE, || (cluster.holders() != [first]).then_some(()));
     cluster.nodes[first].host.unplug();
     cluster.wait_holder_other_than(first);
 }
@@ -219,7 +218,7 @@ fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
 /// The host disappears without closing its connections, so they time out in different ways.
 #[test]
 #[needs(Namespaces)]
-fn a_silent_peer_costs_a_few_log_lines() {
+fn timed_a_silent_peer_costs_a_few_log_lines() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "700ms".into());
     let leader = cluster.wait_settled();
     let silent = (leader + 1) % 3;

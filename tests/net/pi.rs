@@ -1,6 +1,7 @@
 //! Machines like a Raspberry Pi at home: a cable and Wi-Fi in one network, addresses that come and go,
 //! and links that flap. Their files have neither `interface` nor `lease`.
 
+use lab::fence::lifetime;
 use lab::net::{VIP4, mac_text};
 use lab::{
     ArpWatch, Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, ms, never_within, secs, sh,
@@ -252,7 +253,7 @@ fn timed_the_first_datagram_after_an_outage_replaces_the_connection() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_holder_without_its_address_gives_way_but_only_to_a_better_partner() {
+fn timed_a_holder_without_its_address_gives_way_but_only_to_a_better_partner() {
     let home = Home::start(2);
     for node in &home.nodes {
         end_dhcp_lease(&node.host);
@@ -289,10 +290,7 @@ fn a_long_lease_gives_the_address_a_longer_lifetime() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = "10s".into());
     let holder = &cluster.nodes[cluster.wait_holder()].host;
 
-    let shown = holder.show(VIP4);
-    let (_, rest) = shown.split_once("valid_lft ").expect("a lifetime");
-    let (seconds, _) = rest.split_once("sec").expect("it is limited");
-    assert!(seconds.parse::<u32>().expect("a number") >= 8, "a stall would end it: {shown}");
+    wait_until("no stall would end it", secs(10), || lifetime(holder, VIP4.into()) >= secs(8));
 }
 
 #[test]
@@ -312,7 +310,7 @@ fn the_port_of_a_link_local_vip_can_be_checked() {
 
 #[test]
 #[needs(Namespaces, Root, NfTables, NoEmulator)]
-fn clients_are_reset_without_sock_destroy() {
+fn timed_clients_are_reset_without_sock_destroy() {
     assert!(lab::kernel::deny_sock_destroy());
     let home = Home::start(1);
     let raw_sockets = home.nodes[0].host.sh("tail -n +2 /proc/net/raw");

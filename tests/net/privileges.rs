@@ -57,7 +57,7 @@ fn a_script_that_anybody_can_change_is_found_in_the_directory_of_its_own_user() 
 /// As in a Pod, the limit can't be removed. The keeper's worker has dropped CAP_IPC_LOCK by then.
 /// The emulator runs in a user namespace, where that capability has no effect.
 #[test]
-#[needs(Namespaces, Root, NoEmulator)]
+#[needs(Namespaces, Root, NoEmulator, Processor)]
 fn other_threads_get_memory_while_the_limit_on_locking_is_tested() {
     use kube_vip_sys::capabilities::{CapabilitySet, keep_only_capabilities};
 

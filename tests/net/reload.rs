@@ -148,7 +148,7 @@ impl Stream {
 }
 
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, Processor)]
 fn a_reload_loses_no_connection() {
     let rig = Rig::start(&Lab::new(), |c, names, echo| {
         c.balancer("web", 80, true, &names[..2]);
@@ -200,7 +200,7 @@ fn a_reload_loses_no_connection() {
 }
 
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, Processor)]
 fn a_reload_from_addresses_to_host_names_loses_no_connection() {
     let lab = Lab::new();
     let server = lab.host("dns");
@@ -220,21 +220,18 @@ fn a_reload_from_addresses_to_host_names_loses_no_connection() {
         "at most the one that was under way"
     );
     assert_eq!(stream.end(), [""; 0], "no client noticed");
-    assert!(rig.run_ok(&["status"]).contains("10.99.0.6:8080 (web.example)"));
+    rig.node.wait_status_says("10.99.0.6:8080 (web.example)");
 }
 
 #[test]
 #[needs(Namespaces)]
 fn health_checks_follow_reloads() {
     let rig = Rig::web(&Lab::new());
-    let states = || {
-        let status = rig.node.wait_status();
-        status.machine.balancers[0].backends.iter().map(|b| b.state.name()).collect::<Vec<_>>()
-    };
+    let states =
+        || rig.node.wait_balancer().backends.iter().map(|b| b.state.name()).collect::<Vec<_>>();
     let check = |port: u16| {
         rig.write(|c, names, _| {
-            let check =
-                format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
+            let check = format!("{{tcp: {port}, interval: 100ms, timeout: 20s, rise: 1, fall: 1}}");
             let backends = names[..2].join(", ");
             c.balancers.push(format!(
                 "{{name: web, listen: vip:80, healthCheck: {check}, backends: [{backends}]}}"

@@ -30,11 +30,13 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
             output_of(node, &["status", "--holder"]),
             (i32::from(i != holder), id.to_owned())
         );
+        let asked_at = std::time::Instant::now();
         let s = node.wait_status();
         assert_eq!((s.vips[0].holder.as_deref(), s.quorum), (Some(id), true));
         let held_since = |s: &NodeStatus| s.vips[0].held_since.expect("it is held").cast_signed();
         let difference = held_since(&s) - held_since(&cluster.nodes[holder].wait_status());
-        assert!(difference.abs() <= 1, "the same on every node, up to rounding");
+        let inaccuracy = 1 + (asked_at.elapsed() + lab::ms(900)).as_secs();
+        assert!(difference.unsigned_abs() <= inaccuracy, "the nodes differ by {difference} s");
     }
 
     let left = &cluster.nodes[(holder + 1) % 3];
@@ -82,6 +84,10 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     assert_eq!(count_lines("doesn't know the holder"), 1, "{}", left.log());
 }
 
+fn start_with_short_lease() -> Cluster {
+    Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = lab::SHORT_LEASE.into())
+}
+
 /// Waits until these nodes all report the same newest move and how long the address was
 /// unreachable. Returns that move.
 fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
@@ -96,7 +102,7 @@ fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
 #[test]
 #[needs(Namespaces)]
 fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+    let cluster = start_with_short_lease();
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     let first = cluster.wait_settled();
     let pings = Prober::start(&cluster.client, cluster.vip);
@@ -205,8 +211,8 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
 
 #[test]
 #[needs(Namespaces)]
-fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
-    let cluster = Cluster::start(&Lab::new(), 3);
+fn timed_an_unplugged_cable_is_reported_at_once_with_the_time_since() {
+    let cluster = start_with_short_lease();
     let first = cluster.wait_settled();
     cluster.nodes[first].host.unplug();
     // it took over without help, and remembers the previous holder

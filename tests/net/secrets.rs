@@ -4,11 +4,12 @@ use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{PeerHello, joining};
 use kube_vip_common::secret::read_secrets;
 use kube_vip_holds::{NodeId, RunId};
+use lab::node::SECRET_FILE;
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::packet::PacketSocket;
 use lab::{
-    Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs, wait_for,
-    wait_until,
+    A_WHILE, Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs,
+    wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{Read, Write};
@@ -95,7 +96,7 @@ fn only_nodes_with_the_secret_are_accepted() {
     }
     holder.wait_for_log("it does not know this node's secret", secs(5));
     assert!(holder.log().lines().any(|line| line.contains(&address)), "it names the address");
-    never_within("the holder was disturbed", secs(3), || (!holder.has_vip()).then_some(()));
+    never_within("the holder was disturbed", A_WHILE, || (!holder.has_vip()).then_some(()));
     assert_eq!((holder.wait_status().vips[0].gains, problem(holder, other.id())), (1, None));
 
     // With the right secret it is accepted.
@@ -107,19 +108,17 @@ fn only_nodes_with_the_secret_are_accepted() {
     assert!(holder.has_vip() && holder.wait_status().vips[0].gains == 1);
 }
 
-#[test]
-#[needs(Namespaces)]
-fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
-    let lab = Lab::new();
-    let file = keygen(&lab.host("maker"), "secret");
-    let cluster = Cluster::start_with(&lab, 3, false, |config| {
-        config.secret_file = Some(file.clone());
-    });
-    let holder = cluster.wait_settled();
-    let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+/// What has passed through the network while a new machine asked a node for its file.
+struct Recording {
+    file: String,
+    sent: Vec<u8>,
+    received: Vec<u8>,
+}
+
+fn record_join(client: &Host, holder: &Node) -> Recording {
     let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
-    let secret = read_secrets(Some(&file)).expect("it was just made").all.remove(0);
-    let (text, frames) = cluster.client.enter(move || {
+    let secret = read_secrets(Some(Path::new(SECRET_FILE))).expect("the lab has one").all.remove(0);
+    let (file, frames) = client.enter(move || {
         let (socket, id) = (PacketSocket::open(), NodeId::new("new").expect("a name"));
         let text = joining::request_config_file(address, secret, id, false, || ());
         let mut buffer = vec![0; 1 << 16];
@@ -135,19 +134,41 @@ fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
         let payload = |frame: &Vec<u8>| frame[34 + usize::from(frame[46] >> 4) * 4..].to_vec();
         frames.iter().filter(is_wanted).flat_map(payload).collect()
     };
-    let (received, sent) = (payloads(34), payloads(36));
+    Recording { file, sent: payloads(36), received: payloads(34) }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_recording_of_join_shows_nothing_and_its_replay_is_refused() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = cluster.wait_settled();
+    let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+
+    let Recording { file, sent, received } = record_join(&cluster.client, holder);
     assert!(
-        received.len() > text.len() && text.contains("secretFile") && sent.starts_with(&PREAMBLE)
+        received.len() > file.len() && file.contains("secretFile") && sent.starts_with(&PREAMBLE)
     );
     assert!(!String::from_utf8_lossy(&received).contains("secretFile"), "the file is readable");
 
-    // From the address of a node, which may connect more often than a stranger.
-    let host = &other.host;
-    let mut stream = host.enter(move || TcpStream::connect(address)).expect("it listens");
+    let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
+    let mut stream = other.host.enter(move || TcpStream::connect(address)).expect("it listens");
     stream.write_all(&sent).expect("it reads");
     holder.wait_for_log("it does not know this node's secret", secs(20));
+}
 
-    // A flood of them, which doesn't wait for a busy node.
+#[test]
+#[needs(Namespaces, Processor)]
+fn timed_a_flood_of_replays_moves_nothing() {
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = lab::SHORT_LEASE.into());
+    let holder = cluster.wait_settled();
+    let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+    let Recording { sent, .. } = record_join(&cluster.client, holder);
+
+    // From the address of a node, which may connect more often than a stranger. The flood doesn't wait
+    // for a busy node.
+    let host = &other.host;
+    let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
     let replay = || {
         let (sent, end) = (sent.clone(), Instant::now() + secs(5));
         host.enter(move || {

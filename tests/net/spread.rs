@@ -119,7 +119,7 @@ fn hand_over(cluster: &Cluster, to: usize) {
 
 /// A program that keeps logins in its memory needs that.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn all_connections_of_a_client_reach_one_node() {
     let lab = Lab::new();
     let (_servers, browser) = (start_servers(&lab), lab.host("browser"));
@@ -132,7 +132,7 @@ fn all_connections_of_a_client_reach_one_node() {
 /// Connections stay with their node while the addresses move, while nodes are cordoned, and while
 /// kube-vip is restarted or killed there.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn no_move_and_no_restart_breaks_a_connection() {
     let (cluster, _services) = start_servers(&Lab::new());
     let (nodes, client) = (&cluster.nodes, &cluster.client);
@@ -188,7 +188,7 @@ fn no_move_and_no_restart_breaks_a_connection() {
 }
 
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
     // This drain ends with the last client, however long that takes on a busy machine.
     let (cluster, mut services) = start_services(start_cluster(&Lab::new(), |config| {
@@ -265,7 +265,7 @@ fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
 /// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
 /// each would pass everything on to another one. `$STRAY_PACKETS` says how many to send.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn stray_packets_take_at_most_one_step_between_nodes() {
     let (cluster, _services) = start_servers(&Lab::new());
     let (nodes, client) = (&cluster.nodes, &cluster.client);
@@ -325,7 +325,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
 /// A router sends "packet too big" to the VIP, but another node than the holder has to
 /// know it.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
     let lab = Lab::new();
     let (cluster, _services) = start_servers(&lab);
@@ -352,7 +352,7 @@ fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
 /// The nodes have rules like those of Docker or of a NodePort, and a firewall that drops everything
 /// else. It is reloaded from a file that has old rules of kube-vip.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules() {
     let (cluster, _services) = start_servers(&Lab::new());
     let (nodes, client) = (&cluster.nodes, &cluster.client);
@@ -417,7 +417,7 @@ E"
 }
 
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn only_nodes_serve_that_can_and_status_says_why() {
     let (cluster, services) = start_servers(&Lab::new());
     let nodes = &cluster.nodes;
@@ -453,7 +453,7 @@ fn only_nodes_serve_that_can_and_status_says_why() {
 
 /// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all VIPs.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
     let (cluster, _services) = start_servers(&Lab::new());
     hand_over(&cluster, 0);
@@ -482,7 +482,7 @@ fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
 
 /// Without `healthCheck`, all ports are checked.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
     let cluster = start_cluster(&Lab::new(), |config| {
         config.extra = vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
@@ -532,7 +532,7 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
 
 /// systemd signals both processes, so the daemon learns twice that it has to stop.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn a_node_that_stops_waits_for_its_client() {
     let cluster = start_cluster(&Lab::new(), |config| {
         config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
@@ -554,7 +554,7 @@ fn a_node_that_stops_waits_for_its_client() {
 
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
 #[test]
-#[needs(Namespaces, Root, NfTables)]
+#[needs(Namespaces, Root, NfTables, Processor)]
 fn a_probe_is_only_returned_to_a_neighbour() {
     let (cluster, _services) = start_servers(&Lab::new());
     let (host, client) = (&cluster.nodes[0].host, &cluster.client);

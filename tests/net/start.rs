@@ -196,8 +196,8 @@ fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
     let node = &cluster.nodes[cluster.wait_settled()];
     std::fs::write(node.file(), "vip: 10.99.0.300\n").expect("writable");
 
-    let CommandOutput { stdout: status, stderr: warning, .. } = node.run_command(&["status"]);
-    assert!(status.contains("has changes that aren't applied yet"), "{status}");
+    node.wait_status_says("has changes that aren't applied yet");
+    let warning = node.run_command(&["status"]).stderr;
     assert!(warning.contains("10.99.0.300") && warning.contains("can't start"), "{warning}");
     let CommandOutput { success: is_cleaned, stderr: why, .. } =
         node.run_command(&["node", "cleanup"]);

@@ -1,6 +1,7 @@
 //! What an operator sees: the status table, clear errors and a useful log. Also the privileges of
 //! the processes.
 
+use kube_vip_control::protocol::{ControlRequest, OutputFormat};
 use kube_vip_status::Problem;
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
@@ -9,6 +10,9 @@ use lab::{
     Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, never_within, secs, wait_until,
 };
 use nix::sys::signal::Signal;
+use std::io::Write;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 
 /// Bits from linux/capability.h.
 const NET_BIND_SERVICE: u64 = 1 << 10;
@@ -35,7 +39,7 @@ fn status_shows_leader_holder_and_traffic() {
         let vip = &json.vips[0];
         assert_eq!((vip.address, vip.interface.as_str()), (VIP4.into(), "eth0"));
         assert_eq!(
-            json.machine.balancers[0].serving,
+            node.wait_balancer().serving,
             i == holder,
             "VIP:80 is served by the holder alone"
         );
@@ -59,7 +63,7 @@ fn status_shows_leader_holder_and_traffic() {
     let holder = &cluster.nodes[index];
     wait_until("connections are counted", secs(20), || {
         let _ = cluster.client.enter(|| std::net::TcpStream::connect(("10.99.0.100", 80)));
-        let b = &holder.wait_status().machine.balancers[0];
+        let b = holder.wait_balancer();
         b.accepted > 0 && b.bytes_out >= 4 && b.backends[0].connected > 0
     });
     // The status shows when a peer dies.
@@ -94,6 +98,24 @@ fn status_without_a_daemon_says_so() {
     );
 }
 
+/// On a busy machine, the command may get no processor time after it has connected.
+#[test]
+#[needs(Namespaces)]
+fn a_command_that_is_late_still_gets_its_answer() {
+    let host = Lab::new().host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    node.wait_status();
+
+    let mut socket = UnixStream::connect("/run/kube-vip/n1.sock").expect("it listens");
+    std::thread::sleep(lab::ms(1500));
+    let request = serde_json::to_vec(&ControlRequest::Status(OutputFormat::Table)).expect("JSON");
+    socket.write_all(&request).expect("the daemon has waited");
+    socket.shutdown(Shutdown::Write).expect("it is connected");
+
+    let answer = std::io::read_to_string(socket).expect("an answer");
+    assert!(answer.contains("HOLDER"), "{answer}");
+}
+
 /// When a configuration file is broken, people need the commands for the running node most.
 #[test]
 #[needs(Namespaces)]
@@ -113,11 +135,15 @@ fn commands_work_while_the_configuration_file_is_invalid() {
     ] {
         std::fs::write(node.file(), &bad).expect("the lab's directory is writable");
         for words in [&["status"][..], &["status", "--json"]] {
-            let out = host.run(lab::node::kube_vip().args(words));
-            assert!(
-                out.status.code() == Some(3) && !out.stdout.is_empty() && out.stderr.is_empty(),
-                "{words:?}: {out:?}\n{bad}"
-            );
+            // The daemon only warns if it has read the file in time.
+            wait_until(&format!("{words:?} warns of the file"), secs(10), || {
+                let out = host.run(lab::node::kube_vip().args(words));
+                assert!(
+                    !out.stdout.is_empty() && out.stderr.is_empty(),
+                    "{words:?}: {out:?}\n{bad}"
+                );
+                out.status.code() == Some(3)
+            });
         }
         let CommandOutput { success: ok, stderr: error, .. } = node.run_command(&["reload"]);
         assert!(!ok && error.contains("n1.yaml:"), "what needs the file refuses it: {error}");
@@ -125,7 +151,9 @@ fn commands_work_while_the_configuration_file_is_invalid() {
     let by_socket = |words: &[&str]| {
         host.run(lab::node::kube_vip().args(words).args(["-c", "/run/kube-vip/n1.sock"]))
     };
-    assert_eq!(by_socket(&["status"]).status.code(), Some(3));
+    wait_until("it warns of the file", secs(10), || {
+        by_socket(&["status"]).status.code() == Some(3)
+    });
     assert!(node.stop(Signal::SIGTERM).success());
     let gone = by_socket(&["status"]);
     assert!(
@@ -164,29 +192,31 @@ fn each_process_may_do_only_its_own_part() {
 #[test]
 #[needs(Namespaces)]
 fn the_log_shows_what_happened_without_repetition() {
-    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.extra.clear());
-    let leader = cluster.wait_settled();
-    let leader_id = cluster.nodes[leader].id().to_owned();
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    holder.wait_for_log(&format!("now holding {VIP4}"), secs(10));
     for node in &cluster.nodes {
-        wait_until("the log names the leader", secs(10), || node.log().contains(&leader_id));
+        node.wait_for_log(&format!("{VIP4}: on {} (first-holder)", holder.id()), secs(10));
     }
-    wait_until("the holder's log names the VIP", secs(10), || {
-        cluster.nodes[leader].log().contains("10.99.0.100")
-    });
-    let lines =
-        |n: &Node| n.log().lines().filter(|l| !l.contains("DEBUG") && !l.contains("TRACE")).count();
-    let before: Vec<usize> = cluster.nodes.iter().map(lines).collect();
-    never_within("an undisturbed cluster chatters", secs(3), || {
-        cluster
-            .nodes
-            .iter()
-            .zip(&before)
-            .find(|(n, b)| lines(n) > **b + 10)
-            .map(|(n, _)| n.id().to_owned())
+
+    never_within("a line is repeated", secs(3), || {
+        cluster.nodes.iter().find_map(|node| find_repeated_line(&node.log()))
     });
     for node in &cluster.nodes {
         assert!(!node.log().contains("panicked"), "{}", node.log());
     }
+}
+
+/// Returns a message that the log has twice at the usual levels.
+fn find_repeated_line(log: &str) -> Option<String> {
+    let mut seen = std::collections::BTreeSet::new();
+    for line in log.lines().filter(|line| !line.contains(" DEBUG ")) {
+        let (_time, message) = line.split_once(' ')?;
+        if !seen.insert(message) {
+            return Some(message.to_owned());
+        }
+    }
+    None
 }
 
 /// Returns the scheduling policy of each thread of a process, starting with the first: 0 is the
@@ -208,7 +238,18 @@ fn policies(pid: i32) -> Vec<u32> {
 
 #[test]
 #[needs(Namespaces)]
-fn the_daemon_runs_in_real_time_if_the_machine_allows_it() {
+fn the_daemon_runs_without_real_time_priority_if_it_must() {
+    assert_priority_is_as_high_as_allowed();
+}
+
+/// The runner only allows real-time priority on a quiet machine.
+#[test]
+#[needs(Namespaces, Root)]
+fn timed_the_daemon_runs_in_real_time_if_the_machine_allows_it() {
+    assert_priority_is_as_high_as_allowed();
+}
+
+fn assert_priority_is_as_high_as_allowed() {
     let host = Lab::new().host("n1");
     let node = Node::start(&host, &NodeConfig::single(&host));
     wait_until("the VIP is held", secs(20), || node.has_vip());

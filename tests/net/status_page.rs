@@ -66,13 +66,13 @@ fn the_page_shows_the_status_and_nothing_else() {
     assert_eq!(get(&desk, &node, "/healthz"), ("200".to_owned(), "ok\n".to_owned()));
     assert!(get(&desk, &node, "/").1.ends_with("</script>\n"));
     assert_eq!(get(&desk, &node, "/../etc/passwd").0, "404");
-    // A request that never ends is neither buffered nor waited for.
-    let endless = http(
-        &desk,
-        page(&node),
-        &format!("GET / HTTP/1.1\r\nHost: n1\r\nCookie: {}", "x".repeat(20_000)),
-    );
-    assert!(endless.0.is_empty() || endless.0.contains(" 200 "), "{endless:?}");
+    // A request that never ends isn't buffered.
+    let address = page(&node);
+    let mut endless = desk.enter(|| TcpStream::connect(address)).expect("it listens");
+    write!(endless, "GET / HTTP/1.1\r\nHost: n1\r\nCookie: ").expect("it reads");
+    let cookie = vec![b'x'; 1 << 20];
+    let megabytes = (0..64).take_while(|_| endless.write_all(&cookie).is_ok()).count();
+    assert!(megabytes < 64, "it has read all of it");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_reload_starts_moves_and_ends_the_page() {
 }
 
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, Processor)]
 fn a_thousand_connections_to_the_page_disturb_nobody() {
     raise_fd_limit().expect("more descriptors");
     let (nodes, desk) = nodes(&Lab::new(), |_| {});
@@ -222,7 +222,7 @@ fn example_host(lab: &Lab, name: &str, number: u8) -> Host {
 
 // Without root, the nodes can't lock their memory, and the screenshot would warn of that.
 #[test]
-#[needs(Namespaces, Root, Program("chromedriver"), Program("chromium"))]
+#[needs(Namespaces, Root, Program("chromedriver"), Program("chromium"), Processor)]
 fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
     let lab = Lab::new();
     let desk = example_host(&lab, "desk", 50);
@@ -273,7 +273,7 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
 }
 
 #[test]
-#[needs(Namespaces, Root, NfTables, Program("chromedriver"), Program("chromium"))]
+#[needs(Namespaces, Root, NfTables, Program("chromedriver"), Program("chromium"), Processor)]
 fn a_browser_sees_a_drain() {
     let (nodes, desk) = nodes(&Lab::new(), |config| config.extra.push("spread: [443]".to_owned()));
     let _services: Vec<_> =

@@ -3,10 +3,11 @@
 //!
 //! `scripts/test systemd` runs it with a real systemd, including its system call filter and its user.
 
+use kube_vip_control::socket::query_node_status;
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::{children, proc_status};
-use lab::{Host, Lab, NodeConfig, Process, secs, wait_for, wait_until};
+use lab::{Host, Lab, NodeConfig, Process, secs, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -151,8 +152,14 @@ fn three_nodes_work_with_only_the_units_privileges() {
         );
         assert_eq!(proc_status(pid, "CapAmb"), "0000000000000000");
     }
-    let log = nodes[first].output();
-    assert!(!log.contains("at its deadline (Operation not permitted"), "{log}");
+    let socket = PathBuf::from(format!("/run/kube-vip/{}.sock", hosts[first].name()));
+    let status = query_node_status(&socket).expect("it runs");
+    assert_eq!(
+        status.vips[0].fence_armed,
+        lab::fence::has_nf_tables(),
+        "{}",
+        nodes[first].output()
+    );
 
     signal_both(&nodes[first], Signal::SIGTERM);
     assert!(nodes[first].wait_exit(secs(15)).success());
@@ -188,5 +195,5 @@ fn a_missing_capability_is_named() {
     let told = String::from_utf8_lossy(&out.stderr).into_owned();
     assert_eq!(out.status.code(), Some(77), "{told}");
     assert!(told.contains("CAP_NET_ADMIN"), "{told}");
-    wait_until("nothing was added", secs(1), || !host.has(VIP4));
+    assert!(!host.has(VIP4));
 }

@@ -1,9 +1,9 @@
 //! UDP through an address that moves: real DNS servers, and sessions that identify clients by the
 //! content of their packets.
 
-use crate::net::vip_health_checks::{answering_node, dnsmasq};
+use crate::net::vip_health_checks::{answering_node, ask_once, dnsmasq};
 use lab::net::VIP4;
-use lab::{Cluster, CommandOutput, Host, Lab, Process, secs, wait_until};
+use lab::{Cluster, CommandOutput, Host, Lab, Process, secs, wait_until, with_margin};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -38,11 +38,10 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
 
     servers[0].signal(Signal::SIGKILL);
     wait_until("it has ended", secs(10), || servers[0].exited().is_some());
-    assert_eq!(
-        seen(50),
-        BTreeSet::from([Some(hosts[1].ip4())]),
-        "each question has an answer at once"
-    );
+    for _ in 0..50 {
+        let answer = ask_once(&cluster, with_margin(secs(1)));
+        assert_eq!(answer, Some(hosts[1].ip4()), "no question needs to be repeated");
+    }
 
     let CommandOutput { success: moved, stdout: said, stderr: errors } =
         cluster.nodes[holder].run_command(&["handover"]);
@@ -51,7 +50,7 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
     wait_until("the next holder answers", secs(10), || {
         answering_node(&cluster) == Some(hosts[1].ip4())
     });
-    let balancer = cluster.nodes[other].wait_status().machine.balancers.remove(0);
+    let balancer = cluster.nodes[other].wait_balancer();
     assert!(
         balancer.open == 0 && balancer.accepted > 0,
         "each question was over with its answer: {balancer:?}"
@@ -127,7 +126,8 @@ fn sessions_survive_a_move_of_their_address() {
     let mut holder = cluster.wait_settled();
     let mut clients: Vec<Client> = (1..=12).map(|id| Client::new(&cluster.client, id)).collect();
     clients.iter_mut().for_each(Client::greet);
-    let used = cluster.nodes[holder].wait_status().machine.balancers[0]
+    let used = cluster.nodes[holder]
+        .wait_balancer()
         .backends
         .iter()
         .filter(|backend| backend.open > 0)

@@ -5,8 +5,8 @@ use super::secrets::keygen;
 use lab::net::VIP4;
 use lab::node::{binary, write_config};
 use lab::{
-    ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, Prober, STEADY, Users,
-    isolated_program, secs, wait_until,
+    ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, Prober, SHORT_LEASE,
+    Users, isolated_program, secs, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::ffi::{OsStr, OsString};
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A move that nobody has announced takes longer: the others wait for the lease of [`STEADY`].
+/// A move that nobody has announced takes longer: the others wait for the lease of [`SHORT_LEASE`].
 const LONGEST_GAP: Duration = Duration::from_secs(1);
 
 pub fn main(earlier: &str) -> ExitCode {
@@ -51,7 +51,7 @@ fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
     let (hosts, client) = (["n1", "n2", "n3"].map(|name| lab.host(name)), lab.host("client"));
     let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
     let text = format!(
-        "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\nlease: {STEADY}\nsecretFile: {}\n\
+        "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\nlease: {SHORT_LEASE}\nsecretFile: {}\n\
          loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
         keygen(&client, "secret").display(),
         backend.address(),

@@ -25,9 +25,14 @@ pub fn dnsmasq(host: &Host) -> Process {
 
 /// Returns the address of the node that answers a client of the VIP.
 pub fn answering_node(cluster: &Cluster) -> Option<Ipv4Addr> {
+    ask_once(cluster, Duration::from_millis(500))
+}
+
+/// Like [`answering_node`], and waits up to `limit` for the answer.
+pub fn ask_once(cluster: &Cluster, limit: Duration) -> Option<Ipv4Addr> {
     cluster.client.enter(|| {
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a free port");
-        socket.set_read_timeout(Some(Duration::from_millis(100))).expect("an option");
+        socket.set_read_timeout(Some(limit)).expect("an option");
         socket.connect((VIP4, 53)).and_then(|()| socket.send(QUESTION)).ok()?;
         let mut answer = [0; 512];
         let len = socket.recv(&mut answer).ok()?;
@@ -110,7 +115,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
 /// while.
 #[test]
 #[needs(Namespaces)]
-fn an_address_stays_while_all_dns_servers_are_slow() {
+fn timed_an_address_stays_while_all_dns_servers_are_slow() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         config.extra.push("healthCheck: {dns: server.lan, localhost: true}".into());
     });

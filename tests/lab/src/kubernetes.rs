@@ -116,7 +116,7 @@ impl Kubernetes {
     pub fn kubectl(&self, words: &str) -> Result<String, String> {
         let alive = self.servers.iter().position(|server| server.exited().is_none()).unwrap_or(0);
         let mut command = Command::new("kubectl");
-        command.args(["--kubeconfig", "/run/lab/super-admin.conf", "--request-timeout", "5s"]);
+        command.args(["--kubeconfig", "/run/lab/super-admin.conf", "--request-timeout", "30s"]);
         command
             .args(["--server", &format!("https://{}:6443", self.hosts[alive].ip4())])
             .args(words.split_whitespace());

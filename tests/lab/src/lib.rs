@@ -45,7 +45,7 @@ pub use browser::Browser;
 pub use dns::Dns;
 pub use namespaces::{Users, isolated_program};
 pub use net::{Host, Lab};
-pub use node::{Cluster, CommandOutput, Node, NodeConfig, STEADY};
+pub use node::{A_WHILE, Cluster, CommandOutput, LEASE, Node, NodeConfig, SHORT_LEASE};
 pub use observe::{ArpWatch, Capture, Prober};
 pub use process::Process;
 pub use runner::{Need, run_tests};
@@ -83,11 +83,25 @@ fn slowness() -> u32 {
     if text.is_empty() { 1 } else { text.parse().expect("KUBE_VIP_TEST_SLOW is a whole number") }
 }
 
-/// Polls `condition` until it returns a value, and returns that. Panics with `what`
-/// after `limit` (scaled by [`patient`]).
+/// Returns true if `$KUBE_VIP_TIMED_TESTS` promises a quiet machine that is fast enough. Only then may
+/// a verdict depend on how long something takes.
+pub fn is_timed_run() -> bool {
+    std::env::var_os("KUBE_VIP_TIMED_TESTS").is_some_and(|value| !value.is_empty())
+}
+
+/// Returns how long to wait for something that a quiet machine does within `limit`.
+pub fn with_margin(limit: Duration) -> Duration {
+    /// It costs no time unless a test fails.
+    const MARGIN: Duration = secs(60);
+
+    if is_timed_run() { patient(limit) } else { patient(limit) + MARGIN }
+}
+
+/// Polls `condition` until it returns a value, and returns that. Panics with `what` after `limit`,
+/// which [`with_margin`] extends.
 #[track_caller]
 pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
-    let limit = patient(limit);
+    let limit = with_margin(limit);
     let began = Instant::now();
     loop {
         let asked = Instant::now();

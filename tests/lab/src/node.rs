@@ -2,11 +2,13 @@
 
 use super::net::{VIP4, VIP6};
 use super::process::{alive, built_program, children};
-use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, sh, wait_for, wait_until};
+use super::{
+    Host, LAB_DIR, Lab, Process, is_timed_run, kubernetes, secs, sh, wait_for, wait_until,
+};
 use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket::query_status;
 use kube_vip_status::table::unwrap_lines;
-use kube_vip_status::{Cause, NodeStatus, Problem, RaftRole};
+use kube_vip_status::{BalancerStatus, Cause, NodeStatus, Problem, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
@@ -25,11 +27,13 @@ pub const RAFT_PORT: u16 = 10000;
 /// The secret that nodes have by default. Each test in namespaces gets this file.
 pub const SECRET_FILE: &str = "/run/lab-secret";
 
-/// The lease in most tests. It is shorter than the default one, so that they wait less.
-pub const STEADY: &str = "2s";
-/// For long tests that allow no move but their own. An overloaded machine stalls for a second now
-/// and then, and with [`STEADY`] a holder then has to give up its VIP.
-pub const LONG_LEASE: &str = "5s";
+/// The lease in most tests. A node may react 2.4 s late before that costs it a VIP.
+pub const LEASE: &str = "4s";
+/// The lease in tests about time, which have a quiet machine.
+pub const SHORT_LEASE: &str = "2s";
+/// How long to watch for a move that must not happen: longer than a holder could go on without votes,
+/// and than a failover with [`LEASE`].
+pub const A_WHILE: Duration = secs(8);
 
 /// Configuration of one node.
 #[derive(Clone, Debug)]
@@ -71,7 +75,7 @@ impl NodeConfig {
             vips: Vec::new(),
             own_file: false,
             witness: false,
-            lease: STEADY.to_owned(),
+            lease: LEASE.to_owned(),
             secret_file: Some(SECRET_FILE.into()),
             balancers: Vec::new(),
             extra: Vec::new(),
@@ -441,6 +445,14 @@ impl Node {
         wait_for(&format!("{} answers `status`", self.id()), secs(10), || self.status())
     }
 
+    /// Returns its first load balancer. A status lacks them if the forwarder has answered late.
+    #[track_caller]
+    pub fn wait_balancer(&self) -> BalancerStatus {
+        wait_for(&format!("{} shows its load balancers", self.id()), secs(10), || {
+            self.status()?.machine.balancers.into_iter().next()
+        })
+    }
+
     /// Returns the raft term from its status.
     #[track_caller]
     pub fn term(&self) -> u64 {
@@ -608,17 +620,22 @@ pub fn with_node(text: String, id: &str, host: &Host) -> String {
 }
 
 /// Panics unless all logs stand still for longer than a watch, a health check or a retry pauses.
+///
+/// The debug log mentions each late answer, so it only counts on a quiet machine.
 #[track_caller]
 pub fn assert_quiet(read_logs: impl Fn() -> Vec<String>) {
     const SETTLING_TIME: Duration = Duration::from_secs(30);
     const QUIET_TIME: Duration = Duration::from_secs(25);
 
-    let mut logs = read_logs();
+    let counts = |line: &&str| is_timed_run() || !line.contains(" DEBUG ");
+    let count_lines = || read_logs().concat().lines().filter(counts).count();
+
+    let mut lines = count_lines();
     let mut changed_at = std::time::Instant::now();
     wait_until("the nodes log nothing", SETTLING_TIME + QUIET_TIME, || {
-        let new = read_logs();
-        if new != logs {
-            logs = new;
+        let new_lines = count_lines();
+        if new_lines != lines {
+            lines = new_lines;
             changed_at = std::time::Instant::now();
         }
         changed_at.elapsed() > QUIET_TIME

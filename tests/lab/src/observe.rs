@@ -7,7 +7,7 @@ use super::packet::{
     ARP_REPLY, ARP_REQUEST, Arp, BROADCAST, NEIGHBOUR_ADVERTISEMENT, PacketSocket, icmp6_type,
     internet_checksum, solicitation, wait_readable,
 };
-use super::{Host, ms, wait_for};
+use super::{Host, ms, wait_for, with_margin};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -567,6 +567,7 @@ impl Capture {
     /// Waits until a frame with exactly these bytes has been captured.
     #[track_caller]
     pub fn wait_frame(&self, what: &str, bytes: &[u8], limit: Duration) -> Frame {
+        let limit = with_margin(limit);
         let end = Instant::now() + limit;
         loop {
             if let Some(frame) = self.frames().into_iter().find(|frame| frame.bytes == bytes) {

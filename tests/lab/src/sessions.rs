@@ -1,6 +1,6 @@
 //! A service that runs on every node, and clients that count their broken connections.
 
-use super::{Host, ms, secs};
+use super::{A_WHILE, Host, ms, secs, with_margin};
 use kube_vip_sys::netlink::{Netlink, Protocol, Request};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Read, Write};
@@ -123,10 +123,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Connects from the calling thread's namespace.
-    pub fn open_here(to: SocketAddr) -> std::io::Result<Self> {
+    /// Connects from the calling thread's namespace, and waits up to `limit` for that.
+    fn open_here(to: SocketAddr, limit: Duration) -> std::io::Result<Self> {
         let socket = crowd_socket(to, Type::STREAM)?;
-        socket.connect_timeout(&to.into(), secs(5))?;
+        socket.connect_timeout(&to.into(), limit)?;
         let stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(secs(20)))?;
         let mut session = Self { stream, node: 0 };
@@ -136,7 +136,7 @@ impl Session {
 
     pub fn open(host: &Host, to: impl Into<SocketAddr>) -> Option<Self> {
         let to = to.into();
-        host.enter(|| Self::open_here(to)).ok()
+        host.enter(|| Self::open_here(to, secs(5))).ok()
     }
 
     pub fn ask(&mut self) -> std::io::Result<u8> {
@@ -210,7 +210,8 @@ impl Client {
 
     fn run(&self) {
         while !self.is_over.load(SeqCst) {
-            match Session::open_here(self.to) {
+            // A connection may have to wait for a failover.
+            match Session::open_here(self.to, with_margin(A_WHILE)) {
                 Ok(session) => {
                     self.counts().opened += 1;
                     self.keep_asking(session);

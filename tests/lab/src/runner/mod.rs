@@ -23,9 +23,11 @@ pub use inventory::submit as register;
 pub use needs::Need;
 
 use crate::process::{path_with_sbin, this_program};
-use crate::{namespaces, patient, process, secs};
+use crate::{is_timed_run, namespaces, patient, process, secs};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use needs::{Lack, find_lack, users_for};
+use needs::{Lack, find_lack, lack_of_quiet, users_for};
+use nix::sys::resource::{Resource, setrlimit};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::process::{Command, ExitCode};
@@ -80,7 +82,7 @@ pub fn run_tests(longest: &[&str]) -> ExitCode {
     arguments.test_threads = arguments
         .test_threads
         .or(threads_from_environment.and_then(|threads| threads.parse().ok()))
-        .or(Some(turns::most_at_once()));
+        .or(Some(turns::count_places()));
 
     let trials = tests.into_iter().map(|test| test.to_trial(&arguments)).collect();
     let conclusion = libtest_mimic::run(&arguments, trials);
@@ -122,16 +124,22 @@ impl Test {
         self.path.split_once("::").map_or(self.path, |(_crate, name)| name)
     }
 
-    /// Returns true for a test about time, which needs a calm machine.
+    /// Returns true for a test about time, which needs a quiet machine.
     fn is_timed(&self) -> bool {
         self.path.contains("::timed_")
+    }
+
+    /// Returns what this machine lacks for it.
+    fn find_lack(&self) -> Option<Lack> {
+        let lack = find_lack(self.needs);
+        if self.is_timed() { lack.or_else(lack_of_quiet) } else { lack }
     }
 
     fn to_trial(&'static self, arguments: &Arguments) -> Trial {
         let is_demanded = arguments.ignored || arguments.include_ignored;
         let is_captured = !arguments.nocapture;
         let turn = turns::Turn::new(self);
-        let trial = Trial::ignorable_test(self.name(), move || match find_lack(self.needs) {
+        let trial = Trial::ignorable_test(self.name(), move || match self.find_lack() {
             None => turn.run(|| self.run_process(is_captured)),
             Some(lack) if is_demanded || !may_ignore(&lack) => {
                 Err(format!("this test needs {}: {}", lack.what, lack.remedy).into())
@@ -141,7 +149,7 @@ impl Test {
 
         // nextest takes the ignored tests from the list. A run shows no reason for a test with this flag.
         let needs_flag = arguments.list || arguments.ignored;
-        let is_ignored = needs_flag && find_lack(self.needs).is_some_and(|lack| may_ignore(&lack));
+        let is_ignored = needs_flag && self.find_lack().is_some_and(|lack| may_ignore(&lack));
         trial.with_ignored_flag(is_ignored)
     }
 
@@ -170,12 +178,22 @@ impl Test {
 
     fn run_body(&self) {
         if self.needs.contains(&Need::Namespaces) {
+            if !is_timed_run() {
+                forbid_real_time_priority();
+            }
             return namespaces::run_inside(TIME_LIMIT, self.body);
         }
 
         process::exit_after(patient(TIME_LIMIT));
         (self.body)();
     }
+}
+
+/// Debug nodes need much processor time. With real-time priority, those of a few tests would take all of it
+/// from the other tests, for seconds.
+fn forbid_real_time_priority() {
+    remove_capability_from_bounding_set(CapabilitySet::SYS_NICE).expect("root may do that");
+    setrlimit(Resource::RLIMIT_RTPRIO, 0, 0).expect("anybody may lower it");
 }
 
 /// Runs a command. If it fails, the error has all that it has printed.

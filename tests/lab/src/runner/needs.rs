@@ -21,6 +21,8 @@ pub enum Need {
     NoEmulator,
     /// The programs of a control plane, for [`crate::kubernetes::Kubernetes`].
     Kubernetes,
+    /// Much processor time, because it computes rather than waits. Fewer tests run beside it.
+    Processor,
     /// A program on the `PATH`, or a file with this absolute path.
     Program(&'static str),
 }
@@ -48,8 +50,19 @@ pub fn find_lack(needs: &[Need]) -> Option<Lack> {
         Need::NoEmulator => is_emulated().then(|| emulator_lacks("a machine without an emulator")),
         Need::Kubernetes => lack_of_nf_tables()
             .or_else(|| KUBERNETES_PROGRAMS.into_iter().find_map(lack_of_program)),
+        Need::Processor => None,
         Need::Program(name) => lack_of_program(name),
     })
+}
+
+/// Returns what this machine lacks for a test about time.
+pub fn lack_of_quiet() -> Option<Lack> {
+    if crate::is_timed_run() {
+        return None;
+    }
+
+    let remedy = "set KUBE_VIP_TIMED_TESTS=1 if it is fast and idle, as `.ci/run` does".to_owned();
+    Some(Lack { what: "a quiet machine".to_owned(), remedy, is_due_to_emulator: false })
 }
 
 /// Returns the users that a test with these needs has in its namespaces.
