@@ -17,7 +17,7 @@ jobs:
         steps: >-
           ${{ fromJSON(github.event_name == 'schedule'
           && '["oldest", "fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
-          || '["format shell rules samples", "clippy", "rustdoc", "dependencies", "build plans demo docs", "build tests"]') }}
+          || '["format shell rules samples", "clippy", "rustdoc", "dependencies", "check-armv7", "build plans demo docs", "build tests", "readme"]') }}
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the test of upgrades builds the latest release
@@ -32,3 +32,14 @@ jobs:
       - name: Let the cache read what root has built
         if: always()
         run: sudo chown -R "$USER" . ~/.cargo
+
+  # Plain `cargo test` on a real ARM processor. Without `CI`, tests that need root or a server are ignored.
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - run: sudo apt-get update && sudo apt-get install --yes nftables
+      - run: env -u CI cargo test --locked --no-fail-fast

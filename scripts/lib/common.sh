@@ -25,9 +25,10 @@ usage() {
 # cargo_value KEY: prints a value of the workspace from Cargo.toml.
 cargo_value() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" Cargo.toml; }
 
-have() { command -v "$1" >/dev/null 2>&1; }
+# have COMMAND|/PATH
+have() { [[ $1 == /* && -e $1 ]] || command -v "$1" >/dev/null 2>&1; }
 
-# need "COMMAND=PACKAGE PACKAGE…" …: for each missing command, installs its packages if run as root. Otherwise
+# need "COMMAND=PACKAGE PACKAGE…" …: for each missing command or file, installs its packages if run as root. Otherwise
 # lists them and exits.
 need() {
     PATH=$PATH:/usr/sbin:/sbin # a plain user's PATH on Debian has no sbin
