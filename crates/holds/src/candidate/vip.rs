@@ -368,3 +368,32 @@ impl Vip {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The keeper may remove a VIP although the candidate has never seen its quorum go.
+    #[test]
+    fn the_probation_begins_again_after_a_failed_hold_but_not_after_a_handover() {
+        let probation = Duration::from_secs(10);
+        let offer = Offer { fitness: Fitness::Fit, preference: 1, probation, ..Offer::default() };
+        let view = QuorumView { has_quorum: true, ..QuorumView::default() };
+        let start = Instant::default();
+
+        for (reason, may_displace) in [(Reason::NoQuorum, false), (Reason::Handover, true)] {
+            let mut vip = Vip { state: VipState::Added, offer: Some(offer), ..Vip::default() };
+            vip.update_probation(&view, start);
+            vip.start_release(reason);
+            vip.finish_release();
+
+            let mut is_standby = |now| {
+                vip.update_probation(&view, now);
+                let bid = vip.current_bid([10, 0, 0, 9].into(), false, now).expect("it is fit");
+                bid.stance == Stance::Standby
+            };
+            assert_eq!(is_standby(start + probation), may_displace, "wrong probation");
+            assert!(is_standby(start + probation * 2));
+        }
+    }
+}

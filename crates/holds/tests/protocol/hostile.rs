@@ -348,6 +348,21 @@ fn grants_that_are_never_returned_and_past_holders_are_limited() {
 }
 
 #[test]
+fn a_grant_that_has_outlasted_its_bid_is_passed_on_when_its_session_ends() {
+    let mut target = Target::new();
+    target.bid(0, Some(HOLDING));
+    target.bid(0, None);
+
+    // The node's next process has to wait, because the first one hasn't returned its grant.
+    target.greet(1, vec![(vip(0), HOLDING)]);
+    target.renew();
+    assert_eq!(target.grants, 1);
+
+    target.handle(VoterInput::Exited(RunId([0, 1])));
+    assert_eq!(target.grants, 2, "nobody gets the grant");
+}
+
+#[test]
 fn a_long_hello_is_limited() {
     let size = |count: u32| {
         let mut target = Target::new();

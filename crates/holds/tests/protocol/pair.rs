@@ -113,6 +113,27 @@ fn the_standby_takes_over_within_a_lease_and_one_and_a_half_heartbeats() {
     }
 }
 
+/// During a split, the standby gives way to the holder, or its writes get no answer. Either would
+/// keep it from writing the lock, if it remembered that after its partner has returned.
+#[test]
+fn an_earlier_split_does_not_delay_a_failover() {
+    for (seed, router_loss) in (0..10).flat_map(|seed| [(seed, 0), (seed, 100)]) {
+        let (mut world, holder, standby) = pair(seed);
+        world.cut_between(0, 1);
+        world.router.cables[standby].loss = [router_loss; 2];
+        world.run_for(200 * MS + seed * 50 * MS);
+
+        world.heal_network();
+        world.router.cables[standby].repair();
+        world.run_for(3 * SECOND);
+        assert_eq!(world.holder(FIRST), Some(holder));
+
+        world.cut_power(holder);
+        world.run_for(330 * MS);
+        assert_eq!(world.holder(FIRST), Some(standby), "too slow: seed {seed}");
+    }
+}
+
 #[test]
 fn one_lost_reply_does_not_restart_the_wait() {
     let (mut world, holder, standby) = pair(0);
@@ -176,6 +197,26 @@ fn of_two_nodes_that_start_in_a_split_one_gets_the_vip() {
     }
     world.run_for(SECOND);
     assert!(world.holder(FIRST).is_some(), "neither gives way");
+}
+
+/// The lock would be of no use to node 0, however many such VIPs it could serve.
+#[test]
+fn vips_that_need_the_partner_do_not_count_in_a_race_for_the_lock() {
+    let (mut world, ..) = pair(0);
+    for node in 0..2 {
+        world.cut_power(node);
+    }
+    world.set_offer(0, FIRST, None);
+    for number in 1..3 {
+        world.set_offer(0, vip(number), Some(Offer { needs_partner: true, ..FIT }));
+    }
+
+    world.cut_between(0, 1);
+    for node in 0..2 {
+        world.start(node);
+    }
+    world.run_for(SECOND);
+    assert_eq!(world.holder(FIRST), Some(1), "the wrong node gives way");
 }
 
 #[test]

@@ -1,9 +1,13 @@
 //! How long things take, and how much is sent. A message needs 0.25 ms, and a removal up to 2 ms.
 
 use crate::scene;
-use kube_vip_holds::{Fitness, Offer, Reason};
+use kube_vip_holds::{
+    Candidate, CandidateInput, CandidateOutput, Fitness, Instant, Members, Offer, Reason, RunId,
+    SessionId, VoterMessage,
+};
 use kube_vip_holds_simulator::trials::{FAILOVERS, MOVES};
-use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, vip};
+use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, members, name, timing, vip};
+use std::time::Duration;
 
 #[test]
 fn a_failover_needs_one_lease() {
@@ -86,4 +90,34 @@ fn moves_never_wait_for_a_disk() {
         world.run_for(105 * MS);
         assert_eq!(world.holder(FIRST), Some(handover as usize % 2), "too slow");
     }
+}
+
+#[test]
+fn the_voters_are_asked_for_a_new_lease_at_once() {
+    let mut candidate = Candidate::new(name(0), RunId([0, 0]), timing(250, true));
+    let start = Instant::default() + Duration::from_secs(10);
+    let welcome = VoterMessage::Welcome {
+        members: Members::default(),
+        session: SessionId(1),
+        grants: Vec::new(),
+        has_expired: false,
+    };
+    candidate.handle(CandidateInput::Members(members(0, 2, &[&[1]])), start);
+    candidate.handle(CandidateInput::Connected(name(1)), start);
+    candidate.handle(CandidateInput::Message(name(1), welcome), start);
+
+    // Returns the lease that a heartbeat asks for, if the input causes one.
+    let mut handle = |input, ms| {
+        while candidate.poll_output().is_some() {}
+        candidate.handle(input, start + Duration::from_millis(ms));
+        std::iter::from_fn(|| candidate.poll_output()).find_map(|output| match output {
+            CandidateOutput::Heartbeat { heartbeat, .. } => Some(heartbeat.lease),
+            _ => None,
+        })
+    };
+    assert_eq!(handle(CandidateInput::Timeout, 100), Some(Duration::from_millis(250)));
+    assert_eq!(handle(CandidateInput::Timeout, 102), None, "no heartbeat is due yet");
+
+    let longer = timing(5000, true);
+    assert_eq!(handle(CandidateInput::Timing(longer), 102), Some(longer.lease), "too slow");
 }
