@@ -464,6 +464,14 @@ mod tests {
     }
 
     #[test]
+    fn the_first_hold_is_no_failure_but_one_after_a_restart_is() {
+        let first = Arrival::default();
+        let after_restart = Arrival { from: Some(1.into()), ..Arrival::default() };
+        assert_eq!((first.code(), first.is_failure()), ("first-holder", false));
+        assert_eq!((after_restart.code(), after_restart.is_failure()), ("restart", true));
+    }
+
+    #[test]
     fn failures_count_until_a_hold_has_lasted() {
         let mut history = History::default();
         for (secs, reason) in [(100, Reason::Lost), (200, Reason::Cordoned), (300, Reason::Unable)]

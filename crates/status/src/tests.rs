@@ -1,5 +1,5 @@
 use super::*;
-use crate::explanation::{describe_no_holder, plan_drill};
+use crate::explanation::{describe_no_holder, describe_servers, plan_drill};
 use crate::history::{Arrival, Event, OutageCause};
 use crate::table::{Style, render_table, unwrap_lines};
 use kube_vip_common::digest::SettingsDigest;
@@ -334,6 +334,19 @@ fn finds_a_node_that_stopped_or_has_no_vote() {
 }
 
 #[test]
+fn two_of_three_listed_nodes_are_advised_to_become_a_pair() {
+    let mut status = NodeStatus { are_nodes_listed: true, ..healthy("abc") };
+    stop(&mut status, "c");
+    let advice = "c is already missing. If it stays away, remove it from `nodes` and reload";
+    assert!(text(&status).contains(advice), "{}", text(&status));
+
+    // Without d, three nodes would be left.
+    let mut status = NodeStatus { are_nodes_listed: true, ..healthy("abcd") };
+    stop(&mut status, "d");
+    assert!(text(&status).ends_with("d is already missing"), "{}", text(&status));
+}
+
+#[test]
 fn a_node_that_has_just_fallen_silent_is_no_help() {
     let mut status = healthy("abc");
     row(&mut status, "c").facts = None;
@@ -586,4 +599,17 @@ fn what_a_peer_says_can_neither_forge_a_line_nor_control_the_terminal() {
     let text = unwrap_lines(&render(&status));
     assert!(!text.contains('\x1b') && !text.contains("\nThis cluster"), "{text}");
     assert!(render_table(&judged(&status), Style::Colored).contains("\x1b[31mERROR"));
+}
+
+#[test]
+fn a_server_is_shown_with_its_share_and_its_state() {
+    let server = ServerStatus { node: id("a"), percent: 50, draining: false, reachable: true };
+    for (server, expected) in [
+        (server.clone(), "a (50 %)"),
+        (ServerStatus { draining: true, ..server.clone() }, "a (50 %, not ready)"),
+        (ServerStatus { draining: true, percent: 0, ..server.clone() }, "a (0 %, draining)"),
+        (ServerStatus { reachable: false, percent: 0, ..server }, "a (0 %, unreachable)"),
+    ] {
+        assert_eq!(describe_servers(&[server]), expected);
+    }
 }
