@@ -9,10 +9,11 @@ use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind};
 use kube_vip_sys::reactor;
 use smol::LocalExecutor;
 use smol::channel::Receiver;
-use smol::future::or;
+use smol::future::{or, poll_once, yield_now};
 use std::cell::RefCell;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -198,14 +199,37 @@ fn a_check_times_out() {
     socket.listen(0).expect("listen");
     let _filler = TcpStream::connect(silent).expect("this fills the accept queue");
     assert_eq!(probe(silent, &with_timeout(tcp())), bad("no answer within 60ms"));
+}
+
+/// A server that keeps the connection open may have said everything.
+#[test]
+fn a_check_that_times_out_judges_what_has_arrived() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("address");
+    let check = HealthCheck { timeout: Duration::from_millis(500), ..http(Some("ok")) };
+    let probe = HealthProbe::new(&check, address, &BackendTarget::Address(address));
+
+    // The probe doesn't run between its connect and the response, so the response is never late.
+    let outcome = reactor::block_on(async {
+        let mut running = pin!(probe.run_probe());
+        assert_eq!(poll_once(running.as_mut()).await, None);
+
+        let (mut stream, _) = listener.accept().expect("the probe has connected");
+        stream.write_all(b"HTTP/1.1 200 OK\r\n\r\no").expect("write");
+        yield_now().await; // lets the reactor see the response
+        running.await
+    });
+    assert_eq!(outcome.expect("epoll works"), bad("body lacks \"ok\""));
+}
+
+#[test]
+fn a_check_waits_for_what_it_needs_and_no_longer() {
     let half = server(|mut stream| {
         stream.write_all(b"HTTP/1.1 200 OK\r\n\r\no").expect("write");
         wait_for_close(stream);
     });
-    // A server that keeps the connection open may have said everything.
-    let patient = HealthCheck { timeout: Duration::from_millis(500), ..http(Some("ok")) };
-    assert_eq!(probe(half, &patient), bad("body lacks \"ok\""));
-    assert_eq!(probe(half, &with_timeout(http(None))), ProbeOutcome::Good, "the status was enough");
+    assert_eq!(probe(half, &http(None)), ProbeOutcome::Good, "the status was enough");
+
     let slow = server(|mut stream| {
         for byte in b"HTTP/1.1 200 OK\r\n\r\nok" {
             stream.write_all(&[*byte]).expect("write");
@@ -340,9 +364,9 @@ fn a_backend_goes_down_after_fall_and_comes_up_after_rise() {
         expect(&reports, true, "").await;
         set_status(503);
         expect(&reports, false, "status 503").await;
-        state.lock().expect("not poisoned").0 = 500;
-        expect(&reports, false, "status 500").await;
         assert!(state.lock().expect("not poisoned").1 >= 3, "fall");
+        set_status(500);
+        expect(&reports, false, "status 500").await;
         set_status(200);
         expect(&reports, true, "").await;
         assert!(state.lock().expect("not poisoned").1 >= 2, "rise");
@@ -354,9 +378,11 @@ fn removed_backends_are_not_checked_any_more() {
     with_checker(async |checker, reports| {
         let requests = Arc::new(AtomicUsize::new(0));
         let server_requests = requests.clone();
+        let (on_close, closed) = smol::channel::unbounded();
         let busy = server(move |stream| {
             server_requests.fetch_add(1, Ordering::SeqCst);
             wait_for_close(stream); // until the check is cancelled
+            let _ = on_close.try_send(());
         });
         let (quiet, _socket) = reserve_address();
         checker.check_backends(vec![
@@ -369,6 +395,14 @@ fn removed_backends_are_not_checked_any_more() {
         }
         checker.check_backends(vec![]);
         assert_eq!(checker.check_count(), 0);
+
+        // Left alone, the running check would only end after its timeout.
+        let timeout = async {
+            reactor::sleep(LONG / 2).await;
+            panic!("the running check goes on");
+        };
+        or(closed.recv(), timeout).await.expect("the server runs");
+
         reactor::sleep(Duration::from_millis(100)).await;
         assert_eq!(requests.load(Ordering::SeqCst), 1);
         assert!(reports.is_empty());

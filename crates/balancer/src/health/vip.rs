@@ -80,7 +80,9 @@ mod tests {
             reactor::block_on(probe.run_probe()).expect("epoll works")
         };
         assert_eq!(run_probe(), ProbeOutcome::Good);
-        drop(listener);
+
+        // Closing wouldn't do: a process that another test is just starting may share the socket.
+        socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("it listens");
         assert_eq!(run_probe(), ProbeOutcome::Refused("connect: Connection refused".into()));
     }
 }
