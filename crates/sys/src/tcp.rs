@@ -266,6 +266,11 @@ pub fn explain_bind_error(cause: &io::Error, port: u16, is_udp: bool) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::epoll::{PollInterest, wait_ready};
+
+    fn wait_until_readable(socket: &impl AsFd) {
+        wait_ready([Some((socket.as_fd(), PollInterest::Read))]).expect("poll");
+    }
 
     #[test]
     fn a_listener_has_an_address_and_a_state() {
@@ -287,10 +292,14 @@ mod tests {
         let client = std::net::TcpStream::connect(local_address(&listener).expect("address"))
             .expect("connect");
         let own = client.local_addr().expect("address");
+        wait_until_readable(&listener);
         let (server, peer) = accept(&listener).expect("accept");
         assert_eq!(peer, own);
         assert!(!is_closed(&server));
+
+        // The reset is late if a process that another test is just starting shares the socket.
         close_with_reset(client.into());
+        wait_until_readable(&server);
         assert_eq!(take_error(&server).and_then(|e| e.raw_os_error()), Some(libc::ECONNRESET));
         assert_eq!(
             recv(server.as_fd(), &mut [0; 8]).expect("the error is gone"),

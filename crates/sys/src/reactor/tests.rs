@@ -1,9 +1,10 @@
 use super::*;
 use smol::future::{or, poll_once, yield_now, zip};
 use smol::io::{AsyncReadExt, AsyncWriteExt};
+use socket2::{Domain, Socket, Type};
 use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
 
@@ -26,20 +27,34 @@ fn next_wakeup() -> Option<Instant> {
 
 #[test]
 fn sleeps_end_in_the_order_of_their_deadlines_and_never_early() {
-    let ended = RefCell::new(Vec::new());
-    let sleeper = |after: Duration| {
-        let deadline = clock::now() + after;
-        let ended = &ended;
-        async move {
-            sleep_until(deadline).await;
-            assert!(clock::now() >= deadline);
-            ended.borrow_mut().push(after);
+    /// Reports the deadline of its sleep when it is woken.
+    struct Sleeper(Instant, smol::channel::Sender<Instant>);
+    impl std::task::Wake for Sleeper {
+        fn wake(self: Arc<Self>) {
+            self.1.try_send(self.0).expect("the test waits");
         }
-    };
-    // Far enough apart that a delay doesn't end two at once.
-    let [a, b, c, d] = [200, 50, 0, 120].map(|n| sleeper(MS * n));
-    run(zip(zip(a, b), zip(c, d)));
-    assert_eq!(ended.take(), [0, 50, 120, 200].map(|n| MS * n));
+    }
+
+    let (sender, woken) = smol::channel::unbounded();
+    let start = clock::now();
+    let mut sleeps = Vec::new();
+    for deadline in [200, 50, 0, 120].map(|n| start + MS * n) {
+        let mut sleep = Box::pin(sleep_until(deadline));
+        let waker = Waker::from(Arc::new(Sleeper(deadline, sender.clone())));
+        // On a slow machine, any of the deadlines may have passed already.
+        if sleep.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
+            assert!(clock::now() >= deadline);
+        } else {
+            sleeps.push((deadline, sleep));
+        }
+    }
+
+    sleeps.sort_by_key(|(deadline, _)| *deadline);
+    for (deadline, sleep) in sleeps {
+        assert_eq!(run(woken.recv()), Ok(deadline));
+        assert!(clock::now() >= deadline);
+        assert_eq!(run(poll_once(sleep)), Some(()));
+    }
     assert_eq!(next_wakeup(), None);
 }
 
@@ -47,9 +62,12 @@ fn sleeps_end_in_the_order_of_their_deadlines_and_never_early() {
 fn a_dropped_sleep_leaves_no_timer_behind_and_does_not_affect_a_later_one() {
     run(async {
         {
-            let mut early = pin!(sleep(MS * 3));
-            assert!(poll_once(early.as_mut()).await.is_none());
+            let mut long = pin!(sleep(Duration::from_secs(3600)));
+            assert!(poll_once(long.as_mut()).await.is_none());
             assert!(next_wakeup().is_some());
+
+            let mut early = pin!(sleep(MS * 3));
+            poll_once(early.as_mut()).await;
             sleep(MS).await; // sets the timerfd
         }
         assert_eq!(next_wakeup(), None);
@@ -108,7 +126,11 @@ fn the_end_of_a_stream_is_detected_with_the_last_data_and_after_a_short_read() {
 
 #[test]
 fn a_refused_connect_completes_with_its_error() {
-    let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a free port");
+    // This socket never listens, and keeps other tests from getting the port.
+    let bound = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    bound.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
+    let port = bound.local_addr().expect("an address").as_socket().expect("IPv4");
+
     let socket = crate::tcp::connect(port);
     let error = match socket {
         Err(e) => e,
