@@ -476,6 +476,39 @@ mod tests {
         }
     }
 
+    /// Sends the whole request before the server, which shares this thread, can accept the client.
+    /// So the server's timeout never expires. The future returns the reply.
+    fn ask(path: &Path, request: &ControlRequest) -> impl Future<Output = Option<Reply>> + use<> {
+        let mut stream = UnixStream::connect(path).expect("it listens");
+        stream.write_all(&protocol::encode_message(request)).expect("there is room");
+        stream.shutdown(Shutdown::Write).expect("it is connected");
+
+        let stream = AsyncFd::new(stream).expect("registered");
+        async move {
+            let mut reply = Vec::new();
+            let timeout = async {
+                reactor::sleep(Duration::from_secs(60)).await;
+                panic!("no reply");
+            };
+            (&stream).read_to_end(&mut reply).or(timeout).await.expect("a reply");
+            protocol::decode_message(&reply)
+        }
+    }
+
+    /// Starts a server that sends `reply` to one client, and has no timeout. Returns its path.
+    fn serve_once(name: &str, reply: &Reply) -> PathBuf {
+        let file = format!("kube-vip-{name}-{}.sock", std::process::id());
+        let path = std::env::temp_dir().join(file);
+        let socket = bind(&path).expect("a socket in the temporary directory");
+        let bytes = protocol::encode_message(reply);
+        std::thread::spawn(move || {
+            let (mut stream, _) = socket.listener.accept()?;
+            stream.read_to_end(&mut Vec::new())?;
+            stream.write_all(&bytes)
+        });
+        path
+    }
+
     #[test]
     fn slow_commands_and_silent_clients_do_not_block_others() {
         let path =
@@ -491,32 +524,41 @@ mod tests {
         }
         let talk = executor.run(async {
             let silent = UnixStream::connect(&path).expect("it listens");
-            let other = path.clone();
-            let move_it = ControlCommand::Handover { vip: None, to: Some(2.into()) };
-            let result = smol::unblock(move || send_command(&other, move_it));
-            assert_eq!(
-                begins.recv().await,
-                Ok(ControlCommand::Handover { vip: None, to: Some(2.into()) })
-            );
-            let other = path.clone();
-            let shown = smol::unblock(move || query_status(&other, OutputFormat::Table)).await;
-            assert!(shown.is_ok_and(|status| status.text.contains("1 (here)")));
-            ends.send(Reply::refused("no node is ready")).await.expect("the command waits for it");
-            assert_eq!(result.await, Err(Refusal::new("no node is ready").into()));
-            let other = path.clone();
-            let cordoned = smol::unblock(move || {
-                send_command(&other, ControlCommand::Cordon { node: None, force: false })
-            });
-            assert_eq!(
-                begins.recv().await,
-                Ok(ControlCommand::Cordon { node: None, force: false })
-            );
-            ends.send(Reply::Done("cordoned".to_string())).await.expect("the command waits for it");
-            assert_eq!(cordoned.await, Ok("cordoned".to_string()));
+            let handover = ControlCommand::Handover { vip: None, to: Some(2.into()) };
+            let moved = ask(&path, &ControlRequest::Command(handover.clone()));
+            assert_eq!(begins.recv().await, Ok(handover));
+
+            let shown = ask(&path, &ControlRequest::Status(OutputFormat::Table)).await;
+            let Some(Reply::Status(status)) = shown else { panic!("no status: {shown:?}") };
+            assert!(status.text.contains("1 (here)"));
+
+            let refusal = Reply::refused("no node is ready");
+            ends.send(refusal.clone()).await.expect("the command waits for it");
+            assert_eq!(moved.await, Some(refusal));
+
+            let cordon = ControlCommand::Cordon { node: None, force: false };
+            let cordoned = ask(&path, &ControlRequest::Command(cordon.clone()));
+            assert_eq!(begins.recv().await, Ok(cordon));
+            let done = Reply::Done("cordoned".to_string());
+            ends.send(done.clone()).await.expect("the command waits for it");
+            assert_eq!(cordoned.await, Some(done));
             drop(silent);
         });
         reactor::block_on(talk).expect("a reactor");
         std::fs::remove_file(&path).expect("removed");
+    }
+
+    #[test]
+    fn a_command_returns_what_was_done_or_the_refusal() {
+        for (name, reply, expected) in [
+            ("done", Reply::Done("drained".into()), Ok("drained".to_string())),
+            ("refused", Reply::refused("no"), Err(Refusal::new("no").into())),
+        ] {
+            let path = serve_once(name, &reply);
+            let result = send_command(&path, ControlCommand::Drain);
+            remove(&path);
+            assert_eq!(result, expected);
+        }
     }
 
     #[test]
@@ -568,14 +610,7 @@ mod tests {
         let vips = vec![VipStatus::new([10, 0, 0, 9].into()); 10_000];
         let status = NodeStatus { vips, ..NodeStatus::default() };
         let answer = render(&status, OutputFormat::Json).expect("JSON");
-        let bytes = protocol::encode_message(&Reply::Status(answer.clone()));
-        let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));
-        let socket = bind(&path).expect("a socket in the temporary directory");
-        std::thread::spawn(move || {
-            let (mut stream, _) = socket.listener.accept()?;
-            stream.read_to_end(&mut Vec::new())?;
-            stream.write_all(&bytes)
-        });
+        let path = serve_once("large", &Reply::Status(answer.clone()));
         let received = query_status(&path, OutputFormat::Json);
         remove(&path);
         assert!(received == Ok(answer));
