@@ -228,7 +228,8 @@ mod tests {
     #[test]
     fn members_may_differ_if_both_nodes_have_a_log() {
         let other = hello("b", &["a", "b", "c", "d"], "a");
-        assert!(check(&other, "10.0.0.2", true).is_err());
+        let why = check(&other, "10.0.0.2", true).unwrap_err();
+        assert!(why.contains("different nodes"), "{why}");
         assert_eq!(check(&other, "10.0.0.2", false), Ok(()));
     }
 

@@ -20,9 +20,12 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// So long that no connection times out on a busy machine.
-const LEASE: Duration = Duration::from_secs(3);
-const LONG: Duration = Duration::from_secs(20);
+/// For something that must happen.
+const LONG: Duration = Duration::from_secs(60);
+/// Longer than any wait, so that no timeout of a node disturbs a test, or helps it.
+const LEASE: Duration = Duration::from_secs(120);
+/// The timeout of something that must time out.
+const SHORT: Duration = Duration::from_millis(30);
 
 type Job = Box<dyn FnOnce(&Rc<PeerNetwork>) + Send>;
 
@@ -35,6 +38,10 @@ struct Node {
 
 impl Node {
     fn start(me: &'static str, members: &[(&'static str, IpAddr)]) -> Self {
+        Self::with_lease(me, members, LEASE)
+    }
+
+    fn with_lease(me: &'static str, members: &[(&'static str, IpAddr)], lease: Duration) -> Self {
         let (jobs, todo) = smol::channel::unbounded::<Job>();
         let (events, heard) = mpsc::channel();
         let members = members.to_vec();
@@ -42,7 +49,7 @@ impl Node {
             let executor = Rc::new(LocalExecutor::new());
             let _entered = enter_env(real_env(executor.clone()));
             let run = RunId([kube_vip_sys::runtime::random_u64(), 0]);
-            let settings = PeerNetworkSettings { run, ..spec(me, &members, LEASE) };
+            let settings = PeerNetworkSettings { run, ..spec(me, &members, lease) };
             let own = members.iter().find(|(name, _)| *name == me).expect("it is a member");
             let listens = events.clone();
             let recorder = Recorder::new(false, move |what| drop(events.send(what)));
@@ -95,8 +102,7 @@ fn talk(one: (&'static str, &Node), other: (&'static str, &Node)) {
         let (end, wanted) = (std::time::Instant::now() + LONG, format!("{name} note {number}"));
         loop {
             from.send_note(to_name, number);
-            if std::iter::from_fn(|| to.heard.recv_timeout(LEASE / 100).ok())
-                .any(|event| event == wanted)
+            if std::iter::from_fn(|| to.heard.recv_timeout(SHORT).ok()).any(|event| event == wanted)
             {
                 break;
             }
@@ -152,18 +158,25 @@ fn messages_requests_and_notices_arrive() {
     one.wait_for_event("b ack 1 by Datagram");
 
     let (events, told) = mpsc::channel();
-    for (to, answers) in [("b", false), ("b", true), ("c", true)] {
+    // `GetReport` gets no answer. The first one is still open when the other requests have ended.
+    for (to, request, timeout) in [
+        ("b", PeerRequest::GetReport, LEASE),
+        ("b", PeerRequest::GetReport, SHORT),
+        ("b", PeerRequest::AwaitSlots(1), LEASE),
+        ("c", PeerRequest::AwaitSlots(1), LEASE),
+    ] {
         let events = events.clone();
         one.run(move |links| {
-            let request = if answers { PeerRequest::AwaitSlots(1) } else { PeerRequest::GetReport };
-            let asked = links.ask(&id(to), request, Duration::from_secs(2));
+            let asked = links.ask(&id(to), request, timeout);
             kube_vip_sys::runtime::spawn(
                 async move { events.send(format!("{to} {:?}", asked.await)) },
             );
         });
     }
-    let told: Vec<String> = (0..3).map(|_| told.recv_timeout(LONG).expect("an answer")).collect();
-    assert_eq!(told, ["c Err(NotConnected)", "b Ok(Done)", "b Err(TimedOut(2s))"]);
+    let mut told: Vec<String> =
+        (0..3).map(|_| told.recv_timeout(LONG).expect("an answer")).collect();
+    told.sort();
+    assert_eq!(told, ["b Err(TimedOut(30ms))", "b Ok(Done)", "c Err(NotConnected)"]);
 
     let secret = ExitSecret([1; 32]);
     let socket = UdpSocket::bind((b, 0)).expect("a node address");
@@ -197,9 +210,27 @@ fn idle_connections_of_strangers_do_not_block_peers() {
     for from in [b, stranger].repeat(100) {
         held.push(dial(from, a));
     }
+
+    // Call by hand. A real node would also be reached by the connection that `a` opens itself.
+    let mut peer = dial(b, a);
+    peer.write_all(&greeting(&spec("b", &members, LEASE), "a")).expect("sent");
+    one.wait_for_event("b connected");
+    drop(peer);
+
     let other = Node::start("b", &members);
     talk(("a", &one), ("b", &other));
+
+    drop(one);
     for stream in held {
+        assert!(start_without_secret().starts_with(&read_all(stream)), "it gets nothing else");
+    }
+}
+
+#[test]
+fn a_connection_without_a_greeting_is_closed() {
+    let [a, b, stranger] = addresses();
+    let _one = Node::with_lease("a", &[("a", a), ("b", b)], Duration::from_millis(250));
+    for stream in [dial(b, a), dial(stranger, a)] {
         assert!(start_without_secret().starts_with(&read_all(stream)), "it gets nothing else");
     }
 }
