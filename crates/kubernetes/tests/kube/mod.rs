@@ -14,7 +14,8 @@ use smol::LocalExecutor;
 use std::rc::Rc;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
+const FOR_EVER: Duration = Duration::from_secs(3600);
 
 fn run<F: Future + 'static>(future: F) -> F::Output {
     let executor = Rc::new(LocalExecutor::new());
@@ -35,7 +36,7 @@ fn expired_tokens_are_read_again_and_incomplete_responses_are_errors() {
     let server = Server::start("token", |request: &ReceivedRequest| {
         match (request.what.as_str(), request.token.as_str()) {
             ("GET /breaks", _) => Reply::Incomplete,
-            ("GET /silent", _) => Reply::Delayed(Duration::from_secs(2)),
+            ("GET /silent", _) => Reply::Delayed(FOR_EVER),
             (_, "second") => json_reply("{}"),
             _ => Reply::Json(401, r#"{"message": "Unauthorized"}"#.into()),
         }
@@ -52,7 +53,9 @@ fn expired_tokens_are_read_again_and_incomplete_responses_are_errors() {
                 .expect("an answer")
                 .is_success()
         );
-        assert!(client.send_request(&ApiRequest::get("/breaks"), LIMIT).await.is_err());
+        let request = ApiRequest::get("/breaks");
+        let broken = runtime::timeout(LIMIT, client.send_request(&request, FOR_EVER));
+        assert!(broken.await.expect("the end of the connection is noticed").is_err());
         let silent = client
             .send_request(&ApiRequest::get("/silent"), Duration::from_millis(300))
             .await

@@ -7,14 +7,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// A request: `GET /path`, the token and the body.
+/// A request: `GET /path`, the token, the body, and when it has arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedRequest {
     pub what: String,
     pub token: String,
     pub body: String,
+    pub arrived_at: Instant,
 }
 
 /// How to reply to a request.
@@ -156,5 +157,6 @@ fn read(stream: &mut impl BufRead) -> Option<ReceivedRequest> {
         what,
         token: named("Authorization").trim_start_matches("Bearer ").to_owned(),
         body: String::from_utf8(body).ok()?,
+        arrived_at: Instant::now(),
     })
 }

@@ -7,9 +7,13 @@ use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 const COUNT: usize = 150;
+/// The controller writes a status again if its watch hasn't shown the write for so long, which may
+/// happen on a slow machine.
+const REWRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts a server with Services that have no VIP yet. `can_patch`: clients may patch their
 /// status, and not only replace it.
@@ -93,9 +97,15 @@ fn allocate(server: &Server) -> usize {
 fn many_new_services_get_an_address_each_with_one_write() {
     let server = start_server("many-services", true);
     assert_eq!(allocate(&server), COUNT);
-    let lines = server.request_lines();
-    let writes = lines.iter().filter(|line| line.starts_with("PATCH"));
-    assert_eq!(writes.count(), COUNT);
+
+    let requests = server.requests.lock().expect("whole").clone();
+    let mut written_at = BTreeMap::new();
+    for write in requests.iter().filter(|request| request.what.starts_with("PATCH")) {
+        if let Some(earlier) = written_at.insert(&write.what, write.arrived_at) {
+            assert!(write.arrived_at - earlier >= REWRITE_INTERVAL, "twice: {}", write.what);
+        }
+    }
+    assert_eq!(written_at.len(), COUNT);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A watch notices that it gets no news, and pauses between its requests.
 
 use super::server::{ReceivedRequest, Reply, Server};
-use super::{client, json_reply, run};
+use super::{FOR_EVER, client, json_reply, run};
 use kube_vip_kubernetes::api::{Collection, ObjectEvent};
 use kube_vip_sys::runtime::{self, Notify};
 use serde_json::Value;
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 const EMPTY_LIST: &str = r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#;
 const EXPIRED: &str = r#"{"type": "ERROR", "object": {"code": 410, "message": "too old"}}"#;
 const CHANGE: &str = r#"{"type": "ADDED", "object": {"metadata": {"resourceVersion": "2"}}}"#;
-const FOR_EVER: Duration = Duration::from_secs(3600);
 
 fn is_watch(request: &ReceivedRequest) -> bool {
     request.what.contains("watch=true")

@@ -27,11 +27,11 @@ fn no_fault_causes_split_brain() {
         held += share / hours() as f64;
     }
     println!(
-        "{} h without split brain; there was one for {:.1} % of the time",
+        "{} h without split brain; there was a holder for {:.1} % of the time",
         hours(),
         held * 100.0
     );
-    assert!(held > 0.5, "and mostly there is one: {held}");
+    assert!(held > 0.5, "there is a holder for too little of the time: {held}");
 }
 
 #[test]
