@@ -252,7 +252,14 @@ mod tests {
                 let waker = waker.clone();
                 std::thread::spawn(move || waker.notify())
             };
-            let n = epoll.wait(Some(Duration::from_secs(20))).expect("wait");
+
+            // A wait also ends without events if this process was stopped and continued.
+            let limit = Duration::from_secs(60);
+            let started_at = std::time::Instant::now();
+            let mut n = 0;
+            while n == 0 && started_at.elapsed() < limit {
+                n = epoll.wait(Some(limit)).expect("wait");
+            }
             assert_eq!(
                 (n, epoll.event(0).token),
                 (1, 7),
