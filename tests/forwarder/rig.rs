@@ -276,6 +276,7 @@ pub fn read_out(s: &mut TcpStream) -> (Vec<u8>, Result<(), ErrorKind>) {
         match s.read(&mut buf) {
             Ok(0) => return (all, Ok(())),
             Ok(n) => all.extend_from_slice(&buf[..n]),
+            Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(e) => return (all, Err(e.kind())),
         }
     }

@@ -9,8 +9,8 @@ use kube_vip_keeper::{
 };
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_sys::clock::{self, Instant};
-use kube_vip_sys::reactor;
-use lab::{secs, with_margin};
+use kube_vip_sys::{host, reactor};
+use lab::{is_timed_run, secs, wait_until, with_margin};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
@@ -322,14 +322,20 @@ impl KeeperProcess {
 
     pub fn expect_removed_at(&mut self, at: IpAddr, why: RemovalReason) -> Duration {
         self.stop_renewing(at);
-        match self.expect_at(
-            at,
-            "the end",
-            |r| matches!(r, KeeperReport::Removed { why: w, .. } if *w == why),
-        ) {
-            KeeperReport::Removed { took, .. } => took,
-            _ => unreachable!(),
+        // If the keeper is very late at a deadline, the daemon's side reports the end before it.
+        let may_be_late = why == RemovalReason::Deadline && !is_timed_run();
+        let is_late = |reason| may_be_late && reason == RemovalReason::KeeperUnresponsive;
+        let report = self.expect_at(at, "the end", |report| {
+            matches!(*report, KeeperReport::Removed { why: reason, .. } if reason == why || is_late(reason))
+        });
+
+        let KeeperReport::Removed { why: reason, took, .. } = report else { unreachable!() };
+        if is_late(reason) {
+            wait_until("the late keeper removes the VIP", secs(10), || {
+                !host::list_addresses().contains(&at)
+            });
         }
+        took
     }
 
     /// Releases the hold and waits until the address has been removed.

@@ -109,9 +109,9 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
 
     checked.remove(1).kill(&hosts[1]);
     node.wait_for_log(&format!("backend {address} is down"), secs(20));
-    let down = wait_state(&node, address, BackendState::Down);
-    assert_eq!(down.why.as_deref(), Some("connect: Connection refused"));
-    let failed = down.failed;
+    // Until the check fails, the reason is that of a client's connection.
+    node.wait_status_says("is down: connect: Connection refused");
+    let failed = wait_state(&node, address, BackendState::Down).failed;
     assert!(failed > 0, "no client was sent to the dead backend");
     assert_eq!(visits(&client, 20), seen(&[("b1", 10), ("b3", 10)]));
     assert_eq!(
@@ -119,8 +119,6 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
         failed,
         "no client's connect was spent on it"
     );
-
-    node.wait_status_says("is down: connect: Connection refused");
 
     backends.push(Backend::start(&hosts[1], 80, Kind::Name));
     checked.push(Backend::start(&hosts[1], 81, Kind::Name));

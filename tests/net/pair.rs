@@ -186,6 +186,9 @@ fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
     pair.wait_holder(standby);
     Prober::start(&pair.router, pair.cluster.vip).wait_answer(PATIENCE);
     pair.wait_status(standby, "or the router fails, nobody has");
+    wait_until("the partner counts as absent", PATIENCE, || {
+        !pair.node(standby).wait_status().quorum
+    });
     let CommandOutput { success: has_worked, stderr: why, .. } =
         pair.node(standby).run_command(&["handover"]);
     assert!(!has_worked && why.contains("2 are needed"), "{why}");

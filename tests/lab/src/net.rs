@@ -254,6 +254,10 @@ impl Host {
 
     /// Returns true if the kernel has `ip` on eth0. This doesn't rely on any daemon.
     pub fn has(&self, ip: impl Into<IpAddr>) -> bool {
+        let has_power = std::path::Path::new("/run/netns").join(self.name()).exists();
+        if !has_power {
+            return false;
+        }
         let ip = ip.into();
         let is_wanted = |address: SockaddrStorage| match ip {
             IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|found| found.ip() == ip),
