@@ -66,13 +66,12 @@ fn the_page_shows_the_status_and_nothing_else() {
     assert_eq!(get(&desk, &node, "/healthz"), ("200".to_owned(), "ok\n".to_owned()));
     assert!(get(&desk, &node, "/").1.ends_with("</script>\n"));
     assert_eq!(get(&desk, &node, "/../etc/passwd").0, "404");
-    // A request that never ends isn't buffered.
-    let address = page(&node);
-    let mut endless = desk.enter(|| TcpStream::connect(address)).expect("it listens");
-    write!(endless, "GET / HTTP/1.1\r\nHost: n1\r\nCookie: ").expect("it reads");
-    let cookie = vec![b'x'; 1 << 20];
-    let megabytes = (0..64).take_while(|_| endless.write_all(&cookie).is_ok()).count();
-    assert!(megabytes < 64, "it has read all of it");
+
+    // A request that never ends is neither buffered nor waited for: it is answered at the limit.
+    let mut endless = String::from("GET / HTTP/1.1\r\nHost: n1\r\nCookie: ");
+    endless += &"x".repeat((16 << 10) - endless.len());
+    let (status_line, _) = http(&desk, page(&node), &endless);
+    assert!(status_line.contains(" 200 "), "{status_line:?}");
 }
 
 #[test]
