@@ -24,13 +24,13 @@ pub struct HolderAlarm {
     stuck: bool,
     /// What would happen if a machine failed.
     redundancy: Option<Redundancy>,
-    /// When `redundancy` last changed, in seconds since 1970.
+    /// When `redundancy` last changed, in seconds on the monotonic clock.
     redundancy_since: u64,
     /// The last redundancy in the log. Initially, nothing is wrong.
     logged_redundancy: Option<Redundancy>,
 }
 
-/// A time in which this node knows no holder of a VIP. Times are in seconds since 1970.
+/// A time in which this node knows no holder of a VIP. Times are in seconds on the monotonic clock.
 #[derive(Debug)]
 struct Vacancy {
     since: u64,
@@ -40,8 +40,9 @@ struct Vacancy {
 }
 
 impl HolderAlarm {
-    /// Returns the new messages for the log.
-    pub fn update(&mut self, status: &NodeStatus) -> Vec<(Level, String)> {
+    /// Returns the new messages for the log. `now` is in seconds on a monotonic clock, because the
+    /// date may jump.
+    pub fn update(&mut self, status: &NodeStatus, now: u64) -> Vec<(Level, String)> {
         let mut messages = Vec::new();
         if status.stuck && !self.stuck {
             let problem = Problem::NoLeader.describe(&status.id);
@@ -49,13 +50,13 @@ impl HolderAlarm {
         }
         self.stuck = status.stuck;
 
-        if let Some(message) = self.update_redundancy(status) {
+        if let Some(message) = self.update_redundancy(status, now) {
             messages.push(message);
         }
         for vip in &status.vips {
             let message = match &vip.holder {
-                Some(holder) => self.end_vacancy(status, vip, holder),
-                None => self.update_vacancy(status, vip),
+                Some(holder) => self.end_vacancy(vip, holder, now),
+                None => self.update_vacancy(status, vip, now),
             };
             if let Some(message) = message {
                 messages.push(message);
@@ -74,9 +75,9 @@ impl HolderAlarm {
     /// Records that a VIP has a holder. Returns a message if the lack of one was logged.
     fn end_vacancy(
         &mut self,
-        status: &NodeStatus,
         vip: &VipStatus,
         holder: &NodeId,
+        now: u64,
     ) -> Option<(Level, String)> {
         let vacancy = self.without_holder.remove(&vip.address)?;
         let was_logged = vacancy.logged_state.is_some();
@@ -84,7 +85,7 @@ impl HolderAlarm {
             return None;
         }
 
-        let duration = format_elapsed(status.at.saturating_sub(vacancy.since) * 1000);
+        let duration = format_elapsed(now.saturating_sub(vacancy.since) * 1000);
         // The text doesn't claim an outage, because the VIP may have had a holder all along.
         let text = format!(
             "{} is on {holder}. For {duration}, this node didn't know who had it",
@@ -94,33 +95,33 @@ impl HolderAlarm {
     }
 
     /// Records that no holder of a VIP is known. Returns a message once that state has lasted.
-    fn update_vacancy(&mut self, status: &NodeStatus, vip: &VipStatus) -> Option<(Level, String)> {
+    fn update_vacancy(
+        &mut self,
+        status: &NodeStatus,
+        vip: &VipStatus,
+        now: u64,
+    ) -> Option<(Level, String)> {
         // Stay silent if this node is excluded from the cluster: it has already logged why. An
         // exclusion doesn't affect a VIP whose holder a Lease chooses.
         if vip.lease.is_none() && explain_exclusion(status).is_some() {
             return None;
         }
 
-        let new = Vacancy {
-            since: status.at,
-            state: vip.state,
-            state_since: status.at,
-            logged_state: None,
-        };
+        let new = Vacancy { since: now, state: vip.state, state_since: now, logged_state: None };
         let vacancy = self.without_holder.entry(vip.address).or_insert(new);
         if vacancy.state != vip.state {
             vacancy.state = vip.state;
-            vacancy.state_since = status.at;
+            vacancy.state_since = now;
         }
 
         // Measure from the last change of the VIP's state, or from `nobody_since` if that is later.
         // `nobody_since` restarts when this node regains its quorum, because the node then needs a
         // moment to hear of the holder.
-        let since = match vip.nobody_since {
-            Some(nobody_since) => nobody_since.max(vacancy.state_since),
-            None => vacancy.state_since,
-        };
-        let has_lasted = status.at >= since + SETTLING_SECS;
+        let mut duration = now.saturating_sub(vacancy.state_since);
+        if let Some(nobody_since) = vip.nobody_since {
+            duration = duration.min(status.at.saturating_sub(nobody_since));
+        }
+        let has_lasted = duration >= SETTLING_SECS;
         if !has_lasted || vacancy.logged_state == Some(vip.state) {
             return None;
         }
@@ -131,14 +132,14 @@ impl HolderAlarm {
 
     /// Returns a log message once a changed redundancy has lasted for [`REDUNDANCY_DELAY_SECS`].
     /// The delay keeps the restart of another node out of the log.
-    fn update_redundancy(&mut self, status: &NodeStatus) -> Option<(Level, String)> {
+    fn update_redundancy(&mut self, status: &NodeStatus, now: u64) -> Option<(Level, String)> {
         let redundancy = status.redundancy.as_ref()?;
         if self.redundancy.as_ref() != Some(redundancy) {
             self.redundancy = Some(redundancy.clone());
-            self.redundancy_since = status.at;
+            self.redundancy_since = now;
         }
 
-        let has_lasted = status.at >= self.redundancy_since + REDUNDANCY_DELAY_SECS;
+        let has_lasted = now >= self.redundancy_since + REDUNDANCY_DELAY_SECS;
         let is_news = match &self.logged_redundancy {
             Some(logged) if !logged.is_safe => logged != redundancy,
             // The log has no current warning to take back, so only a warning is news.
@@ -159,14 +160,19 @@ mod tests {
     use super::*;
     use crate::tests::{healthy, judged, without_holder};
 
+    /// Returns a date that jumps by a day in each second.
+    fn jumping_date(seconds: u64) -> u64 {
+        1000 + seconds * 86_400
+    }
+
     #[test]
     fn a_weakness_is_logged_once_it_lasts_and_so_is_its_end() {
         let mut alarm = HolderAlarm::default();
         let mut update = |at, is_safe| {
             let text = if is_safe { "survives" } else { "if pi1 fails" };
             let redundancy = Some(Redundancy { is_safe, text: text.into() });
-            let status = NodeStatus { at, redundancy, ..healthy("a") };
-            alarm.update(&status).into_iter().map(|(_, text)| text).collect::<String>()
+            let status = NodeStatus { at: jumping_date(at), redundancy, ..healthy("a") };
+            alarm.update(&status, at).into_iter().map(|(_, text)| text).collect::<String>()
         };
         let expected = [
             (0, true, ""),
@@ -204,7 +210,7 @@ mod tests {
             (20, &held, "10.0.0.100 is on a"),
             (21, &held, ""),
         ] {
-            let lines = alarm.update(&NodeStatus { at: 1000 + at, ..judged(status) });
+            let lines = alarm.update(&NodeStatus { at: jumping_date(at), ..judged(status) }, at);
             let text: String = lines.into_iter().map(|(_, text)| text).collect();
             assert_eq!(text.split(". ").next(), Some(expected), "at {at}");
         }

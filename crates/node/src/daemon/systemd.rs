@@ -131,7 +131,8 @@ impl SystemdNotifier {
         let before = state.clone();
         let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
         if !is_stopping {
-            for (level, text) in self.alarm.borrow_mut().update(node) {
+            let uptime_secs = (now - state.started).as_secs();
+            for (level, text) in self.alarm.borrow_mut().update(node, uptime_secs) {
                 log!(level, "{text}");
             }
         }
