@@ -23,7 +23,7 @@ use kube_vip_node::{self as node, DaemonParts, Extension, Inventory, VipList, Vo
 use kube_vip_preflight::{self as preflight, Runnable};
 use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
-use kube_vip_sys::programs::ProgramLauncher;
+use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::service_manager::ServiceManager;
 use kube_vip_sys::{capabilities, process};
 use log::{error, info};
@@ -271,15 +271,19 @@ fn start_processes(setup: Setup, initial_threads: usize) -> Outcome {
     }
 }
 
-/// Starts the process that runs programs as their own `user`, if the configuration has any.
+/// Starts the process that runs hooks and the programs of checks. It only keeps this process's
+/// privileges if one of them has a `user`.
 fn start_launcher(config: &Config) -> Result<(), Failure> {
-    if config.programs_with_user().is_empty() {
-        return Ok(());
-    }
+    let read_programs = || read_trusted_programs(&config.file, &config.overrides);
+    let needs_other_users = config.can_hold() && !config.programs_with_user().is_empty();
+    let rights = if needs_other_users {
+        LauncherRights::Users(&read_programs)
+    } else {
+        LauncherRights::DaemonOnly
+    };
 
-    let launcher =
-        ProgramLauncher::start(|| read_trusted_programs(&config.file, &config.overrides))
-            .map_err(failed_to("start the process that runs programs as their `user`"))?;
+    let launcher = ProgramLauncher::start(config.user.as_deref(), rights)
+        .map_err(failed_to("start the process that runs hooks and checks"))?;
     launcher.install_global();
     Ok(())
 }
@@ -358,11 +362,11 @@ fn run_daemon(
             if ready.read_exact(&mut [0]).is_err() {
                 return Ok(ProgramExit::Failed); // the keeper has said why
             }
-            start_launcher(&config)?;
             Some(link)
         }
         None => None,
     };
+    start_launcher(&config)?;
 
     // A higher priority and locked memory need privileges, so they come before those are dropped.
     raise_priority();

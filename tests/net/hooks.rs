@@ -1,7 +1,6 @@
 //! Hooks: programs that run when an address moves. They run in the right order, whatever they do.
 
 use lab::net::VIP4;
-
 use lab::process::alive;
 use lab::{
     Backend, Cluster, CommandOutput, Kind, LAB_DIR, Lab, Node, NodeConfig, never_within, secs,
@@ -240,10 +239,7 @@ fn without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why() {
     node.wait_exit(secs(20));
     assert!(!node.has_vip());
     let log = node.log();
-    assert!(
-        log.contains("stopping: the process that runs programs as their `user` has ended"),
-        "{log}"
-    );
+    assert!(log.contains("stopping: the process that runs hooks and checks has ended"), "{log}");
 }
 
 #[test]

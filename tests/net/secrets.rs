@@ -238,7 +238,7 @@ fn any_user_may_run_a_witness() {
     let pid = witness.pid();
     let caps = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     assert!(caps.contains("CapEff:\t0000000000000000"), "{caps}");
-    assert!(lab::process::children(pid).is_empty(), "it has a keeper");
+    assert_eq!(lab::process::children(pid).len(), 1, "it has more than a launcher");
     assert_eq!(hosts[2].sh("tail -n +2 /proc/net/packet"), "", "it has a packet socket");
     let listens = hosts[2].sh("ss -Hltnp").matches(&format!("pid={pid},")).count();
     println!("{listens} TCP port, {} KiB", lab::process::rss_kib(pid));

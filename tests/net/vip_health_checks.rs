@@ -171,10 +171,7 @@ fn a_check_command_runs_without_privileges() {
     let node = Node::start(&host, &config);
     let checked = |why: &String| why != "not checked yet";
     let why = wait_for("it has ended", MOVE, || node.service_problem().filter(checked));
-    let inherited =
-        // inherited from the process that started the test
-        host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(why, format!("command: exit status: 3: {inherited} CapEff: 0000000000000000"));
+    assert_eq!(why, "command: exit status: 3: 0 1 2 3 CapEff: 0000000000000000");
     wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
 }
 

@@ -6,7 +6,6 @@ use crate::{ForwarderConfig, ForwarderOptions, ListenError};
 use futures_channel::mpsc::{self, UnboundedSender};
 use futures_channel::oneshot;
 use kube_vip_status::BalancerStatus;
-use kube_vip_sys::programs::{KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::reactor::relay;
 use kube_vip_sys::runtime::LocalFuture;
 use smol::future::{FutureExt, pending};
@@ -18,8 +17,7 @@ use std::thread::{Builder, JoinHandle};
 
 /// Controls the forwarder. [`start_forwarder`] creates it.
 ///
-/// The forwarder has its own thread with normal priority. Health checks, DNS lookups and hooks run
-/// there too.
+/// The forwarder has its own thread with normal priority. Health checks run there too.
 ///
 /// No method blocks: each sends a message to the forwarder. An `async` method completes when the
 /// reply arrives, and must be awaited in the reactor of the calling thread. Dropping its future
@@ -138,18 +136,9 @@ impl ForwarderHandle {
         self.call(async |forwarder| forwarder.vip_monitor.check_now()).await;
     }
 
-    /// Runs a program with normal priority; see [`ProgramSpec::run`].
-    ///
-    /// # Errors
-    /// Returns an error if the program can't be started or fails.
-    pub async fn run_program(
-        &self,
-        program: ProgramSpec,
-        kill: KillRequest,
-    ) -> Result<(), ProgramError> {
-        self.call(async move |_| program.run(kill).await)
-            .await
-            .unwrap_or(Err(ProgramError::NoForwarder))
+    /// Completes when the forwarder has had a turn. However busy it is, that doesn't take long.
+    pub async fn ping(&self) {
+        self.call(async |_| ()).await;
     }
 
     /// Starts a task on the forwarder's thread. Its result is None if there is no forwarder.

@@ -6,6 +6,7 @@ use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, MAX_PA
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind};
+use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::reactor;
 use smol::LocalExecutor;
 use smol::channel::Receiver;
@@ -266,6 +267,7 @@ fn a_server_must_send_all_texts_in_their_order() {
 
 #[test]
 fn a_program_gets_the_address_and_port_to_check() {
+    ProgramLauncher::start(None, LauncherRights::DaemonOnly).expect("a process").install_global();
     let address = SocketAddr::from(([127, 0, 0, 1], 5432));
     let script = "echo $KUBE_VIP_BACKEND $KUBE_VIP_BACKEND_PORT; exit 7";
     let command = ["sh", "-c", script].map(str::to_owned).into();

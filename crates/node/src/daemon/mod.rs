@@ -14,7 +14,7 @@ use crate::error::NodeError;
 use crate::extension::{Extension, Step};
 use crate::inventory::{Inventory, Voters};
 use crate::spread::Spread;
-use crate::{Node, NodeParts, ProgramRunner, pair, report, settings};
+use crate::{Node, NodeParts, pair, report, settings};
 use kube_vip_balancer::{self as balancer, ForwarderHandle, HealthSummary};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
@@ -116,7 +116,7 @@ fn try_run_daemon(
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             extension: extension.clone(),
-            run_program: program_runner(balancer.clone()),
+            run_program: Box::new(|program, kill| Box::pin(async move { program.run(kill).await })),
             balancer,
             run,
             is_memory_locked,
@@ -143,14 +143,6 @@ fn try_run_daemon(
 fn sleep_until_roughly(time: Instant) -> LocalFuture<()> {
     let slack = (time - now()) / 2;
     runtime::sleep_between(time, time + slack)
-}
-
-/// Returns a function that runs the program of a hook on the load balancer's thread.
-fn program_runner(balancer: ForwarderHandle) -> ProgramRunner {
-    Box::new(move |program, kill| {
-        let balancer = balancer.clone();
-        Box::pin(async move { balancer.run_program(program, kill).await })
-    })
 }
 
 /// Runs the executor's tasks forever. Yields to the event loop after each [`TASK_TURN`], so that

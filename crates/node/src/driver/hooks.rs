@@ -9,7 +9,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_preflight::expected_interface;
 use kube_vip_status::Obstacle;
 use kube_vip_status::history::{Arrival, Event};
-use kube_vip_sys::programs::{KILL_TIMEOUT, KillRequest, ProgramError};
+use kube_vip_sys::programs::KillRequest;
 use kube_vip_sys::runtime::{self, now};
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -77,13 +77,7 @@ impl Node {
     async fn run_hook_program(self: Rc<Self>, vip: IpAddr, call: Call, kill: KillRequest) {
         let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
 
-        // The thread that runs the program kills it after `program.timeout`. In case that thread
-        // hangs, stop waiting here a little later, so that the VIP isn't blocked forever.
-        let limit = call.program.timeout + KILL_TIMEOUT;
-        let running = (self.parts.run_program)(call.program, kill);
-        let result =
-            runtime::timeout(limit, running).await.unwrap_or(Err(ProgramError::TimedOut(limit)));
-
+        let result = (self.parts.run_program)(call.program, kill).await;
         self.tell_hooks(vip, HookInput::Ended { name, result });
     }
 }
