@@ -1,6 +1,7 @@
 //! The command line.
 
 mod args; // commands and flags, as argh parses them
+mod backoff; // spares the journal if the unit can't start
 mod check; // `check`
 mod compat; // translates all command lines that the help doesn't show
 mod control; // commands that ask or change the running node, such as `status` and `reload`

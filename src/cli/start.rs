@@ -3,6 +3,7 @@
 //! This process becomes the keeper, and its child the daemon.
 
 use super::args::DEFAULT_CONFIG_PATH;
+use super::backoff::StartBackoff;
 use super::control::list_sockets_of_this_network;
 use super::{
     CleanupArgs, ExitError, Failure, Outcome, ProgramExit, StartArgs, load_config, logger, print,
@@ -12,7 +13,7 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{self as config, CheckedFile, Config, ConfigOverrides};
+use kube_vip_config::{self as config, Config, ConfigOverrides};
 use kube_vip_control::socket;
 use kube_vip_keeper::{
     self as keeper, CleanupReport, DaemonProcess, InterfaceVip, Keeper, KeeperConfig, KeeperExit,
@@ -33,7 +34,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-const NODE_ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between two attempts, while this machine can't run its configuration.
+pub(super) const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// As in a shell, the exit code of a killed process is this plus the number of the signal.
 const SIGNAL_EXIT_BASE: u8 = 128;
 
@@ -88,10 +90,22 @@ pub(crate) fn run(args: &StartArgs) -> Outcome {
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         )));
     };
-    let setup = prepare(args, file)?;
+    let manager = ServiceManager::take_from_environment();
+    let mut backoff = StartBackoff::default();
+    let setup = match &manager {
+        Ok(Some(manager)) => backoff.prepare(manager, || prepare(args, file))?,
+        Ok(None) | Err(_) => {
+            wait_for_node_address(file, &overrides)?;
+            prepare(args, file)?
+        }
+    };
+    let manager = manager.unwrap_or_else(|reason| {
+        log::warn!("{reason}");
+        None
+    });
 
     // The logger runs now, so failures go through it.
-    start_processes(setup, initial_threads).or_else(|failure| {
+    start_processes(setup, manager, &backoff, initial_threads).or_else(|failure| {
         error!("{failure}");
         Ok(ProgramExit::for_failure(&failure))
     })
@@ -117,7 +131,7 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
 /// Loads the configuration, checks that this machine can run it, and starts the logger.
 fn prepare(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
     preflight::check_file_owner(file)?;
-    let checked = wait_for_node_address(file, &args.overrides())?;
+    let checked = config::check_file(file, &args.overrides())?;
     let resolved = preflight::resolve_here(&checked)?;
     socket::check_not_running(&resolved.config.control_socket)?;
     let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
@@ -144,27 +158,25 @@ fn choose_log_level(args: &StartArgs) -> Result<log::LevelFilter, String> {
     }
 }
 
-/// Returns the file once this machine has its node address. The file is read again and again,
-/// because the remedy may be an edit.
-///
-/// Under systemd, waiting would hold up the boot. There the start fails, and the unit repeats it.
-fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, Failure> {
-    let mut checked = config::check_file(file, overrides)?;
-    let is_unit = std::env::var_os("NOTIFY_SOCKET").is_some();
-    if is_unit || !preflight::awaits_node_address(&checked) {
-        return Ok(checked);
+/// Waits until this machine has its node address. The file is read again and again, because the
+/// remedy may be an edit.
+fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<(), Failure> {
+    let is_missing = || {
+        preflight::check_file_owner(file)?;
+        Ok::<_, Failure>(preflight::awaits_node_address(&config::check_file(file, overrides)?))
+    };
+    if !is_missing()? {
+        return Ok(());
     }
 
     eprintln!(
         "{}: waiting for this machine's node address. Unless DHCP is only late, correct its entry in `nodes`",
         file.display()
     );
-    while preflight::awaits_node_address(&checked) {
-        std::thread::sleep(NODE_ADDRESS_POLL_INTERVAL);
-        preflight::check_file_owner(file)?;
-        checked = config::check_file(file, overrides)?;
+    while is_missing()? {
+        std::thread::sleep(START_POLL_INTERVAL);
     }
-    Ok(checked)
+    Ok(())
 }
 
 /// Returns an argument for `map_err` that says which action has failed.
@@ -233,20 +245,21 @@ fn describe_leases(config: &Config, inventory: &Inventory) -> String {
 }
 
 /// Becomes the keeper and starts the daemon. A node that never has a VIP is only a daemon.
-fn start_processes(setup: Setup, initial_threads: usize) -> Outcome {
+fn start_processes(
+    setup: Setup,
+    manager: Option<ServiceManager>,
+    backoff: &StartBackoff,
+    initial_threads: usize,
+) -> Outcome {
     let config = &setup.config;
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
-    let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
-        log::warn!("{reason}");
-        None
-    });
 
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| ExitError(ProgramExit::BadConfig, e.to_string()))?;
     preflight::make_directories(config, uid, gid);
 
     if !config.can_hold() {
-        return run_daemon(setup, None, &secret, manager);
+        return backoff.run(|| run_daemon(setup, None, &secret, manager));
     }
 
     let (keeper_end, daemon_end) =
@@ -259,7 +272,7 @@ fn start_processes(setup: Setup, initial_threads: usize) -> Outcome {
             drop(keeper_end);
             drop(keeper_is_ready);
             let ends = DaemonEnds { ready: wait_for_keeper, link: daemon_end };
-            run_daemon(setup, Some(ends), &secret, manager)
+            backoff.run(|| run_daemon(setup, Some(ends), &secret, manager))
         }
         ForkSide::Parent(daemon_pid) => {
             drop(daemon_end);

@@ -210,3 +210,47 @@ fn each_node_of_a_cluster_reports_the_holder() {
         wait_for("another holds", secs(30), || (0..3).find(|&i| i != holder && hosts[i].has(vip)));
     managers[next].wait_for(&on(next), secs(30));
 }
+
+#[test]
+#[needs(Namespaces)]
+fn after_a_failed_start_the_next_one_waits_for_the_node_address() {
+    let lab = Lab::new();
+    let hosts = ["n1", "n2"].map(|name| lab.host(name));
+    let host = &hosts[0];
+    let [first, second] = hosts.each_ref().map(Host::ip4);
+    let nodes = format!("nodes: [{{id: n1, address: {first}}}, {{id: n2, address: {second}}}]");
+    let file = write_config("n1", &format!("{nodes}\nvip: 10.99.0.100\ninterface: eth0\n"));
+    host.sh("ip addr flush dev eth0");
+
+    let mut manager = Manager::listen("n1");
+    let mut start = kube_vip();
+    start.args(["start", "-c"]).arg(file);
+    start.env("NOTIFY_SOCKET", &manager.path).env("RUNTIME_DIRECTORY", LAB_DIR);
+    assert!(!host.spawn("first", &start).wait_exit(secs(10)).success());
+
+    let second = host.spawn("second", &start);
+    manager.wait_for("STATUS=can't start", secs(10));
+    assert_eq!(second.output(), "");
+    host.sh(&format!("ip addr add {}/24 dev eth0", host.ip4()));
+    second.wait_for_log("starting kube-vip", secs(10));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn after_a_daemon_has_failed_at_once_the_next_start_pauses() {
+    let lab = Lab::new();
+    let hosts = ["n1", "n2"].map(|name| lab.host(name));
+    let file = write_config("n1", &NodeConfig::member(&hosts[0], &hosts, false).yaml());
+    lab::sh("mkdir -p /var/lib/kube-vip/n1/agreed");
+
+    let mut manager = Manager::listen("n1");
+    let mut start = kube_vip();
+    start.args(["start", "-c"]).arg(file);
+    start.env("NOTIFY_SOCKET", &manager.path).env("RUNTIME_DIRECTORY", LAB_DIR);
+
+    // On a slow machine, a failure may come too late to count.
+    wait_until("a start pauses", secs(20), || {
+        assert!(!hosts[0].spawn("n1", &start).wait_exit(secs(10)).success());
+        manager.count("STATUS=can't start: see the journal") > 0
+    });
+}

@@ -58,12 +58,13 @@ fn systemd_understands_every_line() {
 }
 
 /// The threshold is in tenths. What remains is the host's network with two capabilities, packet
-/// sockets, capset, which drops the capabilities, and a 64-bit binary on a 32-bit system.
+/// sockets, capset, which drops the capabilities, a 64-bit binary on a 32-bit system, and the host's
+/// /dev, whose devices it can't open.
 #[test]
 #[needs(Program("systemd-analyze"))]
 fn the_security_exposure_does_not_grow() {
     let unit = unit_for_this_build("security");
-    let out = analyze(&["security", "--offline=true", "--no-pager", "--threshold=24"], &unit);
+    let out = analyze(&["security", "--offline=true", "--no-pager", "--threshold=26"], &unit);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stdout));
     let stricter = analyze(&["security", "--offline=true", "--no-pager", "--threshold=5"], &unit);
     assert!(!stricter.status.success(), "the threshold is looked at");
