@@ -254,7 +254,7 @@ impl World {
                 );
                 // A node needs its disk to join for the first time.
                 let cannot_join =
-                    |why: &str| why.starts_with("can't write") && !self.hosts[node].disk.has_log();
+                    |why: &str| why.contains("stateDir") && !self.hosts[node].disk.has_log();
                 if let Some(why) =
                     ended.err().filter(|why| why != KEEPER_ENDED && !cannot_join(why))
                 {

@@ -4,7 +4,8 @@
 use super::task_spawner::{TaskSpawner, with_jitter};
 use kube_vip_common::text::join_all;
 use kube_vip_sys::name_lookup;
-use kube_vip_sys::reactor::{self, sleep};
+use kube_vip_sys::reactor::sleep;
+use kube_vip_sys::runtime;
 use smol::Task;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,7 +121,8 @@ impl NameLookup {
     async fn look_up_host(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let look_up = self.look_up.clone();
         let host = host.to_owned();
-        let mut addresses = reactor::relay(smol::unblock(move || look_up(&host))).await?;
+        let lookup = runtime::run_in_thread(move || look_up(&host));
+        let mut addresses = lookup.await.map_err(io::Error::other)??;
 
         addresses.sort_unstable();
         addresses.dedup();
@@ -163,7 +165,8 @@ mod tests {
         });
         let interval = Duration::from_millis(5);
         let resolver = Resolver::new(TaskSpawner::new(&executor), interval, look_up, on_change);
-        reactor::block_on(executor.run(test(resolver, changes))).expect("epoll works");
+        kube_vip_sys::reactor::block_on(executor.run(test(resolver, changes)))
+            .expect("epoll works");
     }
 
     async fn next(changes: &Receiver<ResolvedName>) -> ResolvedName {

@@ -2,6 +2,7 @@
 #![warn(missing_docs, unreachable_pub)]
 
 pub mod digest; // compares the files of two nodes
+pub mod disk_fault; // why the state directory can't be written
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
 pub mod exit_notice; // proves that a daemon has ended and its VIPs are gone
 pub mod ip_network; // networks in CIDR notation

@@ -65,8 +65,6 @@ pub enum VipList {
 /// A moment in the life of the daemon.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// The state directory was deleted, and the daemon writes all files again.
-    RestoringFiles,
     /// The daemon stops in order, and still votes.
     Stopping,
     /// The daemon stops, and no VIP is left on this machine.

@@ -7,19 +7,18 @@ use crate::inventory::Origin;
 use crate::{settings, stored};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
-use kube_vip_holds::{NodeId, Reason};
+use kube_vip_holds::{Instant, NodeId, Reason};
 use kube_vip_status::history::{
-    Arrival, Change, Event, History, OutageCause, Silence, collect, to_outage_ms,
+    Arrival, Change, Event, History, OutageCause, STEADY_HOLD_TIME, Silence, collect, to_outage_ms,
 };
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_sys::state_writer::StateWriter;
 use log::{info, warn};
 use smol::future::poll_once;
-use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -43,28 +42,35 @@ const SAVE_PAUSE: Duration = Duration::from_secs(10);
 /// A failover that a node learns of later than this is no warning any more.
 const NEWS_TIME: Duration = Duration::from_secs(60);
 
+/// The history of a peer arrives within this time after it has connected.
+const SHARING_TIME: Duration = Duration::from_secs(2);
+
 pub(crate) struct SharedHistory {
     pub recorded: RefCell<History>,
     /// The events that aren't recorded yet.
     pending: RefCell<BTreeMap<Origin, Vec<Event>>>,
-    is_saved: Cell<bool>,
+    /// When this process has learned of the last move of each VIP in the file.
+    moved_at: RefCell<BTreeMap<IpAddr, Instant>>,
+    started_at: Instant,
+    /// When a peer has last connected.
+    connected_at: Cell<Instant>,
     must_save: Notify,
     /// Ends a [`SAVE_PAUSE`] early.
     end_pause: Notify,
-    file_lock: Mutex<()>,
 }
 
 impl SharedHistory {
-    /// Reads the file. If that is missing or damaged, the history starts empty. Blocks.
-    pub(crate) fn read(state_dir: &Path) -> Self {
-        let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
+    /// Reads the file. If that is missing or damaged, the history starts empty.
+    pub(crate) fn read(writer: &StateWriter) -> Self {
+        let history = stored::read(writer, FILE_NAME).unwrap_or_default();
         Self {
             recorded: RefCell::new(history),
             pending: RefCell::default(),
-            is_saved: Cell::new(true),
+            moved_at: RefCell::default(),
+            started_at: now(),
+            connected_at: Cell::new(now()),
             must_save: Notify::default(),
             end_pause: Notify::default(),
-            file_lock: Mutex::new(()),
         }
     }
 
@@ -74,7 +80,7 @@ impl SharedHistory {
             self.must_save.wait().await;
             // This write covers all news so far, so none of it has to end the next pause.
             poll_once(self.end_pause.wait()).await;
-            self.save(&node).await;
+            self.save(&node);
 
             let was_outage = self
                 .recorded
@@ -90,25 +96,12 @@ impl SharedHistory {
         }
     }
 
-    /// Writes the file if it is outdated.
-    pub(crate) async fn save(&self, node: &Context) {
-        let _lock = self.file_lock.lock().await;
-        if self.is_saved.get() {
-            return;
+    /// Has the file written, if it is outdated.
+    pub(crate) fn save(&self, node: &Context) {
+        let history = self.recorded.borrow();
+        if !history.changes().is_empty() {
+            stored::save_soon(&node.state_writer, FILE_NAME, &*history);
         }
-
-        // Set the flag before the write, so that a change during the write clears it again.
-        self.is_saved.set(true);
-        let history = self.recorded.borrow().clone();
-        // A write error is ignored: the node works without the file, and the next change of the
-        // history causes another attempt.
-        let _ = stored::write(&node.config().state_dir.join(FILE_NAME), &history).await;
-    }
-
-    /// Marks the history file as outdated, and wakes the task that writes it.
-    pub(crate) fn save_again(&self) {
-        self.is_saved.set(false);
-        self.must_save.notify();
     }
 
     /// Returns how a VIP has come to this node.
@@ -134,12 +127,14 @@ impl SharedHistory {
         // A normal failover takes one lease. If this node only got its quorum more than two leases
         // after the previous holder left, blame the outage on the missing quorum.
         let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
+        let moved_at = self.moved_at.borrow().get(&vip).copied().unwrap_or(self.started_at);
         Arrival {
             from: Some(from),
             reason: Some(reason),
             ordered_by: handover.map(|handover| handover.ordered_by),
             cause: None,
             lacked_quorum: node.core().quorum_since > failover_end,
+            was_steady: left_at - moved_at >= STEADY_HOLD_TIME,
             outage_ms: Some(to_outage_ms(outage)),
         }
     }
@@ -252,6 +247,7 @@ impl SharedHistory {
 
     /// Sends the whole history to a peer that has just connected.
     pub(crate) fn share(&self, node: &Context, peer: &NodeId) {
+        self.connected_at.set(now());
         let changes = self.recorded.borrow().changes().to_vec();
         node.send(peer, PeerMessage::History(changes), Route::Connection);
     }
@@ -267,14 +263,26 @@ impl SharedHistory {
         }
         for change in &news {
             self.log_change(change);
+            self.note_move(node, change);
         }
 
         // Only outages may wait. A move often follows one, and says who had the VIP last.
         if news.iter().any(|change| !matches!(change.event, Event::Outage { .. })) {
             self.end_pause.notify();
         }
-        self.save_again();
+        self.must_save.notify();
         self.update_placements(node);
+    }
+
+    /// Records the time of a change, if it is the newest move of a VIP in the file.
+    fn note_move(&self, node: &Context, change: &Change) {
+        let history = self.recorded.borrow();
+        for vip in &node.config().vips {
+            let newest_move = history.moves(vip.address).next_back();
+            if newest_move.is_some_and(|(newest, _)| newest == change) {
+                self.moved_at.borrow_mut().insert(vip.address, now());
+            }
+        }
     }
 
     /// Logs a move or an outage, but only if it is the newest entry in the history for its first
@@ -287,7 +295,12 @@ impl SharedHistory {
             return;
         }
 
-        let is_recent = wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
+        // Old entries only arrive when a peer connects. At other times the date, which may be wrong
+        // on either node, isn't needed.
+        let may_be_old = now() < self.connected_at.get() + SHARING_TIME;
+        let has_recent_date =
+            wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
+        let is_recent = !may_be_old || has_recent_date;
         let text = to_printable(&change.to_string());
         if !is_recent {
             info!("{text} (some time ago)");
@@ -317,8 +330,7 @@ impl SharedHistory {
                 placement.handover = handover.number;
             }
             if vip.origin == Origin::File {
-                let (failures, _failed_at) = history.failures(vip.address(), &node.me);
-                placement.failures = failures;
+                placement.failures = history.failures(vip.address(), &node.me);
             }
 
             if placement != Placement::default() {

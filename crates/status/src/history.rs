@@ -16,7 +16,7 @@ const MAX_CHANGES: usize = 200;
 /// Maximum number of VIPs in all changes together.
 const MAX_VIPS: usize = 8192;
 /// A node that has had a VIP for this long works again: its earlier failures no longer count.
-const STEADY_HOLD_SECS: u64 = 3600;
+pub const STEADY_HOLD_TIME: Duration = Duration::from_secs(3600);
 
 /// No clock gives a [`Change::order`] this high. A peer that sends one must not use up the numbers.
 const ABSURD_ORDER: u64 = u64::MAX / 2;
@@ -83,6 +83,10 @@ pub struct Arrival {
     pub cause: Option<Cause>,
     /// The new holder had no quorum for most of the outage.
     pub lacked_quorum: bool,
+    /// The last holder had the VIP for [`STEADY_HOLD_TIME`]. The dates of two changes can't show that,
+    /// because they come from two clocks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_steady: bool,
     /// For how many ms clients got no answer. `None` if that isn't known.
     pub outage_ms: Option<u32>,
 }
@@ -205,28 +209,23 @@ impl History {
         self.moves(vip).next_back().map(|(change, _)| &change.node)
     }
 
-    /// Returns how often in a row the node has failed soon after it got the VIP, and when it
-    /// last failed, in seconds since 1970.
-    pub fn failures(&self, vip: IpAddr, node: &NodeId) -> (u32, u64) {
+    /// Returns how often in a row the node has failed soon after it got the VIP.
+    pub fn failures(&self, vip: IpAddr, node: &NodeId) -> u32 {
         let mut count = 0;
-        let mut last_failed = 0;
-        let mut acquired_at = 0;
-
         for (change, arrival) in self.moves(vip) {
-            if change.node == *node {
-                acquired_at = change.at;
-            } else if arrival.from.as_ref() == Some(node) {
-                let held_secs = change.at.saturating_sub(acquired_at);
-                if held_secs >= STEADY_HOLD_SECS {
-                    count = 0;
-                }
-                if arrival.reason.is_some_and(Reason::is_failure) {
-                    count += 1;
-                    last_failed = change.at;
-                }
+            let has_left_node = arrival.from.as_ref() == Some(node) && change.node != *node;
+            if !has_left_node {
+                continue;
+            }
+
+            if arrival.was_steady {
+                count = 0;
+            }
+            if arrival.reason.is_some_and(Reason::is_failure) {
+                count += 1;
             }
         }
-        (count, last_failed)
+        count
     }
 }
 
@@ -479,9 +478,17 @@ mod tests {
             moved(&mut history, secs - 50, 2, Reason::Preferred, 1);
             moved(&mut history, secs, 1, reason, 2);
         }
-        assert_eq!(history.failures(VIP, &1.into()), (2, 300));
+        assert_eq!(history.failures(VIP, &1.into()), 2);
+
         moved(&mut history, 400, 2, Reason::Preferred, 1);
-        moved(&mut history, 4000, 1, Reason::Lost, 2);
-        assert_eq!(history.failures(VIP, &1.into()), (1, 4000));
+        moved(&mut history, 90_000, 1, Reason::Lost, 2);
+        assert_eq!(history.failures(VIP, &1.into()), 3, "a wrong date is no steady hold");
+
+        moved(&mut history, 90_100, 2, Reason::Preferred, 1);
+        let from = Some(1.into());
+        let arrival =
+            Arrival { from, reason: Some(Reason::Lost), was_steady: true, ..Arrival::default() };
+        history.record(2.into(), Event::Moved { vips: vec![VIP], arrival }, Duration::ZERO);
+        assert_eq!(history.failures(VIP, &1.into()), 1);
     }
 }

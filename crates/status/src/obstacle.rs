@@ -45,6 +45,8 @@ pub enum Obstacle {
     NoAddress,
     /// This node has no quorum, and its node address or its route to the other nodes is gone.
     NoRoute,
+    /// The thread of the load balancers and health checks doesn't respond.
+    FrozenForwarder,
     /// A health check fails.
     HealthCheck,
     /// A load balancer can't listen on its port.
@@ -74,6 +76,7 @@ impl Obstacle {
             Self::NotConfigured => "not-configured",
             Self::NoInterface | Self::NoLink => "no-link",
             Self::FrozenKeeper => "keeper-unresponsive",
+            Self::FrozenForwarder => "forwarder-unresponsive",
             Self::Foreign | Self::AddressConflict => "address-conflict",
             Self::Refused => "kernel-error",
             Self::GoProgram => "go-program",
@@ -110,6 +113,7 @@ impl Obstacle {
             Self::Witness | Self::Worker | Self::Cordoned => Fitness::Cordoned,
             Self::NoAddress
             | Self::NoRoute
+            | Self::FrozenForwarder
             | Self::HealthCheck
             | Self::NoListener
             | Self::NoBackend
@@ -139,7 +143,12 @@ impl Obstacle {
     pub fn fails_clients(self) -> bool {
         matches!(
             self,
-            Self::HealthCheck | Self::NoListener | Self::NoBackend | Self::NoAddress | Self::NoPod
+            Self::FrozenForwarder
+                | Self::HealthCheck
+                | Self::NoListener
+                | Self::NoBackend
+                | Self::NoAddress
+                | Self::NoPod
         )
     }
 
@@ -151,7 +160,7 @@ impl Obstacle {
                 "See `ip address`. If the network has changed, correct `vip`. If the interface was renamed, correct `interface`, and restart kube-vip"
             }
             Self::NoLink => "Check its cable, and `ip link`",
-            Self::FrozenKeeper => "If this lasts, restart kube-vip there",
+            Self::FrozenKeeper | Self::FrozenForwarder => "If this lasts, restart kube-vip there",
             Self::Foreign => "Remove it, or stop a second kube-vip",
             Self::Refused => "Its log says why",
             Self::GoProgram => "Replace or stop all Pods of that program",
@@ -186,6 +195,7 @@ impl Obstacle {
             self,
             Self::StrictCheck
                 | Self::NoApiServer
+                | Self::FrozenForwarder
                 | Self::HealthCheck
                 | Self::NoListener
                 | Self::NoBackend
@@ -209,6 +219,9 @@ impl fmt::Display for Obstacle {
             Self::NoInterface => "it has no interface for the VIP",
             Self::NoLink => "its interface has no link",
             Self::FrozenKeeper => "its keeper process doesn't respond",
+            Self::FrozenForwarder => {
+                "its thread for load balancers and health checks doesn't respond"
+            }
             Self::Foreign => "another program added the VIP there",
             Self::Refused => "it couldn't add the VIP",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",

@@ -1,6 +1,7 @@
 //! What can be wrong with a node, apart from the [`Obstacle`](crate::Obstacle)s for its VIPs.
 
 use crate::Severity;
+use kube_vip_common::disk_fault::DiskFault;
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,7 @@ pub enum Problem {
     /// The file lacks the named voters, which are half of all or more.
     TooFewVotersStay(Vec<NodeId>),
     /// The state directory can't be written.
-    UnwritableDisk,
+    UnwritableDisk(DiskFault),
     /// The node has had a quorum for a minute, but no Raft leader.
     NoLeader,
     /// The file at this path has changes that the node doesn't run with.
@@ -156,7 +157,7 @@ impl Problem {
             | Self::Hook { .. }
             | Self::NoShare { .. } => Severity::Warning,
             Self::LostNodeAddress { .. }
-            | Self::UnwritableDisk
+            | Self::UnwritableDisk(_)
             | Self::NoLeader
             | Self::UnappliedFile(_)
             | Self::PartIsOff { .. }
@@ -196,7 +197,7 @@ impl Problem {
                 "{INCOMPLETE}: too few voters stay to take the vote from {}. Stop kube-vip there, and run `sudo kube-vip node recover` on {node}",
                 join_with(leaving, "and")
             ),
-            Self::UnwritableDisk => "can't write to the state directory. The log has details; the disk may be full or defective".to_owned(),
+            Self::UnwritableDisk(fault) => format!("can't write to the state directory: {fault}"),
             Self::NoLeader => "most nodes are connected, but it hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` there".to_owned(),
             Self::UnappliedFile(file) => format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`"),
             Self::PartIsOff { part, error } => format!("{part} is off: {error}"),

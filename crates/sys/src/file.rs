@@ -1,8 +1,8 @@
 //! Replaces files atomically: after a crash, a file has its old content or its new one.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Writes a new file beside the old one and renames it. The new content survives a power failure as
@@ -19,6 +19,16 @@ pub fn replace_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Like [`replace_file`]. Everybody can read the file, whatever the umask is.
 pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(path, bytes, 0o600, &|file| file.set_permissions(Permissions::from_mode(0o644)))
+}
+
+/// Creates a directory that only its owner can use. It survives a power failure as soon as this
+/// returns.
+pub fn create_private_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+
+    // The parent of a relative path with one part is "".
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Creates the missing directories above a file. Everybody can read them, whatever the umask is.

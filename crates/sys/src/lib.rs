@@ -18,6 +18,7 @@ pub mod reactor; // waits for sockets and timers of a thread
 pub mod runtime; // clock, timers and tasks; the simulator replaces them
 pub mod service_manager;
 pub mod splice;
+pub mod state_writer; // the only way to write to the state directory
 pub mod tcp;
 pub mod udp;
 pub mod writers;

@@ -35,9 +35,9 @@ pub use types::{
 use kube_vip_holds::{EntryId, Instant, Members, NodeId};
 use kube_vip_status::RaftRole;
 use kube_vip_sys::runtime::{LocalFuture, now, sleep};
+use kube_vip_sys::state_writer::StateWriter;
 use log::{info, warn};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 use store::Removal;
@@ -61,8 +61,8 @@ pub struct ConsensusSettings {
     pub me: NodeId,
     /// All nodes in the configuration, including this one.
     pub members: ConfiguredNodes,
-    /// Directory for the vote, the Raft log and the snapshot.
-    pub state_dir: PathBuf,
+    /// Writes the vote, the Raft log and the snapshot to the state directory.
+    pub state_writer: StateWriter,
     /// The longest lease that a session may have. The list of members changes more slowly than this.
     pub longest_lease: Duration,
     /// If the leader chooses the voters, it replaces one that has been silent for this long.
@@ -296,13 +296,5 @@ impl Consensus {
     /// quorum of the members has been running.
     pub fn is_stuck(&self, quorum_since: Instant) -> bool {
         self.leaderless_time().min(now() - quorum_since) > STUCK_TIMEOUT
-    }
-
-    /// Writes the vote and the Raft log again, after somebody has deleted them.
-    ///
-    /// # Errors
-    /// The disk can't be written.
-    pub async fn save_again(&self) -> Result<(), StorageError> {
-        self.client.store.save_all().await
     }
 }

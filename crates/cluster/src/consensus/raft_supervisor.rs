@@ -19,7 +19,7 @@ use kube_vip_common::log_once::LogOnce;
 use kube_vip_status::RaftRole;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, Notify, now};
-use log::{error, info, warn};
+use log::{error, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
@@ -74,7 +74,7 @@ pub struct Consensus {
     pub(super) is_leaving: Cell<bool>,
     /// The nodes that answered the last query of all members.
     pub(super) last_answered: RefCell<BTreeSet<NodeId>>,
-    /// When this node last received something from a leader whose entries it has.
+    /// When this node last received something from a leader whose entries it has, or was one.
     last_followed: Cell<Instant>,
     raft: RefCell<Option<Raft>>,
     /// The leader according to the other members, while Raft doesn't run here.
@@ -97,7 +97,7 @@ impl Consensus {
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
     ) -> Result<Rc<Self>, StorageError> {
-        let store = RaftStore::open(&settings.state_dir, &settings.me)?;
+        let store = RaftStore::open(settings.state_writer, &settings.me).await?;
         let client = Rc::new(RaftClient {
             me: settings.me,
             transport,
@@ -206,17 +206,14 @@ impl Consensus {
             self.apply_recovery(action).await;
         }
 
-        let was_writable = self.client.store.is_writable();
         if let Err(why) = self.start_raft().await {
-            if was_writable {
+            // The node reports a disk that fails, whichever file has shown that.
+            if self.client.store.is_writable() {
                 warn!("{why}: this node takes no part in the cluster's decisions until this works");
             }
             // Until the next attempt is due, learn the cluster's decisions from the other voters.
             let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.poll_decisions()).await;
             return;
-        }
-        if !was_writable {
-            info!("the disk works again: this node takes part in the cluster's decisions again");
         }
 
         let should_lead = recovery.is_some_and(|action| action != RecoveryAction::CopyFromOthers);
@@ -306,6 +303,10 @@ impl Consensus {
 
             if has_all_committed(&metrics.borrow_watched()) {
                 self.client.store.mark_caught_up().await;
+            }
+            // openraft forgets this time when the node ceases to lead.
+            if let Some(last_led) = self.last_led() {
+                self.last_followed.set(last_led.max(self.last_followed.get()));
             }
             // Allow or forbid this node to stand for election, but only if the setting differs.
             // Each call of `elect` changes the metrics, which would wake this loop again.

@@ -33,12 +33,15 @@ pub fn find_secret_mismatches(
         // All nodes are asked at once, so that their timeouts don't add up.
         let mut threads = Vec::new();
         for &node in nodes {
-            threads.push(scope.spawn(move || try_handshake(node, secrets)));
+            let handshake = move || try_handshake(node, secrets);
+            threads.push(thread::Builder::new().spawn_scoped(scope, handshake));
         }
 
         let mut mismatches = Vec::new();
         for (index, thread) in threads.into_iter().enumerate() {
-            if let Ok(Err(ConnectionError::Protocol(error))) = thread.join() {
+            if let Ok(thread) = thread
+                && let Ok(Err(ConnectionError::Protocol(error))) = thread.join()
+            {
                 mismatches.push((index, error));
             }
         }

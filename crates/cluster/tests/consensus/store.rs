@@ -4,6 +4,7 @@ use crate::consensus::world::{ADDRESS, Temp, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::runtime::SmolRuntime;
 use kube_vip_cluster::consensus::store::{RaftStore, SavedRaftState};
 use kube_vip_cluster::consensus::types::{LeaderId, LogEntry, LogId, TypeConfig, Vote};
+use kube_vip_sys::state_writer::StateWriter;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -22,14 +23,21 @@ fn blank(term: u64, index: u64) -> LogEntry {
     }
 }
 
+async fn open_as(
+    path: &Path,
+    name: &str,
+) -> Result<RaftStore, kube_vip_cluster::consensus::StorageError> {
+    RaftStore::open(StateWriter::open(path, []), &id(name)).await
+}
+
 async fn open(path: &Path) -> RaftStore {
-    let store = RaftStore::open(path, &id("a")).unwrap_or_else(|problem| panic!("{problem}"));
+    let store = open_as(path, "a").await.unwrap_or_else(|problem| panic!("{problem}"));
     store.save_all().await.unwrap_or_else(|problem| panic!("{problem}"));
     store
 }
 
-fn refusal(path: &Path, name: &str) -> String {
-    RaftStore::open(path, &id(name)).err().expect("it is refused").to_string()
+async fn refusal(path: &Path, name: &str) -> String {
+    open_as(path, name).await.err().expect("it is refused").to_string()
 }
 
 async fn append(store: &RaftStore, entries: impl IntoIterator<Item = LogEntry>) {
@@ -81,16 +89,16 @@ fn an_unusable_directory_is_refused_with_a_solution() {
     let state = temp.0.join("state");
     SmolRuntime::run(async {
         let store = open(&state).await;
-        let text = refusal(&state, "a");
+        let text = refusal(&state, "a").await;
         assert!(text.contains("in use by another process"), "{text}");
         drop(store);
-        let text = refusal(&state, "b");
+        let text = refusal(&state, "b").await;
         assert!(text.contains("belongs to node a, but this is node b"), "{text}");
     });
     let file = temp.0.join("file");
     std::fs::write(&file, "").unwrap();
     for path in [&file, &file.join("state")] {
-        let text = refusal(path, "a");
+        let text = SmolRuntime::run(refusal(path, "a"));
         assert!(
             text.contains("a file has the same name") && text.contains(path.to_str().unwrap()),
             "{text}"
@@ -192,7 +200,7 @@ fn full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later() {
     ));
     let refusal = || {
         SmolRuntime::run(async {
-            let begun = match RaftStore::open(&state, &id("a")) {
+            let begun = match open_as(&state, "a").await {
                 Ok(store) => store.save_all().await,
                 Err(problem) => Err(problem),
             };

@@ -10,6 +10,7 @@ use kube_vip_common::encoding;
 use kube_vip_holds::{NodeId, RunId};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, BlockingJob, LocalFuture, RuntimeEnv, enter_env};
+use kube_vip_sys::state_writer::StateWriter;
 use smol::LocalExecutor;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -261,7 +262,7 @@ impl World {
             let spec = ConsensusSettings {
                 me: me.clone(),
                 members: members.clone(),
-                state_dir: self.state_dir(&me),
+                state_writer: StateWriter::open(&self.state_dir(&me), []),
                 longest_lease: Duration::from_secs(4),
                 lost_voter_timeout: LOST_VOTER_TIMEOUT,
             };

@@ -233,7 +233,7 @@ impl ApiClient {
         let host = config.cluster_url.host().unwrap_or_default();
         let host = host.trim_matches(['[', ']']).to_owned(); // brackets enclose an IPv6 address
 
-        let lookup = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
+        let lookup = runtime::run_in_thread(move || name_lookup::look_up_host(&host)).await;
         let Ok(Ok(addresses)) = lookup else { return false };
         addresses.iter().any(|address| self.vips.contains(&address.to_canonical()))
     }

@@ -4,8 +4,8 @@ use super::node_list::FoundNodes;
 use crate::api::ApiAccessSource;
 use kube_vip_common::os_error::OsError;
 use kube_vip_holds::fingerprint;
-use kube_vip_sys::file;
-use std::path::{Path, PathBuf};
+use kube_vip_sys::state_writer::StateWriter;
+use std::path::Path;
 
 const FILE_NAME: &str = "nodes";
 /// Contains fingerprints of the cluster's certificate authorities.
@@ -17,8 +17,8 @@ impl FoundNodes {
         Self::from_json(&std::fs::read_to_string(state_dir.join(FILE_NAME)).unwrap_or_default())
     }
 
-    pub(crate) fn is_saved(state_dir: &Path) -> bool {
-        state_dir.join(FILE_NAME).exists()
+    pub(crate) fn is_saved(writer: &StateWriter) -> bool {
+        writer.content(FILE_NAME).is_some()
     }
 
     fn from_json(text: &str) -> Self {
@@ -30,14 +30,19 @@ impl FoundNodes {
     }
 
     /// Saves the nodes, so that this one can restart without an API server. Only its owner can read
-    /// the file, because it contains the nodes' secret. Blocks.
+    /// the file, because it contains the nodes' secret.
     ///
     /// # Errors
     /// The file can't be written.
-    pub fn save(&self, state_dir: &Path) -> Result<(), OsError> {
-        let path = state_dir.join(FILE_NAME);
-        file::replace_private_file(&path, self.to_json().as_bytes())
-            .map_err(|e| OsError::for_file("write", &path, e))
+    pub(crate) async fn save(&self, writer: &StateWriter) -> Result<(), OsError> {
+        let written = writer.write(FILE_NAME, self.to_json().into_bytes()).await;
+        written.map_err(|e| OsError::for_file("write", &writer.directory().join(FILE_NAME), e))
+    }
+
+    /// Like [`Self::save`], but after an error the nodes are saved as soon as the disk works.
+    pub(crate) async fn save_eventually(&self, writer: &StateWriter) {
+        writer.save_soon(FILE_NAME, self.to_json().into_bytes());
+        writer.flush().await;
     }
 }
 
@@ -48,7 +53,7 @@ impl FoundNodes {
 /// the certificate authority is the same. All methods block.
 #[derive(Clone, Debug)]
 pub(crate) struct StateOwner {
-    pub state_dir: PathBuf,
+    pub writer: StateWriter,
     pub source: ApiAccessSource,
 }
 
@@ -56,7 +61,7 @@ impl StateOwner {
     /// Returns true if the saved state seems to belong to another Kubernetes cluster: none of the
     /// saved certificate authorities is still in use. Returns false if either list is unknown.
     pub(crate) fn has_other_authority(&self) -> bool {
-        let saved = read_saved_authorities(&self.state_dir);
+        let saved = self.saved_authorities();
         if saved.is_empty() {
             return false;
         }
@@ -70,14 +75,20 @@ impl StateOwner {
 
     /// Saves the fingerprints of the current cluster's certificate authorities, which marks the
     /// state directory as belonging to this cluster. Does nothing if the authorities can't be read.
-    pub(crate) fn confirm(&self) {
+    pub(crate) async fn confirm(&self) {
         let Some(current) = self.read_authorities() else { return };
-        if current == read_saved_authorities(&self.state_dir) {
+        if current == self.saved_authorities() {
             return;
         }
 
-        // An error is ignored, because a broken disk is reported when the Raft log is written.
-        let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), current.as_bytes());
+        // The writer reports an error.
+        let _ = self.writer.write(OWNER_FILE, current.into_bytes()).await;
+    }
+
+    /// Returns the saved fingerprints, or an empty text if there are none.
+    fn saved_authorities(&self) -> String {
+        let content = self.writer.content(OWNER_FILE).unwrap_or_default();
+        String::from_utf8_lossy(&content).into_owned()
     }
 
     /// Returns a line with a fingerprint for each certificate.
@@ -90,11 +101,6 @@ impl StateOwner {
 
 fn authority_line(certificate: &[u8]) -> String {
     format!("{:016x}\n", fingerprint(certificate.iter().copied()))
-}
-
-/// Returns the saved fingerprints, or an empty text if there are none.
-fn read_saved_authorities(state_dir: &Path) -> String {
-    std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
 }
 
 #[cfg(test)]

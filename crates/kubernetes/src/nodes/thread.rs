@@ -15,6 +15,7 @@ use kube_vip_config::LeaseName;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_sys::state_writer::StateWriter;
 use log::warn;
 use serde::Deserialize;
 use smol::future::FutureExt;
@@ -22,7 +23,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub struct NodesThreadSettings {
     /// program may keep them.
     pub services_lease: Option<LeaseName>,
     /// Contains what this node found before it was restarted.
-    pub state_dir: PathBuf,
+    pub state_writer: StateWriter,
 }
 
 /// A message to the thread.
@@ -326,7 +326,7 @@ impl Registry {
         let mut client = self.settings.client.clone();
         let mut writer = self.new_writer();
         let owner = StateOwner {
-            state_dir: self.settings.state_dir.clone(),
+            writer: self.settings.state_writer.clone(),
             source: client.source.clone(),
         };
 
@@ -342,7 +342,7 @@ impl Registry {
         let mut go_lease =
             LeaseChecks { name: self.settings.services_lease.clone(), ..LeaseChecks::default() };
         while !self.is_leaving.get() {
-            self.report_found(&mut writer, &owner);
+            self.report_found(&mut writer, &owner).await;
             go_lease.check(&mut client, &self.out).await;
 
             let pause = match self.write_next(&mut client, &mut writer, go_lease.is_closed).await {
@@ -377,7 +377,7 @@ impl Registry {
             log: OwnLog::default(),
             deleted: BTreeSet::new(),
             was_registered: false,
-            last: FoundNodes::read(&self.settings.state_dir),
+            last: FoundNodes::read(self.settings.state_writer.directory()),
         }
     }
 
@@ -395,7 +395,7 @@ impl Registry {
     }
 
     /// Saves and reports the content of the Secret if it has changed.
-    fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
+    async fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
         let Some(seen) = self.secret.borrow().clone() else { return };
 
         // Choose the list of nodes to use. If the Secret is incomplete, for example after a
@@ -409,19 +409,17 @@ impl Registry {
             writer.last.clone()
         };
 
-        if found != writer.last {
-            if let Err(why) = found.save(&owner.state_dir) {
-                warn!("{why}. This node can't restart while no API server answers");
-            }
+        let is_news = found != writer.last;
+        if is_news || (found.is_complete() && !FoundNodes::is_saved(&owner.writer)) {
+            found.save_eventually(&owner.writer).await;
+        }
+        if is_news {
             writer.last = found.clone();
             self.out.push(NodesEvent::Found(found));
-        } else if found.is_complete() && !FoundNodes::is_saved(&owner.state_dir) {
-            // The list is unchanged, but its file is missing. An error is ignored here, because the
-            // daemon reports a missing state directory.
-            let _ = found.save(&owner.state_dir);
         }
+
         // Record on disk that the saved state now belongs to the current Kubernetes cluster.
-        owner.confirm();
+        owner.confirm().await;
     }
 
     /// Updates `writer` with the current facts, and writes to the Secret if `writer` decides so.
@@ -502,7 +500,7 @@ impl Registry {
 
             // Save "left" to the disk before writing it into the Secret. Otherwise, after a crash
             // in between, the restarted node would vote while the others count it as gone.
-            new.save(&self.settings.state_dir).map_err(ApiError::no_response)?;
+            new.save(&self.settings.state_writer).await.map_err(ApiError::no_response)?;
             let outcome = write_secret(client, &self.settings.installation, &seen, &new).await?;
             if outcome == WriteOutcome::Written {
                 return Ok(());

@@ -21,6 +21,7 @@ use kube_vip_keeper_client::KeeperClient;
 use kube_vip_status::{ChangeTimes, Part, Problem};
 use kube_vip_sys::programs::{KillRequest, ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
+use kube_vip_sys::state_writer::StateWriter;
 use log::{debug, info, warn};
 use loop_delay::LoopDelay;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
@@ -66,6 +67,7 @@ pub struct Context {
     pub(crate) config: RefCell<Rc<Config>>,
     pub(crate) inventory: RefCell<Rc<Inventory>>,
     pub(crate) core: RefCell<Core>,
+    pub(crate) state_writer: StateWriter,
     /// Wakes the driver after an input.
     pub(crate) has_outputs: Notify,
     /// Wakes all tasks that wait for the state of this node.
@@ -87,6 +89,7 @@ impl Context {
         config: Config,
         inventory: Inventory,
         core: Core,
+        state_writer: StateWriter,
     ) -> Self {
         Self {
             me,
@@ -95,6 +98,7 @@ impl Context {
             config: RefCell::new(Rc::new(config)),
             inventory: RefCell::new(Rc::new(inventory)),
             core: RefCell::new(core),
+            state_writer,
             has_outputs: Notify::default(),
             changed: Event::new(),
             network: OnceCell::new(),

@@ -5,9 +5,9 @@ pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
 mod node_change; // checks changes of `nodes`
 mod own_route; // whether this node could answer anybody
 mod reload; // applies a changed configuration file on this node
-mod state_files; // writes a deleted state directory again
 mod systemd; // reports the state to systemd
 
+use crate::context::sleep_roughly;
 use crate::core::Input;
 use crate::daemon::systemd::SystemdNotifier;
 use crate::error::NodeError;
@@ -19,7 +19,8 @@ use kube_vip_balancer::{self as balancer, ForwarderHandle, HealthSummary};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
-use kube_vip_control::{page, socket};
+use kube_vip_control::page;
+use kube_vip_control::socket::{self, ControlSocket};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_VIP_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
@@ -51,6 +52,12 @@ const STOP_TIMEOUT: Duration = MAX_VIP_LIFETIME.saturating_add(Duration::from_se
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The state of a backend can change with each client. The node is told at most this often.
 const HEALTH_PAUSE: Duration = Duration::from_millis(10);
+
+/// How often the forwarder is asked for a sign of life.
+const FORWARDER_PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A forwarder that is silent for so long is frozen. A saturated one answers within milliseconds.
+const FORWARDER_TIMEOUT: Duration = Duration::from_secs(4);
+const FORWARDER_WAIT_STEPS: u32 = 8;
 
 /// One signal may arrive twice within this time: directly, and through the keeper.
 const SIGNAL_REPEAT_TIME: Duration = Duration::from_millis(500);
@@ -106,6 +113,7 @@ fn try_run_daemon(
         revision,
     } = parts;
 
+    runtime::start_workers().map_err(|error| OsError::new("start a thread", error))?;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options)?;
@@ -137,6 +145,20 @@ fn try_run_daemon(
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     socket::remove(&socket_path);
     result.map_err(|error| OsError::new("wait for events", error))?
+}
+
+/// Waits until somebody has removed the control socket, and closes it.
+async fn wait_for_removal(socket: ControlSocket) {
+    let socket = Arc::new(socket);
+    loop {
+        sleep_roughly(SOCKET_CHECK_INTERVAL).await;
+
+        // The socket may be in the state directory, so looking at it may wait for the disk.
+        let socket = socket.clone();
+        if runtime::run_blocking(move || socket.is_reachable()).await == Ok(false) {
+            return;
+        }
+    }
 }
 
 /// Sleeps until `time`, or up to half as long again, so that timers can share a wake-up.
@@ -172,7 +194,7 @@ pub struct Daemon {
     pub(crate) systemd_notifier: Rc<SystemdNotifier>,
     pub(crate) sighup: Notify,
     /// Held by the thread that reads the configuration file. If the disk hangs, that may belong to
-    /// an earlier reload.
+    /// an earlier reload or status.
     pub(crate) read_lock: Arc<Mutex<()>>,
     /// The process was started from a terminal.
     pub(crate) had_terminal_at_start: bool,
@@ -238,8 +260,8 @@ impl Daemon {
         runtime::spawn(async move { node.pair.keep_testing(&node).await });
         runtime::spawn(self.clone().watch_own_route());
         runtime::spawn(self.clone().reload_on_sighup());
-        runtime::spawn(self.clone().keep_state_files());
         runtime::spawn(self.clone().follow_health());
+        runtime::spawn(self.clone().watch_forwarder());
         runtime::spawn(self.clone().serve_commands());
         runtime::spawn(self.clone().serve_page());
         runtime::spawn(self.clone().keep_reporting());
@@ -271,9 +293,7 @@ impl Daemon {
                 runtime::spawn(async move { socket::serve_clients(listener, &*daemon).await });
             }
 
-            while socket.is_reachable() {
-                runtime::sleep(SOCKET_CHECK_INTERVAL).await;
-            }
+            wait_for_removal(socket).await;
             info!("the control socket was removed: creating it again");
         }
     }
@@ -308,6 +328,38 @@ impl Daemon {
             self.node.set_health(known.clone());
             runtime::sleep(HEALTH_PAUSE).await;
         }
+    }
+
+    /// Sets [`Obstacle::FrozenForwarder`] while the forwarder's thread doesn't answer. It can't report
+    /// that itself, and its last results say that all is well.
+    async fn watch_forwarder(self: Rc<Self>) {
+        loop {
+            self.node.wait_until(|| self.needs_forwarder()).await;
+            sleep_roughly(FORWARDER_PING_INTERVAL).await;
+
+            // The wait has several steps, so that a pause of the whole machine only uses up one.
+            let report_silence = async {
+                for _ in 0..FORWARDER_WAIT_STEPS {
+                    runtime::sleep(FORWARDER_TIMEOUT / FORWARDER_WAIT_STEPS).await;
+                }
+                error!(
+                    "the forwarder's thread doesn't respond: this node serves no clients of its load balancers, and runs no health checks"
+                );
+                self.node.handle(Input::Obstacle(Obstacle::FrozenForwarder, true));
+                std::future::pending().await
+            };
+            self.balancer.ping().or(report_silence).await;
+
+            if self.node.core().has_obstacle(Obstacle::FrozenForwarder) {
+                info!("the forwarder's thread responds again");
+                self.node.handle(Input::Obstacle(Obstacle::FrozenForwarder, false));
+            }
+        }
+    }
+
+    fn needs_forwarder(&self) -> bool {
+        let config = self.config();
+        !config.balancers.is_empty() || config.vips.iter().any(|vip| vip.health_check.is_some())
     }
 
     /// Returns the complete status, with new reports of all machines.

@@ -17,8 +17,9 @@ use kube_vip_keeper::ToKeeper;
 use kube_vip_preflight::{self as preflight, Runnable, Running};
 use kube_vip_status::{ChangeTimes, Problem};
 use kube_vip_sys::programs::launcher;
-use kube_vip_sys::runtime;
+use kube_vip_sys::{reactor, runtime};
 use log::{error, info, warn};
+use smol::lock::MutexGuardArc;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -28,11 +29,19 @@ use std::time::Duration;
 
 /// How long `status` waits for the file.
 const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a reload waits for the end of an earlier read of the file.
+const EARLIER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reload waits for the peers after a change of the secrets.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
 const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
+
+/// A configuration that this machine can run.
+struct LoadedFile {
+    runnable: Runnable,
+    changed_at: ChangeTimes,
+}
 
 impl Daemon {
     /// Does the same as `kube-vip reload` on each SIGHUP. All signals that arrive during a reload
@@ -59,27 +68,29 @@ impl Daemon {
 
     /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
     /// be the same that the `kube-vip reload` command has checked.
-    async fn read_file(&self, checked_fingerprint: Option<u64>) -> Result<Runnable, ReloadError> {
+    async fn read_file(&self, checked_fingerprint: Option<u64>) -> Result<LoadedFile, ReloadError> {
         let running = Config::clone(&self.config());
         let has_secret = !self.node.inventory().secrets.is_empty();
 
-        // Allow only one read at a time: the reading thread keeps the lock until it is done. If the
-        // file's disk hangs, repeated reloads would otherwise occupy all of the few threads for
-        // blocking work, which Raft needs to save its votes.
-        let lock = self.read_lock.try_lock_arc();
-        let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
-        let loading = runtime::run_blocking(move || {
+        let lock = runtime::timeout(EARLIER_READ_TIMEOUT, self.lock_reading()).await;
+        let lock = lock.map_err(|_| ReloadError::StillReading(running.file.clone()))?;
+        let loading = runtime::run_in_thread(move || {
             let _lock = lock;
             load_config(Running { config: &running, has_secret })
         });
         let loaded = loading.await??;
 
-        if checked_fingerprint
-            .is_some_and(|checked| checked != text_fingerprint(&loaded.config.text))
-        {
-            return Err(ReloadError::OtherText(loaded.config.file));
+        let config = &loaded.runnable.config;
+        if checked_fingerprint.is_some_and(|checked| checked != text_fingerprint(&config.text)) {
+            return Err(ReloadError::OtherText(config.file.clone()));
         }
         Ok(loaded)
+    }
+
+    /// Waits until no thread reads the file. A reading thread keeps the lock until it is done, so
+    /// that a disk that hangs costs only one thread.
+    async fn lock_reading(&self) -> MutexGuardArc<()> {
+        reactor::relay(self.read_lock.lock_arc()).await
     }
 
     /// Reads, checks and applies this node's configuration file. Returns a message that says what
@@ -90,8 +101,8 @@ impl Daemon {
         checked_fingerprint: Option<u64>,
     ) -> Result<String, ReloadError> {
         let running = self.config();
-        let Runnable { config: new, secrets, warnings } =
-            self.read_file(checked_fingerprint).await?;
+        let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
+        let Runnable { config: new, secrets, warnings } = runnable;
 
         let mut changes =
             diff::list_changes(&running, &new).map_err(|error| in_file(&running, error.into()))?;
@@ -108,8 +119,7 @@ impl Daemon {
         }
 
         self.apply_config(new, inventory).await.map_err(|error| in_file(&running, error))?;
-        self.node.files_changed_at.set(read_change_times(&self.config()));
-        self.mark_secret().await;
+        self.node.files_changed_at.set(changed_at);
         self.forbid_old_programs();
         for warning in &warnings {
             warn!("{warning}");
@@ -142,7 +152,7 @@ impl Daemon {
 
     /// Says whether a reload could apply the file, or only a restart.
     pub(super) async fn check_reload(&self) -> Result<Reply, ReloadError> {
-        let new = self.read_file(None).await?.config;
+        let new = self.read_file(None).await?.runnable.config;
         match diff::list_changes(&self.config(), &new) {
             Ok(_) => Ok(Reply::Ready),
             Err(diff::NeedsRestart(keys)) => Ok(Reply::NeedsRestart(keys)),
@@ -176,7 +186,7 @@ impl Daemon {
 
         let peer_count = peers.len();
         let mismatches =
-            runtime::run_blocking(move || find_secret_mismatches(&peers, &secrets).len()).await?;
+            runtime::run_in_thread(move || find_secret_mismatches(&peers, &secrets).len()).await?;
         if mismatches == peer_count {
             return Err(ReloadError::OtherSecret);
         }
@@ -196,7 +206,12 @@ impl Daemon {
 
     async fn read_text(&self) -> Option<String> {
         let file = self.config().file.clone();
-        runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok()?
+        let lock = self.lock_reading().await;
+        let reading = runtime::run_in_thread(move || {
+            let _lock = lock;
+            std::fs::read_to_string(file).ok()
+        });
+        reading.await.ok()?
     }
 
     /// Applies a new configuration to the load balancer, the keeper and the node, in this order.
@@ -235,7 +250,7 @@ fn lines_with_settings(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Reads and checks the file and the secrets. Blocks.
-fn load_config(running: Running) -> Result<Runnable, ReloadError> {
+fn load_config(running: Running) -> Result<LoadedFile, ReloadError> {
     let file = &running.config.file;
     // Give missing permissions an error of their own: the file was read as root at the start, but
     // the daemon no longer runs as root. Other errors are left to the calls below.
@@ -245,11 +260,11 @@ fn load_config(running: Running) -> Result<Runnable, ReloadError> {
     preflight::check_file_owner(file)?;
 
     let loaded = preflight::load(file, &running.config.overrides)?;
-    Ok(preflight::check_machine(loaded, Some(running))?)
+    let runnable = preflight::check_machine(loaded, Some(running))?;
+    Ok(LoadedFile { changed_at: read_change_times(&runnable.config), runnable })
 }
 
-/// Returns when the configuration file and the file of secrets were last written. Call this right
-/// after reading them: their metadata is cached then, so the call doesn't wait for the disk.
+/// Returns when the configuration file and the file of secrets were last written. Blocks.
 pub(super) fn read_change_times(config: &Config) -> ChangeTimes {
     let secret_file = config.secret_file.as_deref().unwrap_or(Path::new(DEFAULT_SECRET_PATH));
     ChangeTimes { file: read_change_time(&config.file), secrets: read_change_time(secret_file) }

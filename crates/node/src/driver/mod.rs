@@ -16,15 +16,16 @@ use crate::report::log_lines::{self, VipLog};
 use crate::{Node, settings, stored};
 use kube_vip_balancer::HealthSummary;
 use kube_vip_cluster::peers::PeerTransport;
+use kube_vip_common::encoding;
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_common::os_error::OsError;
-use kube_vip_config::Config;
+use kube_vip_config::{Config, SECRET_MARKER, STATE_FILES};
 use kube_vip_holds::Members;
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{FromKeeper, HoldSource, MAX_VIPS_PER_NODE, ToKeeper};
 use kube_vip_status::Obstacle;
 use kube_vip_status::history::Silence;
 use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::state_writer::StateWriter;
 use log::warn;
 use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
@@ -34,7 +35,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The file in the state directory with the longest lease that the voter may have acknowledged.
-pub(crate) const LEASE_FILE_NAME: &str = "longest-lease";
+const LEASE_FILE_NAME: &str = "longest-lease";
 /// Pause between attempts to write [`LEASE_FILE_NAME`].
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node that stops waits until its history is on the disk.
@@ -73,18 +74,24 @@ impl Node {
         runtime::spawn(news::keep_publishing(node.clone()));
         runtime::spawn(node.clone().listen_to_keeper());
         runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
+        runtime::spawn(stored::keep_checking(node.context.clone()));
+        runtime::spawn(node.clone().create_lease_file());
+        node.mark_secret();
         Ok(node)
     }
 
     /// Builds a node from the configuration and the files in the state directory, without starting
     /// any task. Blocks the thread while it reads the files.
     fn new(config: Config, inventory: Inventory, parts: NodeParts) -> Self {
+        let file_names = STATE_FILES.into_iter().chain([SECRET_MARKER]);
+        let writer = StateWriter::open(&config.state_dir, file_names);
+
         // After a restart, the voter grants nothing until all leases that it has acknowledged have
         // expired. The file holds the duration of the longest one. If the file is missing or
         // damaged, assume the longest duration that the configuration allows.
-        let saved_lease = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
-            .unwrap_or(settings::longest_lease(&inventory));
-        let history = SharedHistory::read(&config.state_dir);
+        let saved_lease =
+            stored::read(&writer, LEASE_FILE_NAME).unwrap_or(settings::longest_lease(&inventory));
+        let history = SharedHistory::read(&writer);
 
         let me = config.local.id.clone();
         let has_voter = inventory.voters != Voters::Nobody;
@@ -98,7 +105,7 @@ impl Node {
         let core = Core::new(core_settings, now());
 
         Self {
-            context: Rc::new(Context::new(me, parts, config, inventory, core)),
+            context: Rc::new(Context::new(me, parts, config, inventory, core, writer)),
             history: Rc::new(history),
             pair: Pair::default(),
             hooks: RefCell::default(),
@@ -129,8 +136,9 @@ impl Node {
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
         }
+        self.history.save(self);
         // Ignore a timeout: a slow disk must not keep the node from stopping.
-        let _ = runtime::timeout(LAST_SAVE_TIMEOUT, self.history.save(self)).await;
+        let _ = runtime::timeout(LAST_SAVE_TIMEOUT, self.state_writer.flush()).await;
     }
 
     /// Waits, for a limited time, until the last hooks of this stopped node have ended. The VIPs
@@ -214,6 +222,7 @@ impl Node {
         self.config.replace(config);
         self.inventory.replace(Rc::new(inventory));
         self.configure_core();
+        self.mark_secret();
 
         if let Some(cluster) = self.cluster() {
             if has_new_bootstrap {
@@ -224,6 +233,15 @@ impl Node {
             cluster.consensus.set_configured_members(settings::configured_nodes(&self.inventory()));
         }
         self.notify_change();
+    }
+
+    /// If this node has a secret that doesn't come from Kubernetes, creates the empty file that
+    /// makes later starts without a secret fail.
+    fn mark_secret(&self) {
+        let inventory = self.inventory();
+        if !inventory.secrets.is_empty() && inventory.voters == Voters::Listed {
+            self.state_writer.save_soon(SECRET_MARKER, Vec::new());
+        }
     }
 
     /// Passes the current configuration and inventory to the core and to the hooks.
@@ -367,12 +385,11 @@ impl Node {
     /// docs/safety.md: a restarted voter "grants nothing for the longest lease in use".
     async fn save_lease(self: Rc<Self>, lease: Duration) {
         let _lock = self.lease_file_lock.lock().await;
-        let config = self.config();
-        let path = config.state_dir.join(LEASE_FILE_NAME);
-        let Err(error) = stored::write(&path, &lease).await else {
+        let writer = &self.state_writer;
+        if stored::write(writer, LEASE_FILE_NAME, &lease).await.is_ok() {
             self.handle(Input::LeaseSaved);
             return;
-        };
+        }
 
         // The write has failed. Give up if the new lease is shorter than the old one, because the
         // old value is still safe: it only makes the voter wait longer after a restart.
@@ -380,8 +397,11 @@ impl Node {
         // `LeaseNotSaved` promises that the new value isn't on disk. A write can fail after it has
         // replaced the file, so read the file back to be sure.
         let is_shorter = lease < self.core().longest_lease();
-        let file = path.clone();
-        let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
+        let reading = writer.run(|writer| {
+            let content = std::fs::read(writer.directory().join(LEASE_FILE_NAME)).ok()?;
+            encoding::decode_file::<Duration>(&content)
+        });
+        let on_disk = reading.await;
         let is_certainly_unwritten = on_disk.is_ok_and(|found| found != Some(lease));
         if is_shorter && is_certainly_unwritten {
             self.handle(Input::LeaseNotSaved);
@@ -390,9 +410,8 @@ impl Node {
 
         // A node of a cluster retries until the lease is on disk. A single node skips the loop and
         // treats the lease as saved, because no other node relies on its grants.
-        warn!("can't write {}: {error}. This node goes on", path.display());
         while self.inventory().has_cluster() {
-            if stored::write(&path, &lease).await.is_ok() {
+            if stored::write(writer, LEASE_FILE_NAME, &lease).await.is_ok() {
                 break;
             }
             runtime::sleep(SAVE_RETRY_INTERVAL).await;
@@ -400,16 +419,18 @@ impl Node {
         self.handle(Input::LeaseSaved);
     }
 
-    /// Writes the file with the voter's longest lease again, if that file is missing.
-    pub(crate) async fn restore_lease_file(&self) -> Result<(), OsError> {
+    /// Creates the file with the voter's longest lease, if it is missing. Otherwise it would only be
+    /// written when that lease changes.
+    async fn create_lease_file(self: Rc<Self>) {
         let _lock = self.lease_file_lock.lock().await;
-        let file = self.config().state_dir.join(LEASE_FILE_NAME);
-        if self.core().voter().is_none() || file.exists() {
-            return Ok(());
+        if self.core().voter().is_none() || self.state_writer.content(LEASE_FILE_NAME).is_some() {
+            return;
         }
 
         let lease = self.core().longest_lease();
-        stored::write(&file, &lease).await.map_err(|error| OsError::for_file("write", &file, error))
+        stored::save_soon(&self.state_writer, LEASE_FILE_NAME, &lease);
+        // Keep the lock until the write has ended, so that it can't replace a longer lease.
+        self.state_writer.flush().await;
     }
 
     /// Records an outage after the fence, the kernel's rule that blocks VIPs past their deadline,

@@ -36,7 +36,7 @@ pub(crate) async fn join(
     let settings = ConsensusSettings {
         me: node.me.clone(),
         members: settings::configured_nodes(&inventory),
-        state_dir: node.config().state_dir.clone(),
+        state_writer: node.state_writer.clone(),
         longest_lease: settings::longest_lease(&inventory),
         lost_voter_timeout: LOST_VOTER_TIMEOUT,
     };

@@ -222,14 +222,6 @@ impl Registration {
         Ok(())
     }
 
-    /// Makes the thread that watches the Secret write its state files again if they are missing.
-    /// The message about the Raft log only serves to wake the thread.
-    pub(super) fn save_again(&self, node: &Context) {
-        let Some(outbox) = self.outbox.get() else { return };
-        let Some(log) = own_log(node) else { return };
-        outbox.push(NodesInput::Log(log));
-    }
-
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
     pub(super) async fn leave(&self) {
         if let Some(outbox) = self.outbox.get() {
@@ -283,7 +275,7 @@ fn start_thread(node: &Context) -> Result<ThreadLink<NodesInput, NodesEvent>, St
         installation: format!("{},{}", config.vip_lease.own, config.services_lease.own),
         address: node.inventory().local.address,
         services_lease: config.services.is_some().then(|| config.services_lease.own.clone()),
-        state_dir: config.state_dir.clone(),
+        state_writer: node.state_writer.clone(),
     };
     Ok(start_nodes_thread(settings)?)
 }

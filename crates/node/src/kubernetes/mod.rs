@@ -127,12 +127,6 @@ impl Extension for Kubernetes {
         Box::pin(async move {
             // Only nodes that find each other through Kubernetes have a registration.
             match (step, &self.registration) {
-                (Step::RestoringFiles, registration) => {
-                    if let Some(registration) = registration {
-                        registration.save_again(&daemon.node);
-                    }
-                    ServiceFollower::new(self, &daemon).save_again().await;
-                }
                 (Step::Released, _) => self.leases.wait_for_release(&daemon.node).await,
                 (Step::Stopping, Some(_)) => found_nodes::pass_on_only_vote(&daemon.node).await,
                 (Step::Stopped, Some(registration)) => registration.leave().await,

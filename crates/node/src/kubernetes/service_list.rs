@@ -23,10 +23,13 @@ const OBSTACLES: [(Obstacle, &str); 4] = [
     (Obstacle::NoPod, "no-pod"),
 ];
 
+/// The file in the state directory with [`VipList::Saved`].
+pub(super) const SAVED_FILE_NAME: &str = "services";
+
 pub(super) fn path(config: &Config, list: VipList) -> PathBuf {
     match list {
         VipList::Current => config.control_socket.with_extension("services"),
-        VipList::Saved => config.state_dir.join("services"),
+        VipList::Saved => config.state_dir.join(SAVED_FILE_NAME),
     }
 }
 

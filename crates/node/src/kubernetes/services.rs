@@ -74,7 +74,7 @@ impl ServiceFollower {
                 continue;
             }
             self.update_obstacles(&newest);
-            self.save(&newest).await;
+            self.save(&newest);
 
             // Compare again: `update_obstacles` has copied the new obstacles into `service_vips`,
             // and they may have been the only difference. After a failed attempt, apply even an
@@ -103,19 +103,9 @@ impl ServiceFollower {
     }
 
     /// Saves the VIPs for the next start. If this fails, that start has to wait for an API server.
-    async fn save(&self, vips: &ServiceVips) {
-        let path = service_list::path(&self.node.config(), VipList::Saved);
+    fn save(&self, vips: &ServiceVips) {
         let text = service_list::format(vips);
-        let _ = runtime::run_blocking(move || std::fs::write(path, text)).await;
-    }
-
-    /// Writes the saved list again, after it was deleted.
-    pub(super) async fn save_again(&self) {
-        let vips = self.kubernetes.service_vips.borrow().clone();
-        let is_missing = !service_list::path(&self.node.config(), VipList::Saved).exists();
-        if is_missing && !vips.is_empty() {
-            self.save(&vips).await;
-        }
+        self.node.state_writer.save_soon(service_list::SAVED_FILE_NAME, text.into_bytes());
     }
 
     /// Copies the obstacles from `newest` to the VIPs that are already in use, and tells the core.
@@ -160,7 +150,7 @@ impl ServiceFollower {
         let _lock = self.daemon.command_lock.lock().await;
         let path = service_list::path(&self.node.config(), VipList::Current);
         let text = service_list::format(vips);
-        runtime::run_blocking(move || {
+        runtime::run_in_thread(move || {
             // Make the file readable for all, because the keeper may run as another user. Replace
             // it atomically, because the keeper may be reading it right now.
             file::replace_public_file(&path, text.as_bytes())

@@ -12,7 +12,6 @@ use kube_vip_cluster::consensus::ConsensusTransport;
 use kube_vip_cluster::requests::{
     PairReport, PeerRequest, PeerResponse, RouterCounts, RouterSettings,
 };
-use kube_vip_common::os_error::OsError;
 use kube_vip_config::TiebreakerChoice;
 use kube_vip_holds::{
     Agreement, Candidate, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
@@ -26,16 +25,14 @@ use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use log::warn;
 use smol::future::FutureExt;
-use smol::lock::Mutex;
 use std::cell::RefCell;
 use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::time::Duration;
 
 /// The file in the state directory with the [`Agreement`].
-pub(crate) const FILE_NAME: &str = "pair";
+const FILE_NAME: &str = "pair";
 /// Shortest and longest pause between two reports, while the nodes don't agree.
 const REPORT_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(50)..=Duration::from_secs(2);
@@ -51,8 +48,6 @@ pub(crate) struct Pair {
     /// The partner's last report on the current connection.
     their_report: RefCell<Option<PairReport>>,
     counts: RefCell<RouterCounts>,
-    /// Held while the file changes, so that an older agreement never replaces a newer one.
-    file_lock: Mutex<()>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -123,8 +118,7 @@ impl Pair {
     /// Negotiates the tiebreaker with the partner, forever: exchanges reports, revises the
     /// agreement, and saves each new agreement before using it.
     pub(crate) async fn keep_agreeing(&self, node: &Context) {
-        let path = node.config().state_dir.join(FILE_NAME);
-        self.use_saved(node, stored::read(&path));
+        self.use_saved(node, stored::read(&node.state_writer, FILE_NAME));
 
         let mut last_sent = None;
         let mut report_changed_at = now();
@@ -147,7 +141,7 @@ impl Pair {
 
             let revised = self.revise(node, &partner);
             if revised.as_ref() != self.negotiator.borrow().saved() {
-                let result = self.save_and_use(node, &partner, &path, revised).await;
+                let result = self.save_and_use(node, &partner, revised).await;
                 // After a successful save, skip the pause to tell the partner at once. A failed
                 // save is tried again in the next round.
                 if result.is_ok() {
@@ -177,36 +171,19 @@ impl Pair {
         &self,
         node: &Context,
         partner: &NodeId,
-        path: &Path,
         agreement: Option<Agreement>,
     ) -> io::Result<()> {
-        let _lock = self.file_lock.lock().await;
-        if agreement.is_some() {
-            stored::write(path, &agreement).await?;
-        } else {
+        if agreement.is_none() {
             warn!("{partner} has gone on without this node, which takes no VIP alone any more");
-            // Delete the file instead of overwriting it, because deleting works on a full disk. An
-            // error is ignored: this node has to stop using the agreement in any case.
-            let _ = std::fs::remove_file(path);
+            // This node has to stop using the agreement even if its disk fails or hangs.
+            self.use_saved(node, None);
+            node.state_writer.remove(FILE_NAME).await;
+            return Ok(());
         }
 
+        stored::write(&node.state_writer, FILE_NAME, &agreement).await?;
         self.use_saved(node, agreement);
         Ok(())
-    }
-
-    pub(crate) fn has_agreement(&self) -> bool {
-        self.negotiator.borrow().saved().is_some()
-    }
-
-    /// Writes the agreement again, after its file was deleted.
-    pub(crate) async fn save_again(&self, node: &Context) -> Result<(), OsError> {
-        let _lock = self.file_lock.lock().await;
-        let Some(agreement) = self.negotiator.borrow().saved().cloned() else { return Ok(()) };
-
-        let file = node.config().state_dir.join(FILE_NAME);
-        stored::write(&file, &agreement)
-            .await
-            .map_err(|error| OsError::for_file("write", &file, error))
     }
 
     /// Before this node stops, waits until its partner holds the VIPs and has agreed on a
@@ -299,8 +276,8 @@ impl Pair {
     }
 
     /// Returns true if this node could get the router's vote if its partner failed. The router must
-    /// be the agreed tiebreaker, the configuration must still allow it, and this node's interface
-    /// to it must exist.
+    /// be the agreed tiebreaker and still be there, the configuration must still allow it, and this
+    /// node's interface to it must exist.
     pub(crate) fn can_use_router(&self, node: &Context) -> bool {
         let is_in_force = node.core().candidate().is_some_and(Candidate::has_router);
         if !is_in_force || router_settings(node).is_off {
@@ -308,7 +285,20 @@ impl Pair {
         }
 
         let Some(router) = self.allowed_router(node) else { return false };
-        find_interface(node, &router).is_some()
+        !self.is_replaced(node, &router) && find_interface(node, &router).is_some()
+    }
+
+    /// Returns true if the last test has found another router than the `agreed` one. That lasts for
+    /// as long as one of the nodes can't save a new agreement.
+    fn is_replaced(&self, node: &Context, agreed: &Router) -> bool {
+        let tested_here = self.test_result(node).and_then(Result::ok);
+        let their_report = self.their_report.borrow();
+        let tested_there =
+            their_report.as_ref().and_then(|report| report.statement.proposal.as_ref()?.router());
+
+        tested_here.as_ref().or(tested_there).is_some_and(|tested| {
+            tested.entry != agreed.entry || tested.interfaces != agreed.interfaces
+        })
     }
 
     /// Returns the tiebreaker that the last test suggests, if it is up to this node to propose one.

@@ -298,7 +298,7 @@ impl Pair {
             return Ok(vec![named]);
         }
 
-        let defaults = runtime::run_blocking(list_default_routers)
+        let defaults = runtime::run_in_thread(list_default_routers)
             .await
             .map_err(|_| TestFailure::Disturbed)?;
         let current = self.allowed_router(node).map(|router| router.host);
@@ -456,7 +456,7 @@ impl Pair {
             TestStep::Locate { host, lock } => {
                 let usual_interface = first_vip_interface(node).unwrap_or_default();
                 let search =
-                    runtime::run_blocking(move || locate_router(host, lock, &usual_interface));
+                    runtime::run_in_thread(move || locate_router(host, lock, &usual_interface));
                 // If the search couldn't run, the counters are returned below instead. The testing
                 // node treats that unexpected response as a disturbed test.
                 if let Ok(result) = search.await {

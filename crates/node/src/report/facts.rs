@@ -148,14 +148,14 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
     }
 }
 
-/// Returns why clients of the VIP would get no answer from this node. A missing address or Pod is
-/// returned as the only failure. Otherwise the health checks and load balancers decide.
+/// Returns why clients of the VIP would get no answer from this node. A missing address or Pod,
+/// or a frozen forwarder, is returned as the only failure. Otherwise the health checks and load balancers decide.
 fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     let core = node.core();
     let mut obstacles = core.obstacles(local, Scope::Always);
-    if let Some(obstacle) =
-        obstacles.find(|obstacle| matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod))
-    {
+    if let Some(obstacle) = obstacles.find(|obstacle| {
+        matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod | Obstacle::FrozenForwarder)
+    }) {
         // An obstacle has no start time, so the failure is dated to now.
         return vec![Failure { cause: obstacle.into(), since: now(), balancer: None }];
     }
@@ -181,13 +181,11 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     let core = node.core();
     let inventory = node.inventory();
     let mut problems = node.problems.borrow().clone();
+    problems.extend(node.state_writer.fault().map(Problem::UnwritableDisk));
 
     if let Some(cluster) = node.cluster() {
         problems.extend(find_exclusion(node, cluster));
         problems.extend(find_node_change(node, cluster));
-        if !cluster.consensus.raft_status().is_disk_ok {
-            problems.push(Problem::UnwritableDisk);
-        }
         if is_stuck(node, cluster) {
             problems.push(Problem::NoLeader);
         }
@@ -283,5 +281,7 @@ pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
 }
 
 fn has_peer_without_disk(node: &Node) -> bool {
-    node.core().peer_facts.values().any(|facts| facts.problems.contains(&Problem::UnwritableDisk))
+    let core = node.core();
+    let mut problems = core.peer_facts.values().flat_map(|facts| &facts.problems);
+    problems.any(|problem| matches!(problem, Problem::UnwritableDisk(_)))
 }

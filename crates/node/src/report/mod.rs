@@ -34,7 +34,7 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
     let leases =
         node.parts.extension.as_ref().map(|extension| extension.report(node)).unwrap_or_default();
 
-    // `raft_role` and `disk_ok` start with the values for a node without a cluster.
+    // `raft_role` starts with the value for a node without a cluster.
     let mut status = NodeStatus {
         id: node.me.clone(),
         at: wall_time().as_secs(),
@@ -42,7 +42,7 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         quorum: node.has_quorum(),
         is_lease_tiebreaker: leases.could_break_ties,
         only_api_server: leases.only_api_server,
-        disk_ok: true,
+        disk_ok: node.state_writer.fault().is_none(),
         witness: node.config().witness,
         loop_delay_ms: to_millis(node.loop_delay.borrow().longest(now())),
         machine: MachineStatus {
@@ -131,7 +131,6 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         status.leader = raft.leader;
     }
     status.term = raft.term;
-    status.disk_ok = raft.is_disk_ok;
     status.stuck = facts::is_stuck(node, cluster);
     status.voters = Vec::from_iter(members.voters());
     status.tiebreaker = node.pair.status(node);
@@ -188,7 +187,7 @@ fn vip_status(
         reports.get(&holder).and_then(|report| report.held_secs.get(&address).copied());
     let held_secs = reported_secs.unwrap_or(seconds_since(known_since));
     status.held_since = Some(unix_now.saturating_sub(held_secs));
-    status.return_delay = find_return_delay(node, vip, &holder, unix_now);
+    status.return_delay = find_return_delay(node, vip, &holder, held_secs);
     status.holder = Some(holder);
 
     if conflicts == 0 {
@@ -211,14 +210,14 @@ fn find_return_delay(
     node: &Node,
     vip: &Vip,
     holder: &NodeId,
-    unix_now: u64,
+    held_secs: u64,
 ) -> Option<ReturnDelay> {
     let history = node.history.recorded.borrow();
     for better in vip.config.prefer.0.iter().take_while(|id| *id != holder) {
-        let (failures, failed_at) = history.failures(vip.address(), better);
+        let failures = history.failures(vip.address(), better);
         if failures > 1 {
             let probation_secs = probation(failures).as_secs();
-            let left_secs = probation_secs.saturating_sub(unix_now.saturating_sub(failed_at));
+            let left_secs = probation_secs.saturating_sub(held_secs);
             return Some(ReturnDelay { node: better.clone(), failures, probation_secs, left_secs });
         }
     }

@@ -242,9 +242,14 @@ impl AsyncFd<UnixListener> {
     /// Accepts the next connection.
     ///
     /// # Errors
-    /// Returns the same errors as for TCP.
+    /// Returns the same errors as for TCP, and likewise `InvalidInput` after shutdown(2).
     pub async fn accept(&self) -> io::Result<AsyncFd<UnixStream>> {
-        let (stream, _) = self.read_with(UnixListener::accept).await?;
+        // For a Unix socket that doesn't block, the kernel keeps answering EAGAIN after a shutdown.
+        let accept = |listener: &UnixListener| match listener.accept() {
+            Err(_) if self.is_hung_up() => Err(io::ErrorKind::InvalidInput.into()),
+            other => other,
+        };
+        let (stream, _) = self.read_with(accept).await?;
         AsyncFd::new(stream)
     }
 }

@@ -4,9 +4,9 @@
 //! The daemon enters [`real_env`]. A simulator enters its own [`RuntimeEnv`] with a virtual clock
 //! and runs the same code.
 
+use super::workers;
 use crate::clock::{self, Instant};
 use crate::reactor;
-use futures_channel::oneshot;
 use smol::LocalExecutor;
 use std::cell::RefCell;
 use std::hash::{BuildHasher, RandomState};
@@ -32,8 +32,12 @@ pub trait RuntimeEnv {
     fn spawn(&self, task: LocalFuture<()>);
     /// Returns 64 random bits. They are good enough for jitter, but not for secrets.
     fn random_u64(&self) -> u64;
-    /// Runs `job` where it may block, and completes when it has ended. The job runs even if the
-    /// future is dropped.
+    /// Returns the time since 1970. It may be wrong by any amount.
+    fn wall_time(&self) -> Duration {
+        clock::wall_time()
+    }
+    /// Runs `job` where it may wait for the disk, and completes when it has ended. The job runs even
+    /// if the future is dropped.
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()>;
 }
 
@@ -81,6 +85,11 @@ pub fn now() -> Instant {
     })
 }
 
+/// Returns the time since 1970 in this thread's environment.
+pub fn wall_time() -> Duration {
+    current_env().wall_time()
+}
+
 /// Returns 64 random bits from this thread's environment.
 pub fn random_u64() -> u64 {
     current_env().random_u64()
@@ -94,7 +103,7 @@ pub fn random_jitter(max: Duration) -> Duration {
 }
 
 /// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and
-/// smol's threads for blocking work.
+/// the disk thread.
 pub fn real_env(executor: Rc<LocalExecutor<'static>>) -> Rc<dyn RuntimeEnv> {
     // RandomState serves as a source of a random seed: its keys come from the kernel, and differ
     // for each instance.
@@ -134,14 +143,6 @@ impl RuntimeEnv for RealEnv {
     }
 
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
-        // Nothing is sent: dropping `running` completes `ended`.
-        let (running, ended) = oneshot::channel::<()>();
-        let task = blocking::unblock(move || {
-            job();
-            drop(running);
-        });
-        task.detach();
-
-        Box::pin(async { _ = reactor::relay(ended).await })
+        workers::DISK.submit(job)
     }
 }

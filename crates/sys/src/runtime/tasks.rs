@@ -1,6 +1,7 @@
 //! Tasks, sleeping and timeouts in this thread's [`RuntimeEnv`](super::RuntimeEnv).
 
-use super::env::{self, LocalFuture};
+use super::env::{self, BlockingJob, LocalFuture};
+use super::workers;
 use crate::clock::Instant;
 use futures_channel::oneshot;
 use std::pin::Pin;
@@ -85,25 +86,41 @@ impl<F: Future> Future for Timeout<F> {
 #[error("the deadline passed")]
 pub struct TimedOut;
 
-/// Blocking work couldn't be started, or was interrupted.
+/// Blocking work couldn't be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the task ended without a result")]
+#[error("can't start a thread: too many are running")]
 pub struct NoResult;
 
-/// Runs `work` on a thread where it may block, and returns its result.
+/// Runs `work` on the disk thread, after all earlier work, and returns its result. Only for the state
+/// directory: Raft can't save its votes while something else hangs there.
 ///
 /// The work runs to its end even if this future is dropped.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NoResult> {
+    run_job(work, |job| env::current_env().run_blocking(job)).await
+}
+
+/// Runs `work` on a thread of its own, and returns its result. The calling thread doesn't start that
+/// thread itself.
+///
+/// The work runs to its end even if this future is dropped. A caller that gives up must not start
+/// the same work again before that, or threads would pile up.
+pub async fn run_in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, NoResult> {
+    run_job(work, |job| workers::DISPATCHER.submit(job)).await
+}
+
+async fn run_job<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+    submit: impl FnOnce(BlockingJob) -> LocalFuture<()>,
+) -> Result<T, NoResult> {
     let (sender, mut receiver) = oneshot::channel();
     let job = Box::new(move || {
         let _ = sender.send(work()); // fails if this future was dropped
     });
-
-    // As in `sleep_between`, the task must not own its environment while it waits.
-    let ended = env::current_env().run_blocking(job);
-    ended.await;
+    submit(job).await;
 
     // The channel isn't awaited: the other thread must not wake a task (see `reactor::relay`).
     receiver.try_recv().ok().flatten().ok_or(NoResult)

@@ -46,7 +46,7 @@ fn blocking_work_runs_on_another_thread_even_if_nobody_waits_for_it() {
             let mut dropped = pin!(run_blocking(move || tx.send(())));
             let _ = poll_once(dropped.as_mut()).await;
         }
-        run_blocking(move || rx.recv_timeout(Duration::from_secs(60)))
+        super::run_in_thread(move || rx.recv_timeout(Duration::from_secs(60)))
             .await
             .expect("it ran")
             .expect("the dropped work ran too");

@@ -20,14 +20,13 @@ use super::types::{ClusterCommand, ConfiguredNodes, NodeId, StoredMembership};
 use super::{StorageError, WriteError};
 use kube_vip_holds::Members;
 use kube_vip_sys::runtime::{self, LocalFuture, Notify};
-use kube_vip_sys::{clock, file};
+use kube_vip_sys::state_writer::StateWriter;
 use log::error;
 use openraft::async_runtime::Mutex as _;
 use state_dir::StateDir;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 use std::rc::Rc;
 
 /// The state directory, open and locked until the last clone is dropped. All clones are the same
@@ -38,13 +37,20 @@ pub struct RaftStore(Rc<StoreInner>);
 impl RaftStore {
     /// Opens and reads the state directory of `node`. Creates it if it doesn't exist.
     ///
-    /// This blocks, so call it before the executor runs.
-    ///
     /// # Errors
     /// The directory can't be used, is in use, or belongs to another node.
-    pub fn open(path: &Path, node: &NodeId) -> Result<Self, StorageError> {
-        let directory = StateDir::open(path)?;
-        let saved = read_state(&directory)?.unwrap_or_else(|| SavedRaftState::new(node.clone()));
+    pub async fn open(writer: StateWriter, node: &NodeId) -> Result<Self, StorageError> {
+        let reading = writer.run(|writer| {
+            let directory = StateDir::open(writer.directory())?;
+            let file = directory.read_file(STATE_FILE_NAME)?;
+            Ok::<_, StorageError>((directory, file))
+        });
+        let (directory, file) = reading
+            .await
+            .map_err(|error| state_dir::explain("read", writer.directory(), error))??;
+
+        let saved = file.and_then(|file| decode_state(&directory, &file));
+        let saved = saved.unwrap_or_else(|| SavedRaftState::new(node.clone()));
         if saved.node != *node {
             return Err(StorageError::WrongOwner {
                 path: directory.file_path(""),
@@ -53,7 +59,7 @@ impl RaftStore {
             });
         }
 
-        Ok(Self(StoreInner::new(directory, saved)))
+        Ok(Self(StoreInner::new(directory, writer, saved)))
     }
 
     /// Writes everything to the disk, also if the directory was deleted. Required before Raft
@@ -62,9 +68,9 @@ impl RaftStore {
     /// # Errors
     /// The disk can't be written.
     pub async fn save_all(&self) -> Result<(), StorageError> {
-        let written = self.0.rewrite().await;
-        self.0.is_writable.set(written.is_ok());
-        written
+        // An empty change marks the file as outdated.
+        let written = self.0.change(|_| ()).await;
+        written.map_err(|error| state_dir::explain("write to", self.0.writer.directory(), error))
     }
 
     /// Deletes everything, as if the disk were new.
@@ -79,7 +85,7 @@ impl RaftStore {
     ///
     /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
     pub(crate) fn create_log(&self, members: &ConfiguredNodes) {
-        let unix_secs = clock::wall_time().as_secs();
+        let unix_secs = runtime::wall_time().as_secs();
         self.0.change_in_background(|saved| saved.create_log(members, unix_secs));
     }
 
@@ -122,13 +128,13 @@ impl RaftStore {
             }
             saved.bootstrap = bootstrap;
         };
-        let result = self.0.change_durably(enter).await;
-        let _ = self.0.log_write_error(result);
+        // After a disk error the bootstrap is unchanged, and the caller tries again.
+        let _ = self.0.change_durably(enter).await;
     }
 
     /// Waits until everything so far is on the disk.
     pub async fn flush(&self) {
-        let _ = self.0.flush().await; // an error was logged when it happened
+        let _ = self.0.flush().await; // the writer reports an error
     }
 
     /// Borrows the state in memory, which may be ahead of the disk. Don't hold it across an await.
@@ -141,9 +147,9 @@ impl RaftStore {
         self.saved().log.is_empty()
     }
 
-    /// Returns true unless writing has failed.
+    /// Returns true unless the disk fails or hangs.
     pub fn is_writable(&self) -> bool {
-        self.0.is_writable.get()
+        self.0.writer.fault().is_none()
     }
 
     /// Returns the result of all log entries that are known to be committed.
@@ -257,29 +263,27 @@ impl RaftStore {
 /// The file in the state directory with the votes and the Raft log.
 pub const STATE_FILE_NAME: &str = "agreed";
 
-/// Reads the state file. Returns `None` if it is missing or damaged.
-fn read_state(directory: &StateDir) -> Result<Option<SavedRaftState>, StorageError> {
-    let Some(file) = directory.read_file(STATE_FILE_NAME)? else { return Ok(None) };
-    match SavedRaftState::decode(&file) {
-        Ok(saved) => Ok(Some(saved)),
+/// Returns `None` if the file is damaged.
+fn decode_state(directory: &StateDir, file: &[u8]) -> Option<SavedRaftState> {
+    match SavedRaftState::decode(file) {
+        Ok(saved) => Some(saved),
         Err(problem) => {
             error!(
                 "can't use {}: {problem}. Discarding it and copying the other nodes' log",
                 directory.file_path(STATE_FILE_NAME).display()
             );
-            Ok(None)
+            None
         }
     }
 }
 
 /// The state that all clones of a [`RaftStore`] share.
 struct StoreInner {
-    directory: StateDir,
+    _locked_directory: StateDir,
+    writer: StateWriter,
     saved: RefCell<SavedRaftState>,
     /// See [`RaftStore::borrow_decisions`].
     borrowed: RefCell<AppliedState>,
-    /// False after writing has failed.
-    is_writable: Cell<bool>,
     /// Notified when something has changed.
     changed: Notify,
     /// Number of changes so far.
@@ -289,12 +293,12 @@ struct StoreInner {
 }
 
 impl StoreInner {
-    fn new(directory: StateDir, saved: SavedRaftState) -> Rc<Self> {
+    fn new(directory: StateDir, writer: StateWriter, saved: SavedRaftState) -> Rc<Self> {
         Rc::new(Self {
-            directory,
+            _locked_directory: directory,
+            writer,
             saved: RefCell::new(saved),
             borrowed: RefCell::default(),
-            is_writable: Cell::new(true),
             changed: Notify::default(),
             change_count: Cell::new(0),
             written_count: AsyncMutex::new(0),
@@ -325,16 +329,6 @@ impl StoreInner {
         drop(self.change(change));
     }
 
-    /// Writes the file even if nothing has changed. Creates the directory if it was deleted.
-    async fn rewrite(self: &Rc<Self>) -> Result<(), StorageError> {
-        self.directory.restore()?;
-
-        // An empty change marks the file as outdated.
-        let written = self.change(|_| ()).await;
-        written
-            .map_err(|error| state_dir::explain("write to", &self.directory.file_path(""), error))
-    }
-
     /// Starts writing all changes so far. They are written even if the returned future is dropped.
     fn flush(self: &Rc<Self>) -> LocalFuture<io::Result<()>> {
         let task = runtime::spawn(self.clone().write_changes(self.change_count.get()));
@@ -351,16 +345,9 @@ impl StoreInner {
         let included_count = self.change_count.get();
         debug_assert!(included_count >= wanted_count, "the number of changes only grows");
         let file = self.saved().encode();
-        self.replace_file(file).await?;
+        self.writer.write(STATE_FILE_NAME, file).await?;
         *written_count = included_count;
         Ok(())
-    }
-
-    async fn replace_file(&self, file: Vec<u8>) -> io::Result<()> {
-        let path = self.directory.file_path(STATE_FILE_NAME);
-        runtime::run_blocking(move || file::replace_file(&path, &file))
-            .await
-            .map_err(io::Error::other)?
     }
 
     /// Changes the state on the disk first, then in memory.
@@ -371,7 +358,7 @@ impl StoreInner {
         let _guard = self.written_count.lock().await;
         let mut copy = self.saved().clone();
         change(&mut copy);
-        self.replace_file(copy.encode()).await?;
+        self.writer.write(STATE_FILE_NAME, copy.encode()).await?;
 
         // Apply the change a second time, now to the state in memory. Storing `copy` instead would
         // undo what other tasks have changed during the write.
@@ -379,21 +366,5 @@ impl StoreInner {
 
         self.changed.notify();
         Ok(())
-    }
-
-    /// Returns `result` unchanged. If it is the first error since the disk last worked, logs it and
-    /// marks the disk as not writable.
-    fn log_write_error(&self, result: io::Result<()>) -> io::Result<()> {
-        if let Err(error) = &result
-            && self.is_writable.get()
-        {
-            self.is_writable.set(false);
-            let path = self.directory.file_path("");
-            log::error!(
-                "can't write to {}: {error}. This node takes no part in the cluster's decisions until this works",
-                path.display()
-            );
-        }
-        result
     }
 }

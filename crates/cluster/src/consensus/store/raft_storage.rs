@@ -22,8 +22,7 @@ pub type Raft = openraft::Raft<TypeConfig, RaftStore>;
 impl RaftStore {
     /// Changes the state and waits until that is on the disk.
     async fn save_change(&self, change: impl FnOnce(&mut SavedRaftState)) -> io::Result<()> {
-        let written = self.0.change(change).await;
-        self.0.log_write_error(written)
+        self.0.change(change).await
     }
 }
 
@@ -71,11 +70,7 @@ impl RaftLogStorage<TypeConfig> for RaftStore {
         I: IntoIterator<Item = LogEntry>,
     {
         let written = self.0.change(|saved| saved.log.append(entries));
-        let inner = self.0.clone();
-        runtime::spawn(async move {
-            let result = inner.log_write_error(written.await);
-            flushed.io_completed(result);
-        });
+        runtime::spawn(async move { flushed.io_completed(written.await) });
         Ok(())
     }
 

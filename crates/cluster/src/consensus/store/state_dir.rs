@@ -1,11 +1,11 @@
 //! Creates, locks and reads the state directory. All of this may block.
 
 use crate::consensus::StorageError;
+use kube_vip_sys::file;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// Returns the error of an action, for example "read".
@@ -23,7 +23,8 @@ impl StateDir {
     /// Locks the directory. Creates it with mode 0700 if it doesn't exist.
     pub(crate) fn open(path: &Path) -> Result<Self, StorageError> {
         if !path.is_dir() {
-            create_directory(path)?;
+            file::create_private_directory(path)
+                .map_err(|error| explain("create the state directory", path, error))?;
         }
 
         let file =
@@ -33,11 +34,6 @@ impl StateDir {
             Err((_, Errno::EWOULDBLOCK)) => Err(StorageError::InUse(path.to_owned())),
             Err((_, errno)) => Err(explain("lock the state directory", path, errno.into())),
         }
-    }
-
-    /// Creates the directory again if somebody has deleted it. The new one isn't locked.
-    pub(crate) fn restore(&self) -> Result<(), StorageError> {
-        if self.path.is_dir() { Ok(()) } else { create_directory(&self.path) }
     }
 
     pub(crate) fn file_path(&self, name: &str) -> PathBuf {
@@ -53,18 +49,6 @@ impl StateDir {
             Err(error) => Err(explain("read", &path, error)),
         }
     }
-}
-
-fn create_directory(path: &Path) -> Result<(), StorageError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| explain("create the state directory", path, error))?;
-
-    // Until its parent is synced, a power failure could remove the directory with the votes in it.
-    // The parent of a relative path with one part is "".
-    let parent =
-        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let synced = File::open(parent).and_then(|parent| parent.sync_all());
-    synced.map_err(|error| explain("sync the directory", parent, error))
 }
 
 #[cfg(test)]
