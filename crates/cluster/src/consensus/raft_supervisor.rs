@@ -246,12 +246,11 @@ impl Consensus {
                     store.continue_log(&voters).await;
                 }
             }
-            RecoveryAction::GoOnWithout { voters, .. } => {
-                if list.is_none() {
-                    store.create_log(&self.client.configured.borrow());
-                }
-                store.go_on_with(voters).await;
+            RecoveryAction::GoOnWithout { .. } if list.is_none() => {
+                let configured = self.client.configured.borrow().clone();
+                store.go_on_from_nothing(&configured).await;
             }
+            RecoveryAction::GoOnWithout { voters, .. } => store.go_on_with(voters).await,
         }
     }
 

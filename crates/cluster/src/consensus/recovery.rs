@@ -157,7 +157,7 @@ fn plan_without_quorum(
 /// the log of `me`. One log has to go, because Raft can't merge two logs, and as its own quorum
 /// `me` could take VIPs without asking anybody.
 ///
-/// `has_recovered`: an administrator has told `me` to go on without other voters.
+/// `has_recovered`: an administrator has told `me` to go on with its log, without other voters.
 pub(crate) fn find_log_to_copy<'a>(
     me: &NodeId,
     has_recovered: bool,
@@ -178,8 +178,8 @@ pub(crate) fn find_log_to_copy<'a>(
             other.last_writer() > own.last_writer()
         } else if other.voters.contains(me) {
             // The other node counts `me` as a voter. After a recovery, `me` has left that node
-            // behind on purpose, and keeps its log. Without a recovery, the log of `me` dates from
-            // before the two were a cluster, and has to go.
+            // behind on purpose, and keeps its log. Otherwise the log of `me` dates from
+            // before the two were a cluster, or began from nothing, and has to go.
             !has_recovered
         } else {
             // `me` once ran alone, and is being added to a cluster that works.

@@ -270,27 +270,62 @@ fn a_node_that_once_ran_alone_replaces_one_with_its_name() {
     agree_on(&mut world, "ab", "ab");
 }
 
-#[test]
-fn the_old_partner_of_a_node_that_has_recovered_without_a_log_rejoins() {
-    let mut world = begin("ab");
-    // An earlier recovery has made the old log long.
-    world.kill("a");
-    recover(&mut world, "b").unwrap();
-    world.start("a", "ab");
-    agree_on(&mut world, "ab", "ab");
+/// How wrong the date is of a node that recovers without a log, in seconds.
+const DATE_ERRORS: [i64; 5] = [-1_800_000_000, -86_400, 0, 86_400, 2_000_000_000];
 
-    // The new log takes its term from the real clock.
-    std::thread::sleep(Duration::from_secs(1));
-    world.kill("ab");
+/// Ends all `members`, and lets a go on alone, without its state and with a wrong date.
+fn recover_from_nothing(world: &mut World, members: &str, date_error: i64) {
+    world.kill(members);
     world.wipe("a");
-    world.start("a", "ab");
-    recover(&mut world, "a").unwrap();
+    world.date = Duration::from_secs(world.date.as_secs().saturating_add_signed(date_error));
+    world.start("a", members);
+    recover(world, "a").unwrap();
     assert_eq!(world.members("a"), "a");
+}
 
-    world.start("b", "ab");
-    world.until_members("ab", "ab");
-    world.until("b follows", |w| w.agree("b").members() == w.agree("a").members());
-    write(&mut world, 2);
+/// Waits until all `members` vote and have the same log.
+fn become_one_cluster(world: &mut World, members: &str) {
+    world.until_members(members, members);
+    world.until("all have one log", |w| {
+        ids(members).iter().all(|id| w.agree(id.as_str()).members() == w.agree("a").members())
+    });
+    write(world, 2);
+}
+
+#[test]
+fn a_log_from_nothing_yields_to_that_of_the_old_partner_whatever_the_date_is() {
+    for date_error in DATE_ERRORS {
+        let mut world = begin("ab");
+        // An earlier recovery has made the old log long.
+        world.kill("a");
+        recover(&mut world, "b").unwrap();
+        world.start("a", "ab");
+        agree_on(&mut world, "ab", "ab");
+        let decisions = world.agree("b").state();
+
+        recover_from_nothing(&mut world, "ab", date_error);
+        world.start("b", "ab");
+        world.until("a has the old decisions", |w| w.agree("a").state() == decisions);
+        become_one_cluster(&mut world, "ab");
+    }
+}
+
+#[test]
+fn a_log_from_nothing_with_two_voters_overrides_the_old_one_whatever_the_date_is() {
+    for date_error in DATE_ERRORS {
+        let mut world = begin("abcd");
+        configure(&world, "abcd", "abcde");
+        world.start("e", "abcde");
+        agree_on(&mut world, "abcde", "abcde");
+
+        recover_from_nothing(&mut world, "abcde", date_error);
+        world.wipe("b");
+        world.start("b", "abcde");
+        agree_on(&mut world, "ab", "ab");
+
+        world.start("cde", "abcde");
+        become_one_cluster(&mut world, "abcde");
+    }
 }
 
 /// Tells a member that the file of a doesn't list it, as a refused connection does.

@@ -112,6 +112,7 @@ struct Run {
     clock: Rc<Clock>,
     executor: LocalExecutor<'static>,
     random: RefCell<fastrand::Rng>,
+    date: Duration,
 }
 
 impl RuntimeEnv for Run {
@@ -126,6 +127,9 @@ impl RuntimeEnv for Run {
     }
     fn random_u64(&self) -> u64 {
         self.random.borrow_mut().u64(..)
+    }
+    fn wall_time(&self) -> Duration {
+        self.date
     }
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
         job();
@@ -227,6 +231,8 @@ pub struct World {
     pub dir: Temp,
     /// Each start of a member takes the next number for its random numbers.
     pub seed: u64,
+    /// What the clock of a member shows that starts now.
+    pub date: Duration,
 }
 
 impl World {
@@ -241,6 +247,7 @@ impl World {
             publishes_voters: true,
             dir: Temp::new(),
             seed: 1,
+            date: Duration::from_secs(1_800_000_000),
         }
     }
 
@@ -256,6 +263,7 @@ impl World {
                 clock: self.clock.clone(),
                 executor: LocalExecutor::new(),
                 random: fastrand::Rng::with_seed(self.seed).into(),
+                date: self.date,
             });
             self.runs.insert(me.clone(), run);
             self.configured.get_mut().insert(me.clone(), members.clone());

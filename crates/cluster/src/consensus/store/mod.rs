@@ -104,6 +104,18 @@ impl RaftStore {
         let _ = self.0.change_durably(|saved| saved.go_on_with(voters)).await;
     }
 
+    /// See [`SavedRaftState::go_on_from_nothing`].
+    ///
+    /// Only while Raft isn't running. [`RaftStore::save_all`] has to follow.
+    pub(crate) async fn go_on_from_nothing(&self, members: &ConfiguredNodes) {
+        let unix_secs = runtime::wall_time().as_secs();
+        let mut started = self.saved().clone();
+        started.go_on_from_nothing(members, unix_secs);
+
+        // A disk error is ignored here. The caller's `save_all` reports a disk that still fails.
+        let _ = self.0.change_durably(|saved| saved.clone_from(&started)).await;
+    }
+
     /// Sets [`SavedRaftState::met_log_of`] at once, and starts writing it.
     pub(crate) fn record_log_met(&self, node: NodeId) {
         self.0.change_in_background(|saved| saved.met_log_of = Some(node));

@@ -24,6 +24,8 @@ const RECOVERY_INDEX_GAP: u64 = 1 << 16;
 const RECOVERY_TERM_GAP: u64 = 1_000_000;
 /// How many of the lowest bits of a new cluster's first term are random.
 const RANDOM_TERM_BITS: u32 = 16;
+/// Higher than the first term of any log that [`SavedRaftState::create_log`] starts.
+const TERM_BEYOND_ALL_DATES: u64 = 1 << (u32::BITS + RANDOM_TERM_BITS);
 
 /// The Raft log entries that haven't been purged, in order.
 ///
@@ -126,7 +128,7 @@ pub struct SavedRaftState {
     /// A listed node that had a Raft log while this one had none. This node doesn't bootstrap while
     /// that log may exist.
     pub met_log_of: Option<NodeId>,
-    /// `node recover` has made this node go on without other voters, now or earlier.
+    /// `node recover` has made this node go on with its log but without other voters, now or earlier.
     pub has_recovered: bool,
     /// The last news of a removal. It may no longer count: see [`RemovalEvidence`].
     pub removal: Option<Removal>,
@@ -310,6 +312,18 @@ impl SavedRaftState {
         self.continue_at(voters, term, self.index_after_gap().max(least_index));
         self.caught_up = true;
         self.has_recovered = true;
+    }
+
+    /// Starts a Raft log in which only this node votes, although the `members` may have one.
+    ///
+    /// This node knows neither that log's terms nor the date. So the new log yields to the other one
+    /// while this node is its only voter: see `find_log_to_copy`. Once there are more voters, it
+    /// overrides the other one, because its terms are higher than any that come from a clock.
+    pub(crate) fn go_on_from_nothing(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
+        self.create_log(members, unix_secs);
+        self.vote = Some(Vote::new(self.term() | TERM_BEYOND_ALL_DATES, self.node.clone()));
+        self.go_on_with(&[self.node.clone()].into());
+        self.has_recovered = false;
     }
 
     fn index_after_gap(&self) -> u64 {
