@@ -18,7 +18,7 @@ mod static_build; // the scripts for the static binaries
 use std::process::ExitCode;
 
 /// These begin first, so that the run doesn't end with one of them alone. Tests about time still come last.
-const LONGEST: [&str; 14] = [
+const LONGEST: [&str; 15] = [
     "two_new_disks",
     "pair::a_router",
     "nemesis::",
@@ -26,6 +26,7 @@ const LONGEST: [&str; 14] = [
     "go_program",
     "imported",
     "net::pair",
+    "worn_card",
     "flapping",
     "half_closed",
     "health_checks",

@@ -84,9 +84,9 @@ fn may_lose_events(world: &World, fault: &Fault, id: &str) -> bool {
     use Fault::*;
     let ends_process =
         matches!(fault, Kill(_) | Restart | Power(Disk::Kept) | TrustStatus | LateDhcp);
-    let has_full_disk = world.state().claims.contains(&Claim::Part(id.to_owned(), "disk"));
+    let has_bad_disk = world.state().claims.contains(&Claim::Part(id.to_owned(), "disk"));
     let is_pair = world.router.is_some();
-    ends_process && has_full_disk && is_pair
+    ends_process && has_bad_disk && is_pair
 }
 
 /// Waits for as long as a fault on the node `id` lasts.
@@ -156,7 +156,7 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         Cable | Flaps => vec![part("cable")],
         Service | FailsHere(_) | FailsEverywhere(_) => vec![part("service")],
         FlushAddresses | InterfaceDown => vec![part("interface")],
-        FullDisk => vec![part("disk")],
+        Card(_) => vec![part("disk")],
         Cordon => vec![part("cordon")],
         Router(_) => vec![Claim::Part("router".to_owned(), "all")],
         Reload(_) | Grow => vec![Claim::File],
@@ -186,7 +186,7 @@ fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
             let spread = VIPS.iter().filter(|vip| vip.keys.starts_with("spread"));
             Some(Scope::Vips(spread.map(|vip| vip.ip).collect()))
         }
-        FlushFirewall | FullDisk | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
+        FlushFirewall | Card(_) | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {
             let named = &VIPS[*n];
@@ -261,10 +261,9 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()
             upset_interface(machine, "addr flush dev eth0 scope global", meanwhile)
         }
         Fault::InterfaceDown => upset_interface(machine, "link set eth0 down", meanwhile),
-        Fault::FullDisk => {
-            sh(&format!("! cat /dev/zero > {disk}/filler"));
+        Fault::Card(fault) => {
+            let _worn = machine.wear_out(*fault);
             meanwhile();
-            sh(&format!("rm {disk}/filler"));
         }
         Fault::DeleteState => drop(sh(&format!("find {disk}/lib -mindepth 1 -delete || true"))),
         Fault::Reload(edit) => reload(world, machine, *edit),
@@ -435,6 +434,8 @@ fn upset_interface(machine: &Machine, words: &str, meanwhile: &dyn Fn()) {
 
 /// How long a test of the router takes.
 const ROUTER_TEST_TIME: Duration = Duration::from_secs(9);
+/// The longest time between two tests of the router.
+const ROUTER_TEST_INTERVAL: Duration = Duration::from_secs(70);
 
 fn upset_router(world: &World, fault: RouterFault, meanwhile: &dyn Fn()) {
     let Some(router) = &world.router else { return };
@@ -456,6 +457,10 @@ fn upset_router(world: &World, fault: RouterFault, meanwhile: &dyn Fn()) {
             router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
             meanwhile();
             router.sh(&format!("{nft} delete table inet t"));
+        }
+        RouterFault::Replaced => {
+            router.replace_hardware();
+            sleep(ROUTER_TEST_INTERVAL); // until then, nothing can show the difference
         }
     }
     // A test that has begun meanwhile still fails, and nothing shows that before its end.

@@ -4,15 +4,17 @@
 //!
 //! Like a Raspberry Pi, it has a cable and Wi-Fi in one network, and no SOCK_DESTROY.
 
-use crate::nemesis::plan::Whom;
+use crate::nemesis::plan::{CardFault, Whom};
 use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
 use kube_vip_status::table::unwrap_lines;
 use lab::node::kube_vip;
 use lab::process::{alive, children};
+use lab::wear::{self, StalledFiles};
 use lab::{Backend, Host, Kind, LAB_DIR, Process, ms, patient, secs, sh, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv6Addr;
+use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Output};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
@@ -33,6 +35,7 @@ struct State {
     is_off: bool,
     is_unplugged: bool,
     is_service_off: bool,
+    has_own_date: bool,
     /// The program, for as long as it is meant to run.
     program: Option<Process>,
     services: Vec<Backend>,
@@ -49,6 +52,23 @@ pub struct Status {
 pub struct Ending {
     pids: Vec<i32>,
     _program: Option<Process>,
+}
+
+/// A disk that works again when this is dropped.
+pub struct WornCard {
+    disk: PathBuf,
+    fault: CardFault,
+    _stall: Option<StalledFiles>,
+}
+
+impl Drop for WornCard {
+    fn drop(&mut self) {
+        match self.fault {
+            CardFault::Full => drop(sh(&format!("rm {}/filler", self.disk.display()))),
+            CardFault::ReadOnly => wear::set_read_only(&self.disk, false),
+            CardFault::Stalled => {}
+        }
+    }
 }
 
 impl Machine {
@@ -139,14 +159,39 @@ impl Machine {
 
     /// Starts the program, and waits until the next fault would find all of its processes.
     pub fn start(&self) {
-        let program = self.host.spawn(self.host.name(), &self.kube_vip("", &["start"]));
+        let has_own_date = self.state().has_own_date;
+        let prefix =
+            if has_own_date { wear::with_own_date(&self.date_link()) } else { String::new() };
+        let program = self.host.spawn(self.host.name(), &self.kube_vip(&prefix, &["start"]));
         wait_until(&format!("{} has a daemon", self.id), secs(60), || {
             let name = std::fs::read_to_string(format!("/proc/{}/comm", program.pid()));
-            let has_begun = name.is_ok_and(|name| !["ip", "sh"].contains(&name.trim()));
+            let has_begun = name.is_ok_and(|name| !["ip", "sh", "env"].contains(&name.trim()));
             let has_daemon = has_begun && (self.is_witness || !children(program.pid()).is_empty());
             has_daemon || program.exited().is_some()
         });
         self.state().program = Some(program);
+    }
+
+    fn date_link(&self) -> String {
+        format!("{LAB_DIR}/{}.date", self.host.name())
+    }
+
+    /// Makes the program's date so many seconds wrong. The first call only counts from its next start.
+    pub fn set_date_error(&self, seconds: i64) {
+        self.state().has_own_date = true;
+        wear::set_date_error(&self.date_link(), seconds);
+    }
+
+    /// Lets the disk fail until the result is dropped.
+    pub fn wear_out(&self, fault: CardFault) -> WornCard {
+        let disk = PathBuf::from(&self.disk);
+        let mut stall = None;
+        match fault {
+            CardFault::Full => drop(sh(&format!("! cat /dev/zero > {}/filler", self.disk))),
+            CardFault::ReadOnly => wear::set_read_only(&disk, true),
+            CardFault::Stalled => stall = Some(StalledFiles::new(&disk.join("lib"))),
+        }
+        WornCard { disk, fault, _stall: stall }
     }
 
     /// Returns how the program has ended, if it is meant to run.

@@ -71,6 +71,12 @@ fn a_cluster_with_two_new_disks_still_fails_over() {
 }
 
 #[test]
+#[needs(Namespaces, NfTables, Program("cc"))]
+fn a_node_that_has_recovered_from_nothing_is_no_second_cluster() {
+    assert_passes("recovered-from-nothing");
+}
+
+#[test]
 #[needs(Namespaces, NfTables)]
 fn timed_a_split_pair_records_no_outage_for_the_time_that_the_partner_served() {
     assert_passes("split-pair-takes-turns");

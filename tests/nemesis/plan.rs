@@ -92,7 +92,7 @@ pub enum Fault {
     FlushFirewall,
     FlushAddresses,
     InterfaceDown,
-    FullDisk,
+    Card(CardFault),
     /// The state directory is deleted while the node runs.
     DeleteState,
     Reload(Edit),
@@ -129,6 +129,16 @@ pub enum RouterFault {
     /// It loses its neighbour entries again and again.
     Forgets,
     LimitsPings,
+    /// Another router gets its IP addresses.
+    Replaced,
+}
+
+/// Why a machine's disk can't be written.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum CardFault {
+    Full,
+    ReadOnly,
+    Stalled,
 }
 
 /// The keeper is the process that was started. The daemon is its child.
@@ -199,7 +209,9 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("flush firewall", 6, Fault::FlushFirewall),
     ("flush addresses", 6, Fault::FlushAddresses),
     ("interface down", 6, Fault::InterfaceDown),
-    ("full disk", 6, Fault::FullDisk),
+    ("full disk", 4, Fault::Card(CardFault::Full)),
+    ("read-only disk", 3, Fault::Card(CardFault::ReadOnly)),
+    ("stalled disk", 3, Fault::Card(CardFault::Stalled)),
     ("delete state", 3, Fault::DeleteState),
     ("reload ipv4", 5, Fault::Reload(Edit::Vip(0))),
     ("reload ipv6", 5, Fault::Reload(Edit::Vip(EXTRA.len() - 1))),
@@ -214,6 +226,7 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("router down", 9, Fault::Router(RouterFault::Down)),
     ("router forgets", 9, Fault::Router(RouterFault::Forgets)),
     ("router limits pings", 9, Fault::Router(RouterFault::LimitsPings)),
+    ("router replaced", 3, Fault::Router(RouterFault::Replaced)),
 ];
 
 impl Fault {
@@ -406,7 +419,15 @@ fn round_of_trust(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         target: target.clone(),
         fault,
     };
-    let weaknesses = [Service, Service, Cut(Way::Both), Cordon, FullDisk, Cable];
+    let weaknesses = [
+        Service,
+        Service,
+        Cut(Way::Both),
+        Cordon,
+        Card(CardFault::Full),
+        Card(CardFault::ReadOnly),
+        Cable,
+    ];
     let mut steps: Vec<Step> = (0..rng.within(0, 2))
         .map(|_| step(0, Length::Lasting, rng.pick(names), rng.pick(&weaknesses).clone()))
         .collect();

@@ -49,3 +49,4 @@ mod systemd_service; // the systemd unit
 mod udp; // UDP through an address that moves
 pub mod upgrade; // nodes with different builds
 mod vip_health_checks; // addresses that move to where a service works
+mod worn_card; // cards that fail or hang, and threads that must not wait for them

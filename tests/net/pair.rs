@@ -577,6 +577,36 @@ fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
+fn a_router_that_is_new_promises_no_failover_until_both_cards_have_the_agreement() {
+    super::worn_card::insert_cards();
+    let (pair, _, standby) = Pair::with_router(&Lab::new(), false, "");
+    // The node that doesn't test the router is the first to save an agreement.
+    let card = pair.node(1).state_dir();
+    lab::wear::set_read_only(&card, true);
+
+    pair.router.replace_hardware();
+    let tester = pair.node(0);
+    let passed_tests = || tester.log().matches("has passed its test").count();
+    let before = passed_tests();
+    pair.reconnect(standby);
+    wait_until("the new router has passed its test", PATIENCE, || passed_tests() > before);
+
+    let is_safe =
+        |node: &Node| node.wait_status().redundancy.is_some_and(|redundancy| redundancy.is_safe);
+    wait_until("no node promises a failover", PATIENCE, || !pair.cluster.nodes.iter().any(is_safe));
+    never_within("a node promises a failover", A_WHILE, || {
+        pair.cluster.nodes.iter().any(is_safe).then_some(())
+    });
+
+    lab::wear::set_read_only(&card, false);
+    pair.wait_status(standby, "survives the loss of any one machine");
+    let holder = pair.wait_vote(|vote| vote.router.is_some());
+    pair.power_off(holder);
+    pair.wait_holder(1 - holder);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
 fn the_file_can_name_another_host() {
     let lab = Lab::new();
     let printer = lab.host("printer").ip4();

@@ -39,6 +39,7 @@ pub mod packet;
 pub mod process;
 pub mod runner;
 pub mod sessions;
+pub mod wear;
 
 pub use backend::{Backend, Kind};
 pub use browser::Browser;

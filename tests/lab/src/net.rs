@@ -173,6 +173,18 @@ impl Host {
         });
     }
 
+    /// Gives it another MAC address and link-local address, as a new machine with its other addresses
+    /// would have, and announces that. [`Self::mac`] is outdated then.
+    pub fn replace_hardware(&self) {
+        let mac = mac_text([2, 0x98, 0, 0, fastrand::u8(..), fastrand::u8(..)]);
+        self.sh(&format!(
+            "cd /proc/sys/net
+             for flag in ipv4/conf/eth0/arp_notify ipv6/conf/eth0/ndisc_notify ipv6/conf/eth0/keep_addr_on_down
+             do echo 1 > $flag; done
+             ip link set eth0 down; ip link set eth0 address {mac}; ip link set eth0 up"
+        ));
+    }
+
     /// Ends its processes, which can't tell anybody, and forgets all that its kernel knew.
     pub fn power_off(&self) {
         let name = self.name();

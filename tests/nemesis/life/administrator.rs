@@ -84,8 +84,8 @@ impl Administrator {
     }
 
     /// Lets the members go on without machines that are off.
-    pub fn go_on_alone(&self, site: &Site) -> Result<(), Finding> {
-        insist(site, || self.recover(site, &self.members[0]))
+    pub fn go_on_alone(&self, site: &Site, member: &str) -> Result<(), Finding> {
+        insist(site, || self.recover(site, member))
     }
 
     /// Types `node recover` where the advice of a member's `status` says, or else on that member.

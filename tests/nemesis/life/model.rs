@@ -113,6 +113,9 @@ impl Model {
                 }
             }
             Event::RotateSecret | Event::ChangeSecret => self.secret += 1,
+            Event::Date { machine, .. } | Event::Card { machine, .. } => {
+                self.member(machine)?;
+            }
             Event::Overlay { machine, fallback } => {
                 self.member(machine)?.copy = match fallback {
                     Fallback::Empty => None,
@@ -186,6 +189,11 @@ impl Model {
         match twist {
             Twist::None => Ok(()),
             Twist::First => self.check_boot(&self.members(), true),
+            Twist::Alone => {
+                require(2 * lost.len() <= count, "the empty nodes would be a quorum: use `first`")?;
+                require(allows_contact(episode), "the others must first meet the recovered nodes")?;
+                self.check_boot(&self.members(), true)
+            }
             Twist::Adding(new) => {
                 let can_old_hold_alone = count <= 2 && lost.len() < count;
                 let may_be_two_clusters = can_old_hold_alone && !allows_contact(episode);

@@ -15,6 +15,7 @@
 //! and `n2b` both run the node `n2`.
 
 use super::model::Model;
+use crate::nemesis::plan::CardFault;
 use lab::ms;
 use std::fmt;
 use std::str::FromStr;
@@ -71,6 +72,12 @@ pub enum Event {
     /// `overlay n2 empty`, `overlay n2 copy`: from now on, the machine's state directory falls back
     /// at each boot.
     Overlay { machine: String, fallback: Fallback },
+    /// `date n2 -86400`: from its next start on, the machine's date is so many seconds wrong. A later
+    /// event makes it jump. This has no effect on a static program.
+    Date { machine: String, error_secs: i64 },
+    /// `card n2 full`, `card n2 read-only`, `card n2 stalled`: the disk fails, and the router is
+    /// replaced. Later the disk works again.
+    Card { machine: String, fault: CardFault },
 }
 
 /// What else happens when disks are lost.
@@ -79,6 +86,8 @@ pub enum Twist {
     None,
     /// `first`: all machines lose power, and those with new disks boot well before the others.
     First,
+    /// `alone`: like `first`, but the administrator lets those with new disks go on without the others.
+    Alone,
     /// `adding n3`: all nodes are restarted with a file that also lists this new machine.
     Adding(String),
     /// `removing n3`: this machine dies, and all nodes are restarted with a file without it.
@@ -272,6 +281,7 @@ impl FromStr for Event {
     fn from_str(text: &str) -> Result<Event, String> {
         let wipe = |machines, twist| Event::Wipe { machines: owned(machines), twist };
         let overlay = |name: &str, fallback| Event::Overlay { machine: name.into(), fallback };
+        let card = |name: &str, fault| Event::Card { machine: name.into(), fault };
 
         let words: Vec<&str> = text.split_whitespace().collect();
         Ok(match words[..] {
@@ -283,6 +293,7 @@ impl FromStr for Event {
             ["return", ref machines @ ..] => Event::Return(owned(machines)),
             ["reboot", ref machines @ ..] => Event::Reboot(owned(machines)),
             ["wipe", ref lost @ .., "first"] => wipe(lost, Twist::First),
+            ["wipe", ref lost @ .., "alone"] => wipe(lost, Twist::Alone),
             ["wipe", ref lost @ .., "adding", new] => wipe(lost, Twist::Adding(new.into())),
             ["wipe", ref lost @ .., "removing", old] => wipe(lost, Twist::Removing(old.into())),
             ["wipe", ref lost @ ..] => wipe(lost, Twist::None),
@@ -291,6 +302,13 @@ impl FromStr for Event {
             ["change", "secret"] => Event::ChangeSecret,
             ["overlay", machine, "empty"] => overlay(machine, Fallback::Empty),
             ["overlay", machine, "copy"] => overlay(machine, Fallback::Copy),
+            ["date", machine, error] => {
+                let error_secs = error.parse().map_err(|_| "expected a number of seconds")?;
+                Event::Date { machine: machine.into(), error_secs }
+            }
+            ["card", machine, "full"] => card(machine, CardFault::Full),
+            ["card", machine, "read-only"] => card(machine, CardFault::ReadOnly),
+            ["card", machine, "stalled"] => card(machine, CardFault::Stalled),
             _ => return Err("no such event; tests/nemesis/life/plan.rs lists them".into()),
         })
     }
@@ -357,6 +375,7 @@ impl fmt::Display for Event {
                 match twist {
                     Twist::None => Ok(()),
                     Twist::First => write!(f, " first"),
+                    Twist::Alone => write!(f, " alone"),
                     Twist::Adding(new) => write!(f, " adding {new}"),
                     Twist::Removing(old) => write!(f, " removing {old}"),
                 }
@@ -367,6 +386,12 @@ impl fmt::Display for Event {
             Event::Overlay { machine, fallback } => match fallback {
                 Fallback::Empty => write!(f, "overlay {machine} empty"),
                 Fallback::Copy => write!(f, "overlay {machine} copy"),
+            },
+            Event::Date { machine, error_secs } => write!(f, "date {machine} {error_secs}"),
+            Event::Card { machine, fault } => match fault {
+                CardFault::Full => write!(f, "card {machine} full"),
+                CardFault::ReadOnly => write!(f, "card {machine} read-only"),
+                CardFault::Stalled => write!(f, "card {machine} stalled"),
             },
         }
     }

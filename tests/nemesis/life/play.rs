@@ -7,6 +7,7 @@ use super::record::{Intrusion, Question, Record, periods};
 use super::site::{POLL_INTERVAL, Site, VIPS};
 use crate::nemesis::judge::{Check, Finding};
 use crate::nemesis::machine::Status;
+use crate::nemesis::plan::CardFault;
 use crate::nemesis::world::story;
 use lab::net::mac_text;
 use lab::{patient, secs};
@@ -31,6 +32,10 @@ const HEAD_START: Duration = secs(10);
 const INTRUSION_TIME: Duration = secs(22);
 /// For how long exactly one machine must answer after that.
 const PEACE_TIME: Duration = secs(6);
+/// How long `status` may take to report a card that fails or hangs.
+const CARD_PATIENCE: Duration = secs(30);
+/// A pair has tested its router so long after a new connection.
+const ROUTER_TEST_TIME: Duration = secs(25);
 /// Limits the power cuts of an episode in which the voters keep changing.
 const MAX_CUTS: usize = 3;
 
@@ -106,7 +111,8 @@ impl Player {
 
     fn play_episode(&mut self, episode: &Episode) -> Result<(), Finding> {
         self.model = self.model.after(episode).expect("the plan is fair");
-        let is_noticed = !matches!(episode.event, Event::Overlay { .. }) || episode.split.is_some();
+        let is_hidden = matches!(episode.event, Event::Overlay { .. } | Event::Date { .. });
+        let is_noticed = !is_hidden || episode.split.is_some();
         self.trust = Trust { victim: episode.victim.clone(), is_due: is_noticed, cuts: 0 };
 
         self.begin_event(&episode.event)?;
@@ -172,6 +178,10 @@ impl Player {
                 self.administrator.write_files(&self.site);
             }
             Event::Overlay { machine, fallback } => self.site.add_overlay(machine, *fallback),
+            Event::Date { machine, error_secs } => {
+                self.site.machine(machine).set_date_error(*error_secs);
+            }
+            Event::Card { machine, fault } => self.wear_out(machine, *fault)?,
         }
         Ok(())
     }
@@ -179,7 +189,8 @@ impl Player {
     /// Does the part of an event that may happen in a split.
     fn finish_event(&mut self, event: &Event) -> Result<(), Finding> {
         match event {
-            Event::Idle | Event::Remove(_) | Event::Lose(_) | Event::Overlay { .. } => {}
+            Event::Idle | Event::Remove(_) | Event::Lose(_) => {}
+            Event::Overlay { .. } | Event::Date { .. } | Event::Card { .. } => {}
             Event::Add(machines) => {
                 for name in machines {
                     self.site.start_program(name);
@@ -196,6 +207,10 @@ impl Player {
                     Twist::Adding(new) => self.site.start_program(new),
                     Twist::First => {
                         sleep(HEAD_START);
+                        self.boot(&self.administrator.members_except(machines));
+                    }
+                    Twist::Alone => {
+                        self.go_on_from_nothing(machines)?;
                         self.boot(&self.administrator.members_except(machines));
                     }
                 }
@@ -258,7 +273,56 @@ impl Player {
         if has_quorum {
             return Ok(());
         }
-        self.administrator.go_on_alone(&self.site)
+        self.administrator.go_on_alone(&self.site, &self.administrator.members[0])
+    }
+
+    /// Lets machines without a state serve, while all others are off.
+    fn go_on_from_nothing(&mut self, machines: &[String]) -> Result<(), Finding> {
+        sleep(NOTICE_TIME);
+        self.administrator.go_on_alone(&self.site, &machines[0])?;
+        self.site.wait(Check::Heals, FAILOVER_PATIENCE, || self.site.find_outage(machines))?;
+
+        sleep(HEAD_START); // meanwhile, the others of them get a vote
+        Ok(())
+    }
+
+    /// Lets a card fail while the router is replaced. `status` must report the card, and must not
+    /// promise a failover that doesn't happen.
+    fn wear_out(&mut self, machine: &str, fault: CardFault) -> Result<(), Finding> {
+        let card = self.site.machine(machine).wear_out(fault);
+        self.site.replace_router();
+
+        // A pair tests its router after each new connection, and otherwise only once a minute.
+        let others = self.administrator.members_except(&[machine.to_owned()]);
+        let is_pair = others.len() == 1;
+        if is_pair {
+            self.restart(&others);
+        }
+        let router_tested_at = self.site.now() + patient(ROUTER_TEST_TIME);
+
+        self.site.wait(Check::Status, CARD_PATIENCE, || {
+            let status = self.site.machine(machine).status();
+            let is_reported =
+                !status.is_healthy && status.text.contains("can't write to the state");
+            (!is_reported).then(|| format!("{machine} doesn't report its card: {}", status.text))
+        })?;
+        if is_pair {
+            sleep(router_tested_at.saturating_sub(self.site.now()));
+        }
+
+        let mut victim = None;
+        if self.read_json(machine)["redundancy"]["isSafe"] == true {
+            victim = Some(self.test_promise(machine)?);
+        }
+
+        drop(card);
+        self.boot(victim.as_slice());
+        Ok(())
+    }
+
+    fn read_json(&self, member: &str) -> Value {
+        let json = self.site.machine(member).command(&["status", "--json"]).unwrap_or_default();
+        serde_json::from_str(&json).unwrap_or_default()
     }
 
     fn lose_disks(&mut self, machines: &[String], twist: &Twist) {
@@ -270,7 +334,7 @@ impl Player {
         let mut survivors = self.administrator.members_except(machines);
         match twist {
             Twist::None => return,
-            Twist::First => return self.power_off(&survivors),
+            Twist::First | Twist::Alone => return self.power_off(&survivors),
             Twist::Adding(new) => self.admit(std::slice::from_ref(new)),
             Twist::Removing(old) => {
                 self.retire(std::slice::from_ref(old));
@@ -534,8 +598,7 @@ impl Player {
     /// Returns what isn't as it should be in a calm cluster, for clients and on this member.
     fn find_complaint(&self, member: &str, status: &Status) -> Option<String> {
         let members = &self.administrator.members;
-        let json = self.site.machine(member).command(&["status", "--json"]).unwrap_or_default();
-        let json: Value = serde_json::from_str(&json).unwrap_or_default();
+        let json = self.read_json(member);
 
         // While an intruder is reported, the last line counts the problems instead of giving the promise.
         let promises = if status.is_healthy {

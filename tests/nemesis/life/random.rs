@@ -5,8 +5,12 @@ use super::plan::{
     DEFAULT_LEASE, Episode, Event, Fallback, HOLDER, Life, Onset, ROUTER, Split, SplitKind, Twist,
     node_of,
 };
+use crate::nemesis::plan::CardFault;
 use crate::nemesis::rng::Rng;
 use lab::{ms, secs};
+
+/// By how many seconds a date is wrong: a day or fifty years behind, or ten years ahead.
+const DATE_ERRORS: [i64; 3] = [-86_400, -1_600_000_000, 315_000_000];
 
 struct Author {
     rng: Rng,
@@ -112,7 +116,7 @@ impl Author {
     fn write_mishap(&mut self) {
         let before = self.episodes.len();
         while self.episodes.len() == before {
-            match self.rng.below(12) {
+            match self.rng.below(18) {
                 0..=3 => self.write_lost_disks(),
                 4..=5 => self.write_replacement(),
                 6..=7 => self.write_overlay(),
@@ -124,6 +128,13 @@ impl Author {
                 10 => {
                     let machines = self.some_members();
                     self.write(Event::Reboot(machines));
+                }
+                11..=13 => self.write_recovery_from_nothing(),
+                14..=16 => {
+                    let machine = self.one_member();
+                    let faults = [CardFault::Full, CardFault::ReadOnly, CardFault::Stalled];
+                    let fault = *self.rng.pick(&faults);
+                    self.write(Event::Card { machine, fault });
                 }
                 _ => {
                     let count = self.rng.within(1, 2) as usize;
@@ -139,6 +150,21 @@ impl Author {
         let has_survivor = machines.len() < self.count_members();
         let twist = if has_survivor && self.rng.chance(0.6) { Twist::First } else { Twist::None };
         self.write(Event::Wipe { machines, twist });
+    }
+
+    /// A machine without its state mostly has no date either.
+    fn write_recovery_from_nothing(&mut self) {
+        let most = self.count_members() as u64 / 2;
+        if most == 0 {
+            return;
+        }
+
+        let count = self.rng.within(1, most) as usize;
+        let machines = self.choose(self.model.members(), count);
+        let error_secs = *self.rng.pick(&DATE_ERRORS);
+        let event = Event::Date { machine: machines[0].clone(), error_secs };
+        self.append_if_fair(Episode { event, split: None, victim: None });
+        self.write(Event::Wipe { machines, twist: Twist::Alone });
     }
 
     fn write_replacement(&mut self) {
@@ -304,7 +330,7 @@ fn each_life_grows_to_five_nodes_and_shrinks_to_one() {
 fn thirty_lives_have_every_event_and_split() {
     let text: String = (1..=30).map(|seed| Life::from_seed(seed).to_string()).collect();
     let words = "add remove lose replace return reboot wipe first adding removing move rotate change \
-        empty copy meanwhile after partition router mute separate firewall rebooting cut";
+        alone date card full read-only stalled empty copy meanwhile after partition router mute separate firewall rebooting cut";
     for word in words.split(' ') {
         assert!(text.split([' ', ',', '\n']).any(|found| found == word), "no {word}");
     }

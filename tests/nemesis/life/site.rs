@@ -166,6 +166,11 @@ impl Site {
         self.computer(name).has_overlay = false;
     }
 
+    pub fn replace_router(&self) {
+        self.say("  the router is replaced");
+        self.router.replace_hardware();
+    }
+
     /// Lets the machine get an unused address at its next boot.
     pub fn assign_new_address(&mut self, name: &str) {
         self.computer(name).address = v4(self.next_address);
