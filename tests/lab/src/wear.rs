@@ -12,8 +12,10 @@ use std::ptr::null_mut;
 /// Makes the file system at this mount point read-only, or writable again.
 pub fn set_read_only(mount_point: &Path, is_read_only: bool) {
     let mode = if is_read_only { "remount,ro" } else { "remount,rw" };
-    let mut mount = Command::new("mount");
-    mount.args(["--options-mode", "ignore", "-o", mode]).arg(mount_point);
+    // In another mount namespace this only changes the file system. A node that starts meanwhile would
+    // otherwise keep its read-only copy of the mount.
+    let mut mount = Command::new("unshare");
+    mount.args(["--mount", "mount", "--options-mode", "ignore", "-o", mode]).arg(mount_point);
 
     // The kernel refuses this while a file is open for writing.
     wait_until("the disk is remounted", secs(10), || {
