@@ -152,12 +152,12 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
             k.expect_held(A);
             pings.wait_answer(secs(10));
             own.wait_answer(secs(10));
+            // The earlier pings have waited for the VIP's MAC address. Their replies come all at once,
+            // and may not fit into the prober's socket.
+            let answering_since = Instant::now();
             let until = hold_for(&mut k, &host, secs(1));
-            assert!(
-                pings.outages().is_empty(),
-                "{vip}: silent in the middle of a hold: {:?}",
-                pings.outages()
-            );
+            let outage = pings.outages().into_iter().find(|outage| outage.from >= answering_since);
+            assert!(outage.is_none(), "{vip}: silent in the middle of a hold: {outage:?}");
             k.signal(signal);
             assert_silent(&host, &client, vip, watch.as_ref(), &pings, until);
             own.wait_answer(secs(10));

@@ -133,12 +133,13 @@ fn a_broken_promise_is_found() {
     assert_finds("broken-promise", plan, &[(Check::Promise, "without n1, client 10.99.0.201")]);
 }
 
+/// This VIP is tried first, so that no slow answer for another one can hide it.
 #[test]
 #[needs(Namespaces, NfTables)]
 fn a_client_without_an_answer_is_found() {
     let plan = "patience 1\nround
-        0 0 server sh ip -n client route add prohibit 10.99.0.103";
-    assert_finds("no-answer", plan, &[(Check::Heals, "isn't served at 10.99.0.103:8080")]);
+        0 0 server sh ip -n client route add prohibit 10.99.0.100";
+    assert_finds("no-answer", plan, &[(Check::Heals, "isn't served at 10.99.0.100:80")]);
 }
 
 #[test]

@@ -447,8 +447,13 @@ fn probe(
         let _ = socket.send_to(&echo_request(target, mark, number), &to);
 
         next = (next + every).max(Instant::now());
-        while wait_readable(&socket, next) {
-            let Ok(length) = socket.read(&mut buffer) else { continue };
+        loop {
+            // Read all replies even if the next probe is due, or a late thread would lose some.
+            let length = match socket.read(&mut buffer) {
+                Ok(length) => length,
+                Err(_) if wait_readable(&socket, next) => continue,
+                Err(_) => break,
+            };
             let Some(number) = echo_reply(target, mark, &buffer[..length]) else { continue };
             if let Some(probe) = log.lock().expect("not poisoned").get_mut(number as usize) {
                 probe.answered.get_or_insert_with(Instant::now);
