@@ -253,8 +253,11 @@ impl World {
                     0,
                 );
                 // A node needs its disk to join for the first time.
-                let cannot_join =
-                    |why: &str| why.contains("stateDir") && !self.hosts[node].disk.has_log();
+                let cannot_join = |why: &str| {
+                    let has_failed_to_write = why.starts_with("can't write")
+                        || why.starts_with("can't create the state directory");
+                    has_failed_to_write && !self.hosts[node].disk.has_log()
+                };
                 if let Some(why) =
                     ended.err().filter(|why| why != KEEPER_ENDED && !cannot_join(why))
                 {
