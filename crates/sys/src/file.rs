@@ -6,19 +6,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Writes a new file beside the old one and renames it. The new content survives a power failure as
-/// soon as this returns.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, 0o666, &|_| Ok(())) // less the umask
-}
-
-/// Like [`replace_file`]. Only the owner can read the file.
+/// soon as this returns. Only the owner can read the file.
 pub fn replace_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, 0o600, &|_| Ok(()))
+    replace(path, bytes, &|_| Ok(()))
 }
 
-/// Like [`replace_file`]. Everybody can read the file, whatever the umask is.
+/// Like [`replace_private_file`], but everybody can read the file, whatever the umask is.
 pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, 0o600, &|file| file.set_permissions(Permissions::from_mode(0o644)))
+    replace(path, bytes, &|file| file.set_permissions(Permissions::from_mode(0o644)))
 }
 
 /// Creates a directory that only its owner can use. It survives a power failure as soon as this
@@ -44,17 +39,12 @@ pub fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces the file at `path` atomically, by writing a temporary file and renaming it. The
-/// temporary file is created with `mode`, and passed to `prepare` while it is still empty.
-fn replace(
-    path: &Path,
-    bytes: &[u8],
-    mode: u32,
-    prepare: &dyn Fn(&File) -> io::Result<()>,
-) -> io::Result<()> {
+/// temporary file is created with mode 0600, and passed to `prepare` while it is still empty.
+fn replace(path: &Path, bytes: &[u8], prepare: &dyn Fn(&File) -> io::Result<()>) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new); // a crash may have left one that belongs to another user
 
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
     prepare(&file)?;
     file.write_all(bytes)?;
     file.sync_all()?;

@@ -27,7 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use raft_supervisor::Consensus;
 pub use recovery::RecoveryAction;
-pub use store::{RemovalEvidence, STATE_FILE_NAME};
+pub use store::RemovalEvidence;
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, VoterChoice,
 };

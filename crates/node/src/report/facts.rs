@@ -149,7 +149,8 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
 }
 
 /// Returns why clients of the VIP would get no answer from this node. A missing address or Pod,
-/// or a frozen forwarder, is returned as the only failure. Otherwise the health checks and load balancers decide.
+/// or a frozen forwarder, is returned as the only failure. Otherwise the health checks and load
+/// balancers decide.
 fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     let core = node.core();
     let mut obstacles = core.obstacles(local, Scope::Always);

@@ -273,7 +273,7 @@ impl RaftStore {
 }
 
 /// The file in the state directory with the votes and the Raft log.
-pub const STATE_FILE_NAME: &str = "agreed";
+const STATE_FILE_NAME: &str = "agreed";
 
 /// Returns `None` if the file is damaged.
 fn decode_state(directory: &StateDir, file: &[u8]) -> Option<SavedRaftState> {
