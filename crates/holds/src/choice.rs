@@ -22,6 +22,8 @@ pub enum Fitness {
     Cordoned,
     /// Takes the VIP only if no fit node does: a health check fails here, for example.
     Poor,
+    /// Serves the VIP, but may not last: the node keeps falling silent, for example.
+    Unsteady,
     /// Nothing speaks against this node.
     Fit,
 }

@@ -56,6 +56,8 @@ pub enum ToKeeper {
     DelayStop(Duration),
     /// Send a frame to the router of a pair, on the interface with this index.
     Router(u32, RouterEntry, RouterFrame),
+    /// Announce all held VIPs again, because a part of the network has returned.
+    Announce,
     /// The reply is [`FromKeeper::Pong`].
     Ping,
 }

@@ -436,7 +436,8 @@ impl Spread {
 
 /// Returns true if a node with this obstacle should get no new clients.
 fn keeps_clients_away(obstacle: Obstacle, is_serving: bool) -> bool {
-    if obstacle == Obstacle::EndingPod || obstacle.fitness() == Fitness::Cordoned {
+    let is_unreliable = matches!(obstacle, Obstacle::EndingPod | Obstacle::Unsteady);
+    if is_unreliable || obstacle.fitness() == Fitness::Cordoned {
         return true;
     }
 

@@ -35,6 +35,9 @@ pub struct NodeFacts {
     pub problems: Vec<Problem>,
     /// Shows whether the node runs with other files than its peers.
     pub files: FileFacts,
+    /// The node has lately been silent for no more than one hiccup.
+    #[serde(default)]
+    pub is_steady: bool,
 }
 
 impl NodeFacts {
@@ -46,6 +49,12 @@ impl NodeFacts {
             return Some(Obstacle::NotConfigured);
         }
         self.obstacles.get(&vip).map(|cause| cause.obstacle)
+    }
+
+    /// Returns true if a node that keeps failing should leave VIPs to this one.
+    pub fn is_steady_candidate(&self) -> bool {
+        let can_serve_any = self.obstacles.len() < self.holders.len();
+        self.is_steady && !self.quiet && can_serve_any
     }
 
     /// Returns true if the node would take the VIP, if only as the last choice.

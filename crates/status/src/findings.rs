@@ -288,7 +288,7 @@ fn needs_finding(
     obstacle: Obstacle,
 ) -> bool {
     match obstacle {
-        Obstacle::Group | Obstacle::DuplicateNode => false,
+        Obstacle::Group | Obstacle::DuplicateNode | Obstacle::Unsteady => false,
         Obstacle::NoPod | Obstacle::EndingPod => machine.fault(vip).is_some(),
         Obstacle::NoLink => {
             let explains_unknown_holder =

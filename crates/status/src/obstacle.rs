@@ -65,6 +65,8 @@ pub enum Obstacle {
     DuplicateNode,
     /// Another VIP of the group has an obstacle.
     Group,
+    /// The node keeps falling silent for moments, while another one is steady.
+    Unsteady,
 }
 
 impl Obstacle {
@@ -91,6 +93,7 @@ impl Obstacle {
             Self::NodeNotReady => "node-not-ready",
             Self::DuplicateNode => "duplicate-node",
             Self::Group => "group",
+            Self::Unsteady => "unsteady",
         }
     }
 
@@ -123,6 +126,7 @@ impl Obstacle {
             | Self::NodeExcluded
             | Self::DuplicateNode
             | Self::Group => Fitness::Poor,
+            Self::Unsteady => Fitness::Unsteady,
         }
     }
 
@@ -171,12 +175,13 @@ impl Obstacle {
             Self::NoApiServer => "Start or repair the API server",
             Self::AddressConflict | Self::DuplicateNode => "Give that machine another address",
             Self::Full => "Add a node, or delete Services",
-            Self::NoAddress => "Check its DHCP client, and `ip address`",
+            Self::NoAddress => "Check its DHCP client or its network settings, and `ip address`",
             Self::NoRoute => "See `ip address` and `ip rule`",
             Self::NoBackend => {
                 "Start a backend, or check the route, the firewall and the `healthCheck`"
             }
             Self::NoPod => "Start a Pod of the Service",
+            Self::Unsteady => "Check its cable or Wi-Fi, its power supply and its load",
             Self::NodeNotReady => "See `kubectl describe node`",
             Self::Stopping
             | Self::NoKeeper
@@ -242,6 +247,7 @@ impl fmt::Display for Obstacle {
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
             Self::DuplicateNode => "another machine claims its node address",
+            Self::Unsteady => "it keeps dropping off the network, or stalling",
             Self::Group => "it can't serve another VIP of the group",
         })
     }

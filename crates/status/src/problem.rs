@@ -108,6 +108,15 @@ pub enum Problem {
         /// Why the node has no share, for people.
         reason: String,
     },
+    /// The node's recent silences add up to two leases.
+    KeepsFailing,
+    /// The file names an interface, but the kernel reaches its network by another one.
+    UnprovenInterface {
+        /// The interface in the file.
+        named: String,
+        /// The interface of the kernel's route.
+        routed: String,
+    },
 }
 
 /// A part of a node that its other parts can work without.
@@ -155,6 +164,8 @@ impl Problem {
             | Self::StillVotes(_)
             | Self::TooFewVotersStay(_)
             | Self::Hook { .. }
+            | Self::KeepsFailing
+            | Self::UnprovenInterface { .. }
             | Self::NoShare { .. } => Severity::Warning,
             Self::LostNodeAddress { .. }
             | Self::UnwritableDisk(_)
@@ -220,6 +231,10 @@ impl Problem {
                 io::Error::from_raw_os_error(*errno)
             ),
             Self::Hook { vip, hook, state } => format!("the hook `{hook}` of {vip} {state}"),
+            Self::KeepsFailing => "it keeps dropping off the network, or stalling, so it leaves the VIPs to a steady node if there is one. Check its cable or Wi-Fi, its power supply and its load".to_owned(),
+            Self::UnprovenInterface { named, routed } => format!(
+                "`interface` is {named}, but heartbeats leave by {routed}, which is in the same network. If {named} hangs, there is no failover. Remove `interface`, or set it to {routed}"
+            ),
             Self::NoShare { vip, reason } => format!("it only serves {vip} while it has it: {reason}"),
         }
     }

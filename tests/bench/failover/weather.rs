@@ -217,7 +217,11 @@ impl Contender {
     fn calm_holder(&self) -> Option<usize> {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|status| {
-                status.quorum && status.tiebreaker.is_none_or(|vote| vote.router.is_some())
+                // Hiccups in quick succession are meant to move the VIP.
+                let is_steady = status.machine.facts.is_some_and(|facts| facts.is_steady);
+                is_steady
+                    && status.quorum
+                    && status.tiebreaker.is_none_or(|vote| vote.router.is_some())
             }),
             Program::Theirs(_) => true,
         };

@@ -44,6 +44,16 @@ impl Candidate {
         self.lock().is_some() && self.own_vote == OwnVote::Counts
     }
 
+    /// Returns true if the cluster is a pair.
+    pub fn is_in_pair(&self) -> bool {
+        self.members.is_pair()
+    }
+
+    /// Returns true if a further voter or the router answers this node while one peer is silent.
+    pub fn has_third_party(&self) -> bool {
+        self.lock().is_some() || self.members.voter_sets.iter().any(|voters| voters.len() > 2)
+    }
+
     /// Returns true if this node's holds rest only on the router, because its partner doesn't vote.
     pub fn rests_on_router(&self) -> bool {
         self.lock().is_some() && !self.view.has_quorum
@@ -131,7 +141,13 @@ impl Candidate {
     fn alone_at(&self) -> Instant {
         let partner =
             self.links.iter().find(|(node, _)| **node != self.node && self.members.has_vote(node));
-        let Some((partner, link)) = partner else { return Instant::LONG_AGO };
+        let Some((partner, link)) = partner.filter(|(_, link)| link.acked_at > Instant::LONG_AGO)
+        else {
+            // A process that has just started first tries to reach its partner. In a crash loop,
+            // its writes would otherwise restart the partner's wait for the lock again and again.
+            let started_at = self.lock().map_or(Instant::LONG_AGO, |lock| lock.created_at);
+            return started_at + self.ack_timeout();
+        };
 
         // The partner's acknowledgements only count if it also grants the VIPs. After a restart, it
         // acknowledges heartbeats for a while without granting anything.
@@ -199,7 +215,7 @@ fn weight_in_rank(vip: &Vip) -> u32 {
     }
 
     match vip.fitness() {
-        Fitness::Fit => 2,
+        Fitness::Fit | Fitness::Unsteady => 2,
         Fitness::Poor => 1,
         Fitness::Cordoned | Fitness::Unable | Fitness::Stopping => 0,
     }

@@ -176,7 +176,7 @@ impl Vip {
         match offer.fitness {
             Fitness::Stopping => Some(Reason::Stopped),
             Fitness::Unable => Some(Reason::Unable),
-            Fitness::Cordoned | Fitness::Poor | Fitness::Fit => None,
+            Fitness::Cordoned | Fitness::Poor | Fitness::Unsteady | Fitness::Fit => None,
         }
     }
 

@@ -171,6 +171,11 @@ impl Voter {
         self.quiet_until.is_some()
     }
 
+    /// Returns when this voter begins to grant at the latest, or `None` if it does already.
+    pub fn quiet_until(&self) -> Option<Instant> {
+        self.quiet_until
+    }
+
     /// Returns the longest lease that this voter may have acknowledged.
     pub fn longest_lease(&self) -> Duration {
         self.ledger.lease()

@@ -25,6 +25,13 @@ const fn ms(millis: u64) -> Duration {
 const ARP_OFFSETS: &[Duration] = &[ms(0), ms(50), ms(200), ms(1300), ms(2400), ms(3500), ms(4600)];
 /// Announcements for IPv6: at most three, 1 s apart (RFC 4861 §7.2.6).
 const ADVERTISEMENT_OFFSETS: &[Duration] = &[ms(0), ms(1000), ms(2000)];
+/// Announcements after a part of the network has returned.
+const REPEAT_OFFSETS: &[Duration] = ADVERTISEMENT_OFFSETS;
+/// A configured VIP is announced this often in the first [`REMINDER_TIME`] of a hold. No node notices
+/// when a router or a client returns that has missed the move.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
+/// After this time, most hosts check their neighbour entry before they use it again.
+const REMINDER_TIME: Duration = Duration::from_secs(60);
 /// Two probes before a node may take the VIP, and two later ones.
 const PROBE_OFFSETS: &[Duration] = &[ms(0), ms(300), ms(1000), ms(2000)];
 /// A holder sends its first probe when the frames of the last holder have stopped. Without probes,
@@ -43,7 +50,8 @@ const PROBE_ANSWER_TIMEOUT: Duration = ms(1000);
 /// claims (DEFEND_INTERVAL in RFC 5227).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// If a claim follows the defence, the VIP is announced once more after this time. A paused VM goes on
-/// announcing for a moment when it resumes, and clients believe whoever has spoken last.
+/// announcing for a moment when it resumes, and clients believe whoever has spoken last. Nodes that only
+/// share a Kubernetes Lease have no other sign of its return.
 const LAST_WORD_DELAY: Duration = Duration::from_secs(1);
 /// Minimum time between two reports of a rival.
 const RIVAL_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -222,6 +230,15 @@ impl VipKeeper {
         }
     }
 
+    /// Repeats the announcement of a held VIP, unless several are about to be sent anyway.
+    pub(super) fn announce_again(&mut self, now: Instant) {
+        let Some(schedule) = &mut self.announcing else { return };
+        let frames_left = schedule.offsets.len().saturating_sub(schedule.sent);
+        if frames_left < 2 {
+            *schedule = FrameSchedule::new(REPEAT_OFFSETS, Some(ANNOUNCE_INTERVAL), now);
+        }
+    }
+
     /// Sends no frames before this time, because many other VIPs are being announced.
     pub(crate) fn delay_frames(&mut self, until: Instant) {
         self.frames_from = until;
@@ -239,6 +256,7 @@ impl VipKeeper {
             return None;
         }
         if let Some(kind) = self.next_announcement(now) {
+            self.schedule_reminder(now);
             return Some(KeeperAction::SendFrame(kind));
         }
 
@@ -250,6 +268,17 @@ impl VipKeeper {
             }
         }
         None
+    }
+
+    /// Brings the next announcement of a new hold forward. Services are too many for that.
+    fn schedule_reminder(&mut self, now: Instant) {
+        let is_new = self.hold.is_some_and(|current| now < current.held_since + REMINDER_TIME);
+        if is_new
+            && !self.config.is_service
+            && let Some(schedule) = &mut self.announcing
+        {
+            schedule.send_by(now + REMINDER_INTERVAL);
+        }
     }
 
     /// Returns the next frame of the announcement that is due, one frame for each call.

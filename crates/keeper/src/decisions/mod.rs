@@ -233,6 +233,7 @@ impl VipKeeper {
             KeeperInput::Order(KeeperOrder::CloseConnections) => self.handle_close_order(),
             KeeperInput::ConnectionsClosed => self.on_connections_closed(),
             KeeperInput::NewMac => self.announce_if_held(now),
+            KeeperInput::Announce => self.announce_again(now),
             KeeperInput::KernelAnswer(errno) => self.on_kernel_answer(errno, now),
             KeeperInput::AddressesDumped(seen) => self.on_dump(seen, now),
             // Another program has deleted the fence's table, which is reported as "not found".

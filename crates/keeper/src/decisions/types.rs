@@ -108,6 +108,8 @@ pub enum KeeperInput {
     },
     /// The interface has another MAC address now.
     NewMac,
+    /// See [`ToKeeper::Announce`](crate::ToKeeper::Announce).
+    Announce,
     /// Another host claims the VIP or, for [`super::KeeperLifecycle`], this node's address.
     Claim(MacAddress),
     /// The last [`Self::Claim`] was the defence of another holder.

@@ -355,6 +355,7 @@ impl Keeper {
             ToKeeper::ReloadLists => self.start_reload(ReloadScope::Lists),
             ToKeeper::Router(index, entry, frame) => self.send_to_router(index, entry, frame),
             ToKeeper::DelayStop(delay) => self.lifecycle.delay_exit(delay),
+            ToKeeper::Announce => self.tell_all(KeeperInput::Announce),
             ToKeeper::Ping => self.lifecycle.queue_report(FromKeeper::Pong),
         }
     }

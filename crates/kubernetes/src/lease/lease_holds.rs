@@ -153,7 +153,7 @@ impl LeaseHolds {
         // fitter node wanted it, so the node keeps it. If a node only becomes poor as the holder,
         // the flag stays false, and the node gives way to a fitter one.
         let fitness = self.common_fitness();
-        if fitness != Fitness::Poor {
+        if !matches!(fitness, Fitness::Poor | Fitness::Unsteady) {
             self.accepts_poor_fitness = false;
         } else if !self.claim.is_mine() {
             self.accepts_poor_fitness = true;
@@ -249,7 +249,7 @@ impl LeaseHolds {
     fn ask_server(&mut self, now: Instant, fitness: Fitness, wants_to_keep: bool) -> Instant {
         let take_after = match fitness {
             Fitness::Fit => Some(Duration::ZERO),
-            Fitness::Poor => Some(self.lease), // a fit node goes first
+            Fitness::Poor | Fitness::Unsteady => Some(self.lease), // a fit node goes first
             _ => None,
         };
         let wants = LeasePreference {
@@ -353,7 +353,7 @@ impl Vip {
             Some(Fitness::Stopping) => Some(Reason::Stopped),
             Some(Fitness::Unable) => Some(Reason::Unable),
             Some(Fitness::Cordoned) => Some(Reason::Cordoned),
-            Some(Fitness::Poor | Fitness::Fit) => None,
+            Some(Fitness::Poor | Fitness::Unsteady | Fitness::Fit) => None,
         }
     }
 

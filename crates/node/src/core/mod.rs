@@ -13,12 +13,14 @@
 pub(crate) mod backends; // whether a VIP should go where its backends can be reached
 pub(crate) mod event; // what becomes a log line
 mod sessions; // this node's voter and candidate
+pub(crate) mod silences; // whether this node keeps failing
 mod story; // the lines of `--log debug`
 pub(crate) mod vip; // the life of one VIP on this node
 
 use crate::core::backends::{BackendComparison, DeadPool};
 use crate::core::event::LogEvent;
 use crate::core::sessions::{SessionOutput, Sessions};
+use crate::core::silences::{PeerContacts, Silences, Steadiness};
 use crate::core::vip::{Action, Hook, LocalVip, Stage, VipInput, VipSettings};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
@@ -27,6 +29,7 @@ use kube_vip_holds::{
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason, Rival};
+use kube_vip_status::history::Silence;
 use kube_vip_status::{NodeFacts, Obstacle};
 use log::debug;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -110,6 +113,8 @@ pub(crate) enum Output {
     /// Write the voter's longest lease to disk. Report [`Input::LeaseSaved`] or [`Input::LeaseNotSaved`].
     SaveLease(Duration),
     ToRouter(Router, RouterFrame),
+    /// Have the keeper announce all held VIPs again.
+    Announce,
     Vip(IpAddr, Action),
 }
 
@@ -250,6 +255,10 @@ pub(crate) struct Core {
     health: BTreeMap<IpAddr, Obstacles>,
     pub peer_facts: BTreeMap<NodeId, Arc<NodeFacts>>,
     backends: BackendComparison,
+    pub silences: Silences,
+    peer_contacts: PeerContacts,
+    /// See [`Sessions::starting_until`].
+    starting_until: Option<Instant>,
     placements: BTreeMap<IpAddr, Placement>,
     pub fence: FenceState,
     duplicate: Option<DuplicateNode>,
@@ -293,6 +302,9 @@ impl Core {
             health: BTreeMap::new(),
             peer_facts: BTreeMap::new(),
             backends: BackendComparison::default(),
+            silences: Silences::default(),
+            peer_contacts: PeerContacts::default(),
+            starting_until: None,
             placements: BTreeMap::new(),
             fence: FenceState::Untried,
             duplicate: None,
@@ -315,7 +327,10 @@ impl Core {
         let was_quiet = self.is_quiet();
         let had_quorum = self.can_acquire();
 
+        self.track_silences(&input, now);
         self.record_input(input, now);
+        self.judge_steadiness(now);
+        self.track_start(now);
         self.compare_backends(now);
         self.settle(now);
         self.look_for_rivals(now);
@@ -371,6 +386,7 @@ impl Core {
             self.timers.first().map(|(at, _)| *at),
             self.duplicate.map(|duplicate| duplicate.until),
             self.rival_check_at,
+            self.starting_until,
             self.backends.next_deadline(),
         ];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
@@ -479,6 +495,8 @@ impl Core {
             // Ignore a member whose address a machine outside the cluster uses. No node can hold
             // that member, so moving the rest of the group wouldn't help.
             .filter(|(_, obstacle)| *obstacle != Obstacle::AddressConflict)
+            // All members have this obstacle, which lowers a bid less than `Obstacle::Group`.
+            .filter(|(_, obstacle)| *obstacle != Obstacle::Unsteady)
             .min_by_key(|(_, obstacle)| *obstacle)
     }
 
@@ -513,6 +531,59 @@ impl Core {
 
         let affected = self.backends.update(&peers, now);
         self.stale_offers.extend(affected);
+    }
+
+    /// Records what an input shows about this node's own silences.
+    fn track_silences(&mut self, input: &Input, now: Instant) {
+        let Some(candidate) = self.candidate() else { return };
+
+        // Two voters without a router can't tell which of them loses frames. They take any input as
+        // an answer, and so only notice their stalls and their links.
+        let is_answer = matches!(
+            input,
+            Input::Peer(_, PeerEvent::Message(PeerMessage::Ack(_), _))
+                | Input::Tiebreaker(CandidateInput::Echo(_))
+        );
+        if is_answer || !candidate.has_third_party() {
+            self.silences.on_answer(self.timing.fenced, now);
+        }
+
+        let silent_since = match input {
+            Input::Vip(ip, VipInput::Keeper(KeeperReport::Link { up: true })) => {
+                self.vip(*ip).and_then(|vip| vip.link_lost_at)
+            }
+            Input::Vip(_, VipInput::Silent(time, Silence::Stall | Silence::Removed)) => {
+                Some(now - *time)
+            }
+            _ => None,
+        };
+        if let Some(since) = silent_since {
+            self.silences.record(since, now);
+        }
+    }
+
+    /// Sets [`Obstacle::Unsteady`] while this node has to give way to a steady one.
+    fn judge_steadiness(&mut self, now: Instant) {
+        let before = self.silences.steadiness;
+        let has_steady_peer = || self.peer_facts.values().any(|facts| facts.is_steady_candidate());
+        self.silences.judge(has_steady_peer, self.timing.fenced.lease, now);
+        if self.silences.steadiness == before {
+            return;
+        }
+
+        let gives_way = self.silences.steadiness == Steadiness::GivingWay;
+        self.set_obstacle(Obstacle::Unsteady, gives_way.then_some(Scope::Always));
+        self.version += 1;
+    }
+
+    /// Has all offers recalculated when the start of a pair's node begins or ends.
+    fn track_start(&mut self, now: Instant) {
+        let Some(sessions) = &self.sessions else { return };
+        let until = sessions.starting_until(self.timing.fenced).filter(|until| now < *until);
+        if until != self.starting_until {
+            self.starting_until = until;
+            self.stale_offers.extend(self.entries.keys());
+        }
     }
 
     /// Applies an input to the part of the core that it concerns. [`Self::settle`] handles the
@@ -580,6 +651,16 @@ impl Core {
             }
             PeerEvent::Disconnected => {
                 self.peer_facts.remove(&peer);
+                self.peer_contacts.forget(&peer);
+            }
+            PeerEvent::Message(PeerMessage::Heartbeat(_) | PeerMessage::Ack(_), _) => {
+                // Clients that were cut off together with the peer have missed the announcements,
+                // and may still send to an earlier holder.
+                let has_returned =
+                    self.peer_contacts.on_heard(&peer, self.timing.fenced.lease, now);
+                if has_returned && !self.is_idle() {
+                    self.outputs.push_back(Output::Announce);
+                }
             }
             PeerEvent::Message(..) => {}
         }
@@ -918,6 +999,9 @@ impl Core {
         let mut fitness = self.own_fitness(vip);
         if self.group_obstacle(vip).is_some() {
             fitness = fitness.min(Obstacle::Group.fitness());
+        }
+        if self.starting_until.is_some() && !vip.is_leased() {
+            fitness = fitness.min(Fitness::Unsteady);
         }
 
         let VipSettings { address, anchor, preference, needs_partner, .. } = vip.settings;

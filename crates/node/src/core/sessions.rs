@@ -89,6 +89,16 @@ impl Sessions {
         self.candidate.next_deadline().min(self.voter.next_deadline().unwrap_or(Instant::NEVER))
     }
 
+    /// Returns until when this node, if it is one of a pair and has just started, lowers its bids.
+    ///
+    /// It can't take a VIP before its own voter votes. In a crash loop it never gets that far, but
+    /// its bids would keep the partner's vote from the partner. They recover just before the voter
+    /// votes, so that `prefer` decides if both nodes start together.
+    pub(crate) fn starting_until(&self, timing: Timing) -> Option<Instant> {
+        let votes_from = self.voter.quiet_until()?;
+        self.candidate.is_in_pair().then(|| votes_from - timing.heartbeat / 4)
+    }
+
     /// Gives a message to this node's voter or candidate. `PeerMessage::Candidate` and
     /// `PeerMessage::Voter` are named after the sender, so each goes to the opposite role.
     fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {

@@ -104,6 +104,7 @@ fn describe_fitness(fitness: Fitness) -> &'static str {
         Fitness::Unable => "unable",
         Fitness::Cordoned => "unwilling",
         Fitness::Poor => "the last choice",
+        Fitness::Unsteady => "the second choice",
         Fitness::Fit => "fit",
     }
 }

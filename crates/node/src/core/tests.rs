@@ -60,6 +60,8 @@ struct Scene {
     /// Messages from the first node to the second one are lost.
     cuts: Vec<(usize, NodeId)>,
     probe_count: usize,
+    /// The nodes that have repeated their announcements.
+    announcers: Vec<usize>,
     /// The keys of the hooks that have run, except those that announce a move.
     hooks: Vec<&'static str>,
 }
@@ -94,6 +96,7 @@ impl Scene {
             are_keepers_frozen: false,
             cuts: Vec::new(),
             probe_count: 0,
+            announcers: Vec::new(),
             hooks: Vec::new(),
         }
     }
@@ -142,6 +145,7 @@ impl Scene {
                 self.tell(node, Input::Tiebreaker(CandidateInput::Echo(echo)));
             }
             Output::ToRouter(_, RouterFrame::Write) => {}
+            Output::Announce => self.announcers.push(node),
             Output::SaveLease(_) => _ = self.tell(node, Input::LeaseSaved),
             Output::Vip(address, Action::Keeper(order)) => self.obey(node, address, order),
             Output::Vip(address, Action::ResetClients) => {
@@ -171,6 +175,36 @@ impl Scene {
         self.tell(node, report(address, reply));
         if order == KeeperOrder::Probe && self.in_use == Some(address) {
             self.tell(node, report(address, KeeperReport::Conflict { mac: HOST }));
+        }
+    }
+
+    /// Loses all messages from and to these nodes for half a lease, so many times.
+    fn drop_out(&mut self, nodes: &[usize], times: usize) -> &mut Self {
+        for _ in 0..times {
+            self.share_steadiness();
+            for &node in nodes {
+                self.cut_off(node);
+            }
+            self.after(125).cuts.clear();
+            self.after(170);
+        }
+        self
+    }
+
+    fn cut_off(&mut self, node: usize) {
+        for other in 0..self.cores.len() {
+            self.cuts.extend([(node, id(other)), (other, id(node))]);
+        }
+    }
+
+    fn share_steadiness(&mut self) {
+        for node in 0..self.cores.len() {
+            let is_steady = self.cores[node].silences.steadiness == Steadiness::Steady;
+            let facts =
+                NodeFacts { is_steady, holders: [(ip(1), None)].into(), ..Default::default() };
+            for other in (0..self.cores.len()).filter(|other| *other != node) {
+                self.tell(other, Input::PeerFacts(id(node), facts.clone().into()));
+            }
         }
     }
 
@@ -510,4 +544,54 @@ fn a_holder_with_a_quorum_does_not_give_way() {
     let mut scene = Scene::settled(2, &[plain(1)]);
     let holder = scene.holder(1).unwrap();
     assert_eq!(scene.tell(holder, rival(true)).after(100).holder(1), Some(holder));
+}
+
+#[test]
+fn a_holder_that_keeps_dropping_out_gives_way_once() {
+    let mut scene = Scene::settled(3, &group());
+    let first = scene.holder(1).unwrap();
+    assert_eq!(scene.drop_out(&[first], 3).holder(1), Some(first));
+
+    let next = scene.drop_out(&[first], 3).holder(1).unwrap();
+    assert_ne!(next, first);
+    assert_eq!(scene.holder(2), Some(next));
+    assert_eq!(scene.fitness(first, 1), Fitness::Unsteady, "better than a dead service");
+
+    assert_eq!(scene.drop_out(&[first], 30).after(5000).holder(1), Some(next));
+    assert_eq!(scene.fitness(first, 1), Fitness::Fit);
+}
+
+#[test]
+fn rare_dropouts_of_the_holder_move_nothing() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let first = scene.holder(1).unwrap();
+    for _ in 0..20 {
+        assert_eq!(scene.drop_out(&[first], 1).after(1500).holder(1), Some(first));
+    }
+}
+
+#[test]
+fn dropouts_of_a_standby_or_of_all_nodes_move_nothing() {
+    for count in [2, 3] {
+        let mut scene = Scene::settled(count, &[plain(1)]);
+        let first = scene.holder(1).unwrap();
+        scene.drop_out(&[(first + 1) % count], 20);
+        assert_eq!(scene.cores[first].silences.steadiness, Steadiness::Steady);
+
+        scene.after(5000).drop_out(&Vec::from_iter(0..count), 20);
+        for _ in 0..100 {
+            scene.after(100).share_steadiness();
+            assert_eq!((scene.holder(1), scene.fitness(first, 1)), (Some(first), Fitness::Fit));
+        }
+    }
+}
+
+#[test]
+fn the_holder_announces_again_when_a_silent_peer_returns() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let holder = scene.holder(1).unwrap();
+    scene.cut_off((holder + 1) % 3);
+    scene.after(200).cuts.clear();
+    assert_eq!(scene.announcers, [0; 0]);
+    assert_eq!(scene.after(1000).announcers, [holder]);
 }

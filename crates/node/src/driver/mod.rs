@@ -337,6 +337,7 @@ impl Node {
                 }
             }
             Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
+            Output::Announce => self.send_to_keeper(ToKeeper::Announce),
             Output::SaveLease(lease) => {
                 runtime::spawn(self.clone().save_lease(lease));
             }

@@ -3,6 +3,7 @@
 use super::to_millis;
 use crate::context::cluster::Cluster;
 use crate::context::loop_delay::LoopDelay;
+use crate::core::silences::Steadiness;
 use crate::core::vip::LocalVip;
 use crate::core::{FenceState, Scope};
 use crate::health::Failure;
@@ -58,6 +59,7 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
         working_balancers: node.health.borrow().working_balancers(),
         problems: list_problems(node),
         files: describe_files(node),
+        is_steady: core.silences.steadiness == Steadiness::Steady,
     }
 }
 
@@ -195,6 +197,9 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     // A duplicate is another machine that uses this node's address.
     if let Some(mac) = core.duplicate() {
         problems.push(Problem::NodeAddressClaimed { mac: format_mac(mac) });
+    }
+    if matches!(core.silences.steadiness, Steadiness::Failing | Steadiness::GivingWay) {
+        problems.push(Problem::KeepsFailing);
     }
     let checked_at = now();
     let delay = node.loop_delay.borrow().longest(checked_at);

@@ -93,7 +93,7 @@ pub(super) struct Lock {
     partner_keeps_until: Instant,
     asker: u64,
     /// Earlier reads may have gone to another router.
-    created_at: Instant,
+    pub created_at: Instant,
     /// When the last read was sent, not counting a repetition.
     read_at: Instant,
     attempt: Attempt,

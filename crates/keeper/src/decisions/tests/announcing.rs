@@ -56,17 +56,17 @@ fn reactions_to_many_hosts_are_limited() {
 #[test]
 fn the_address_is_announced_against_claims_twice_in_ten_seconds() {
     let mut w = World::new(true);
-    hold(&mut w, 0, 6000, |_, _| {});
+    hold(&mut w, 0, 96_000, |_, _| {});
     w.frames.clear();
     let mut sent = vec![];
-    hold(&mut w, 6000, 40_000, |w, ms| {
+    hold(&mut w, 96_000, 130_000, |w, ms| {
         w.input(KeeperInput::Claim(MAC));
         sent.extend((!w.frames.is_empty()).then_some((ms, std::mem::take(&mut w.frames))));
     });
     use frames::FrameKind::{Announce, AnnounceReply, Defend};
     let answer = vec![Defend, Announce, AnnounceReply];
     let with_last_word = |ms| [(ms, answer.clone()), (ms + 1100, vec![Announce, AnnounceReply])];
-    assert_eq!(sent, [6000, 16_000, 26_000, 36_000].map(with_last_word).concat());
+    assert_eq!(sent, [96_000, 106_000, 116_000, 126_000].map(with_last_word).concat());
 }
 
 #[test]
@@ -100,4 +100,32 @@ fn a_holder_probes_for_other_hosts_with_each_announcement() {
     w.input(KeeperInput::Order(RELEASE));
     w.run_until(200_000);
     assert_eq!(w.frames, [], "none without a hold");
+}
+
+/// Returns when the VIP is announced in a hold of 100 s, if peers return at these times (ms).
+fn announcement_times(returns: &[u64]) -> Vec<u64> {
+    let mut times = Vec::new();
+    hold(&mut World::new(true), 0, 100_000, |world, ms| {
+        if returns.contains(&ms) {
+            world.input(KeeperInput::Announce);
+        }
+        if world.frames.contains(&frames::FrameKind::Announce) {
+            times.push(ms);
+        }
+        world.frames.clear();
+    });
+    times
+}
+
+#[test]
+fn a_new_holder_reminds_the_network_for_a_minute() {
+    let times = announcement_times(&[]);
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 5000), "{times:?}");
+    assert_eq!(times.last(), Some(&64_600));
+}
+
+#[test]
+fn peers_that_return_together_cause_three_announcements() {
+    let times = announcement_times(&[80_000, 80_100, 80_200]);
+    assert!(times.ends_with(&[64_600, 80_000, 81_000, 82_000]), "{times:?}");
 }
