@@ -100,7 +100,7 @@ impl Findings<'_> {
     fn check_vip_conflicts(&mut self, config: &Config) {
         let nodes: Vec<IpAddr> = config.remotes.iter().map(|node| node.address.ip()).collect();
         for vip in &config.vips {
-            let interface = preflight::expected_interface(config, vip);
+            let interface = preflight::expected_interface(vip);
             if let Some(conflict) = describe_conflict(&interface, vip.address, &nodes) {
                 self.warn(&conflict);
             }

@@ -126,7 +126,7 @@ impl VipDrill {
             ));
         }
 
-        let owner_probe = OwnerProbe::open(&expected_interface(config, vip_config), vip);
+        let owner_probe = OwnerProbe::open(&expected_interface(vip_config), vip);
         if let Err(e) = &owner_probe {
             print(&format!(
                 "This doesn't test whether two machines answer at once: can't send probes ({e})"

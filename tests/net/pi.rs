@@ -2,7 +2,7 @@
 //! and links that flap. Their files have neither `interface` nor `lease`.
 
 use lab::fence::lifetime;
-use lab::net::{VIP4, mac_text};
+use lab::net::{VIP4, VIP6, mac_text};
 use lab::{
     ArpWatch, Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, ms, never_within, secs, sh,
     wait_for, wait_until,
@@ -127,13 +127,13 @@ fn only_the_best_interface_answers_arp_and_a_change_keeps_the_hold() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn the_vip_is_where_the_node_address_is_and_one_on_lo_answers_everywhere() {
+fn the_vip_follows_the_route_and_one_on_lo_answers_everywhere() {
     let lab = Lab::new();
     let hosts = [lab.pi("n1"), lab.pi("n2")];
     let on_lo = Ipv4Addr::new(10, 99, 0, 101);
     let nodes = hosts.each_ref().map(|host| {
         host.sh(&format!(
-            "ip address del {0}/24 dev eth0; ip address add {0}/24 dev wlan0; ip address add {0}0/24 dev eth0",
+            "ip address del {0}/24 dev eth0; ip address add {0}/24 dev wlan0; ip address add {0}0/24 dev eth0 metric 100",
             host.ip4()
         ));
         let mut config = NodeConfig::member(host, &hosts, false);
@@ -143,9 +143,51 @@ fn the_vip_is_where_the_node_address_is_and_one_on_lo_answers_everywhere() {
     });
 
     let client = lab.host("client");
-    let answering = ArpWatch::start(&client, VIP4).wait_answer(PATIENCE);
-    assert!(nodes.iter().any(|node| node.host.wifi_mac() == answering));
+    let watch = ArpWatch::start(&client, VIP4);
+    let answering = watch.wait_answer(PATIENCE);
+    let holder = nodes.iter().find(|node| node.host.mac() == answering).expect("a cable answers");
     ArpWatch::start(&client, on_lo).wait_answer(PATIENCE);
+
+    holder.host.sh("ip route add 10.99.0.0/24 dev wlan0 metric 50");
+    wait_until("Wi-Fi answers", secs(5), || watch.wait_answer(PATIENCE) == holder.host.wifi_mac());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn status_warns_while_heartbeats_bypass_the_named_interface() {
+    let lab = Lab::new();
+    let hosts = [lab.pi("n1"), lab.pi("n2"), lab.pi("n3")];
+    let nodes =
+        hosts.each_ref().map(|host| Node::start(host, &NodeConfig::member(host, &hosts, false)));
+    let warns = || nodes[1].status_text().1.contains("heartbeats leave by wlan0");
+    nodes[1].wait_status_says("survives");
+    assert!(!warns());
+
+    hosts[0].sh("ip route replace 10.99.0.0/24 dev wlan0");
+    wait_until("status warns", PATIENCE, warns);
+    hosts[0].sh("ip route replace 10.99.0.0/24 dev eth0");
+    wait_until("the warning ends", PATIENCE, || !warns());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_standby_without_ipv6_promises_no_failover_of_an_ipv6_vip() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.vips = vec![VIP4.to_string(), format!("'{VIP6}'")];
+    });
+    let holder =
+        wait_for("a holder", PATIENCE, || cluster.nodes.iter().find(|node| node.host.has(VIP6)));
+    let set_disable_ipv6 = |value: u8| {
+        for node in cluster.nodes.iter().filter(|node| node.id() != holder.id()) {
+            node.host.sh(&format!("echo {value} > /proc/sys/net/ipv6/conf/all/disable_ipv6"));
+        }
+    };
+
+    set_disable_ipv6(1);
+    holder.wait_status_says("IPv6 is turned off on eth0");
+    holder.wait_status_says(&format!("if {} fails", holder.id()));
+    set_disable_ipv6(0);
+    holder.wait_status_says("survives");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::ownership::OwnershipRule;
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local, is_single_address};
 use kube_vip_sys::host::InterfaceRank;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// This host's interfaces, kept up to date by the kernel's events, and its addresses from the last dump.
@@ -15,6 +15,8 @@ use std::net::IpAddr;
 pub(crate) struct Host {
     pub links: BTreeMap<u32, Link>,
     addresses: PerFamily<Addresses>,
+    /// For each of [`Self::shared_networks`], the interface of the kernel's route.
+    pub routes: BTreeMap<IpNet, u32>,
 }
 
 /// An address with its position in the kernel's list.
@@ -30,6 +32,8 @@ struct Addresses {
     is_read: bool,
     /// Sorted by address.
     all: Vec<Listed>,
+    /// The interfaces that have any address.
+    interfaces: BTreeSet<u32>,
     /// The addresses that programs use as their source, by interface.
     sources: BTreeMap<u32, Vec<Listed>>,
     /// The `sources` that are in a network.
@@ -63,6 +67,7 @@ impl Host {
         for (position, address) in dump.into_iter().enumerate() {
             let listed = Listed { position, address };
             family.all.push(listed);
+            family.interfaces.insert(address.interface_index);
             if address.is_usable_source() {
                 family.sources.entry(address.interface_index).or_default().push(listed);
                 if !is_single_address(address.network) {
@@ -100,14 +105,28 @@ impl Host {
         self.links.get(&first.address.interface_index)
     }
 
-    /// Returns the best interface whose network contains a VIP. `node_link` has the node address.
-    pub(crate) fn choose_link(&self, vip: IpAddr, node_link: Option<u32>) -> Option<&Link> {
-        let near = self.family(vip).networks.iter().filter(|own| own.network.contains(&vip));
+    /// Returns the networks that several interfaces are in.
+    pub(crate) fn shared_networks(&self) -> BTreeSet<IpNet> {
+        let all = || self.addresses.iter().flat_map(|family| &family.networks);
+        let shared = all().filter(|own| {
+            all().any(|other| {
+                other.interface_index != own.interface_index && other.network.contains(&own.network)
+            })
+        });
+        shared.map(|own| own.network.trunc()).collect()
+    }
+
+    /// Returns the best interface whose network contains `address`.
+    pub(crate) fn choose_link(&self, address: IpAddr) -> Option<&Link> {
+        let networks = self.family(address).networks.iter();
+        let near = networks.filter(|own| own.network.contains(&address));
+        let narrowest = near.clone().map(|own| own.network).max_by_key(IpNet::prefix_len)?;
+        let routed = self.routes.get(&narrowest.trunc());
 
         near.filter_map(|own| self.links.get(&own.interface_index)).max_by_key(|link| {
             InterfaceRank {
-                has_node_address: node_link == Some(link.index),
                 has_neighbors: link.mac.is_some(),
+                has_route: routed == Some(&link.index),
                 has_carrier: link.up,
                 position: Reverse(link.index as usize),
             }
@@ -130,6 +149,10 @@ impl Host {
     pub(crate) fn has_network_on(&self, index: u32) -> bool {
         let mut networks = self.addresses.iter().flat_map(|family| &family.networks);
         networks.any(|own| own.interface_index == index)
+    }
+
+    pub(crate) fn has_ipv6_on(&self, index: u32) -> bool {
+        self.addresses.ipv6.interfaces.contains(&index)
     }
 
     pub(crate) fn has_mac(&self, mac: MacAddress) -> bool {

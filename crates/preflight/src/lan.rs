@@ -3,8 +3,10 @@
 
 use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_common::text::join_first;
-use kube_vip_config::{Diagnostics, ResolvedConfig, VipConfig};
-use kube_vip_sys::host::HostInterface;
+use kube_vip_config::{Config, Diagnostics, ResolvedConfig, VipConfig};
+use kube_vip_keeper::kernel::route::Route;
+use kube_vip_status::Problem;
+use kube_vip_sys::host::{self, HostInterface};
 use std::net::IpAddr;
 
 /// Warns about each VIP that isn't in a network of its interface. Only the node's own addresses
@@ -66,6 +68,36 @@ fn explain_unreachable(vip: &VipConfig, interface: &HostInterface) -> Option<Str
         vip.interface,
         join_first(&node_addresses, ", ")
     ))
+}
+
+/// Returns a problem if a VIP names an interface, but heartbeats leave by another one in its network.
+pub fn find_unproven_interface(config: &Config) -> Option<Problem> {
+    let mut vips = config.vips.iter().filter(|vip| !vip.interface.is_empty()).peekable();
+    if config.remotes.is_empty() || !config.can_hold() || vips.peek().is_none() {
+        return None;
+    }
+
+    let interfaces = host::list_interfaces()?;
+    vips.filter(|vip| !is_ipv6_link_local(vip.address)).find_map(|vip| {
+        let near = interfaces.iter().filter(|interface| interface.is_in_network_of(vip.address));
+        if near.clone().count() < 2 {
+            return None;
+        }
+
+        let name = host::find_interface_name(&vip.interface)?;
+        let named = near.clone().find(|interface| interface.name == name)?;
+        let routed = host::choose_interface(&interfaces, vip.address)?;
+        let is_unproven =
+            named.has_neighbors && find_device(&named.name) != find_device(&routed.name);
+        is_unproven.then(|| Problem::UnprovenInterface { named: name, routed: routed.name.clone() })
+    })
+}
+
+/// Returns the index of an interface or, for one like a macvlan, of the interface below it.
+fn find_device(name: &str) -> Option<u32> {
+    let links = Route::open().ok()?.links().ok()?;
+    let link = links.iter().find(|link| link.is_named(name))?;
+    Some(link.parent.unwrap_or(link.index))
 }
 
 /// Warns about unreachable VIPs, and about each interface that would answer ARP for a VIP that this

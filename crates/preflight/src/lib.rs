@@ -12,6 +12,7 @@ mod this_node; // finds this machine in a file
 
 pub use dns_server::dns_server_redirects;
 pub use files::find_replaceable_program;
+pub use lan::find_unproven_interface;
 pub use privileges::{UntrustedFile, check_file_owner, make_directories};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
 pub use router::{list_default_routers, locate_router, try_router};
@@ -64,6 +65,9 @@ pub fn check_machine(
 ) -> Result<Runnable, ConfigError> {
     let mut diagnostics = resolved.diagnostics();
     let facts = gather_facts(&resolved, running, &mut diagnostics);
+    if let Some(problem) = find_unproven_interface(&resolved.config) {
+        diagnostics.add_warning("interface", problem.describe(&resolved.config.local.id));
+    }
     let named = with_expected_interfaces(&resolved);
     requirements::check_requirements(
         &named,
@@ -96,13 +100,13 @@ pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
 /// configuration names no interface, and no interface is in the VIP's network.
 ///
 /// This is for checks and commands. In a running node, the keeper chooses.
-pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
+pub fn expected_interface(vip: &VipConfig) -> String {
     if !vip.interface.is_empty() {
         return host::find_interface_name(&vip.interface).unwrap_or_else(|| vip.interface.clone());
     }
 
     let interfaces = host::list_interfaces().unwrap_or_default();
-    let chosen = host::choose_interface(&interfaces, vip.address, Some(config.local.address.ip()));
+    let chosen = host::choose_interface(&interfaces, vip.address);
     chosen.map(|interface| interface.name.clone()).unwrap_or_default()
 }
 
@@ -110,7 +114,7 @@ pub fn expected_interface(config: &Config, vip: &VipConfig) -> String {
 fn with_expected_interfaces(resolved: &ResolvedConfig) -> ResolvedConfig {
     let mut named = resolved.clone();
     for vip in &mut named.config.vips {
-        vip.interface = expected_interface(&resolved.config, vip);
+        vip.interface = expected_interface(vip);
     }
     named
 }

@@ -34,22 +34,20 @@ pub struct HostInterface {
 impl HostInterface {
     /// Returns true if `address` is in a network of this interface.
     pub fn is_in_network_of(&self, address: IpAddr) -> bool {
-        self.node_address_near(address).is_some()
+        self.network_of(address).is_some()
     }
 
     /// Returns the interface's node address in the network of `address`. An address with the prefix
     /// length 32 or 128 isn't in a network, so a copy of a VIP doesn't count.
-    fn node_address_near(&self, address: IpAddr) -> Option<IpAddr> {
+    fn network_of(&self, address: IpAddr) -> Option<IpNet> {
         let mut networks = self.networks.iter().filter(|network| !is_single_address(**network));
-        networks.find(|network| network.contains(&address)).map(IpNet::addr)
+        networks.find(|network| network.contains(&address)).copied()
     }
 
     /// Reads the interface's settings for ARP and IPv6.
     pub fn read_settings(&mut self) {
         self.proxy_arp = read_ipv4_setting(&self.name, "proxy_arp").is_some_and(|value| value > 0);
-        // A kernel without IPv6 doesn't have this file.
-        self.ipv6_disabled =
-            read_number(&format!("sys/net/ipv6/conf/{}/disable_ipv6", self.name)) != Some(0);
+        self.ipv6_disabled = is_ipv6_disabled(&self.name);
     }
 }
 
@@ -78,11 +76,10 @@ pub fn promotes_secondaries(index: u32) -> bool {
         .is_some_and(|value| value > 0)
 }
 
-/// Returns true if `interface` ignores a host whenever the best route to that host uses another
-/// interface (`rp_filter` and `arp_filter` in ip-sysctl.rst).
-pub fn filters_by_route(interface: &str) -> bool {
-    const STRICT: u32 = 1;
-    ["rp_filter", "arp_filter"].iter().any(|key| read_ipv4_setting(interface, key) == Some(STRICT))
+/// Returns true if an interface can't have IPv6 addresses (`disable_ipv6` in ip-sysctl.rst).
+pub fn is_ipv6_disabled(interface: &str) -> bool {
+    // A kernel without IPv6 doesn't have this file.
+    read_number(&format!("sys/net/ipv6/conf/{interface}/disable_ipv6")) != Some(0)
 }
 
 /// Returns true if this host is an IPv6 router on an interface.
@@ -195,10 +192,10 @@ pub fn node_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
 /// differs decides, and the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InterfaceRank {
-    /// The administrator has chosen this interface for the cluster.
-    pub has_node_address: bool,
     /// A VPN may cover the same network, but no client asks for the VIP there.
     pub has_neighbors: bool,
+    /// Heartbeats and replies follow the kernel's route, so they only prove this interface.
+    pub has_route: bool,
     /// An interface without a link reaches no client.
     pub has_carrier: bool,
     /// The kernel lists a board's Ethernet before its Wi-Fi.
@@ -206,27 +203,60 @@ pub struct InterfaceRank {
 }
 
 /// Returns the best interface whose network contains `address`.
-pub fn choose_interface(
-    interfaces: &[HostInterface],
-    address: IpAddr,
-    node_address: Option<IpAddr>,
-) -> Option<&HostInterface> {
+pub fn choose_interface(interfaces: &[HostInterface], address: IpAddr) -> Option<&HostInterface> {
+    let networks = interfaces.iter().filter_map(|interface| interface.network_of(address));
+    let network = networks.max_by_key(IpNet::prefix_len)?;
+    let netlink = Netlink::open(Protocol::NetlinkRoute, 0).ok();
+    let routed = netlink.and_then(|mut netlink| find_route(&mut netlink, network));
+    let routed = routed.and_then(interface_name);
+
     let near = interfaces.iter().filter(|interface| interface.is_in_network_of(address));
     let (_, best) = near.enumerate().max_by_key(|(position, interface)| InterfaceRank {
-        has_node_address: interface.networks.iter().any(|own| Some(own.addr()) == node_address),
         has_neighbors: interface.has_neighbors,
+        has_route: routed.as_ref() == Some(&interface.name),
         has_carrier: interface.has_carrier,
         position: Reverse(*position),
     })?;
     Some(best)
 }
 
+/// Returns the index of the interface by which the kernel sends to other hosts in `network`, as
+/// `ip route get` shows it (rtnetlink(7)).
+pub fn find_route(netlink: &mut Netlink, network: IpNet) -> Option<u32> {
+    // A struct rtmsg begins with the family and the prefix length of the destination.
+    const RTMSG_LEN: usize = 12;
+    const TYPE_OFFSET: usize = 7;
+    const MAX_LOOKUPS: usize = 64;
+
+    // The first hosts are often routers with routes of their own.
+    for host in network.hosts().skip(2).take(MAX_LOOKUPS) {
+        let (family, octets) = match host {
+            IpAddr::V4(host) => (libc::AF_INET, host.octets().to_vec()),
+            IpAddr::V6(host) => (libc::AF_INET6, host.octets().to_vec()),
+        };
+        let mut body = vec![family as u8, network.max_prefix_len()];
+        body.resize(RTMSG_LEN, 0);
+        body.extend(netlink::attribute(libc::RTA_DST, &octets));
+
+        let request = Request { kind: libc::RTM_GETROUTE, flags: 0, body };
+        let found = netlink.list(request, |route| {
+            let index = netlink::find(route.body.get(RTMSG_LEN..)?, &[libc::RTA_OIF])?;
+            let is_other_host = route.body[TYPE_OFFSET] == libc::RTN_UNICAST;
+            if is_other_host { netlink::read_u32(index, 0) } else { None }
+        });
+        if let Some(index) = found.ok()?.pop() {
+            return Some(index);
+        }
+    }
+    None
+}
+
 /// Finds the interface for `address` with [`choose_interface`]. Returns its name and its node address
 /// in that network.
 pub fn find_interface_for(address: IpAddr) -> Option<(String, IpAddr)> {
     let interfaces = list_interfaces()?;
-    let interface = choose_interface(&interfaces, address, None)?;
-    Some((interface.name.clone(), interface.node_address_near(address)?))
+    let interface = choose_interface(&interfaces, address)?;
+    Some((interface.name.clone(), interface.network_of(address)?.addr()))
 }
 
 /// Returns the address from which this machine sends packets by its default route. Sends none.

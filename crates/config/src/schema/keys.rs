@@ -43,7 +43,7 @@ pub(crate) struct FileKeys {
     pub vip: Vec<VipKeys>,
 
     /// Names the network interface that gets the VIP. You rarely need this key. If several
-    /// interfaces are in the VIP's network, kube-vip chooses the one that has the node address.
+    /// interfaces are in the VIP's network, kube-vip chooses the one with the best route.
     ///
     /// - Type: name of a network interface
     /// - Default: the interface that is in the VIP's network

@@ -229,6 +229,11 @@ impl Route {
         self.0.list(Request { kind: libc::RTM_GETLINK, flags: NLM_F_DUMP, body }, parse_link)
     }
 
+    /// Returns the index of the interface by which the kernel sends to other hosts in `network`.
+    pub(crate) fn interface_to(&mut self, network: IpNet) -> Option<u32> {
+        host::find_route(&mut self.0, network)
+    }
+
     /// Returns the default router on an interface, for packets from an address of this host.
     pub fn router(&mut self, index: u32, source: IpAddr) -> Option<IpAddr> {
         // Ask for the route to an address that only the default route covers. A struct rtmsg begins

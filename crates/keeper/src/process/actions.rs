@@ -184,6 +184,7 @@ impl Keeper {
             self.frames.as_ref().and_then(|frames| frames.paused_until),
             self.router_replies.paused_until(),
             self.reloads.lock_retry_at,
+            self.host.route_check_at,
         ];
         times.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }

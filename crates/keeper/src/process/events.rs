@@ -14,9 +14,9 @@ use crate::worker::Outcome;
 use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{self, PollInterest};
-use kube_vip_sys::host::filters_by_route;
 use kube_vip_sys::process;
 use nix::sys::signal::Signal;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -26,6 +26,9 @@ use std::time::Duration;
 const MAX_EVENTS_PER_TURN: usize = 64;
 /// Maximum number of orders that are read at once. Together they only need one change of the fence.
 const MAX_ORDERS_PER_TURN: usize = 1024;
+/// How often the routes are read if several interfaces are in one network. Events about routes would
+/// wake the keeper far more often on a router, or in Kubernetes.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Which of the loop's descriptors are ready.
 struct Ready {
@@ -111,6 +114,13 @@ impl Keeper {
         self.check_deadlines();
         if ready.host {
             self.read_host_events(MAX_EVENTS_PER_TURN);
+        }
+
+        if self.host.route_check_at.is_some_and(|at| clock::now() >= at) {
+            let have_routes_changed = self.read_routes();
+            if have_routes_changed {
+                self.update_links();
+            }
         }
 
         if ready.deadlines {
@@ -239,6 +249,7 @@ impl Keeper {
             self.host.known.set_links(links);
             self.host.needs_links = false;
         }
+        self.read_routes();
         self.choose_interfaces();
 
         let host = &self.host.known;
@@ -259,6 +270,27 @@ impl Keeper {
         }
     }
 
+    /// Reads the route to each network that several interfaces are in. Returns true after a change.
+    fn read_routes(&mut self) -> bool {
+        let networks = self.host.known.shared_networks();
+        let has_choice = !networks.is_empty();
+        self.host.route_check_at = has_choice.then(|| clock::now() + ROUTE_CHECK_INTERVAL);
+
+        let mut routes = BTreeMap::new();
+        for network in networks {
+            if let Some(index) = self.host.route.interface_to(network) {
+                routes.insert(network, index);
+            }
+        }
+        if routes == self.host.known.routes {
+            return false;
+        }
+
+        self.host.known.routes = routes;
+        self.refresh_peer_entries();
+        true
+    }
+
     /// Moves each VIP without a configured interface to the best one in its network. If there is
     /// none, the VIP keeps its last interface.
     fn choose_interfaces(&mut self) {
@@ -266,19 +298,12 @@ impl Keeper {
             return;
         }
 
-        // Prefer the interface with the node address, unless its `rp_filter` is strict. With a
-        // strict filter, only the interface with the best route accepts packets. That may be the
-        // cable although the node address is on Wi-Fi.
-        let node_link = self.node_address().and_then(|address| self.host.known.link_with(address));
-        let preferred =
-            node_link.filter(|link| !filters_by_route(&link.name)).map(|link| link.index);
-
         // End expired holds first, because moving a held VIP adds it to the new interface.
         self.check_deadlines();
 
         let mut has_changed = false;
         for row in self.rows.iter_mut().filter(|row| !row.is_interface_named) {
-            if let Some(link) = self.host.known.choose_link(row.vip.address, preferred)
+            if let Some(link) = self.host.known.choose_link(row.vip.address)
                 && row.should_move_to(link)
             {
                 row.move_to(link, &mut self.host.route);

@@ -129,6 +129,8 @@ struct HostWatch {
     needs_links: bool,
     /// The families whose addresses have to be read again.
     needs_addresses: PerFamily<bool>,
+    /// When to read the routes again. `None` if no network has several interfaces.
+    route_check_at: Option<Instant>,
 }
 
 struct WorkerLink {

@@ -101,7 +101,7 @@ impl Keeper {
         }
     }
 
-    /// Asks for the MAC addresses of the peers, from the interface with the node address. This
+    /// Asks for the MAC addresses of the peers, from the interface that heartbeats use. This
     /// corrects the neighbour tables here and on the peers after a link has gone up or down. Left
     /// alone, the tables could stay wrong for longer than a lease:
     ///
@@ -109,8 +109,15 @@ impl Keeper {
     /// - Wi-Fi answers ARP for the cable's address too, so the peers may send to a link that has gone.
     pub(super) fn refresh_peer_entries(&self) {
         let Some(peers) = &self.config.peers else { return };
+        let host = &self.host.known;
+        let address = peers.node_address;
+        let Some(own_link) = host.link_with(address) else { return };
+
+        // Only ARP lets one interface speak for the address of another.
+        let routed_link = if address.is_ipv4() { host.choose_link(address) } else { None };
+        let index = routed_link.unwrap_or(own_link).index;
         for peer in peers.addresses.iter().take(MAX_PEERS_ASKED) {
-            self.send_node_address_frame(FrameKind::Ask(peer.ip()));
+            self.send_frame(index, FrameKind::Ask(peer.ip()), address);
         }
     }
 

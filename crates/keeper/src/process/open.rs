@@ -273,6 +273,7 @@ impl HostWatch {
 
         Ok(Self {
             route,
+            route_check_at: None,
             events,
             known,
             row_interfaces: Default::default(),

@@ -12,6 +12,7 @@ use crate::rules::resets::EndingConnections;
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::clock;
+use kube_vip_sys::host::is_ipv6_disabled;
 use std::net::IpAddr;
 
 /// All that the loop knows about one VIP.
@@ -132,9 +133,16 @@ impl VipRow {
         self.has_had_own_address |= self.situation.own.is_some();
         let needs_address =
             self.has_had_own_address && self.uses_arp() && self.vip.prefix_len.is_none();
-        self.tell(KeeperInput::OwnAddress {
-            missing: needs_address && self.situation.own.is_none(),
-        });
+        let missing = self.situation.own.is_none() && (needs_address || self.lacks_ipv6(host));
+        self.tell(KeeperInput::OwnAddress { missing });
+    }
+
+    /// Returns true if the VIP needs IPv6, and that is turned off on its interface.
+    fn lacks_ipv6(&self, host: &Host) -> bool {
+        let index = self.ownership.interface_index;
+        self.vip.address.is_ipv6()
+            && !host.has_ipv6_on(index)
+            && host.links.get(&index).is_some_and(|link| is_ipv6_disabled(&link.name))
     }
 
     /// Asks the kernel to add, renew or remove the VIP.

@@ -259,6 +259,7 @@ impl Daemon {
         let node = self.node.clone();
         runtime::spawn(async move { node.pair.keep_testing(&node).await });
         runtime::spawn(self.clone().watch_own_route());
+        runtime::spawn(self.clone().watch_named_interfaces());
         runtime::spawn(self.clone().reload_on_sighup());
         runtime::spawn(self.clone().follow_health());
         runtime::spawn(self.clone().watch_forwarder());

@@ -5,9 +5,11 @@
 //! better off, and only to that.
 
 use super::Daemon;
+use crate::context::sleep_roughly;
 use crate::core::Input;
 use crate::pair;
 use kube_vip_config::Config;
+use kube_vip_preflight::find_unproven_interface;
 use kube_vip_status::Obstacle;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
@@ -18,8 +20,29 @@ use std::time::Duration;
 
 /// How often a node without its partner looks at its routes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node compares the interfaces in its file with its routes.
+const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 impl Daemon {
+    /// Reports a problem while heartbeats bypass an interface that the file names. That begins when
+    /// a machine on Wi-Fi gets a cable.
+    pub(super) async fn watch_named_interfaces(self: Rc<Self>) {
+        let mut reported = None;
+        loop {
+            let config = Config::clone(&self.config());
+            if config.vips.iter().any(|vip| !vip.interface.is_empty()) || reported.is_some() {
+                // Listing the interfaces waits for their drivers.
+                let search = runtime::run_in_thread(move || find_unproven_interface(&config));
+                let found = search.await.unwrap_or_default();
+                if found != reported {
+                    self.node.replace_problem(reported.as_ref(), found.clone());
+                    reported = found;
+                }
+            }
+            sleep_roughly(INTERFACE_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Checks the route whenever this node is one of a pair and misses its partner.
     pub(super) async fn watch_own_route(self: Rc<Self>) {
         let node = &self.node;

@@ -131,7 +131,7 @@ fn list_variables(
     if interface.is_empty() {
         // No interface is configured, and the keeper hasn't reported which one it has chosen. This
         // happens when the `lost` hook runs at startup. Predict the keeper's choice.
-        interface = expected_interface(&node.config(), vip);
+        interface = expected_interface(vip);
     }
 
     let mut variables = vec![

@@ -98,7 +98,7 @@ pub(super) fn to_vips(config: &Config, services: &ServiceVips, source: HoldSourc
     // Choose the interface for "far" VIPs, which lie in none of this machine's networks. It is the
     // configured `interface`, or, if that is empty, the interface of the file's first VIP.
     let far_interface = match config.vips.first() {
-        Some(first) if config.interface.is_empty() => expected_interface(config, first),
+        Some(first) if config.interface.is_empty() => expected_interface(first),
         _ => config.interface.clone(),
     };
 

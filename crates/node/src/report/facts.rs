@@ -146,6 +146,10 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
                 detail: Some(name),
             }
         }
+        Obstacle::NoAddress if vip.address().is_ipv6() => {
+            let name = node.interface_of(&vip.config);
+            Cause { obstacle, detail: Some(format!("IPv6 is turned off on {name}")) }
+        }
         _ => Cause { obstacle, detail: node.health.borrow().explain(vip.address(), obstacle) },
     }
 }
@@ -160,7 +164,11 @@ fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
         matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod | Obstacle::FrozenForwarder)
     }) {
         // An obstacle has no start time, so the failure is dated to now.
-        return vec![Failure { cause: obstacle.into(), since: now(), balancer: None }];
+        return vec![Failure {
+            cause: add_detail(node, vip, obstacle),
+            since: now(),
+            balancer: None,
+        }];
     }
     node.health.borrow().list_failures(&node.config(), vip, local.is_held())
 }
