@@ -469,6 +469,37 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
     pair.wait_holder(standby);
 }
 
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_router_that_stays_silent_loses_its_vote_until_it_answers_again() {
+    let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
+    pair.router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
+    pair.reconnect(standby);
+    wait_until("the router has no vote", secs(170), || !counts_on_router(pair.node(holder)));
+    pair.wait_refusal("Set `lockAddress`");
+    pair.assert_stays(holder, || pair.power_off(standby));
+
+    pair.router.sh("echo 0 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
+    pair.power_on(standby);
+    pair.wait_vote(|vote| vote.router.is_some());
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_holder_in_a_crash_loop_does_not_block_the_takeover() {
+    let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
+    for _ in 0..4 {
+        pair.node(holder).signal_daemon(Signal::SIGKILL);
+        pair.node(holder).wait_exit(PATIENCE);
+        pair.node(holder).restart();
+        pair.node(holder).wait_status();
+        std::thread::sleep(secs(1)); // the life of each process
+    }
+
+    assert!(pair.node(standby).has_vip());
+    pair.watch.assert_one_holder();
+}
+
 /// The nodes give such a router up as soon as they meet, just when `status` would promise a failover.
 #[test]
 #[needs(Namespaces, NfTables)]

@@ -163,6 +163,8 @@ impl Router {
     /// Linux drops an entry after 8 s of use if nobody answers for it, and a whole lease has to fit in.
     /// With the default lease of the nodes, the wait for the lock ends before the holder's session does.
     pub const MAX_LEASE: Duration = Duration::from_secs(2);
+    /// A router keeps its vote while it fails its tests for no longer than this.
+    const REBOOT_TIME: Duration = Duration::from_secs(120);
     /// No router gets more than 500 reads a second.
     const MIN_LEASE: Duration = Duration::from_millis(10);
     /// Routers that limit pings allow a burst first. Two trials outlast that.
@@ -230,15 +232,20 @@ impl Tiebreaker {
     ///
     /// If the test found no router, or got too few answers, the `current` router is kept. It may
     /// only be rebooting, and restoring its vote would take both nodes, one of which may have
-    /// failed by then.
+    /// failed by then. But once all tests have been `failing_for` two minutes, the router loses its
+    /// vote. Otherwise the loss of either node would take the VIPs down.
     pub fn after_test(
         current: Option<&Router>,
         test: Option<&Result<Router, RouterProblem>>,
+        failing_for: Duration,
     ) -> Self {
         use RouterProblem::{Missing, Silent, Slow};
         let router = match test {
             Some(Ok(router)) => Some(router),
-            None | Some(Err(Missing | Silent(_) | Slow(..))) => current,
+            None => current,
+            Some(Err(Missing | Silent(_) | Slow(..))) if failing_for < Router::REBOOT_TIME => {
+                current
+            }
             Some(Err(_)) => None,
         };
         router.cloned().map_or(Self::NoRouter, Self::Router)
@@ -338,6 +345,30 @@ impl Negotiator {
             agreement: self.saved.clone(),
             confirms: self.confirm_at <= now,
             proposal,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_router_keeps_its_vote_for_two_minutes() {
+        let host = IpAddr::from([10, 0, 0, 1]);
+        let entry = RouterEntry { lock: [10, 0, 0, 9].into(), router: host, mac: [2; 6] };
+        let router = Router { host, entry, interfaces: BTreeMap::new(), lease: Router::MAX_LEASE };
+
+        for problem in [RouterProblem::Missing, RouterProblem::Silent(host)] {
+            let after = |seconds| {
+                Tiebreaker::after_test(
+                    Some(&router),
+                    Some(&Err(problem)),
+                    Duration::from_secs(seconds),
+                )
+            };
+            assert_eq!(after(119).router(), Some(&router));
+            assert_eq!(after(120), Tiebreaker::NoRouter);
         }
     }
 }

@@ -50,11 +50,13 @@ pub(crate) struct Pair {
     counts: RefCell<RouterCounts>,
 }
 
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 struct RouterTest {
     /// The version of the list of members that was tested. Another list may have another machine.
     members: Option<EntryId>,
     result: Result<Router, RouterProblem>,
+    /// How long the tests have taken that have failed in a row, with the pauses between them.
+    failing_for: Duration,
 }
 
 /// Returns the other node of this node's pair. Returns `None` unless the configuration file lists
@@ -308,8 +310,10 @@ impl Pair {
         }
 
         let current = self.allowed_router(node);
+        let failing_for =
+            self.test.borrow().as_ref().map_or(Duration::ZERO, |test| test.failing_for);
         let mut proposal =
-            Tiebreaker::after_test(current.as_ref(), self.test_result(node).as_ref());
+            Tiebreaker::after_test(current.as_ref(), self.test_result(node).as_ref(), failing_for);
         if let Tiebreaker::Router(router) = &mut proposal {
             // Use the lease that is configured now, which may have changed since the router's test.
             router.lease = router_lease(node);

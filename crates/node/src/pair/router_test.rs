@@ -18,6 +18,7 @@ use kube_vip_holds::{
     CandidateInput, Echo, NodeId, Router, RouterEntry, RouterFrame, RouterProblem, Trial,
     fingerprint,
 };
+use kube_vip_keeper::ToKeeper;
 use kube_vip_keeper::frames::link_local_lock;
 use kube_vip_preflight::{list_default_routers, locate_router};
 use kube_vip_sys::runtime::{self, now};
@@ -137,7 +138,9 @@ impl Pair {
     pub(crate) async fn keep_testing(&self, node: &Context) {
         loop {
             let situation = node.wait_for(|| self.situation(node)).await;
+            let began_at = now();
             let result = self.test_with_retry(node, &situation).await;
+            let took = now() - began_at;
             // Discard the result if the partner or the settings have changed during the test.
             if self.is_outdated(node, &situation) {
                 continue;
@@ -145,7 +148,7 @@ impl Pair {
 
             // Record the result and wait for the next test. A new situation ends the wait early.
             let outdated = node.wait_until(|| self.is_outdated(node, &situation));
-            outdated.or(self.record_and_pause(node, &situation.partner, result)).await;
+            outdated.or(self.record_and_pause(node, &situation.partner, result, took)).await;
         }
     }
 
@@ -181,14 +184,15 @@ impl Pair {
         node: &Context,
         partner: &NodeId,
         result: Result<Router, TestFailure>,
+        took: Duration,
     ) {
         match result {
             Ok(router) => {
-                self.record(node, Ok(router.clone()));
+                self.record(node, Ok(router.clone()), took);
                 self.keep_checking(node, partner, &router).await;
             }
             Err(TestFailure::Problem(problem)) => {
-                self.record(node, Err(problem));
+                self.record(node, Err(problem), took);
                 runtime::sleep(FAILED_TEST_PAUSE).await;
             }
             // A disturbed test says nothing about the router, so there is no result to record.
@@ -224,13 +228,26 @@ impl Pair {
     }
 
     /// Keeps the result of a test, and logs it if it differs from the last one.
-    fn record(&self, node: &Context, result: Result<Router, RouterProblem>) {
-        let test = RouterTest { members: members_version(node), result: result.clone() };
-        let old = self.test.replace(Some(test.clone()));
-        if old == Some(test) {
-            return;
+    fn record(&self, node: &Context, result: Result<Router, RouterProblem>, took: Duration) {
+        let members = members_version(node);
+        let old = self.test.take().filter(|old| old.members == members);
+        let failed_before = old.as_ref().filter(|old| old.result.is_err());
+        let failing_for = match failed_before {
+            _ if result.is_ok() => Duration::ZERO,
+            Some(old) => old.failing_for + FAILED_TEST_PAUSE + took,
+            None => took,
+        };
+        self.test.replace(Some(RouterTest { members, result: result.clone(), failing_for }));
+        node.notify_change();
+
+        // A router that was cut off may have missed a move.
+        if result.is_ok() && failed_before.is_some() {
+            node.send_to_keeper(ToKeeper::Announce);
         }
 
+        if old.is_some_and(|old| old.result == result) {
+            return;
+        }
         match result {
             Ok(router) => {
                 info!("the router {} has passed its test as the tiebreaker", router.host)
@@ -240,21 +257,20 @@ impl Pair {
                 info!("no router has passed the test as the tiebreaker: {why}");
             }
         }
-        node.notify_change();
     }
 
     /// Describes why a router has failed its test. Without `lockAddress`, the test uses an IPv6
-    /// link-local address. If that choice may be the cause, and no router is known to work with it,
-    /// the text also advises an IPv4 address.
+    /// link-local address. If that choice may be the cause, the text also advises an IPv4 address.
     pub(super) fn explain(&self, node: &Context, problem: RouterProblem) -> String {
         let has_link_local_lock = node.config().lock_address.is_none();
-        let has_worked = self.allowed_router(node).is_some();
-        if !has_link_local_lock || has_worked || !problem.depends_on_lock() {
+        if !has_link_local_lock || !problem.depends_on_lock() {
             return problem.to_string();
         }
 
+        let has_worked = self.allowed_router(node).is_some();
+        let set = if has_worked { "If the router runs, set" } else { "Set" };
         format!(
-            "over IPv6, {problem}. Set `lockAddress` on both nodes to an unused IPv4 address of the router's network, outside the DHCP range"
+            "over IPv6, {problem}. {set} `lockAddress` on both nodes to an unused IPv4 address of the router's network, outside the DHCP range"
         )
     }
 

@@ -115,7 +115,8 @@ impl World {
 
         let current =
             self.machines[0].agreement.as_ref().and_then(|saved| saved.epoch.tiebreaker.router());
-        let proposal = Tiebreaker::after_test(current, Some(&result.map(|()| router.clone())));
+        let test = result.map(|()| router.clone());
+        let proposal = Tiebreaker::after_test(current, Some(&test), std::time::Duration::ZERO);
         self.propose(0, proposal);
         result
     }
