@@ -228,7 +228,8 @@ impl Spread {
 
         // The keeper gets the losses at once, without waiting for the Raft log, because the Raft
         // leader may be unreachable too.
-        let state = state.with_losses(losses, &changes);
+        let mut state = state.with_losses(losses, &changes);
+        state.forget_gone_servers(&report.contacts);
         (changes, SpreadOrders { me: me.clone(), state, held, with_service })
     }
 
@@ -380,6 +381,17 @@ impl Spread {
         self.any_table(&|table| {
             table.vip == vip && table.server(node).is_some_and(|server| server.owned != 0)
         })
+    }
+
+    /// For the holder of a VIP: returns true if the connections that `peer` had there are lost.
+    pub(crate) fn is_gone(&self, vip: IpAddr, peer: &NodeId) -> bool {
+        let state = &self.cluster.consensus.state().spread;
+        match state.table(vip).and_then(|table| table.server(peer)) {
+            Some(server) => {
+                self.work.report.borrow().contacts.contains(&(server.address, Contact::Gone))
+            }
+            None => true,
+        }
     }
 
     /// Returns true if some node is ready for the clients that the holder of the VIP passes on.

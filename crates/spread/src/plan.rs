@@ -244,6 +244,16 @@ impl SpreadState {
         state
     }
 
+    /// For the copy in the holder's kernel: ends the connections of the servers that are gone, so
+    /// that their clients get a reset. Half a pair can't write that to the Raft log.
+    pub fn forget_gone_servers(&mut self, contacts: &[(IpAddr, Contact)]) {
+        for server in self.tables.iter_mut().flat_map(|table| &mut table.servers) {
+            if contacts.contains(&(server.address, Contact::Gone)) {
+                server.former = 0;
+            }
+        }
+    }
+
     /// Returns true if the server that a `loss` names is still listed as reachable.
     fn is_listed_as_reachable(&self, loss: &SpreadChange) -> bool {
         let SpreadChange::Server(vip, node, _) = loss else { return false };
