@@ -132,7 +132,7 @@ fn holds(data: &[u8]) {
             PeerMessage::Heartbeat(it) => voter.handle(VoterInput::Heartbeat(from, it), now),
             PeerMessage::Voter(it) => candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => candidate.handle(CandidateInput::Ack(from, it), now),
-            PeerMessage::Facts(_) => {}
+            PeerMessage::Facts(_) | PeerMessage::Clients(_) => {}
             PeerMessage::History(_) if choice & 2 == 0 => voter.handle(VoterInput::Saved, now),
             PeerMessage::History(_) => {
                 voter.handle(VoterInput::Disconnected(from.clone()), now);

@@ -7,7 +7,7 @@ use kube_vip_keeper::decisions::FenceEntry;
 use kube_vip_keeper::kernel::nft::{Nft, Table, Transaction};
 use kube_vip_keeper::rules::fence::FenceRules;
 use kube_vip_keeper::rules::resets::{self, EndingConnections};
-use kube_vip_keeper::rules::{ServedVip, redirect, spread, table_name, vip_of_table};
+use kube_vip_keeper::rules::{ServedVip, clients, redirect, spread, table_name, vip_of_table};
 use kube_vip_spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use lab::sh;
 use std::net::IpAddr;
@@ -91,6 +91,7 @@ fn the_kernel_has_the_rules_in_the_checked_files() {
         lasting_ports: vec![80],
     };
     for (name, tables) in [
+        ("clients", clients::tables(&table_name(address), &[address, ip(true, 9)])),
         ("fence", fence(Vec::new(), &[address])),
         ("fence-with-spread-and-services", fence(vec![(address, vec![HTTP])], &[ip(true, 9)])),
         ("redirect", redirect::tables(&table_name(address), &[served(false), served(true)])),

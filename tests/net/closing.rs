@@ -161,7 +161,7 @@ fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
     connections.into_iter().for_each(NewsConnection::wait_end);
 }
 
-/// Clients can't be told: the holder is cut off, and the next one doesn't know them.
+/// The holder is cut off, so it can only close its own end.
 fn old_connections_end(silence: fn(&Host), restore: fn(&Host)) {
     let cluster = start_with_balancers();
     let before = cluster.wait_settled();

@@ -45,7 +45,8 @@ mod start; // a node starts with whatever works
 mod status;
 mod status_page; // the status page, for browsers and Prometheus
 mod systemd_notify; // messages to the service manager
-mod systemd_service; // the systemd unit
+mod systemd_service;
+mod tickles; // the systemd unit
 mod udp; // UDP through an address that moves
 pub mod upgrade; // nodes with different builds
 mod vip_health_checks; // addresses that move to where a service works

@@ -56,8 +56,8 @@ const MAX_UNSENT_MESSAGES: usize = 4 * MAX_KEEPER_VIPS;
 /// The daemon's end of the connection.
 pub struct KeeperLink {
     fd: AsyncFd<OwnedFd>,
-    /// For [`kube_vip_keeper::SpreadOrders`] and [`kube_vip_keeper::SpreadReport`].
-    pub spread_socket: Option<OwnedFd>,
+    /// For the tasks that talk to the keeper's worker.
+    pub worker: Option<kube_vip_keeper::WorkerSockets>,
     view: RefCell<KeeperView>,
     new_deadline: Arc<EventFd>,
     /// Messages that didn't fit into the socket.
@@ -72,11 +72,11 @@ pub struct KeeperLink {
 impl KeeperLink {
     /// Uses the daemon's end of [`kube_vip_keeper::create_link`]. Call it after the fork.
     pub fn new(end: KeeperLinkEnd) -> io::Result<Self> {
-        let KeeperLinkEnd { fd, deadlines, new_deadline, spread_socket } = end;
+        let KeeperLinkEnd { fd, deadlines, new_deadline, worker } = end;
         Ok(Self {
             new_deadline,
             fd: AsyncFd::new(fd)?,
-            spread_socket: Some(spread_socket),
+            worker: Some(worker),
             view: RefCell::new(KeeperView::new(deadlines)),
             unsent: RefCell::default(),
             kernel_removals: RefCell::default(),

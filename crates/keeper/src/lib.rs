@@ -44,7 +44,7 @@ pub use config::{InterfaceVip, KeeperConfig, Peers, ReadConfig, Reader};
 pub use decisions::{MAX_UNFENCED_VIP_LIFETIME, MAX_VIP_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
 pub use family::PerFamily;
-pub use link::{KeeperLinkEnd, create_link};
+pub use link::{KeeperLinkEnd, WorkerSockets, create_link};
 pub use locks::lock_vip;
 pub use messages::{
     FromKeeper, HoldId, HoldSource, InterfaceName, KeeperOrder, KeeperReloadError, KeeperReport,

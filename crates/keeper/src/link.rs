@@ -16,15 +16,25 @@ pub struct KeeperLinkEnd {
     pub deadlines: Arc<SharedDeadlines>,
     /// Wakes the keeper after each new deadline.
     pub new_deadline: Arc<EventFd>,
+    /// For messages to and from the keeper's worker.
+    pub worker: WorkerSockets,
+}
+
+/// One end of each connection between the daemon and the keeper's worker.
+#[derive(Debug)]
+pub struct WorkerSockets {
     /// For [`SpreadOrders`](crate::SpreadOrders) and [`SpreadReport`](crate::SpreadReport).
-    pub spread_socket: OwnedFd,
+    pub spread: OwnedFd,
+    /// For [`ClientsOrder`](crate::messages::ClientsOrder) and its reports.
+    pub clients: OwnedFd,
 }
 
 /// Creates the connection. Returns the keeper's end and the daemon's. After the fork, each process
 /// must drop the other's end.
 pub fn create_link() -> io::Result<(KeeperLinkEnd, KeeperLinkEnd)> {
     let (keeper, daemon) = ipc::socket_pair()?;
-    let (worker, to_worker) = ipc::socket_pair()?;
+    let (keeper_spread, daemon_spread) = ipc::socket_pair()?;
+    let (keeper_clients, daemon_clients) = ipc::socket_pair()?;
     let deadlines = Arc::new(SharedDeadlines::new()?);
     let new_deadline =
         Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
@@ -33,9 +43,13 @@ pub fn create_link() -> io::Result<(KeeperLinkEnd, KeeperLinkEnd)> {
         fd: keeper,
         deadlines: deadlines.clone(),
         new_deadline: new_deadline.clone(),
-        spread_socket: worker,
+        worker: WorkerSockets { spread: keeper_spread, clients: keeper_clients },
     };
-    let daemon_end =
-        KeeperLinkEnd { fd: daemon, deadlines, new_deadline, spread_socket: to_worker };
+    let daemon_end = KeeperLinkEnd {
+        fd: daemon,
+        deadlines,
+        new_deadline,
+        worker: WorkerSockets { spread: daemon_spread, clients: daemon_clients },
+    };
     Ok((keeper_end, daemon_end))
 }

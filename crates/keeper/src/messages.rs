@@ -2,6 +2,7 @@
 //! each in a datagram of its own. Both processes run the same program.
 
 use crate::frames::RouterReply;
+use kube_vip_common::connections::{ClientConnection, ConnectionNews};
 use kube_vip_common::encoding;
 use kube_vip_holds::{NodeId, RouterEntry, RouterFrame};
 use kube_vip_spread::{BusySlots, Contact, SpreadState};
@@ -385,8 +386,28 @@ pub struct SpreadResult {
     pub busy: Option<BusySlots>,
 }
 
+/// What the daemon says about TCP clients. It has a socket of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientsOrder {
+    /// Tickle these clients of an earlier holder. Ignored for a VIP that this keeper doesn't hold.
+    Tickle(Vec<ClientConnection>),
+    /// Report the changes now. [`ClientsReport::Listed`] follows them.
+    List,
+}
+
+/// What the keeper says about the TCP clients of this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientsReport {
+    /// Connections have begun or ended.
+    News(ConnectionNews),
+    /// Reply to [`ClientsOrder::List`].
+    Listed,
+}
+
 /// Maximum length of a [`ToKeeper`] or [`FromKeeper`]. A test verifies it.
 const MAX_KEEPER_MESSAGE_BYTES: usize = 512;
+/// Enough for `CONNECTIONS_PER_MESSAGE` with the longest addresses.
+const MAX_CLIENTS_MESSAGE_BYTES: usize = 20 * 1024;
 /// Enough for the slots of all VIPs.
 const MAX_SPREAD_MESSAGE_BYTES: usize = 192 * 1024;
 
@@ -398,7 +419,16 @@ pub fn send_message(fd: impl AsFd, message: &impl Serialize) -> io::Result<()> {
 
 /// Receives [`SpreadOrders`] or a [`SpreadReport`] without waiting.
 pub fn receive_spread_message<T: DeserializeOwned>(fd: impl AsFd) -> io::Result<T> {
-    let mut buffer = vec![0; MAX_SPREAD_MESSAGE_BYTES];
+    receive_long_message(fd, MAX_SPREAD_MESSAGE_BYTES)
+}
+
+/// Receives a [`ClientsOrder`] or a [`ClientsReport`] without waiting.
+pub fn receive_clients_message<T: DeserializeOwned>(fd: impl AsFd) -> io::Result<T> {
+    receive_long_message(fd, MAX_CLIENTS_MESSAGE_BYTES)
+}
+
+fn receive_long_message<T: DeserializeOwned>(fd: impl AsFd, max_bytes: usize) -> io::Result<T> {
+    let mut buffer = vec![0; max_bytes];
     let (len, _) = ipc::receive(fd, &mut buffer)?;
     encoding::decode(&buffer[..len]).map_err(|_| io::ErrorKind::InvalidData.into())
 }

@@ -1,5 +1,6 @@
 //! A node is its [`Context`] and its features.
 
+use crate::clients::Clients;
 use crate::context::Context;
 use crate::error::NodeError;
 use crate::health::Health;
@@ -24,6 +25,7 @@ pub struct Node {
     pub(crate) context: Rc<Context>,
     pub(crate) history: Rc<SharedHistory>,
     pub(crate) pair: Pair,
+    pub(crate) clients: Clients,
     /// Only the driver changes the hooks.
     pub(crate) hooks: RefCell<HookQueues>,
     /// Dropping a VIP's sender kills the program that its last hook has started.

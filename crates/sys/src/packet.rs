@@ -58,6 +58,11 @@ impl PacketSender {
         Socket::new(domain, Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into())).map(Self)
     }
 
+    /// Lets packets of so many bytes wait for neighbours that don't answer. Needs CAP_NET_ADMIN.
+    pub fn set_buffer_size(&self, bytes: usize) -> nix::Result<()> {
+        nix::sys::socket::setsockopt(&self.0, nix::sys::socket::sockopt::SndBufForce, &bytes)
+    }
+
     /// Sends a packet to a neighbour, whatever destination its header has.
     pub fn send(&self, neighbour: IpAddr, packet: &[u8]) -> io::Result<()> {
         self.0.send_to(packet, &SocketAddr::new(neighbour, 0).into()).map(drop)

@@ -504,12 +504,10 @@ pub fn write_config(id: &str, yaml: &str) -> PathBuf {
 fn launch(mut command: Command, host: &Host, name: &str, file: &Path, flags: &[String]) -> Process {
     let own = Path::new(LAB_DIR).join(name);
     std::fs::create_dir_all(&own).expect("the lab's directory is writable");
-    command
-        .env("NODE_NAME", name)
-        .current_dir(own)
-        .args(["start", "--log", "5", "-c"])
-        .arg(file)
-        .args(flags);
+    command.env("NODE_NAME", name).current_dir(own).args(["start", "-c"]).arg(file).args(flags);
+    if !flags.iter().any(|flag| flag == "--log") {
+        command.args(["--log", "5"]);
+    }
     host.spawn(name, &command)
 }
 

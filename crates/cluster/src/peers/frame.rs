@@ -9,6 +9,7 @@
 use super::error::ProtocolError;
 use super::hello::PeerHello;
 use crate::requests::{PeerRequest, PeerResponse};
+use kube_vip_common::connections::ConnectionNews;
 use kube_vip_common::encoding;
 use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessage};
 use kube_vip_status::NodeFacts;
@@ -93,6 +94,8 @@ pub enum PeerMessage {
     History(Vec<Change>),
     /// Sent on each new connection, and after each change.
     Facts(Arc<NodeFacts>),
+    /// The clients that the sender serves: all on each new connection, and then the changes.
+    Clients(ConnectionNews),
 }
 
 impl PeerMessage {

@@ -359,6 +359,18 @@ pub(super) fn build_stray_segments(client: SocketAddr, server: SocketAddr) -> [V
     })
 }
 
+/// Builds a *tickle*: a TCP packet from `server` with these flags, and with 0 as its sequence and
+/// acknowledgement numbers. The client answers with an acknowledgement (RFC 5961 §4.2), which a
+/// server that doesn't have the connection answers with a valid reset.
+pub(super) fn build_tickle(server: SocketAddr, client: SocketAddr, flags: u8) -> Vec<u8> {
+    let ports = [server.port(), client.port()].map(u16::to_be_bytes).concat();
+    // Five words of header, the flags, a window of 1024 bytes, no checksum or urgent pointer.
+    let rest = [5 << 4, flags, 4, 0, 0, 0, 0, 0];
+
+    let segment = [&ports[..], &[0; 8], &rest].concat();
+    build_packet([server.ip(), client.ip()], DEFAULT_HOP_LIMIT, TCP_PROTOCOL, segment)
+}
+
 /// Puts a short TCP, UDP or ICMP message with a zero checksum into an IP packet from the first address
 /// to the second, and fills in all checksums (RFC 791, RFC 8200 §8.1).
 pub fn build_packet(ends: [IpAddr; 2], hop_limit: u8, protocol: u8, mut body: Vec<u8>) -> Vec<u8> {

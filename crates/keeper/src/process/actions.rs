@@ -130,6 +130,7 @@ impl Keeper {
     fn run_actions(&mut self, mut change_budget: Duration) -> NextStep {
         loop {
             let vips_wake_at = self.run_turn(&mut change_budget);
+            self.update_held();
 
             // Start another turn after a dump or news from the fence, because the VIPs may have to
             // react.
@@ -341,7 +342,17 @@ impl Keeper {
         }
     }
 
-    /// Tells the worker which tables are wanted for `spread` and `redirect`, if that has changed.
+    /// Tells the worker which VIPs this node holds, if that has changed.
+    fn update_held(&mut self) {
+        let rows = self.rows.iter().filter(|row| row.decisions.is_holding());
+        let held = rows.map(|row| row.vip.address);
+        if held.clone().ne(self.worker.held.iter().copied()) {
+            self.worker.held = held.collect();
+            self.worker.jobs.push(Job::Hold(self.worker.held.clone()));
+        }
+    }
+
+    /// Tells the worker which tables are wanted besides the fence, if that has changed.
     fn update_serving(&mut self) {
         let Some(fence) = &self.fence else { return };
 
@@ -353,9 +364,14 @@ impl Keeper {
             beyond_limit.spread.ports.clear();
         }
 
+        // Only peers have a use for the list of connections.
+        let has_peers = self.config.peers.as_ref().is_some_and(|peers| !peers.addresses.is_empty());
+        let watched_rows = if has_peers { &self.rows[..] } else { &[] };
+
         let serving = Serving {
             name: fence.rules.name.clone(),
             vips,
+            watched: watched_rows.iter().map(|row| row.vip.address).collect(),
             // The current VIPs of Services are only known after the first reload.
             are_all_known: !self.config.has_services || self.reloads.has_reloaded,
             // Probe each server twice per hold. A server counts as lost after three missed probes.

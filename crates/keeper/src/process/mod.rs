@@ -138,6 +138,8 @@ struct WorkerLink {
     outcomes: Queue<Outcome>,
     /// The last [`Job::Serve`].
     serving: Serving,
+    /// The last [`Job::Hold`].
+    held: Vec<IpAddr>,
 }
 
 #[derive(Default)]

@@ -10,7 +10,7 @@ use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::family::PerFamily;
 use crate::host::Host;
 use crate::kernel::route::{Route, RouteEvent};
-use crate::link::KeeperLinkEnd;
+use crate::link::{KeeperLinkEnd, WorkerSockets};
 use crate::locks::{SharedLocks, VipLocks};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
 use crate::rules::{SPREAD_SUFFIX, table_name};
@@ -26,7 +26,6 @@ use kube_vip_sys::process::{self, CONTROL_SIGNALS, SignalReader};
 use nix::sys::eventfd::EventFd;
 use nix::sys::signal::Signal;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Barrier};
 use std::thread::{self, JoinHandle};
 
@@ -119,6 +118,7 @@ impl Keeper {
                 jobs: Queue::new()?,
                 outcomes: Queue::new()?,
                 serving: Default::default(),
+                held: Vec::new(),
             },
             daemon: DaemonLink::default(),
             frames,
@@ -137,8 +137,7 @@ impl Keeper {
     /// If the daemon isn't a `child`, it counts as ended when it closes its end of the `link`.
     pub fn run(mut self, link: KeeperLinkEnd, child: Option<DaemonProcess>) -> KeeperExit {
         self.daemon = DaemonLink { socket: Some(link.fd), process: child, ..Default::default() };
-        let worker = match self.start_threads(link.deadlines, link.new_deadline, link.spread_socket)
-        {
+        let worker = match self.start_threads(link.deadlines, link.new_deadline, link.worker) {
             Ok(worker) => Some(worker),
             Err(e) => {
                 // Close the daemon's socket instead of returning. The loop below then waits for the
@@ -171,7 +170,7 @@ impl Keeper {
         &self,
         shared_deadlines: Arc<SharedDeadlines>,
         new_deadline: Arc<EventFd>,
-        spread_socket: OwnedFd,
+        sockets: WorkerSockets,
     ) -> io::Result<JoinHandle<()>> {
         let jobs = self.worker.jobs.clone();
         let outcomes = self.worker.outcomes.clone();
@@ -191,7 +190,7 @@ impl Keeper {
             WORKER_STACK_BYTES,
             WORKER_PRIORITY,
             NETWORK_CAPABILITIES,
-            Box::new(|| Worker::open(jobs, outcomes, spread_socket, locks, timer).run()),
+            Box::new(|| Worker::open(jobs, outcomes, sockets, locks, timer).run()),
         )
     }
 }

@@ -1,20 +1,26 @@
 //! The thread for everything that can take long: it makes the kernel's tables equal to the wanted
-//! ones, closes connections, and watches the servers of `spread`.
+//! ones, lists, closes and tickles connections, and watches the servers of `spread`.
 //!
 //! The keeper's loop gives it jobs and never waits for them. They come first: the rest of the
 //! work is done in small steps between them.
 
+mod client_list;
 pub mod closing;
 pub mod spread;
 mod tables;
+mod tickles;
 
 use crate::decisions::{FenceEntry, MAX_CLOSING_TIME, PerSource};
 use crate::kernel::nft::{Table, TableId};
+use crate::link::WorkerSockets;
 use crate::locks::SharedLocks;
-use crate::messages::{SpreadOrders, receive_spread_message};
+use crate::messages::{
+    ClientsOrder, SpreadOrders, receive_clients_message, receive_spread_message,
+};
 use crate::rules::fence::FenceRules;
 use crate::rules::resets::EndingConnections;
 use crate::rules::{self, SPREAD_SUFFIX, ServedVip};
+use client_list::ClientList;
 use closing::ConnectionCloser;
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::epoll::{self, PollInterest};
@@ -26,13 +32,16 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 use tables::Tables;
+use tickles::Tickler;
 
 #[derive(Debug)]
 pub(crate) enum Job {
     /// The result is [`Outcome::Fence`].
     Fence(FenceJob),
-    /// Replaces the VIPs that need tables for `spread` or `redirect`.
+    /// Replaces the VIPs that need tables besides the fence.
     Serve(Serving),
+    /// Replaces the VIPs that this node holds. They are sorted.
+    Hold(Vec<IpAddr>),
     /// The result is [`Outcome::Closed`].
     Close(Vec<EndingConnections>),
     /// End the thread. The fence and the tables for `redirect` are deleted first, if this is true.
@@ -50,12 +59,15 @@ pub(crate) struct FenceJob {
     pub is_complete: bool,
 }
 
-/// What the keeper knows about the VIPs with `spread` or `redirect`.
+/// What the keeper knows about the VIPs that need tables besides the fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Serving {
     /// The name of this keeper's tables.
     pub name: String,
+    /// The VIPs with `spread` or `redirect`.
     pub vips: Vec<ServedVip>,
+    /// The VIPs whose connections the kernel lists.
+    pub watched: Vec<IpAddr>,
     /// False until the VIPs of Kubernetes Services are known.
     pub are_all_known: bool,
     pub probe_interval: Duration,
@@ -108,6 +120,10 @@ pub(crate) struct Worker {
     /// All tables except the fence's.
     wanted: Vec<Table>,
     spread: SpreadWatch,
+    /// For [`ClientsOrder`]s and their reports. `None` when the daemon has closed it.
+    clients_socket: Option<OwnedFd>,
+    client_list: ClientList,
+    tickler: Tickler,
 }
 
 impl Worker {
@@ -115,7 +131,7 @@ impl Worker {
     pub(crate) fn open(
         jobs: Queue<Job>,
         outcomes: Queue<Outcome>,
-        daemon: OwnedFd,
+        sockets: WorkerSockets,
         locks: SharedLocks,
         timer: Timer,
     ) -> Self {
@@ -134,10 +150,13 @@ impl Worker {
             closer: closer.ok(),
             tables,
             serving: Serving::default(),
-            daemon: Some(daemon),
+            daemon: Some(sockets.spread),
             orders: None,
             wanted: Vec::new(),
             spread: SpreadWatch::default(),
+            clients_socket: Some(sockets.clients),
+            client_list: ClientList::default(),
+            tickler: Tickler::default(),
         }
     }
 
@@ -150,13 +169,14 @@ impl Worker {
                 match job {
                     Job::Fence(job) => self.tables.write_fence(&job),
                     Job::Serve(serving) => self.serve(serving),
+                    Job::Hold(vips) => self.client_list.set_held(vips),
                     Job::Close(ending) => self.close(&ending),
                     Job::Stop { deletes_tables: true } => return self.tables.delete_own(),
                     Job::Stop { deletes_tables: false } => return,
                 }
             }
 
-            let next_step = self.step();
+            let next_step = self.step().min(self.look_after_clients());
             let _ = self.timer.arm(Some(next_step)); // only fails for an invalid time
         }
     }
@@ -166,17 +186,22 @@ impl Worker {
         let ready = epoll::wait_ready([
             self.tables.events().map(|fd| (fd, PollInterest::Read)),
             self.daemon.as_ref().map(|socket| (socket.as_fd(), PollInterest::Read)),
+            self.clients_socket.as_ref().map(|socket| (socket.as_fd(), PollInterest::Read)),
             Some((self.jobs.as_fd(), PollInterest::Read)),
             Some((self.timer.as_fd(), PollInterest::Read)),
         ]);
         // If poll(2) fails for lack of memory, treat all descriptors as ready.
-        let [has_events, has_orders, _has_jobs, has_timer_expired] = ready.unwrap_or([true; _]);
+        let [has_events, has_orders, has_clients_order, _has_jobs, has_timer_expired] =
+            ready.unwrap_or([true; _]);
 
         if has_events {
             self.tables.read_events();
         }
         if has_orders {
             self.read_orders();
+        }
+        if has_clients_order {
+            self.read_clients_order();
         }
         if has_timer_expired {
             self.timer.on_expired();
@@ -195,8 +220,27 @@ impl Worker {
         }
     }
 
+    fn read_clients_order(&mut self) {
+        let Some(socket) = &self.clients_socket else { return };
+        match receive_clients_message(socket) {
+            Ok(ClientsOrder::Tickle(connections)) => self.tickler.add(connections, clock::now()),
+            Ok(ClientsOrder::List) => self.client_list.request(),
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => self.clients_socket = None,
+            Err(_) => {} // an invalid order is ignored
+        }
+    }
+
+    /// Sends the tickles and reports the connections that are due. Returns when more are.
+    fn look_after_clients(&mut self) -> Instant {
+        let Some(socket) = &self.clients_socket else { return Instant::NEVER };
+        let next_tickles = self.tickler.send_due(self.client_list.held());
+        let next_list = self.client_list.report(socket, &self.serving, &mut self.tables);
+        next_tickles.min(next_list)
+    }
+
     fn serve(&mut self, serving: Serving) {
         self.wanted = rules::serving_tables(&serving.name, &serving.vips, self.orders.as_ref());
+        self.wanted.extend(rules::clients::tables(&serving.name, &serving.watched));
         self.serving = serving;
     }
 

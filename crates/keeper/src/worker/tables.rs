@@ -14,7 +14,7 @@ use crate::locks::{LOCK_RETRY_INTERVAL, SharedLocks};
 use crate::messages::HoldSource;
 use crate::ownership::is_kernel_at_least;
 use crate::rules::fence::{TIMER_ELEMENTS, timer_set};
-use crate::rules::{SPREAD_SUFFIX, vip_of_table};
+use crate::rules::{CLIENTS_SUFFIX, SPREAD_SUFFIX, vip_of_table};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::netlink::Netlink;
@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// Pause after the kernel has refused a table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause for the list of clients, which an old kernel refuses for ever.
+const OPTIONAL_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of datagrams with events that are read before the next job.
 const MAX_READS_PER_TURN: usize = 64;
 /// No hold is longer.
@@ -129,6 +131,12 @@ impl Tables {
         }
     }
 
+    /// Returns the tables that list connections, if the kernel has accepted them.
+    pub(super) fn client_tables(&self) -> Vec<TableId> {
+        let ids = self.contents.keys().filter(|id| id.name.ends_with(CLIENTS_SUFFIX));
+        ids.filter(|id| self.written(id).is_some()).cloned().collect()
+    }
+
     /// Returns what the kernel has said to the last version of a table.
     pub(super) fn result(&self, id: &TableId) -> Option<nix::Result<()>> {
         match self.contents.get(id)? {
@@ -221,19 +229,21 @@ impl Tables {
         }
     }
 
-    /// Writes a table for `spread` or `redirect`. If the kernel refuses it, plans the next attempt.
+    /// Writes a table other than the fence. If the kernel refuses it, plans the next attempt.
     fn write_serving_table(&mut self, table: &Table) {
         let last_result = self.result(&table.id);
         let Err(errno) = self.write(std::slice::from_ref(table), &|_| {}) else { return };
 
         // Report a new error of a `redirect` table. Errors of `spread` reach the daemon in the
         // `SpreadReport` instead.
-        let is_redirect = !table.id.name.ends_with(SPREAD_SUFFIX);
+        let is_optional = table.id.name.ends_with(CLIENTS_SUFFIX);
+        let is_redirect = !is_optional && !table.id.name.ends_with(SPREAD_SUFFIX);
         if is_redirect && last_result != Some(Err(errno)) {
             self.outcomes.push(Outcome::RedirectFailed(errno));
         }
 
-        let retry_at = clock::now() + RETRY_INTERVAL;
+        let retry_at =
+            clock::now() + if is_optional { OPTIONAL_RETRY_INTERVAL } else { RETRY_INTERVAL };
         let refused = Content::Refused { table: table.clone(), errno, retry_at };
         self.contents.insert(table.id.clone(), refused);
     }

@@ -117,7 +117,7 @@ impl Sessions {
             }
             PeerMessage::Ack(ack) => self.candidate.handle(CandidateInput::Ack(from, ack), now),
             // The driver handles these messages itself.
-            PeerMessage::History(_) | PeerMessage::Facts(_) => {}
+            PeerMessage::History(_) | PeerMessage::Facts(_) | PeerMessage::Clients(_) => {}
         }
     }
 

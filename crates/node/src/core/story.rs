@@ -21,7 +21,8 @@ pub(super) fn tell_message(from: &NodeId, to: &NodeId, message: &PeerMessage) {
         PeerMessage::Heartbeat(_)
         | PeerMessage::Ack(_)
         | PeerMessage::History(_)
-        | PeerMessage::Facts(_) => {}
+        | PeerMessage::Facts(_)
+        | PeerMessage::Clients(_) => {}
     }
 }
 

@@ -22,7 +22,7 @@ use kube_vip_config::Config;
 use kube_vip_control::page;
 use kube_vip_control::socket::{self, ControlSocket};
 use kube_vip_holds::{Instant, RunId};
-use kube_vip_keeper::{MAX_VIP_LIFETIME, ToKeeper};
+use kube_vip_keeper::{MAX_VIP_LIFETIME, ToKeeper, WorkerSockets};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_status::{NodeStatus, Obstacle, Part, Problem};
 use kube_vip_sys::host;
@@ -39,7 +39,6 @@ use smol::lock::Mutex;
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +119,7 @@ fn try_run_daemon(
     let socket_path = config.control_socket.clone();
 
     let work = executor.spawn(async move {
-        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let worker = keeper_link.as_mut().and_then(|link| link.worker.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             extension: extension.clone(),
@@ -130,8 +129,7 @@ fn try_run_daemon(
             is_memory_locked,
             revision,
         };
-        let daemon =
-            Rc::new(Daemon::start(config, inventory, parts, spread_socket, notifier).await?);
+        let daemon = Rc::new(Daemon::start(config, inventory, parts, worker, notifier).await?);
         if let Some(extension) = extension {
             extension.start(&daemon)?;
         }
@@ -145,6 +143,16 @@ fn try_run_daemon(
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     socket::remove(&socket_path);
     result.map_err(|error| OsError::new("wait for events", error))?
+}
+
+/// Connects the features that need peers to the keeper's worker.
+async fn talk_to_worker(node: Rc<Node>, sockets: WorkerSockets) {
+    // `spread()` is `None` until this node has joined its cluster.
+    let spread = node.wait_for(|| node.spread()).await;
+    runtime::spawn(spread.clone().follow_reports(sockets.spread));
+
+    let tickling = node.clients.keep_tickling(&node, |vip, peer| spread.is_gone(vip, peer));
+    node.clients.follow_reports(&node, sockets.clients).or(tickling).await;
 }
 
 /// Waits until somebody has removed the control socket, and closes it.
@@ -204,13 +212,12 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the node, and returns the daemon around it. `spread_socket` delivers the keeper's
-    /// reports about the VIPs that all nodes serve together.
+    /// Starts the node, and returns the daemon around it.
     async fn start(
         config: Config,
         inventory: Inventory,
         parts: NodeParts,
-        spread_socket: Option<OwnedFd>,
+        worker: Option<WorkerSockets>,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, NodeError> {
         let own_address = inventory.local.address;
@@ -230,15 +237,10 @@ impl Daemon {
         let node = Node::start(config, inventory, parts, peer_sockets).await?;
         node.files_changed_at.set(changed_at);
 
-        if let Some(socket) = spread_socket
+        if let Some(sockets) = worker
             && node.inventory().has_cluster()
         {
-            let node = node.clone();
-            runtime::spawn(async move {
-                // `spread()` is `None` until this node has joined its cluster.
-                let spread = node.wait_for(|| node.spread()).await;
-                spread.follow_reports(socket).await
-            });
+            runtime::spawn(talk_to_worker(node.clone(), sockets));
         }
 
         Ok(Self {

@@ -5,6 +5,7 @@ mod hooks; // runs the programs of hooks
 mod news; // tells the peers and the history what has changed
 pub(crate) mod peers; // messages of other nodes, and the Raft log
 
+use crate::clients::Clients;
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
 use crate::core::vip::{Action, VipInput, new_claim_log};
 use crate::core::{Core, CoreSettings, FenceState, Input, Output, Scope};
@@ -21,7 +22,7 @@ use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{Config, SECRET_MARKER, STATE_FILES};
 use kube_vip_holds::Members;
 use kube_vip_keeper::frames::MacAddress;
-use kube_vip_keeper::{FromKeeper, HoldSource, MAX_VIPS_PER_NODE, ToKeeper};
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReport, MAX_VIPS_PER_NODE, ToKeeper};
 use kube_vip_status::Obstacle;
 use kube_vip_status::history::Silence;
 use kube_vip_sys::runtime::{self, now};
@@ -108,6 +109,7 @@ impl Node {
             context: Rc::new(Context::new(me, parts, config, inventory, core, writer)),
             history: Rc::new(history),
             pair: Pair::default(),
+            clients: Clients::default(),
             hooks: RefCell::default(),
             hook_programs: RefCell::default(),
             spread: Rc::default(),
@@ -133,6 +135,7 @@ impl Node {
     pub async fn stop(&self) {
         self.release_all().await;
         news::record_outages(self);
+        self.clients.wait_for_last_list(self).await;
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;
         }
@@ -474,7 +477,12 @@ impl Node {
     /// node's address is logged.
     fn on_keeper_message(self: &Rc<Self>, message: FromKeeper, claim_log: &LogOnce<MacAddress>) {
         match message {
-            FromKeeper::Vip(vip, report) => self.handle_vip(vip, VipInput::Keeper(report)),
+            FromKeeper::Vip(vip, report) => {
+                if matches!(report, KeeperReport::Removed { .. }) {
+                    self.clients.on_vip_removed();
+                }
+                self.handle_vip(vip, VipInput::Keeper(report));
+            }
             FromKeeper::NodeAddressConflict { mac } => {
                 if claim_log.should_log(now(), mac) {
                     log_lines::log_duplicate(mac, self.inventory().local.address.ip());

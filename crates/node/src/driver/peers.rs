@@ -152,6 +152,7 @@ impl PeerHandler for Handler {
             PeerEvent::Message(PeerMessage::Facts(facts), _) => {
                 node.handle(Input::PeerFacts(peer.clone(), facts))
             }
+            PeerEvent::Message(PeerMessage::Clients(news), _) => node.clients.on_news(peer, news),
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
                 on_connection_changed(&node, peer, event)
@@ -217,9 +218,8 @@ impl PeerHandler for Handler {
 
 /// Handles the start or the end of the connection to `peer`.
 fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
-    if event == PeerEvent::Connected
-        && let Some(cluster) = node.cluster()
-    {
+    let is_connected = event == PeerEvent::Connected;
+    if is_connected && let Some(cluster) = node.cluster() {
         cluster.consensus.record_acceptance(peer);
     }
     node.handle(Input::Peer(peer.clone(), event));
@@ -230,6 +230,12 @@ fn on_connection_changed(node: &Node, peer: &NodeId, event: PeerEvent) {
     node.history.share(node, peer);
     if let Some(facts) = node.published.borrow().clone() {
         node.send(peer, PeerMessage::Facts(facts), Route::Connection);
+    }
+
+    if is_connected {
+        node.clients.on_connected(peer);
+    } else {
+        node.clients.on_disconnected(peer);
     }
     node.notify_change();
 }

@@ -4,7 +4,7 @@ pub mod syntax;
 
 use super::{netfilter_attributes, netfilter_request};
 use kube_vip_sys::netlink::{
-    Message, Netlink, Protocol, Request, attribute, find, nested, read_text, text,
+    Message, Netlink, Protocol, Request, attribute, find, nested, parse_attributes, read_text, text,
 };
 use libc::{NFNL_SUBSYS_NFTABLES, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use nix::errno::Errno;
@@ -211,6 +211,14 @@ impl Transaction {
 
     pub(crate) fn flush_set(&mut self, id: &TableId, set: &str) {
         self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
+    }
+
+    /// Deletes elements that rules have added. The transaction fails if one is gone already.
+    pub(crate) fn delete_elements(&mut self, id: &TableId, set: &str, keys: &[Vec<u8>]) {
+        for part in keys.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+            let elements: Vec<_> = part.iter().map(|key| element(key, None)).collect();
+            self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[element_list(set, &elements)]));
+        }
     }
 
     /// Adds an element to a set. The element expires after the time `left`. `timeout` is its
@@ -435,6 +443,28 @@ impl Nft {
         left
     }
 
+    /// Passes the key of each element of a set to `each`, with the time until it expires. Waits for
+    /// no transaction. While rules change the set, the kernel may skip or repeat an element.
+    pub(crate) fn list_elements(
+        &mut self,
+        id: &TableId,
+        set: &str,
+        each: &mut dyn FnMut(&[u8], Duration),
+    ) -> nix::Result<()> {
+        let set = text(NFTA_SET_ELEM_LIST_SET, set);
+        let request = id.request(libc::NFT_MSG_GETSETELEM, libc::NLM_F_DUMP, &[set]);
+
+        self.netlink()?.ask(&[request], &mut |message| {
+            let attributes = netfilter_attributes(message).unwrap_or_default();
+            let elements = find(attributes, &[NFTA_SET_ELEM_LIST_ELEMENTS]).unwrap_or_default();
+            for (_, element) in parse_attributes(elements) {
+                if let Some(key) = find(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE]) {
+                    each(key, read_expiration(element).unwrap_or_default());
+                }
+            }
+        })
+    }
+
     fn send(&mut self, Transaction(mut requests): Transaction, ending: Ending) -> nix::Result<()> {
         // Ask the kernel to acknowledge only the last request. The acknowledgement of an earlier
         // request would be taken for the result, and hide a later error.
@@ -462,8 +492,12 @@ fn batch_mark(kind: i32) -> Request {
 
 /// Reads for how long the element in a message still exists.
 fn parse_expiration(message: Message<'_>) -> Option<Duration> {
-    let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_EXPIRATION];
-    let millis = find(netfilter_attributes(message)?, &path)?.first_chunk()?;
+    let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM];
+    read_expiration(find(netfilter_attributes(message)?, &path)?)
+}
+
+fn read_expiration(element: &[u8]) -> Option<Duration> {
+    let millis = find(element, &[NFTA_SET_ELEM_EXPIRATION])?.first_chunk()?;
     Some(Duration::from_millis(u64::from_be_bytes(*millis)))
 }
 

@@ -16,6 +16,7 @@ const REGISTER: i32 = NFT_REG32_00;
 // Those of linux/netfilter/nf_tables.h that libc lacks.
 const NFT_FIB_RESULT_ADDRTYPE: i32 = 3;
 const NFTA_FIB_F_DADDR: i32 = 2;
+const NFT_DYNSET_OP_DELETE: i32 = 2;
 const NFT_SOCKET_WILDCARD: i32 = 2;
 const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: i32 = 1;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
@@ -227,6 +228,7 @@ pub(crate) const LO: u32 = 1;
 pub const TCP: u8 = libc::IPPROTO_TCP as u8;
 /// `udp`, as a value of `meta l4proto`.
 pub const UDP: u8 = libc::IPPROTO_UDP as u8;
+pub(crate) const FIN: u8 = 0x01;
 pub(crate) const SYN: u8 = 0x02;
 pub(crate) const RST: u8 = 0x04;
 pub(crate) const PSH: u8 = 0x08;
@@ -475,6 +477,11 @@ pub fn add(set: &str, key: &[Field]) -> Statement {
 /// `update @set { key timeout time }`
 pub fn update(set: &str, key: &[Field], time: Duration) -> Statement {
     dynset(libc::NFT_DYNSET_OP_UPDATE, set, key, milliseconds(NFTA_DYNSET_TIMEOUT, time))
+}
+
+/// `delete @set { key }`. Needs Linux 5.4.
+pub(crate) fn delete(set: &str, key: &[Field]) -> Statement {
+    dynset(NFT_DYNSET_OP_DELETE, set, key, Vec::new())
 }
 
 /// `update @set { key timeout time limit rate over 1/hour burst count packets }`

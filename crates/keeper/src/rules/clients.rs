@@ -1,0 +1,116 @@
+//! Rules that keep a set of the TCP connections to the VIPs. They neither change nor drop a packet.
+//!
+//! They are outside of all NAT, so they see services, containers and load balancers alike, and need
+//! no connection tracking. A connection only counts once its handshake is complete, or this node has
+//! sent data. So a SYN flood or a port scan takes no room from real clients.
+
+use super::CLIENTS_SUFFIX;
+use crate::kernel::nft::syntax::*;
+use crate::kernel::nft::{Chain, Set, Table, TableId};
+use crate::kernel::{octets, parse_octets};
+use kube_vip_common::connections::{ClientConnection, MAX_CONNECTIONS};
+use libc::{NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// The set of the connections. [`parse_key`] reads its elements.
+pub(crate) const ESTABLISHED: &str = "established";
+/// The set of the connections whose SYN this node has answered.
+const OPENING: &str = "opening";
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A connection is forgotten when this node has sent no data for three weeks. Its client may have
+/// vanished without a FIN or a reset.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(21 * 24 * 3600);
+/// A deleted element takes room for up to a second.
+const SET_SIZE: i32 = 4 * MAX_CONNECTIONS as i32;
+
+/// Both are right after the fence. A reset that the fence drops leaves its connection in the set.
+const ARRIVING_PRIORITY: i32 = -499;
+const LEAVING_PRIORITY: i32 = 501;
+
+/// Returns a table for each IP version of the `vips`. `name` is that of the keeper's tables.
+pub fn tables(name: &str, vips: &[IpAddr]) -> Vec<Table> {
+    [&IP, &IP6].into_iter().filter_map(|ip| table(name, ip, vips)).collect()
+}
+
+fn table(name: &str, ip: &Ip, vips: &[IpAddr]) -> Option<Table> {
+    let vips = vips.iter().filter(|vip| Ip::of(**vip).family == ip.family);
+    let vips = Set::new("vips", ip.addr_type, vips.map(|vip| octets(*vip)));
+    if vips.elements.is_empty() {
+        return None;
+    }
+
+    let key_type = ip.addr_type.and(INET_SERVICE).and(ip.addr_type).and(INET_SERVICE);
+    let connections = |name| Set {
+        flags: libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL,
+        size: Some(SET_SIZE),
+        ..Set::new(name, key_type, [])
+    };
+
+    // Most packets pass after one rule.
+    let mut arriving = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, ARRIVING_PRIORITY);
+    arriving.rule(&[
+        META_L4PROTO.is(TCP),
+        TCP_FLAGS.is_not(PSH | ACK),
+        in_set(&[ip.daddr], "vips"),
+        goto("from_client"),
+    ]);
+    let mut leaving = Chain::hooked("leaving", "filter", NF_INET_POST_ROUTING, LEAVING_PRIORITY);
+    leaving.rule(&[
+        META_L4PROTO.is(TCP),
+        TCP_FLAGS.is_not(ACK),
+        in_set(&[ip.saddr], "vips"),
+        goto("to_client"),
+    ]);
+
+    Some(Table {
+        id: TableId { family: ip.family, name: format!("{name}{CLIENTS_SUFFIX}") },
+        sets: vec![vips, connections(OPENING), connections(ESTABLISHED)],
+        chains: vec![arriving, from_client(ip), leaving, to_client(ip)],
+    })
+}
+
+fn from_client(ip: &Ip) -> Chain {
+    let key = [ip.daddr, TH_DPORT, ip.saddr, TH_SPORT];
+    let mut chain = Chain::new("from_client");
+    chain.rule(&[
+        META_L4PROTO.is(TCP),
+        TCP_FLAGS.is(ACK),
+        in_set(&key, OPENING),
+        delete(OPENING, &key),
+        update(ESTABLISHED, &key, IDLE_TIMEOUT),
+    ]);
+    // A client that has sent its FIN may still wait for data.
+    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(RST), delete(ESTABLISHED, &key)]);
+    chain
+}
+
+fn to_client(ip: &Ip) -> Chain {
+    let key = [ip.saddr, TH_SPORT, ip.daddr, TH_DPORT];
+    let mut chain = Chain::new("to_client");
+    chain.rule(&[
+        META_L4PROTO.is(TCP),
+        TCP_FLAGS.is(PSH | ACK),
+        update(ESTABLISHED, &key, IDLE_TIMEOUT),
+        accept(),
+    ]);
+    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(FIN | RST), delete(ESTABLISHED, &key)]);
+
+    let is_no_tickle = TCP_SEQUENCE.is_not(0u32);
+    let remember = update(OPENING, &key, HANDSHAKE_TIMEOUT);
+    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(SYN), is_no_tickle, remember]);
+    chain
+}
+
+/// Reads an element of [`ESTABLISHED`].
+pub(crate) fn parse_key(key: &[u8]) -> Option<ClientConnection> {
+    let (vip, client) = key.split_at(key.len() / 2);
+    Some(ClientConnection { vip: parse_end(vip)?, client: parse_end(client)? })
+}
+
+/// Reads an address and a port, which is filled up to four bytes.
+fn parse_end(bytes: &[u8]) -> Option<SocketAddr> {
+    let (address, &[high, low, _, _]) = bytes.split_last_chunk()?;
+    Some(SocketAddr::new(parse_octets(address)?, u16::from_be_bytes([high, low])))
+}

@@ -1,0 +1,156 @@
+//! Reads the kernel's [set of connections](crate::rules::clients), and tells the daemon what has
+//! changed.
+
+use super::Serving;
+use super::tables::Tables;
+use crate::kernel::nft::Transaction;
+use crate::messages::{ClientsReport, send_message};
+use crate::rules::clients::{ESTABLISHED, parse_key};
+use kube_vip_common::connections::{
+    CONNECTIONS_PER_MESSAGE, ClientConnection, ConnectionNews, MAX_CONNECTIONS,
+};
+use kube_vip_spread::SpreadPort;
+use kube_vip_sys::clock::{self, Instant};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+/// A power cut leaves the clients waiting that have connected since the last list.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after the daemon's socket was full, or the kernel's answer was interrupted.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The connections of a VIP stay listed for this long after it has left. The next holder may be
+/// slow or cut off, and if the VIP returns instead, they go on.
+const LINGER_TIME: Duration = Duration::from_secs(300);
+
+#[derive(Default)]
+pub(super) struct ClientList {
+    /// Sorted.
+    held: Vec<IpAddr>,
+    /// The VIPs that have left, each with the end of its [`LINGER_TIME`].
+    lingering: BTreeMap<IpAddr, Instant>,
+    reported: BTreeSet<ClientConnection>,
+    next_list: Instant,
+    /// The daemon waits for [`ClientsReport::Listed`].
+    is_requested: bool,
+}
+
+impl ClientList {
+    /// Returns the VIPs that this node holds, in order.
+    pub(super) fn held(&self) -> &[IpAddr] {
+        &self.held
+    }
+
+    pub(super) fn set_held(&mut self, held: Vec<IpAddr>) {
+        let linger_end = clock::now() + LINGER_TIME;
+        for vip in self.held.iter().filter(|vip| held.binary_search(vip).is_err()) {
+            self.lingering.insert(*vip, linger_end);
+        }
+        self.lingering.retain(|vip, _| held.binary_search(vip).is_err());
+        self.held = held;
+    }
+
+    pub(super) fn request(&mut self) {
+        self.is_requested = true;
+        self.next_list = clock::now();
+    }
+
+    /// Reports the changes, if that is due. Returns when it is due next.
+    pub(super) fn report(
+        &mut self,
+        daemon: &OwnedFd,
+        serving: &Serving,
+        tables: &mut Tables,
+    ) -> Instant {
+        let serves_any = !self.held.is_empty()
+            || !self.lingering.is_empty()
+            || serving.spread_vips().next().is_some();
+        let may_have_news =
+            (serves_any && !serving.watched.is_empty()) || !self.reported.is_empty();
+        if !may_have_news && !self.is_requested {
+            return Instant::NEVER;
+        }
+
+        if clock::now() >= self.next_list {
+            let result =
+                self.read(serving, tables).and_then(|list| self.send_changes(daemon, &list));
+            self.next_list =
+                clock::now() + if result.is_ok() { LIST_INTERVAL } else { RETRY_INTERVAL };
+        }
+        self.next_list
+    }
+
+    /// Returns the connections that this node serves: those with the newest data, if there are too
+    /// many. Deletes those whose VIP has left long ago.
+    fn read(
+        &mut self,
+        serving: &Serving,
+        tables: &mut Tables,
+    ) -> io::Result<BTreeSet<ClientConnection>> {
+        let now = clock::now();
+        let mut found = Vec::new();
+        let mut deletions = Transaction::default();
+
+        for id in tables.client_tables() {
+            let mut outdated = Vec::new();
+            tables.nft.list_elements(&id, ESTABLISHED, &mut |key, time_left| {
+                let Some(connection) = parse_key(key) else { return };
+                let vip = connection.vip.ip();
+                let linger_end = self.lingering.get(&vip);
+                let is_served =
+                    self.held.binary_search(&vip).is_ok() || is_spread(serving, &connection);
+
+                if is_served || linger_end.is_some_and(|end| now < *end) {
+                    found.push((Reverse(time_left), connection));
+                } else if linger_end.is_some() {
+                    outdated.push(key.to_vec());
+                }
+            })?;
+            deletions.delete_elements(&id, ESTABLISHED, &outdated);
+        }
+
+        let _ = tables.nft.commit(deletions); // otherwise they expire by themselves
+        self.lingering.retain(|_, end| now < *end);
+
+        if found.len() > MAX_CONNECTIONS {
+            found.sort_unstable();
+        }
+        let connections = found.into_iter().map(|(_, connection)| connection);
+        Ok(connections.filter(ClientConnection::is_plausible).take(MAX_CONNECTIONS).collect())
+    }
+
+    fn send_changes(
+        &mut self,
+        daemon: &OwnedFd,
+        list: &BTreeSet<ClientConnection>,
+    ) -> io::Result<()> {
+        let closed: Vec<_> = self.reported.difference(list).copied().collect();
+        let opened: Vec<_> = list.difference(&self.reported).copied().collect();
+        let closed =
+            closed.chunks(CONNECTIONS_PER_MESSAGE).map(|part| ConnectionNews::Closed(part.into()));
+        let opened =
+            opened.chunks(CONNECTIONS_PER_MESSAGE).map(|part| ConnectionNews::Opened(part.into()));
+
+        for news in closed.chain(opened) {
+            send_message(daemon, &ClientsReport::News(news.clone()))?;
+            news.apply_to(&mut self.reported);
+        }
+
+        if self.is_requested {
+            send_message(daemon, &ClientsReport::Listed)?;
+            self.is_requested = false;
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if this node may serve the connection without holding its VIP.
+fn is_spread(serving: &Serving, connection: &ClientConnection) -> bool {
+    let port = SpreadPort { port: connection.vip.port(), is_udp: false };
+    serving
+        .spread_vips()
+        .any(|served| served.address == connection.vip.ip() && served.spread.ports.contains(&port))
+}

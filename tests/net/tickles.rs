@@ -1,0 +1,258 @@
+//! A new holder tickles the clients of the last one, so that those that only wait get a reset.
+
+use kube_vip_keeper::frames::build_packet;
+use kube_vip_sys::packet::PacketSender;
+use lab::net::{VIP4, VIP6};
+use lab::sessions::{NameService, Session, add_crowd, letter};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, Prober, ms, patient, secs, wait_for, wait_until};
+use nix::sys::signal::Signal;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+const PATIENCE: Duration = secs(30);
+const SERVICE_PORT: u16 = 81;
+const CONTAINER_PORT: u16 = 82;
+const REDIRECTED_PORT: u16 = 83;
+const BALANCED_PORT: u16 = 80;
+
+/// A connection on which nothing has been sent.
+struct Waiting {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl Waiting {
+    /// Connects to `to`, which leads to `listener`.
+    fn open(listener: &TcpListener, client: &Host, to: impl Into<SocketAddr>) -> Self {
+        let to = to.into();
+        let client = client.enter(|| TcpStream::connect(to)).expect("an answer");
+        client.set_read_timeout(Some(patient(PATIENCE))).expect("a socket");
+        let (server, _) = listener.accept().expect("a client");
+        Self { client, server }
+    }
+
+    #[track_caller]
+    fn wait_reset(&self) {
+        let what = format!("{:?}", self.client);
+        let end = (&self.client).read(&mut [0]).map_err(|e| e.kind());
+        assert_eq!(end, Err(ErrorKind::ConnectionReset), "{what}");
+    }
+}
+
+/// Starts nodes that log what they learn about clients. Their client is also the tiebreaker.
+fn start_cluster(lab: &Lab, count: usize, extra: &str) -> Cluster {
+    let hosts: Vec<Host> = (1..=count).map(|number| lab.host(&format!("n{number}"))).collect();
+    let client = lab.host("client");
+
+    let mut nodes = Vec::new();
+    for host in &hosts {
+        let mut config = NodeConfig::member(host, &hosts, false);
+        config.vips = vec![
+            format!("{{address: {VIP4}, group: both}}"),
+            format!("{{address: '{VIP6}', group: both}}"),
+        ];
+        config.extra = vec![extra.to_owned(), format!("tiebreaker: {}", client.ip4())];
+        nodes.push(Node::start_with(host, &config, &["--log", "trace"]));
+    }
+    Cluster { nodes, client, vip: VIP4.into() }
+}
+
+fn wait_holder(cluster: &Cluster) -> &Node {
+    for node in &cluster.nodes {
+        node.wait_status_says("survives");
+    }
+    wait_for("a node has both VIPs", PATIENCE, || {
+        cluster.nodes.iter().find(|node| node.has_vip() && node.host.has(VIP6))
+    })
+}
+
+/// Waits until the other nodes know exactly so many connections.
+#[track_caller]
+fn wait_known(cluster: &Cluster, server: &Node, count: usize) {
+    for node in cluster.nodes.iter().filter(|node| node.id() != server.id()) {
+        wait_until(&format!("{} knows {count} connections", node.id()), PATIENCE, || {
+            let log = node.log();
+            let last = log.lines().rfind(|line| line.contains("the peers have"));
+            last.is_some_and(|line| line.contains(&format!(" {count} connections")))
+        });
+    }
+}
+
+fn listen(host: &Host, port: u16) -> TcpListener {
+    host.enter(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))).expect("a free port")
+}
+
+/// Adds a container behind NAT and a stateful firewall, with [`CONTAINER_PORT`] published.
+fn add_container(host: &Host) -> Host {
+    let container = Lab::separate_host(&format!("{}-container", host.name()));
+    host.sh(&format!(
+        "echo 1 > /proc/sys/net/ipv4/ip_forward
+         ip link add docker0 up type veth peer name eth0 netns {}; ip address add 172.17.0.1/24 dev docker0
+         nft 'table ip docker {{
+            chain in {{ type nat hook prerouting priority -100; iif eth0 tcp dport {CONTAINER_PORT} dnat to 172.17.0.2; }}
+            chain out {{ type nat hook postrouting priority 100; ip saddr 172.17.0.2 masquerade; }}
+            chain through {{ type filter hook forward priority 0; ct state invalid drop; }}
+         }}'",
+        container.name()
+    ));
+    container.sh("ip address add 172.17.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
+    container
+}
+
+/// Opens a connection to a container on the holder. All nodes get such a container.
+fn connect_to_container(cluster: &Cluster, holder: &Node) -> Waiting {
+    for node in cluster.nodes.iter().filter(|node| node.id() != holder.id()) {
+        add_container(&node.host);
+    }
+    let listener = listen(&add_container(&holder.host), CONTAINER_PORT);
+    Waiting::open(&listener, &cluster.client, (VIP4, CONTAINER_PORT))
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn all_kinds_of_waiting_clients_are_reset_after_a_power_cut() {
+    let lab = Lab::new();
+    let web = lab.host("web");
+    let backend = listen(&web, BALANCED_PORT);
+    let extra = format!(
+        "redirect: [{REDIRECTED_PORT}]\nloadBalancers: {{listen: 'vip:{BALANCED_PORT}', backends: {}}}",
+        web.ip4()
+    );
+    let cluster = start_cluster(&lab, 3, &extra);
+    let holder = wait_holder(&cluster);
+    let client = &cluster.client;
+
+    let service = listen(&holder.host, SERVICE_PORT);
+    let own_port = (holder.host.ip4(), REDIRECTED_PORT);
+    let redirected = holder.host.enter(|| TcpListener::bind(own_port)).expect("a free port");
+    let connections = [
+        connect_to_container(&cluster, holder),
+        Waiting::open(&service, &add_container(client), (VIP4, SERVICE_PORT)),
+        Waiting::open(&service, client, (VIP4, SERVICE_PORT)),
+        Waiting::open(&service, client, (VIP6, SERVICE_PORT)),
+        Waiting::open(&redirected, client, (VIP4, REDIRECTED_PORT)),
+        Waiting::open(&backend, client, (VIP4, BALANCED_PORT)),
+    ];
+    wait_known(&cluster, holder, connections.len());
+
+    holder.host.power_off();
+    for connection in &connections {
+        connection.wait_reset();
+    }
+}
+
+/// A node that stops waits half a second for its last list.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_holder_that_stops_reports_its_newest_client() {
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let connection = connect_to_container(&cluster, holder);
+
+    holder.stop(Signal::SIGTERM);
+    connection.wait_reset();
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_restarted_standby_learns_the_clients_and_resets_them_after_a_handover() {
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let connection = connect_to_container(&cluster, holder);
+    wait_known(&cluster, holder, 1);
+
+    let standby = cluster.nodes.iter().find(|node| node.id() != holder.id()).expect("a standby");
+    standby.stop(Signal::SIGTERM);
+    standby.restart();
+    wait_holder(&cluster);
+    assert!(holder.run_command(&["handover", "--to", standby.id(), &VIP4.to_string()]).success);
+    connection.wait_reset();
+}
+
+#[test]
+#[needs(Namespaces, NfTables, Processor)]
+fn floods_and_ended_connections_leave_only_real_clients_on_the_list() {
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
+
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let service = listen(&holder.host, SERVICE_PORT);
+    let open = || Waiting::open(&service, &cluster.client, (VIP4, SERVICE_PORT));
+    let before = open();
+    for _ in 0..50 {
+        open().server.write_all(b"bye").expect("it is open");
+    }
+
+    // The answers go to a host that drops them.
+    let forged = IpAddr::from([10, 98, 0, 1]);
+    holder.host.sh(&format!("ip route add {forged} via {}", cluster.client.ip4()));
+    let sender = cluster.client.enter(|| PacketSender::open(forged)).expect("a raw socket");
+    for port in 1..30_000u16 {
+        let ports = [port, SERVICE_PORT].map(u16::to_be_bytes).concat();
+        let flags = if port % 10 == 0 { ACK } else { SYN };
+        let segment = [&ports[..], &[1; 8], &[5 << 4, flags, 1, 0, 0, 0, 0, 0]].concat();
+        let packet = build_packet([forged, VIP4.into()], 64, libc::IPPROTO_TCP as u8, segment);
+        wait_until("the packet is sent", PATIENCE, || sender.send(VIP4.into(), &packet).is_ok());
+    }
+
+    let mut during = open();
+    during
+        .server
+        .write_all(b"!")
+        .and_then(|()| during.client.read_exact(&mut [0]))
+        .expect("it is open");
+    wait_known(&cluster, holder, 2);
+    holder.host.power_off();
+    before.wait_reset();
+    during.wait_reset();
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn a_pair_with_spread_resets_the_clients_of_the_dead_node_only() {
+    let cluster = start_cluster(&Lab::new(), 2, &format!("spread: [{SERVICE_PORT}]"));
+    let hosts = || cluster.nodes.iter().map(|node| &node.host);
+    add_crowd(&cluster.client, hosts());
+    let _services: Vec<_> = hosts().map(|host| NameService::start(host, SERVICE_PORT)).collect();
+    let holder = wait_holder(&cluster);
+
+    let open_session = |is_on_holder: bool| {
+        wait_for("that node serves a client", PATIENCE, || {
+            let session = Session::open(&cluster.client, (VIP4, SERVICE_PORT))?;
+            ((session.node == letter(&holder.host)) == is_on_holder).then_some(session)
+        })
+    };
+    let mut lasting = open_session(false);
+    let mut lost = open_session(true);
+    wait_known(&cluster, holder, 1);
+
+    holder.host.power_off();
+    lost.stream.set_read_timeout(Some(patient(PATIENCE))).expect("a socket");
+    assert_eq!(lost.stream.read(&mut [0]).map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset));
+    assert_eq!(lasting.ask().ok(), Some(lasting.node));
+}
+
+#[test]
+#[needs(Namespaces, NfTables, Processor)]
+fn timed_thousands_of_clients_are_reset_within_seconds() {
+    kube_vip_sys::process::raise_fd_limit().expect("anybody may raise the soft limit");
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let service = listen(&holder.host, SERVICE_PORT);
+    let open = |_| Waiting::open(&service, &cluster.client, (VIP4, SERVICE_PORT));
+    let connections: Vec<Waiting> = (0..3000).map(open).collect();
+    wait_known(&cluster, holder, connections.len());
+
+    holder.host.power_off();
+    let cut_at = Instant::now();
+    let pings = Prober::start_every(&cluster.client, VIP4, ms(20));
+    for connection in &connections {
+        connection.wait_reset();
+    }
+
+    let took = pings.first_answer_after(cut_at).expect("the VIP answers").elapsed();
+    println!("all clients were reset {took:?} after the first answered ping");
+    assert!(took < secs(3));
+}
