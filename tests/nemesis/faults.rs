@@ -1,12 +1,17 @@
 //! Carries out the steps of a round, each on its own thread, so that they overlap.
 
+use crate::nemesis::bounds::{CutOff, USUAL_BOUND};
+use crate::nemesis::clients::Place;
 use crate::nemesis::history::Completeness;
 use crate::nemesis::judge::{Check, Scope, Trouble};
 use crate::nemesis::machine::{Machine, send};
-use crate::nemesis::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
+use crate::nemesis::plan::{
+    Dependency, Disk, Edit, Fault, Interface, Length, RouterFault, Step, Way,
+};
 use crate::nemesis::rng::Rng;
 use crate::nemesis::setup::{self, VIPS};
 use crate::nemesis::world::World;
+use lab::net::mac_text;
 use lab::node::{with_node, without_node};
 use lab::{ms, patient, secs, sh};
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
@@ -70,8 +75,16 @@ fn take_step(world: &World, step: &Step) {
     if may_lose_events(world, fault, &id) {
         world.state().history = Completeness::MayLackEvents;
     }
+
+    let is_alone = !world.state().do_faults_overlap;
+    if is_alone {
+        world.begin_phase(&format!("during `{fault}` on {id}"), fault.bound());
+    }
     inflict(world, &machine, fault, &|| wait_out(world, step.length, &id));
     world.say(&format!("{id}: end of {fault}"));
+    if is_alone && !fault.is_grave() {
+        world.begin_phase(&format!("after `{fault}` on {id}"), Some(USUAL_BOUND));
+    }
 
     record_trouble(world, step, &id, from);
     world.state().claims.retain(|claim| !claims.contains(claim));
@@ -85,8 +98,7 @@ fn may_lose_events(world: &World, fault: &Fault, id: &str) -> bool {
     let ends_process =
         matches!(fault, Kill(_) | Restart | Power(Disk::Kept) | TrustStatus | LateDhcp);
     let has_bad_disk = world.state().claims.contains(&Claim::Part(id.to_owned(), "disk"));
-    let is_pair = world.router.is_some();
-    ends_process && has_bad_disk && is_pair
+    ends_process && has_bad_disk && world.plan.is_pair()
 }
 
 /// Waits for as long as a fault on the node `id` lasts.
@@ -115,7 +127,7 @@ fn record_trouble(world: &World, Step { length, fault, .. }: &Step, id: &str, fr
     };
     let Some(scope) = scope else { return };
 
-    let has_lasting_effect = fault.is_grave() || world.router.is_some() && fault.suspends_router();
+    let has_lasting_effect = fault.is_grave() || world.plan.is_pair() && fault.suspends_router();
     let until = if has_lasting_effect { None } else { Some(world.now()) };
     world.state().troubles.push(Trouble { scope, from, until });
 }
@@ -154,6 +166,8 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         FlushFirewall => vec![part("program")],
         LateDhcp => vec![part("program"), part("interface")],
         Cable | Flaps => vec![part("cable")],
+        Repeats(fault) => claims(fault, id),
+        Partition => vec![Claim::Part("room".to_owned(), "all")],
         Service | FailsHere(_) | FailsEverywhere(_) => vec![part("service")],
         FlushAddresses | InterfaceDown => vec![part("interface")],
         Card(_) => vec![part("disk")],
@@ -161,7 +175,8 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         Router(_) => vec![Claim::Part("router".to_owned(), "all")],
         Reload(_) | Grow => vec![Claim::File],
         Replace => vec![Claim::File, part("program")],
-        Silent | Isolate(_) | Cut(_) | Loss(_) | DeleteState | Handover(_) | Shell(_) => vec![],
+        Silent | Hangs(_) | Isolate(_) | Cut(_) | Loss(_) | DeleteState | Handover(_)
+        | Shell(_) => vec![],
     }
 }
 
@@ -178,12 +193,12 @@ fn take_claims(world: &World, claims: &[Claim]) -> bool {
 fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
     use Fault::*;
     match fault {
-        _ if world.router.is_some() && fault.suspends_router() => {
+        _ if world.plan.is_pair() && fault.suspends_router() => {
             Some(Scope::Nodes(vec!["router".to_owned()]))
         }
         // Closed `spread` ports are noticed within a second, and such a move ends no connection.
         FailsEverywhere(_) if world.plan.has_spread => {
-            let spread = VIPS.iter().filter(|vip| vip.keys.starts_with("spread"));
+            let spread = VIPS.iter().filter(|vip| vip.is_spread());
             Some(Scope::Vips(spread.map(|vip| vip.ip).collect()))
         }
         FlushFirewall | Card(_) | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
@@ -237,6 +252,12 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()
         Fault::LateDhcp => boot_before_dhcp(machine, meanwhile),
         Fault::Flaps => flap(machine, world.plan.lease, meanwhile),
         Fault::Silent => drop_frames(&["p*".to_owned()], Way::Both, 100),
+        Fault::Hangs(interface) => hang(world, machine, *interface, meanwhile),
+        Fault::Partition => cut_off(world, Place::Room, || partition(world, machine, meanwhile)),
+        Fault::Repeats(fault) => repeat_during(meanwhile, |_| {
+            inflict(world, machine, fault, &|| sleep(world.plan.lease / 2));
+            sleep(world.plan.lease * 2 / 3);
+        }),
         Fault::Isolate(way) => drop_frames(&ports_of(world, |other| other != id), *way, 100),
         Fault::Cut(way) => {
             drop_frames(&ports_of(world, |other| other == next_node(world, id)), *way, 100)
@@ -277,7 +298,9 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()
         }
         Fault::Grow => grow(world, meanwhile),
         Fault::Replace => replace(world, machine),
-        Fault::Router(fault) => upset_router(world, *fault, meanwhile),
+        Fault::Router(fault) => {
+            cut_off(world, Place::Remote, || upset_router(world, *fault, meanwhile))
+        }
         Fault::Shell(line) => {
             machine.sh(line);
             meanwhile();
@@ -289,6 +312,50 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()
 fn ports_of(world: &World, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
     let machines = world.machines().into_iter().filter(|machine| is_meant(&machine.id));
     machines.flat_map(|machine| machine.host.ports()).collect()
+}
+
+/// Excuses the clients of a place for as long as `disturb` runs.
+fn cut_off(world: &World, place: Place, disturb: impl FnOnce()) {
+    let from = world.now();
+    disturb();
+    world.state().record.cut_offs.push(CutOff { place, time: from..world.now() });
+}
+
+fn partition(world: &World, machine: &Machine, meanwhile: &dyn Fn()) {
+    let client = world.clients.iter().find(|client| client.place == Place::Room);
+    let mut ports = machine.host.ports();
+    ports.push(client.expect("each place has clients").host.port());
+
+    let room = format!("{{ {} }}", ports.join(", "));
+    let rules =
+        format!("iifname {room} oifname != {room} drop; iifname != {room} oifname {room} drop;");
+    filter_frames(world, &rules, meanwhile);
+}
+
+fn hang(world: &World, machine: &Machine, interface: Interface, meanwhile: &dyn Fn()) {
+    point_neighbours_at_cable(world, machine);
+
+    let port = match interface {
+        Interface::Cable => machine.host.port(),
+        Interface::Wifi => machine.host.wifi_port(),
+    };
+    drop_frames(world, &[port], &["p*".to_owned()], Way::Both, 100, meanwhile);
+}
+
+/// Both interfaces answer ARP for both of a machine's own addresses. A real cable wins that race, but
+/// the lab's Wi-Fi is just as fast.
+fn point_neighbours_at_cable(world: &World, machine: &Machine) {
+    let mac = mac_text(machine.host.mac());
+    let line = format!(
+        "for ip in {} {}; do ip neigh change $ip lladdr {mac} dev eth0 nud reachable || true; done",
+        machine.host.ip4(),
+        machine.host.wifi_ip4()
+    );
+
+    world.server.sh(&line);
+    for neighbour in world.members() {
+        neighbour.sh(&line);
+    }
 }
 
 fn fail_until_moved(world: &World, holder: &Machine, dependency: Dependency) {
@@ -396,14 +463,10 @@ fn drop_frames(
     percent: u8,
     meanwhile: &dyn Fn(),
 ) {
-    static TABLES: AtomicU32 = AtomicU32::new(0);
-    let nft = world.nft.display();
-    let table = TABLES.fetch_add(1, SeqCst);
-
     let rule = |from: &str, to: &str| {
         format!("iifname \"{from}\" oifname \"{to}\" numgen random mod 101 <= {percent} drop; ")
     };
-    let mut rules = String::from("type filter hook forward priority 0; ");
+    let mut rules = String::new();
     for own in own {
         for other in others {
             if way != Way::In {
@@ -414,7 +477,17 @@ fn drop_frames(
             }
         }
     }
-    sh(&format!("{nft} 'table bridge t{table} {{ chain frames {{ {rules} }}; }}'"));
+    filter_frames(world, &rules, meanwhile);
+}
+
+/// The switch applies these rules of nftables for as long as the fault lasts.
+fn filter_frames(world: &World, rules: &str, meanwhile: &dyn Fn()) {
+    static TABLES: AtomicU32 = AtomicU32::new(0);
+    let nft = world.nft.display();
+    let table = TABLES.fetch_add(1, SeqCst);
+
+    let hook = "type filter hook forward priority 0;";
+    sh(&format!("{nft} 'table bridge t{table} {{ chain frames {{ {hook} {rules} }}; }}'"));
     meanwhile();
     sh(&format!("{nft} delete table bridge t{table}"));
 }
@@ -438,7 +511,11 @@ const ROUTER_TEST_TIME: Duration = Duration::from_secs(9);
 const ROUTER_TEST_INTERVAL: Duration = Duration::from_secs(70);
 
 fn upset_router(world: &World, fault: RouterFault, meanwhile: &dyn Fn()) {
-    let Some(router) = &world.router else { return };
+    if !world.plan.is_pair() {
+        return;
+    }
+
+    let router = &world.router;
     let nft = world.nft.display();
 
     match fault {
@@ -457,6 +534,8 @@ fn upset_router(world: &World, fault: RouterFault, meanwhile: &dyn Fn()) {
             router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
             meanwhile();
             router.sh(&format!("{nft} delete table inet t"));
+            // The limit has also dropped announcements of IPv6 VIPs, and no node can know that.
+            router.sh("ip neigh flush to fd00:99::/64");
         }
         RouterFault::Replaced => {
             router.replace_hardware();
@@ -533,7 +612,7 @@ fn replace(world: &World, old: &Machine) {
 
     old.power_off();
     world.state().unapplied.remove(&old.id);
-    if world.router.is_some() {
+    if world.plan.is_pair() {
         insist(world, &["node", "recover", "--yes"]);
     }
 

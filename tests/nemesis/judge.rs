@@ -1,7 +1,7 @@
 //! The checks, as pure functions of what clients and administrators have seen.
 //!
-//! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
-//! a round. What must happen is a list of complaints, and the world waits until that is empty.
+//! Nothing here measures how fast the cluster is: `bounds` does. What must never happen is judged on
+//! the record of a round. What must happen is a list of complaints, and the world waits until that is empty.
 
 use crate::nemesis::setup::{VIPS, Vip};
 use lab::secs;
@@ -39,6 +39,12 @@ pub enum Check {
     Promise,
     /// The history has the moves and outages that the client has seen, and no others.
     History,
+    /// One fault, or its end, lets no client that can reach the rest wait for more than 10 s in all.
+    Served,
+    /// `status` is never healthy for 10 s while such a client gets no answer.
+    Noticed,
+    /// No client has spent most of the run in waits that were excused.
+    Excused,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -48,10 +54,18 @@ pub struct Finding {
 }
 
 impl Check {
-    const ALL: [Check; 10] = {
+    const ALL: [Check; 13] = {
         use Check::*;
-        [OneHolder, StaysOut, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise, History]
+        [
+            OneHolder, StaysOut, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise, History,
+            Served, Noticed, Excused,
+        ]
     };
+
+    /// Returns true if a busy machine can make it fail.
+    pub fn depends_on_speed(self) -> bool {
+        matches!(self, Check::Stays | Check::Served | Check::Noticed | Check::Excused)
+    }
 
     pub fn fails(self, text: impl Into<String>) -> Finding {
         Finding { check: self, text: text.into().replace('\n', " ") }

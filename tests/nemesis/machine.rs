@@ -6,6 +6,8 @@
 
 use crate::nemesis::plan::{CardFault, Whom};
 use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
+use kube_vip_control::socket::query_node_status;
+use kube_vip_status::NodeStatus;
 use kube_vip_status::table::unwrap_lines;
 use lab::node::kube_vip;
 use lab::process::{alive, children};
@@ -136,6 +138,11 @@ impl Machine {
         let out = self.run(&["status"]);
         let text = unwrap_lines(&String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
         Status { is_healthy: out.status.success(), text }
+    }
+
+    /// Asks the node what `status` asks it, without the cost of starting a program.
+    pub fn query_status(&self) -> Option<NodeStatus> {
+        query_node_status(format!("{}/run/{}.sock", self.disk, self.id).as_ref()).ok()
     }
 
     /// Runs `kube-vip WORDS`. Returns its output, which is the error if it fails or hangs.

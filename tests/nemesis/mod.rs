@@ -11,6 +11,8 @@
 //! The tests here play a few short plans, and `.ci/run plans` some random ones.
 //! `scripts/test nemesis --help` tells how to play more.
 
+mod bounds;
+mod clients;
 mod faults;
 mod history;
 mod judge;
@@ -35,7 +37,7 @@ fn assert_passes(name: &str) {
 
     // A busy machine causes gaps by itself.
     if !lab::is_timed_run() {
-        outcome.findings.retain(|finding| finding.check != Check::Stays);
+        outcome.findings.retain(|finding| !finding.check.depends_on_speed());
     }
     assert!(outcome.findings.is_empty(), "{}", outcome.report());
 }
@@ -80,6 +82,24 @@ fn a_node_that_has_recovered_from_nothing_is_no_second_cluster() {
 #[needs(Namespaces, NfTables)]
 fn timed_a_split_pair_records_no_outage_for_the_time_that_the_partner_served() {
     assert_passes("split-pair-takes-turns");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_clients_on_both_sides_are_served_when_a_partition_heals() {
+    assert_passes("partition-heals");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_holder_with_a_bad_cable_gives_way() {
+    assert_passes("bad-cable");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_clients_are_served_while_the_wifi_hangs_beside_a_cable() {
+    assert_passes("wifi-hangs-beside-a-cable");
 }
 
 /// Plays a plan that does harm behind the judge's back. Each check must fail with these words.
@@ -131,6 +151,15 @@ fn a_broken_promise_is_found() {
         0 0 n2 sh ip route add blackhole 10.99.0.201
         1 15 n1 trust status";
     assert_finds("broken-promise", plan, &[(Check::Promise, "without n1, client 10.99.0.201")]);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_long_wait_beside_a_healthy_status_is_found() {
+    let plan = "round
+        0 0 n1 sh ip route add blackhole 10.98.0.2; sleep 15; ip route del blackhole 10.98.0.2";
+    let expected = [(Check::Served, "the remote client"), (Check::Noticed, "the remote client")];
+    assert_finds("long-wait", plan, &expected);
 }
 
 /// This VIP is tried first, so that no slow answer for another one can hide it.

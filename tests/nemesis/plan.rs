@@ -2,8 +2,9 @@
 //! text like this:
 //!
 //! ```text
-//! nodes 3                             two nodes get a router
+//! nodes 3                             the router only votes for two
 //! witness n3
+//! addresses wifi                      the node addresses; the best route is still the cable
 //! spread no                           `spread` needs root
 //! lease 3000                          milliseconds
 //! patience 90                         seconds that may pass before all is well
@@ -16,9 +17,10 @@
 //! 9.00 hiccup n3 silent               for 40 % of the lease. A round of these must move nothing
 //! ```
 
+use crate::nemesis::bounds::{BACKEND_BOUND, USUAL_BOUND};
 use crate::nemesis::rng::Rng;
 use crate::nemesis::setup::{EXTRA, VIPS};
-use lab::{ms, secs};
+use lab::{ms, patient, secs};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -30,6 +32,8 @@ const STORM: u64 = 800;
 pub struct Plan {
     pub nodes: usize,
     pub witness: Option<String>,
+    /// The interface that has the node addresses of the first machines.
+    pub addresses: Interface,
     pub has_spread: bool,
     pub lease: Duration,
     /// How long to wait for something that must happen.
@@ -74,6 +78,12 @@ pub enum Fault {
     Flaps,
     /// The switch drops all frames from and to the machine, whose link stays up.
     Silent,
+    /// One interface passes no frames, but its link stays up.
+    Hangs(Interface),
+    /// The machine and the clients in its room are cut off from all others.
+    Partition,
+    /// The fault comes every few seconds, each time too briefly for a failover.
+    Repeats(&'static Fault),
     /// Cut off from the other nodes, but not from the clients.
     Isolate(Way),
     /// Cut off from the next node.
@@ -107,6 +117,12 @@ pub enum Fault {
     Router(RouterFault),
     /// Any command, of which the judge knows nothing. It shows that the checks can fail.
     Shell(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Interface {
+    Cable,
+    Wifi,
 }
 
 /// What clients need besides a holder.
@@ -191,6 +207,13 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("cable", 8, Fault::Cable),
     ("link flaps", 6, Fault::Flaps),
     ("silent", 6, Fault::Silent),
+    ("cable hangs", 3, Fault::Hangs(Interface::Cable)),
+    ("wifi hangs", 3, Fault::Hangs(Interface::Wifi)),
+    // Never among other faults: if the node in the room is off, nobody can see the partition heal.
+    ("partition", 0, Fault::Partition),
+    ("cable repeatedly", 0, Fault::Repeats(&Fault::Cable)),
+    ("silent repeatedly", 0, Fault::Repeats(&Fault::Silent)),
+    ("freeze repeatedly", 0, Fault::Repeats(&Fault::Freeze(Whom::Both))),
     ("isolate in", 4, Fault::Isolate(Way::In)),
     ("isolate out", 4, Fault::Isolate(Way::Out)),
     ("isolate both", 4, Fault::Isolate(Way::Both)),
@@ -248,6 +271,17 @@ impl Fault {
             || matches!(self, Cable | Silent | Isolate(_))
     }
 
+    /// Returns how long a client may wait if this is the only fault. `None` if no time is promised.
+    pub fn bound(&self) -> Option<Duration> {
+        use Fault::*;
+        match self {
+            FailsHere(Dependency::Backend) => Some(BACKEND_BOUND),
+            FailsHere(_) | Hangs(_) | Partition | Repeats(_) | Shell(_) => Some(USUAL_BOUND),
+            _ if self.disables() => Some(USUAL_BOUND),
+            _ => None,
+        }
+    }
+
     /// Returns true if a pair may be without its router's vote for a while afterwards.
     pub fn suspends_router(&self) -> bool {
         matches!(self, Fault::Router(_) | Fault::Reload(Edit::Lease))
@@ -273,6 +307,7 @@ impl Default for Plan {
         Plan {
             nodes: 3,
             witness: None,
+            addresses: Interface::Cable,
             has_spread: true,
             lease: ms(3000),
             patience: secs(90),
@@ -282,8 +317,7 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns the plan of this seed. More rounds only add to its end, before the rounds of hiccups,
-    /// health and trust.
+    /// Returns the plan of this seed. More rounds of overlapping faults leave the earlier ones as they are.
     pub fn from_seed(seed: u64, rounds: usize) -> Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
@@ -291,21 +325,42 @@ impl Plan {
         plan.with_rounds(rng, seed, rounds)
     }
 
-    /// Returns the plan of this seed for so many nodes. Two have a router.
+    /// Returns the plan of this seed for so many nodes.
     pub fn for_nodes(nodes: usize, seed: u64, rounds: usize) -> Plan {
         Plan { nodes, ..Plan::default() }.with_rounds(Rng::new(seed), seed, rounds)
     }
 
     fn with_rounds(mut self, mut rng: Rng, seed: u64, random_rounds: usize) -> Plan {
         let names = self.names();
+        // The number of random rounds must not change the rest of the plan.
+        let mut rest = Rng::new(!seed);
+        self.addresses = *rest.pick(&[Interface::Cable, Interface::Wifi]);
+
+        // Nodes remember their faults for a minute. So the two rounds come first that need steady
+        // nodes. Only some plans have repeats, because their healing takes that minute.
+        if rest.chance(0.4) {
+            self.rounds.push(round_of_repeats(&mut rest));
+        }
+        self.rounds.push(round_of_hiccups(&mut rest, &names));
+        self.rounds.push(round_of_health(&mut rest));
         for _ in 0..random_rounds {
             self.rounds.push(random_round(&mut rng, &names));
         }
 
-        self.rounds.push(round_of_hiccups(&mut rng, &names));
-        self.rounds.push(round_of_health(&mut rng));
-        self.rounds.push(round_of_trust(&mut Rng::new(!seed), &names));
+        self.rounds.push(round_of_trust(&mut rest, &names));
+        self.rounds.push(round_of_partition(&mut rest));
+        self.rounds.push(round_of_one_fault(&mut rest, self.addresses));
         self
+    }
+
+    pub fn is_pair(&self) -> bool {
+        self.nodes == 2
+    }
+
+    /// Extends a bound for the default lease to a longer lease, and to an emulator.
+    pub fn scale(&self, bound: Duration) -> Duration {
+        let factor = self.lease.div_duration_f64(Plan::default().lease);
+        patient(bound.mul_f64(factor.max(1.0)))
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -355,6 +410,7 @@ impl Plan {
                 self.witness = Some(name.to_owned());
             }
             ("witness", _) => return Err("expected a node other than n1 and n2".into()),
+            ("addresses", "wifi") => self.addresses = Interface::Wifi,
             ("spread", "no") => self.has_spread = false,
             ("lease", length) => self.lease = ms(number(length, 100, 10_000)?),
             ("patience", length) => self.patience = secs(number(length, 1, 3600)?),
@@ -390,13 +446,44 @@ fn round_of_hiccups(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         Isolate(Way::In),
         Isolate(Way::Out),
     ];
-    let step = |number: u64| Step {
+
+    // No node gets more than two, because a holder that keeps failing gives way.
+    let targets = names.iter().take(3).chain(&names[..2]);
+    let step = |(target, number): (&String, u64)| Step {
         at: ms(3000 * number + 10 * rng.below(100)),
         length: Length::Hiccup,
-        target: rng.pick(&targets(names)).clone(),
+        target: target.clone(),
         fault: rng.pick(&faults).clone(),
     };
-    (0..5).map(step).collect()
+    targets.zip(0..).map(step).collect()
+}
+
+/// Returns a round in which a holder is cut off until its successor has finished announcing.
+fn round_of_partition(rng: &mut Rng) -> Vec<Step> {
+    let length = secs(rng.within(9, 13));
+    round_at_holder(rng, length, Fault::Partition)
+}
+
+/// Returns a round with one fault, which lasts for longer than clients may wait.
+fn round_of_one_fault(rng: &mut Rng, addresses: Interface) -> Vec<Step> {
+    let other = Fault::random(rng, |fault| fault.disables() || matches!(fault, Fault::Hangs(_)));
+    let fault = if rng.chance(0.5) { Fault::Hangs(addresses) } else { other };
+    round_at_holder(rng, secs(14), fault)
+}
+
+/// Returns a round in which a holder's hiccups add up to more than clients may wait.
+fn round_of_repeats(rng: &mut Rng) -> Vec<Step> {
+    use Fault::*;
+    static HICCUPS: [Fault; 4] = [Cable, Cable, Silent, Freeze(Whom::Both)];
+
+    let fault = Repeats(rng.pick(&HICCUPS));
+    round_at_holder(rng, secs(32), fault)
+}
+
+fn round_at_holder(rng: &mut Rng, length: Duration, fault: Fault) -> Vec<Step> {
+    let at = ms(10 * rng.below(200));
+    let target = rng.pick(&VIPS).ip.to_string();
+    vec![Step { at, length: Length::For(length), target, fault }]
 }
 
 /// Returns a round in which a service or a backend fails, and nothing else.
@@ -543,6 +630,9 @@ impl fmt::Display for Plan {
         if let Some(name) = &self.witness {
             writeln!(f, "witness {name}")?;
         }
+        if self.addresses == Interface::Wifi {
+            writeln!(f, "addresses wifi")?;
+        }
         if !self.has_spread {
             writeln!(f, "spread no")?;
         }
@@ -582,7 +672,7 @@ impl fmt::Display for Fault {
 fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
     for seed in 0..100 {
         let plan = Plan::from_seed(seed, 4);
-        assert_eq!(plan.rounds[..2], Plan::from_seed(seed, 2).rounds[..2]);
+        assert_eq!(plan.rounds[..4], Plan::from_seed(seed, 2).rounds[..4]);
         assert_ne!(plan, Plan::from_seed(seed + 1, 4));
         assert_eq!(plan.to_string().parse(), Ok(plan));
     }
@@ -590,7 +680,7 @@ fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
 
 #[test]
 fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
-    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_nodes(2, seed, 10)]);
+    let plans = (1..50).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_nodes(2, seed, 10)]);
     let rounds: Vec<_> = plans.flat_map(|plan| plan.rounds).collect();
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");
@@ -602,7 +692,7 @@ fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
 #[test]
 fn shrinking_leaves_only_the_steps_that_the_failure_needs() {
     let plan = Plan::from_seed(1, 5);
-    let needed = [plan.rounds[1][2].clone(), plan.rounds[3][0].clone()];
+    let needed = [plan.rounds[3][2].clone(), plan.rounds[5][0].clone()];
     let has = |plan: &Plan, step| plan.rounds.iter().any(|round| round.contains(step));
     let shrunk = plan.shrink(|plan| needed.iter().all(|step| has(plan, step)));
     assert_eq!(shrunk.rounds, needed.map(|step| vec![step]));

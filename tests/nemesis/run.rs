@@ -4,6 +4,7 @@ use crate::nemesis::judge::Finding;
 use crate::nemesis::life::Life;
 use crate::nemesis::plan::Plan;
 use crate::nemesis::scenario::Scenario;
+use crate::nemesis::world::EXCUSES;
 use lab::namespaces::is_root_of_machine;
 use lab::process::{find_program, this_program};
 use lab::{LAB_DIR, Users, isolated_program, ms, sh};
@@ -21,7 +22,7 @@ usage: scripts/test nemesis [OPTION…]
   --seed N      the seed of the first plan. Default: a new one
   --life        play whole lives, from one node to five and back, instead of rounds
   --nodes N     2 to 9; two have a router that fails too. Default: 3 or 5, by the seed
-  --rounds N    rounds of faults in each plan. Default: 3
+  --rounds N    rounds of overlapping faults in each plan. Default: 3
   --hours H     go on with the next seeds for so long, or until a check fails
   --count N     play so many plans, even if some fail. Default: one for each job
   --jobs N      play so many plans side by side. Default: 1
@@ -61,6 +62,12 @@ impl Outcome {
     /// Returns false if a check has failed before the first fault.
     pub fn has_begun(&self) -> bool {
         self.read("timeline").contains("round 1")
+    }
+
+    /// Returns the line of the timeline that tells how much the checks have excused.
+    fn excuses(&self) -> Option<String> {
+        let timeline = self.read("timeline");
+        timeline.lines().find(|line| line.starts_with(EXCUSES)).map(str::to_owned)
     }
 
     /// Returns all that is needed to understand and repeat the run.
@@ -250,6 +257,10 @@ impl Series {
             println!("{name}: {}", plan.describe_size());
 
             let outcome = run(&name, &plan);
+            if let Some(excuses) = outcome.excuses() {
+                println!("{name}: {excuses}");
+            }
+
             let Some(gravest) = outcome.findings.first() else {
                 println!("{name}: all checks passed; see {}/timeline", outcome.directory.display());
                 continue;

@@ -15,6 +15,12 @@ pub struct Vip {
     pub keys: &'static str,
 }
 
+impl Vip {
+    pub fn is_spread(&self) -> bool {
+        self.keys.starts_with("spread")
+    }
+}
+
 pub const VIPS: [Vip; 6] = [
     Vip { prefer: Some("n1"), ..plain(v4(100), 80, "healthCheck: {tcp: 80}") },
     Vip { prefer: Some("n2"), is_in_group: true, ..plain(v4(101), 80, "") },
@@ -27,7 +33,7 @@ pub const VIPS: [Vip; 6] = [
 /// The VIPs that `reload` adds and removes.
 pub const EXTRA: [IpAddr; 2] = [v4(110), v6(0x110)];
 
-/// The default routers of all machines. They only exist for a pair.
+/// The default routers of all machines.
 pub const ROUTERS: [IpAddr; 2] = [v4(254), v6(0x254)];
 
 /// The ports of the service on each node.
@@ -88,7 +94,7 @@ fn vip_entry(vip: &Vip, plan: &Plan) -> String {
         keys.push("group: pair".to_owned());
     }
 
-    let are_keys_allowed = plan.has_spread || !vip.keys.starts_with("spread");
+    let are_keys_allowed = plan.has_spread || !vip.is_spread();
     if !vip.keys.is_empty() && are_keys_allowed {
         keys.push(vip.keys.to_owned());
     }

@@ -1,12 +1,14 @@
 //! A running cluster with its clients and observers. It plays the rounds of a plan, and gives the
 //! judge what was seen.
 
+use crate::nemesis::bounds::{Experience, Look, Phase, Record, USUAL_BOUND};
+use crate::nemesis::clients::{self, Client, call_interval};
 use crate::nemesis::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::nemesis::machine::Machine;
-use crate::nemesis::plan::{Plan, Step};
+use crate::nemesis::plan::{Interface, Length, Plan, Step};
 use crate::nemesis::setup::{self, GAINS, ROUTERS, SECRET, VIPS, v4, v6};
 use crate::nemesis::{faults, history};
-use kube_vip_status::NodeStatus;
+use kube_vip_status::{Health, NodeStatus};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -24,13 +26,17 @@ const QUESTIONS: Duration = ms(20);
 /// Several clients, so that `spread` sends them to several nodes.
 const CLIENTS: std::ops::Range<u8> = 201..207;
 
+/// Begins the line of the timeline that tells how much the checks have excused.
+pub const EXCUSES: &str = "excused:";
+
 pub struct World {
     pub plan: Plan,
     pub nft: PathBuf,
     /// The machine of the load balancer's backend.
     pub server: Host,
-    /// Only for a pair.
-    pub router: Option<Host>,
+    pub router: Host,
+    pub clients: Vec<Client>,
+    /// The machine of the observers, which also calls the VIPs while the world waits for them.
     client: Host,
     lab: Mutex<Lab>,
     backend: Backend,
@@ -50,6 +56,9 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
+    pub record: Record,
+    /// This round has several faults at a time, so their own bounds don't apply.
+    pub do_faults_overlap: bool,
     pub pauses: Vec<history::Pause>,
     pub history: history::Completeness,
     /// When and where all tables of nftables were deleted.
@@ -62,6 +71,7 @@ pub struct State {
     pub unapplied: BTreeSet<String>,
     /// A disk was lost in this round, perhaps while all others with the last entry were away.
     is_log_at_risk: bool,
+    is_over: bool,
     findings: Vec<Finding>,
 }
 
@@ -70,12 +80,26 @@ pub fn play(plan: &Plan, nft: PathBuf) -> Vec<Finding> {
     let world = World::new(plan, nft);
     world.start_cluster();
     world.judge_since(Duration::ZERO);
-    for (steps, number) in plan.rounds.iter().zip(1..) {
-        if !world.has_failed() {
-            world.say(&format!("round {number}"));
-            world.play_round(steps);
+
+    let begin = world.now();
+    std::thread::scope(|scope| {
+        for client in &world.clients {
+            scope.spawn(|| world.keep_calling(client));
         }
-    }
+        for id in plan.names() {
+            scope.spawn(|| world.keep_looking_at_status(id));
+        }
+
+        for (steps, number) in plan.rounds.iter().zip(1..) {
+            if !world.has_failed() {
+                world.say(&format!("round {number}"));
+                world.play_round(steps);
+            }
+        }
+        world.state().is_over = true;
+    });
+
+    world.judge_excuses(begin);
     std::mem::take(&mut world.state().findings)
 }
 
@@ -97,10 +121,9 @@ impl World {
             add_addresses(&client, [v4(n), v6(n.into())]);
         }
 
-        let router = (plan.nodes == 2).then(|| lab.host("router"));
-        if let Some(router) = &router {
-            add_addresses(router, ROUTERS);
-        }
+        let router = lab.host("router");
+        add_addresses(&router, ROUTERS);
+        let clients = clients::connect(&lab, &router, plan);
 
         let start = Instant::now();
         let watch = |ip| (ip, ArpWatch::start_every(&client, ip, QUESTIONS));
@@ -113,6 +136,7 @@ impl World {
             state: Mutex::new(state),
             server,
             router,
+            clients,
             client,
             start,
         }
@@ -123,8 +147,12 @@ impl World {
         assert!(keygen.status.success(), "{keygen:?}");
         lab::sh(&format!("touch {GAINS}; chmod 666 {GAINS}")); // hooks have no privileges
         let members = self.members();
+        let address_of = |machine: &Machine| match self.plan.addresses {
+            Interface::Cable => machine.host.ip4(),
+            Interface::Wifi => machine.host.wifi_ip4(),
+        };
         let peers: Vec<_> =
-            members.iter().map(|machine| (machine.id.clone(), machine.host.ip4())).collect();
+            members.iter().map(|machine| (machine.id.clone(), address_of(machine))).collect();
         let text = setup::first_file(&self.plan, &peers, self.backend.address());
         for machine in &members {
             machine.write_file(&text).expect("the disk is empty");
@@ -140,10 +168,58 @@ impl World {
         self.state().troubles.clear();
         self.state().history = history::Completeness::Complete;
         self.state().is_log_at_risk = steps.iter().any(|step| step.fault.loses_disk());
+
+        let are_hiccups = steps.iter().all(|step| step.length == Length::Hiccup);
+        let do_faults_overlap = steps.len() > 1 && !are_hiccups;
+        self.state().do_faults_overlap = do_faults_overlap;
+        if do_faults_overlap {
+            self.begin_phase("during several faults", None);
+        } else {
+            self.begin_phase("before the fault", Some(USUAL_BOUND));
+        }
+
         faults::play(self, steps);
         self.expect_service_with_different_files();
+
+        let is_excused = self.state().record.phases.last().is_some_and(|last| last.bound.is_none());
+        if is_excused {
+            self.begin_phase("after the VIPs had returned", Some(USUAL_BOUND));
+        }
         self.heal(self.plan.patience);
+
         self.judge_since(begin);
+        self.judge_waits_since(begin);
+    }
+
+    /// From now until the next phase, each client may wait for `bound` in all. `None` excuses any wait.
+    pub fn begin_phase(&self, name: &str, bound: Option<Duration>) {
+        let bound = bound.map(|bound| self.plan.scale(bound));
+        self.state().record.phases.push(Phase { from: self.now(), name: name.to_owned(), bound });
+    }
+
+    fn keep_calling(&self, client: &Client) {
+        client.host.join_namespace();
+        self.repeat_until_over(call_interval(), || client.call(self.now()));
+    }
+
+    /// To spare the processor, the node is only asked while a client waits.
+    fn keep_looking_at_status(&self, id: String) {
+        self.repeat_until_over(ms(500), || {
+            let machine = self.state().members[&id].clone();
+            let is_falsely_healthy = self.clients.iter().any(Client::is_waiting)
+                && machine.query_status().is_some_and(|status| status.health == Health::Healthy);
+
+            let look = Look { at: self.now(), is_falsely_healthy };
+            self.state().record.looks.entry(id.clone()).or_default().push(look);
+        });
+    }
+
+    fn repeat_until_over(&self, interval: Duration, act: impl Fn()) {
+        while !self.state().is_over {
+            let began = Instant::now();
+            act();
+            std::thread::sleep(interval.saturating_sub(began.elapsed()));
+        }
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -276,6 +352,8 @@ impl World {
 
     /// Waits until all clients get an answer, although the lasting faults go on.
     pub fn expect_answers_without(&self, absent: &str) {
+        self.begin_phase(&format!("after the loss of {absent}"), Some(USUAL_BOUND));
+
         let finding = |text| Check::Promise.fails(format!("without {absent}, {text}"));
         if self.wait(self.plan.patience, || Vec::from_iter(self.unserved_client().map(finding))) {
             self.say(&format!("`status` was right: all addresses serve without {absent}"));
@@ -387,6 +465,9 @@ impl World {
         if complaints.is_empty() {
             complaints.extend(self.unserved_client());
         }
+        if let Some(client) = self.clients.iter().find(|client| client.is_waiting()) {
+            complaints.push(format!("{} gets no answer", client.name()));
+        }
         if !complaints.is_empty() {
             return complaints.into_iter().map(|text| Check::Heals.fails(text)).collect();
         }
@@ -462,6 +543,49 @@ impl World {
             let log = std::fs::read(format!("{LAB_DIR}/{}.log", machine.host.name()));
             let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
             self.report(judge::panic_in(&machine.id, &log));
+        }
+    }
+
+    fn experiences(&self) -> Vec<Experience> {
+        let experience = |client: &Client| Experience {
+            client: client.name(),
+            place: client.place,
+            calls: client.calls().clone(),
+        };
+        self.clients.iter().map(experience).collect()
+    }
+
+    /// Judges how long clients have waited, and what `status` said meanwhile.
+    fn judge_waits_since(&self, begin: Duration) {
+        let experiences = self.experiences();
+        let waits = self.state().record.waits_since(begin, &experiences);
+        for wait in waits {
+            self.say(&format!("  {}", wait.text));
+            if wait.is_too_long {
+                self.report([Check::Served.fails(wait.text)]);
+            }
+        }
+
+        let bound = self.plan.scale(USUAL_BOUND);
+        let overlooked = |experience| self.state().record.overlooked_outage(experience, bound);
+        self.report(experiences.iter().find_map(overlooked));
+    }
+
+    /// Reports how much the checks have excused since the first round began.
+    fn judge_excuses(&self, begin: Duration) {
+        let experiences = self.experiences();
+        let excused_wait = |experience| self.state().record.excused_wait(experience);
+        let excused = experiences.iter().map(excused_wait).max().unwrap_or_default();
+        let unbounded = self.state().record.time_without_bound(self.now());
+        let whole = self.now() - begin;
+
+        let text = format!("a client waited for {excused:.0?} of {whole:.0?}");
+        println!("{EXCUSES} {text}; no bound applied for {unbounded:.0?}");
+
+        // A plan that was shrunk to one round is hardly longer than its faults.
+        let is_whole_run = self.plan.rounds.len() > 1 && !self.has_failed();
+        if is_whole_run && excused > whole / 2 {
+            self.report([Check::Excused.fails(text)]);
         }
     }
 

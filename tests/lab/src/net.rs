@@ -102,6 +102,11 @@ impl Host {
         format!("p{}", self.inner.number)
     }
 
+    /// Returns the IPv4 address of its wlan0.
+    pub fn wifi_ip4(&self) -> Ipv4Addr {
+        Ipv4Addr::new(10, 99, 0, self.inner.number + 170)
+    }
+
     /// Returns the MAC address of its wlan0.
     pub fn wifi_mac(&self) -> [u8; 6] {
         [2, 0x99, 0, 0, 1, self.inner.number]
@@ -163,7 +168,7 @@ impl Host {
             mac_text(self.wifi_mac())
         ));
 
-        let number = self.inner.number + 170;
+        let [.., number] = self.wifi_ip4().octets();
         self.enter(|| {
             run_ip(&format!(
                 "addr add 10.99.0.{number}/24 dev wlan0 metric 600
