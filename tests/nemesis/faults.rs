@@ -120,7 +120,12 @@ fn record_trouble(world: &World, Step { length, fault, .. }: &Step, id: &str, fr
         world.state().pauses.push(from..world.now());
     }
 
+    // On a busy machine, the command that ends a hiccup may come late. Then it was a real fault.
+    let has_overrun = world.now() - from > world.plan.lease * 3 / 5;
+    let is_ended_by_command = matches!(fault, Fault::Silent | Fault::Cable | Fault::Isolate(_));
+
     let scope = match length {
+        Length::Hiccup if has_overrun && is_ended_by_command => scope(world, fault, id),
         Length::Hiccup if matches!(fault, Fault::Silent | Fault::Cable) => Some(Scope::Frames),
         Length::Hiccup => None,
         _ => scope(world, fault, id),

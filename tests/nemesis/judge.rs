@@ -43,7 +43,7 @@ pub enum Check {
     Served,
     /// `status` is never healthy for 10 s while such a client gets no answer.
     Noticed,
-    /// No client has spent most of the run in waits that were excused.
+    /// The clients haven't spent most of the run in waits that were excused.
     Excused,
 }
 

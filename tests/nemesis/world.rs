@@ -575,12 +575,17 @@ impl World {
     fn judge_excuses(&self, begin: Duration) {
         let experiences = self.experiences();
         let excused_wait = |experience| self.state().record.excused_wait(experience);
-        let excused = experiences.iter().map(excused_wait).max().unwrap_or_default();
+        let sum: Duration = experiences.iter().map(excused_wait).sum();
+        let excused = sum / experiences.len() as u32;
         let unbounded = self.state().record.time_without_bound(self.now());
         let whole = self.now() - begin;
 
-        let text = format!("a client waited for {excused:.0?} of {whole:.0?}");
-        println!("{EXCUSES} {text}; no bound applied for {unbounded:.0?}");
+        let text = format!(
+            "the average client waited for {} s of {} s",
+            excused.as_secs(),
+            whole.as_secs()
+        );
+        println!("{EXCUSES} {text}; no bound applied for {} s", unbounded.as_secs());
 
         // A plan that was shrunk to one round is hardly longer than its faults.
         let is_whole_run = self.plan.rounds.len() > 1 && !self.has_failed();
