@@ -3,12 +3,12 @@
 use super::STEP_TIMEOUT;
 use super::board::Board;
 use super::options::Options;
-use super::transfer::Servers;
+use super::transfer::{Servers, connect_and_wait};
 use super::view::View;
 use kube_vip_status::{Problem, RaftRole};
 use lab::net::VIP4;
 use lab::{Host, Lab, process, secs, wait_for, wait_until};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
 /// Time between two pings and two ARP requests. Each one interrupts every board, which is expensive for
@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to watch for a second answering board after a move.
 const WATCH_AFTER_MOVE: Duration = secs(1);
+/// The age of a waiting connection at the power cut. The peers should know it after a second.
+const CONNECTION_AGE: Duration = secs(5);
 
 /// All boards, hosts and observers, and the results.
 struct TestRun {
@@ -35,7 +37,7 @@ pub fn run(options: &Options) -> i32 {
     stage.first_holder(options.fence);
     stage.kill_processes();
     stage.partition();
-    stage.power_cut();
+    stage.power_cut(options.fence);
     stage.pause(secs(3));
     stage.pause(secs(15));
     stage.planned_stop();
@@ -163,8 +165,23 @@ impl TestRun {
         self.returned(old, "is back on the network");
     }
 
-    fn power_cut(&mut self) {
+    fn power_cut(&mut self, has_nf_tables: bool) {
+        let mut waiting = connect_and_wait(&self.client).expect("the VIP is served");
+        std::thread::sleep(CONNECTION_AGE);
+
         let (old, at) = self.fault("power cut of", Board::cut_power);
+        if has_nf_tables {
+            match waiting.read(&mut [0]) {
+                Err(e) if e.kind() == ErrorKind::ConnectionReset => {
+                    note(&format!(
+                        "a waiting client was reset after {} ms",
+                        at.elapsed().as_millis()
+                    ));
+                }
+                other => self.faults.push(format!("a waiting client wasn't reset: {other:?}")),
+            }
+        }
+
         self.moved("power cut", old, at);
         self.boards[old].power_on();
         self.boots[old] += 1;

@@ -52,6 +52,11 @@ impl Servers {
     }
 }
 
+/// Opens a connection on which neither side sends.
+pub fn connect_and_wait(client: &Host) -> Result<TcpStream> {
+    client.enter(|| connect(81))
+}
+
 fn connect(port: u16) -> Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&SocketAddr::from((VIP4, port)), SILENCE)?;
     stream.set_read_timeout(Some(SILENCE))?;
