@@ -9,6 +9,7 @@
 //!                └─▶ table (pure)
 //! ```
 
+mod applications;
 mod contest;
 mod fault;
 mod keepalived;
@@ -54,6 +55,10 @@ fn main() {
 
 /// Runs the requested measurements and returns the exit code.
 fn measure(options: &Options) -> i32 {
+    if options.applications {
+        applications::measure(options.trials);
+        return 0;
+    }
     if options.weather {
         return i32::from(!weather::measure(options.trials));
     }

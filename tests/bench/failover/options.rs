@@ -10,6 +10,8 @@ pub struct Options {
     pub pair: bool,
     /// Only measure disturbances in which no machine fails.
     pub weather: bool,
+    /// Only measure what real clients see.
+    pub applications: bool,
 }
 
 impl Options {
@@ -19,6 +21,7 @@ impl Options {
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match word.as_str() {
+                "--applications" => options.applications = true,
                 "--pair" => options.pair = true,
                 "--weather" => options.weather = true,
                 "--trials" => options.trials = number(&value()?)?,

@@ -79,7 +79,7 @@ fn measure_idle_memory() -> Samples {
     eprintln!("measuring idle memory");
     let mut samples = Samples::new();
     for _ in 0..MEMORY_TRIALS {
-        for program in [Program::KubeVip, Program::HaProxy, Program::Nginx] {
+        for program in [Program::KubeVipAlone, Program::HaProxy, Program::Nginx] {
             let proxy = Proxy::start(program);
             Load::new(Work::Connections { at_once: 1 }, &proxy).run(1);
             proxy.wait_idle();

@@ -19,7 +19,9 @@ pub const TCP_SETTINGS: &str =
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
+    /// A node of a cluster, whose kernel lists the connections for its peers.
     KubeVip,
+    KubeVipAlone,
     HaProxy,
     /// Identical to `HaProxy`. The difference between the two is the error of the method.
     HaProxyControl,
@@ -28,12 +30,19 @@ pub enum Program {
 }
 
 impl Program {
-    pub const ALL: [Self; 5] =
-        [Self::KubeVip, Self::HaProxy, Self::HaProxyControl, Self::HaProxySplice, Self::Nginx];
+    pub const ALL: [Self; 6] = [
+        Self::KubeVip,
+        Self::KubeVipAlone,
+        Self::HaProxy,
+        Self::HaProxyControl,
+        Self::HaProxySplice,
+        Self::Nginx,
+    ];
 
     pub fn title(self) -> &'static str {
         match self {
             Self::KubeVip => "kube-vip",
+            Self::KubeVipAlone => "kube-vip without peers",
             Self::HaProxy => "HAProxy",
             Self::HaProxyControl => "HAProxy again",
             Self::HaProxySplice => "HAProxy with splice",
@@ -41,8 +50,12 @@ impl Program {
         }
     }
 
+    pub fn is_ours(self) -> bool {
+        matches!(self, Self::KubeVip | Self::KubeVipAlone)
+    }
+
     /// Each program forwards with one thread, and logs no connections.
-    fn config(self, name: &str, vip: Ipv4Addr, backend: Ipv4Addr) -> String {
+    fn config(self, name: &str, node: Ipv4Addr, vip: Ipv4Addr, backend: Ipv4Addr) -> String {
         let haproxy = format!(
             "global
                nbthread 1
@@ -57,15 +70,18 @@ impl Program {
                server backend {backend}:{TCP_PORT}\n"
         );
 
+        let kube_vip = format!(
+            "vip: {vip}\n\
+             loadBalancers:\n\
+             - {{listen: 'vip:{TCP_PORT}', backends: [{backend}]}}\n\
+             - {{listen: 'vip:{DNS_PORT}/udp', backends: [{backend}]}}\n"
+        );
+
         match self {
             Self::KubeVip => format!(
-                "nodes: [{name}]\n\
-                 interface: eth0\n\
-                 vip: {vip}\n\
-                 loadBalancers:\n\
-                 - {{listen: 'vip:{TCP_PORT}', backends: [{backend}]}}\n\
-                 - {{listen: 'vip:{DNS_PORT}/udp', backends: [{backend}]}}\n"
+                "nodes: [{name}:{node}, {{id: {name}-peer, address: {backend}, witness: true}}]\n{kube_vip}"
             ),
+            Self::KubeVipAlone => format!("nodes: [{name}]\n{kube_vip}"),
             Self::HaProxy | Self::HaProxyControl => haproxy,
             Self::HaProxySplice => haproxy + "option splice-request\noption splice-response\n",
             // A master process would change the worker's user, which fails in a user namespace.
@@ -86,7 +102,7 @@ impl Program {
 
     fn command(self, config_file: &str) -> Command {
         let (mut command, options) = match self {
-            Self::KubeVip => (lab::node::kube_vip(), "start -c"),
+            Self::KubeVip | Self::KubeVipAlone => (lab::node::kube_vip(), "start -c"),
             Self::Nginx => (Command::new("nginx"), "-e stderr -c"),
             _ => (Command::new("haproxy"), "-db -f"),
         };
@@ -102,6 +118,7 @@ pub struct Proxy {
     /// The address of this process in the proxy's network.
     pub backend: Ipv4Addr,
     process: Process,
+    peer: Option<Process>,
     pids: Vec<Pid>,
 }
 
@@ -113,20 +130,23 @@ impl Proxy {
 
         let name = format!("proxy{network}");
         let host = connect_host(&name, node, backend);
-        if program != Program::KubeVip {
+        if !program.is_ours() {
             host.sh(&format!("ip addr add {vip}/32 dev eth0"));
         }
 
         let file = format!("{LAB_DIR}/{name}.conf");
-        fs::write(&file, program.config(&name, vip, backend)).expect("the directory is writable");
+        fs::write(&file, program.config(&name, node, vip, backend))
+            .expect("the directory is writable");
         let process = host.spawn(&name, &program.command(&file));
+        let peer = (program == Program::KubeVip)
+            .then(|| Process::start(program.command(&file), &format!("{name}-peer")));
         wait_until(&format!("{} listens", program.title()), secs(30), || {
             assert!(process.exited().is_none(), "{} has exited", program.title());
             host.has(vip) && host.sh("ss -lnt").contains(&format!(":{TCP_PORT} "))
         });
 
         let family = [process.pid()].into_iter().chain(children(process.pid()));
-        Self { program, vip, backend, process, pids: family.map(Pid::from_raw).collect() }
+        Self { program, vip, backend, process, peer, pids: family.map(Pid::from_raw).collect() }
     }
 
     /// kube-vip has two processes, the keeper and the daemon. Both count.
@@ -162,6 +182,11 @@ impl Drop for Proxy {
         wait_until("the proxy has exited", secs(30), || {
             !self.pids.iter().any(|pid| alive(pid.as_raw()))
         });
+
+        if let Some(peer) = &self.peer {
+            peer.signal(Signal::SIGTERM);
+            peer.wait_exit(secs(30));
+        }
     }
 }
 

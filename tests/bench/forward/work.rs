@@ -60,7 +60,7 @@ impl Work {
 
     /// HAProxy doesn't forward UDP.
     pub fn is_supported_by(self, program: Program) -> bool {
-        self != Self::DnsQuery || matches!(program, Program::KubeVip | Program::Nginx)
+        self != Self::DnsQuery || program.is_ours() || program == Program::Nginx
     }
 
     /// Returns the program with which the others are compared.
