@@ -539,13 +539,11 @@ impl Core {
 
         // Two voters without a router can't tell which of them loses frames. They take any input as
         // an answer, and so only notice their stalls and their links.
-        let is_answer = matches!(
-            input,
-            Input::Peer(_, PeerEvent::Message(PeerMessage::Ack(_), _))
-                | Input::Tiebreaker(CandidateInput::Echo(_))
-        );
+        let is_answer = matches!(input, Input::Peer(_, PeerEvent::Message(PeerMessage::Ack(_), _)));
         if is_answer || !candidate.has_third_party() {
             self.silences.on_answer(self.timing.fenced, now);
+        } else if matches!(input, Input::Tiebreaker(CandidateInput::Echo(_))) {
+            self.silences.on_router_answer(self.timing.fenced, now);
         }
 
         let silent_since = match input {

@@ -40,17 +40,21 @@ pub(crate) struct Silences {
 }
 
 impl Silences {
-    /// Records an answer that shows that this node runs, and can send and receive. The time since
-    /// an earlier answer was due counts as a silence.
+    /// Records an answer that shows that this node runs, and can send and receive. A late one ends
+    /// a silence.
     pub(crate) fn on_answer(&mut self, timing: Timing, now: Instant) {
         let Some(last_answer) = self.answered_at.replace(now) else { return };
-        let due_at = last_answer + timing.heartbeat;
+        if is_late(last_answer, timing, now) {
+            // It began somewhere between two heartbeats.
+            self.record(last_answer + timing.heartbeat / 2, now);
+        }
+    }
 
-        // One of a pair asks its router when its partner is late by half a heartbeat. If the router
-        // answers, the silence was the partner's.
-        let grace = timing.heartbeat * 3 / 4;
-        if now > due_at + grace {
-            self.record(due_at, now);
+    /// Records an answer of a pair's router. A late one ends no silence: the router answers a split
+    /// pair in turns, and that is one fault, not many.
+    pub(crate) fn on_router_answer(&mut self, timing: Timing, now: Instant) {
+        if self.answered_at.is_some_and(|last_answer| !is_late(last_answer, timing, now)) {
+            self.answered_at = Some(now);
         }
     }
 
@@ -117,7 +121,37 @@ impl PeerContacts {
     }
 }
 
+/// One of a pair asks its router when its partner is late by half a heartbeat. If the router
+/// answers, the silence was the partner's.
+fn is_late(last_answer: Instant, timing: Timing, now: Instant) -> bool {
+    let grace = timing.heartbeat * 3 / 4;
+    now > last_answer + timing.heartbeat + grace
+}
+
 /// Returns the longest silence that never moves a VIP by itself.
 fn longest_hiccup(lease: Duration) -> Duration {
     lease * 2 / 3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_split_pair_counts_one_silence() {
+        let lease = Duration::from_secs(3);
+        let timing =
+            Timing { heartbeat: lease / 5, lease, removal_time: Duration::ZERO, is_fenced: true };
+        let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+
+        let mut silences = Silences::default();
+        silences.on_answer(timing, at(0));
+        for seconds in [4, 8, 12, 16] {
+            silences.on_router_answer(timing, at(seconds));
+        }
+        silences.on_answer(timing, at(20));
+
+        silences.judge(|| true, timing.lease, at(20));
+        assert_eq!(silences.steadiness, Steadiness::Steady);
+    }
 }
