@@ -5,7 +5,7 @@
 //! Like a Raspberry Pi, it has a cable and Wi-Fi in one network, and no SOCK_DESTROY.
 
 use crate::nemesis::plan::{CardFault, Whom};
-use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS};
+use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS, SILENT_PORT};
 use kube_vip_control::socket::query_node_status;
 use kube_vip_status::NodeStatus;
 use kube_vip_status::table::unwrap_lines;
@@ -296,6 +296,7 @@ impl Machine {
             let everywhere = Ipv6Addr::UNSPECIFIED.into();
             let start = |port| Backend::start_on(&self.host, everywhere, port, Kind::Name);
             state.services = SERVICE_PORTS.map(start).into();
+            state.services.push(Backend::start_on(&self.host, everywhere, SILENT_PORT, Kind::Echo));
         }
     }
 }

@@ -17,6 +17,7 @@ mod faults;
 mod history;
 mod judge;
 mod life;
+mod listeners;
 mod machine;
 mod plan;
 #[allow(dead_code)]
@@ -100,6 +101,12 @@ fn timed_a_holder_with_a_bad_cable_gives_way() {
 #[needs(Namespaces, NfTables)]
 fn timed_clients_are_served_while_the_wifi_hangs_beside_a_cable() {
     assert_passes("wifi-hangs-beside-a-cable");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_clients_that_only_listen_learn_of_a_power_cut() {
+    assert_passes("power-cut");
 }
 
 /// Plays a plan that does harm behind the judge's back. Each check must fail with these words.

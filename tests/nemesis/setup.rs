@@ -38,6 +38,8 @@ pub const ROUTERS: [IpAddr; 2] = [v4(254), v6(0x254)];
 
 /// The ports of the service on each node.
 pub const SERVICE_PORTS: [u16; 2] = [80, 81];
+/// Here, the service sends nothing by itself.
+pub const SILENT_PORT: u16 = 82;
 
 /// Each new holder appends `ADDRESS NODE` to this file.
 pub const GAINS: &str = "/run/lab/gains.log";

@@ -7,7 +7,7 @@ use crate::nemesis::judge::{self, Check, Finding, Holders, Period, Scope, Troubl
 use crate::nemesis::machine::Machine;
 use crate::nemesis::plan::{Interface, Length, Plan, Step};
 use crate::nemesis::setup::{self, GAINS, ROUTERS, SECRET, VIPS, v4, v6};
-use crate::nemesis::{faults, history};
+use crate::nemesis::{faults, history, listeners};
 use kube_vip_status::{Health, NodeStatus};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
@@ -178,7 +178,12 @@ impl World {
             self.begin_phase("before the fault", Some(USUAL_BOUND));
         }
 
-        faults::play(self, steps);
+        let is_single_fault = matches!(steps, [step] if step.fault.bound().is_some());
+        if is_single_fault {
+            self.report(listeners::listen_during(self, || faults::play(self, steps)));
+        } else {
+            faults::play(self, steps);
+        }
         self.expect_service_with_different_files();
 
         let is_excused = self.state().record.phases.last().is_some_and(|last| last.bound.is_none());
