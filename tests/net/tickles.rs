@@ -4,7 +4,8 @@ use kube_vip_keeper::frames::build_packet;
 use kube_vip_sys::packet::PacketSender;
 use lab::net::{VIP4, VIP6};
 use lab::sessions::{NameService, Session, add_crowd, letter};
-use lab::{Cluster, Host, Lab, Node, NodeConfig, Prober, ms, patient, secs, wait_for, wait_until};
+use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, Prober};
+use lab::{ms, patient, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -15,6 +16,7 @@ const SERVICE_PORT: u16 = 81;
 const CONTAINER_PORT: u16 = 82;
 const REDIRECTED_PORT: u16 = 83;
 const BALANCED_PORT: u16 = 80;
+const CHECKED_PORT: u16 = 84;
 
 /// A connection on which nothing has been sent.
 struct Waiting {
@@ -140,6 +142,49 @@ fn all_kinds_of_waiting_clients_are_reset_after_a_power_cut() {
     for connection in &connections {
         connection.wait_reset();
     }
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn idle_clients_stay_on_the_list_when_a_firewall_deletes_all_rules() {
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let service = listen(&holder.host, SERVICE_PORT);
+    let open = |vip: IpAddr| Waiting::open(&service, &cluster.client, (vip, SERVICE_PORT));
+    let _before = [open(VIP4.into()), open(VIP6.into())];
+    wait_known(&cluster, holder, 2);
+
+    holder.host.sh("nft flush ruleset");
+    wait_until("the tables are back", PATIENCE, || {
+        holder.host.sh("nft list tables").matches("_clients").count() == 2
+    });
+    let _after = open(VIP4.into());
+    wait_known(&cluster, holder, 3);
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_holder_that_reboots_and_gets_the_vip_back_resets_its_clients() {
+    let cluster = start_cluster(
+        &Lab::new(),
+        3,
+        &format!("healthCheck: {{tcp: {CHECKED_PORT}, localhost: true, strict: true}}"),
+    );
+    let holder = &cluster.nodes[0];
+    let serve =
+        || Backend::start_on(&holder.host, Ipv6Addr::UNSPECIFIED.into(), CHECKED_PORT, Kind::Name);
+    let _checked = serve();
+    wait_until("only this node can hold the VIP", PATIENCE, || holder.has_vip());
+    let service = listen(&holder.host, SERVICE_PORT);
+    let connection = Waiting::open(&service, &cluster.client, (VIP4, SERVICE_PORT));
+    wait_known(&cluster, holder, 1);
+
+    holder.host.power_off();
+    holder.wait_exit(PATIENCE);
+    holder.host.power_on();
+    let _checked = serve();
+    holder.restart();
+    connection.wait_reset();
 }
 
 /// A node that stops waits half a second for its last list.

@@ -130,7 +130,12 @@ impl Clients {
         let _ = runtime::timeout(LAST_LIST_TIMEOUT, listed).await;
     }
 
-    pub(crate) fn on_news(&self, peer: &NodeId, news: ConnectionNews) {
+    pub(crate) fn on_news(&self, peer: &NodeId, mut news: ConnectionNews) {
+        // After a lost connection, a peer also names the clients that this node still serves.
+        if let ConnectionNews::Opened(connections) = &mut news {
+            connections.retain(|connection| !self.own.borrow().contains(connection));
+        }
+
         // A node without a keeper never takes over.
         if self.link.get().is_some() {
             self.of_peers.borrow_mut().record(peer, news);
@@ -149,8 +154,12 @@ impl Clients {
         let now = now();
         let mut newcomers = self.newcomers.borrow_mut();
         for (peer, _) in newcomers.iter().filter(|(_, due_at)| **due_at <= now) {
-            let own = Vec::from_iter(self.own.borrow().iter().copied());
-            for part in own.chunks(CONNECTIONS_PER_MESSAGE) {
+            // The peer may have rebooted, and get its VIP back without knowing its clients.
+            let mut connections = self.of_peers.borrow().orphans_of(peer);
+            connections.retain(|connection| !is_spread(node, connection.vip));
+
+            connections.extend(self.own.borrow().iter());
+            for part in connections.chunks(CONNECTIONS_PER_MESSAGE) {
                 let news = ConnectionNews::Opened(part.into());
                 node.send(peer, PeerMessage::Clients(news), Route::Connection);
             }
@@ -210,6 +219,12 @@ impl PeerClients {
         for hint in self.0.values_mut().filter(|hint| hint.peer == *peer) {
             hint.expires_at.get_or_insert(now + ORPHAN_LIFETIME);
         }
+    }
+
+    fn orphans_of(&self, peer: &NodeId) -> Vec<ClientConnection> {
+        let orphans =
+            self.0.iter().filter(|(_, hint)| hint.peer == *peer && hint.expires_at.is_some());
+        orphans.map(|(connection, _)| *connection).take(MAX_CONNECTIONS).collect()
     }
 
     /// Forgets expired connections, and returns those whose port this node has taken over from their

@@ -6,10 +6,11 @@
 
 use super::CLIENTS_SUFFIX;
 use crate::kernel::nft::syntax::*;
-use crate::kernel::nft::{Chain, Set, Table, TableId};
+use crate::kernel::nft::{Chain, Set, Table, TableId, Transaction};
 use crate::kernel::{octets, parse_octets};
 use kube_vip_common::connections::{ClientConnection, MAX_CONNECTIONS};
 use libc::{NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -48,59 +49,63 @@ fn table(name: &str, ip: &Ip, vips: &[IpAddr]) -> Option<Table> {
         ..Set::new(name, key_type, [])
     };
 
-    // Most packets pass after one rule.
-    let mut arriving = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, ARRIVING_PRIORITY);
-    arriving.rule(&[
-        META_L4PROTO.is(TCP),
-        TCP_FLAGS.is_not(PSH | ACK),
-        in_set(&[ip.daddr], "vips"),
-        goto("from_client"),
-    ]);
+    // Each rule begins with its cheapest condition, the flags, because it sees every packet.
     let mut leaving = Chain::hooked("leaving", "filter", NF_INET_POST_ROUTING, LEAVING_PRIORITY);
     leaving.rule(&[
-        META_L4PROTO.is(TCP),
         TCP_FLAGS.is_not(ACK),
         in_set(&[ip.saddr], "vips"),
+        META_L4PROTO.is(TCP),
         goto("to_client"),
     ]);
 
     Some(Table {
         id: TableId { family: ip.family, name: format!("{name}{CLIENTS_SUFFIX}") },
         sets: vec![vips, connections(OPENING), connections(ESTABLISHED)],
-        chains: vec![arriving, from_client(ip), leaving, to_client(ip)],
+        chains: vec![arriving(ip), leaving, to_client(ip)],
     })
 }
 
-fn from_client(ip: &Ip) -> Chain {
+fn arriving(ip: &Ip) -> Chain {
     let key = [ip.daddr, TH_DPORT, ip.saddr, TH_SPORT];
-    let mut chain = Chain::new("from_client");
+    let mut chain = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, ARRIVING_PRIORITY);
     chain.rule(&[
-        META_L4PROTO.is(TCP),
         TCP_FLAGS.is(ACK),
         in_set(&key, OPENING),
+        META_L4PROTO.is(TCP),
         delete(OPENING, &key),
         update(ESTABLISHED, &key, IDLE_TIMEOUT),
     ]);
     // A client that has sent its FIN may still wait for data.
-    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(RST), delete(ESTABLISHED, &key)]);
+    chain.rule(&[TCP_FLAGS.has(RST), META_L4PROTO.is(TCP), delete(ESTABLISHED, &key)]);
     chain
 }
 
 fn to_client(ip: &Ip) -> Chain {
     let key = [ip.saddr, TH_SPORT, ip.daddr, TH_DPORT];
     let mut chain = Chain::new("to_client");
-    chain.rule(&[
-        META_L4PROTO.is(TCP),
-        TCP_FLAGS.is(PSH | ACK),
-        update(ESTABLISHED, &key, IDLE_TIMEOUT),
-        accept(),
-    ]);
-    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(FIN | RST), delete(ESTABLISHED, &key)]);
+    chain.rule(&[TCP_FLAGS.is(PSH | ACK), update(ESTABLISHED, &key, IDLE_TIMEOUT), accept()]);
+    chain.rule(&[TCP_FLAGS.has(FIN | RST), delete(ESTABLISHED, &key), accept()]);
 
     let is_no_tickle = TCP_SEQUENCE.is_not(0u32);
-    let remember = update(OPENING, &key, HANDSHAKE_TIMEOUT);
-    chain.rule(&[META_L4PROTO.is(TCP), TCP_FLAGS.has(SYN), is_no_tickle, remember]);
+    chain.rule(&[TCP_FLAGS.has(SYN), is_no_tickle, update(OPENING, &key, HANDSHAKE_TIMEOUT)]);
     chain
+}
+
+/// Returns a transaction that adds the connections of a table's IP version to its set.
+pub(crate) fn add_connections(
+    id: &TableId,
+    connections: &BTreeSet<ClientConnection>,
+) -> Transaction {
+    let mut keys = Vec::new();
+    for ClientConnection { vip, client } in connections {
+        if Ip::of(vip.ip()).family == id.family {
+            keys.push(concat(&[&vip.ip(), &vip.port(), &client.ip(), &client.port()]));
+        }
+    }
+
+    let mut transaction = Transaction::default();
+    transaction.add_elements(id, ESTABLISHED, &keys, IDLE_TIMEOUT);
+    transaction
 }
 
 /// Reads an element of [`ESTABLISHED`].

@@ -3,9 +3,9 @@
 
 use super::Serving;
 use super::tables::Tables;
-use crate::kernel::nft::Transaction;
+use crate::kernel::nft::{TableId, Transaction};
 use crate::messages::{ClientsReport, send_message};
-use crate::rules::clients::{ESTABLISHED, parse_key};
+use crate::rules::clients::{ESTABLISHED, add_connections, parse_key};
 use kube_vip_common::connections::{
     CONNECTIONS_PER_MESSAGE, ClientConnection, ConnectionNews, MAX_CONNECTIONS,
 };
@@ -56,6 +56,14 @@ impl ClientList {
     pub(super) fn request(&mut self) {
         self.is_requested = true;
         self.next_list = clock::now();
+    }
+
+    /// Puts the connections back into each table that was written anew, as after a firewall's
+    /// `flush ruleset`. An idle one would never be seen again.
+    pub(super) fn restore(&self, intact: &[TableId], tables: &mut Tables) {
+        for id in tables.client_tables().iter().filter(|id| !intact.contains(id)) {
+            let _ = tables.nft.commit(add_connections(id, &self.reported)); // they are only a hint
+        }
     }
 
     /// Reports the changes, if that is due. Returns when it is due next.

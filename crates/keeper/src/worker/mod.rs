@@ -176,7 +176,11 @@ impl Worker {
                 }
             }
 
-            let next_step = self.step().min(self.look_after_clients());
+            // A table that is still to be written would seem to have no connections.
+            let mut next_step = self.step();
+            if next_step > clock::now() {
+                next_step = next_step.min(self.look_after_clients());
+            }
             let _ = self.timer.arm(Some(next_step)); // only fails for an invalid time
         }
     }
@@ -262,7 +266,9 @@ impl Worker {
             }
         }
 
+        let intact = self.tables.client_tables();
         let next_write = self.tables.write_next(&self.wanted, &|id| self.serving.may_need(id));
+        self.client_list.restore(&intact, &mut self.tables);
 
         let Some(daemon) = &self.daemon else { return next_write };
         let Some(orders) = &self.orders else { return next_write };

@@ -29,13 +29,16 @@ struct Round {
 
 /// A SYN-ACK passes NAT and stateful firewalls, which mostly drop a stray ACK. But only an ACK opens
 /// this node's own firewall for the answer, if that drops new packets without SYN. Linux answers at
-/// most two such packets a second.
-const ROUNDS: [Round; 5] = [
+/// most two such packets a second. The late rounds are for clients whose switch has lost power too.
+const ROUNDS: [Round; 8] = [
     Round { delay: Duration::from_millis(10), flags: SYN | ACK },
     Round { delay: Duration::from_millis(600), flags: SYN | ACK },
     Round { delay: Duration::from_secs(1), flags: SYN | ACK },
     Round { delay: Duration::from_secs(1), flags: ACK },
     Round { delay: Duration::from_secs(5), flags: SYN | ACK },
+    Round { delay: Duration::from_secs(10), flags: SYN | ACK },
+    Round { delay: Duration::from_secs(30), flags: SYN | ACK },
+    Round { delay: Duration::from_secs(90), flags: SYN | ACK },
 ];
 
 /// The next packet for a connection. The one that is due first is the smallest.
@@ -57,10 +60,11 @@ pub(super) struct Tickler {
 
 impl Tickler {
     pub(super) fn add(&mut self, connections: Vec<ClientConnection>, now: Instant) {
-        let room = MAX_PENDING - self.pending.len();
-        for connection in connections.into_iter().filter(ClientConnection::is_plausible).take(room)
-        {
+        for connection in connections.into_iter().filter(ClientConnection::is_plausible) {
             self.pending.insert(Tickle { due_at: now + ROUNDS[0].delay, round: 0, connection });
+            if self.pending.len() > MAX_PENDING {
+                self.pending.pop_last();
+            }
         }
     }
 
@@ -144,7 +148,7 @@ mod tests {
 
         let mut tickler = Tickler::default();
         tickler.add(orders, at(0));
-        let sent = (0..10_000).flat_map(|millis| tickler.take_due(&[VIP], at(millis)));
+        let sent = (0..140_000).flat_map(|millis| tickler.take_due(&[VIP], at(millis)));
         assert_eq!(Vec::from_iter(sent.map(|tickle| tickle.connection)), [real; ROUNDS.len()]);
         assert!(tickler.pending.is_empty());
     }

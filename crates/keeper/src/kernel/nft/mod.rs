@@ -13,7 +13,7 @@ use std::io;
 use std::time::Duration;
 use syntax::{DataType, IFNAME, INTEGER, Statement};
 
-/// The list of elements in a message can be 64 KiB long. One element has up to 60 bytes.
+/// The list of elements in a message can be 64 KiB long. One element has up to 64 bytes.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 1000;
 /// The kernel gives each set with this name a number, and deletes it together with its rule.
 const ANONYMOUS_SET: &str = "__set%d";
@@ -211,6 +211,26 @@ impl Transaction {
 
     pub(crate) fn flush_set(&mut self, id: &TableId, set: &str) {
         self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
+    }
+
+    /// Adds elements as a rule would. They may exist already.
+    pub(crate) fn add_elements(
+        &mut self,
+        id: &TableId,
+        set: &str,
+        keys: &[Vec<u8>],
+        timeout: Duration,
+    ) {
+        let expiring = |key: &Vec<u8>| {
+            nested(
+                NFTA_LIST_ELEM,
+                &[data(NFTA_SET_ELEM_KEY, key), milliseconds(NFTA_SET_ELEM_TIMEOUT, timeout)],
+            )
+        };
+        for part in keys.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+            let list = element_list(set, &Vec::from_iter(part.iter().map(expiring)));
+            self.0.push(id.request(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, &[list]));
+        }
     }
 
     /// Deletes elements that rules have added. The transaction fails if one is gone already.
