@@ -487,13 +487,24 @@ fn timed_a_router_that_stays_silent_loses_its_vote_until_it_answers_again() {
 #[test]
 #[needs(Namespaces, NfTables)]
 fn timed_a_holder_in_a_crash_loop_does_not_block_the_takeover() {
+    assert_takeover_in_crash_loop(secs(1));
+}
+
+/// Each process lives long enough to begin a test of the router.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn timed_a_holder_in_a_slow_crash_loop_does_not_block_the_takeover() {
+    assert_takeover_in_crash_loop(lab::ms(1600));
+}
+
+fn assert_takeover_in_crash_loop(life_of_process: std::time::Duration) {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     for _ in 0..4 {
         pair.node(holder).signal_daemon(Signal::SIGKILL);
         pair.node(holder).wait_exit(PATIENCE);
         pair.node(holder).restart();
         pair.node(holder).wait_status();
-        std::thread::sleep(secs(1)); // the life of each process
+        std::thread::sleep(life_of_process);
     }
 
     assert!(pair.node(standby).has_vip());

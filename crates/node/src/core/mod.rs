@@ -574,6 +574,11 @@ impl Core {
         self.version += 1;
     }
 
+    /// Returns true if this node of a pair doesn't vote yet, so that its partner needs the router.
+    pub(crate) fn is_starting_beside_router(&self) -> bool {
+        self.starting_until.is_some() && self.candidate().is_some_and(Candidate::has_router)
+    }
+
     /// Has all offers recalculated when the start of a pair's node begins or ends.
     fn track_start(&mut self, now: Instant) {
         let Some(sessions) = &self.sessions else { return };

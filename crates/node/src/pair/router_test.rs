@@ -469,6 +469,9 @@ impl Pair {
         }
 
         match step {
+            // The partner may be waiting for the lock, and a test's writes would restart that wait.
+            // So this node lets the test count as disturbed.
+            TestStep::Locate { .. } if node.core().is_starting_beside_router() => {}
             TestStep::Locate { host, lock } => {
                 let usual_interface = first_vip_interface(node).unwrap_or_default();
                 let search =
