@@ -171,6 +171,22 @@ fn status_warns_while_heartbeats_bypass_the_named_interface() {
 
 #[test]
 #[needs(Namespaces)]
+fn status_warns_if_only_the_route_of_an_ipv6_vip_prefers_wifi() {
+    let lab = Lab::new();
+    let hosts = [lab.pi("n1"), lab.pi("n2"), lab.pi("n3")];
+    hosts[0].sh("ip route add fd00:99::/64 dev wlan0 metric 1");
+
+    let nodes = hosts.each_ref().map(|host| {
+        let mut config = NodeConfig::member(host, &hosts, false);
+        config.vip = VIP6.into();
+        config.interface.clear();
+        Node::start(host, &config)
+    });
+    nodes[1].wait_status_says("is wlan0, but heartbeats leave by eth0");
+}
+
+#[test]
+#[needs(Namespaces)]
 fn a_standby_without_ipv6_promises_no_failover_of_an_ipv6_vip() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         config.vips = vec![VIP4.to_string(), format!("'{VIP6}'")];

@@ -70,9 +70,15 @@ fn explain_unreachable(vip: &VipConfig, interface: &HostInterface) -> Option<Str
     ))
 }
 
-/// Returns a problem if a VIP names an interface, but heartbeats leave by another one in its network.
+/// Returns true if a VIP may be on another interface than the heartbeats: it names one, or follows
+/// the routes of the other IP version.
+pub fn may_bypass_heartbeats(config: &Config, vip: &VipConfig) -> bool {
+    !vip.interface.is_empty() || vip.address.is_ipv4() != config.local.address.is_ipv4()
+}
+
+/// Returns a problem if a VIP is on one interface, but heartbeats leave by another one in its network.
 pub fn find_unproven_interface(config: &Config) -> Option<Problem> {
-    let mut vips = config.vips.iter().filter(|vip| !vip.interface.is_empty()).peekable();
+    let mut vips = config.vips.iter().filter(|vip| may_bypass_heartbeats(config, vip)).peekable();
     if config.remotes.is_empty() || !config.can_hold() || vips.peek().is_none() {
         return None;
     }
@@ -84,9 +90,18 @@ pub fn find_unproven_interface(config: &Config) -> Option<Problem> {
             return None;
         }
 
-        let name = host::find_interface_name(&vip.interface)?;
+        let to_clients = host::choose_interface(&interfaces, vip.address)?;
+        let to_peers = host::choose_interface(&interfaces, config.local.address.ip());
+        let routed = to_peers
+            .filter(|interface| interface.is_in_network_of(vip.address))
+            .unwrap_or(to_clients);
+
+        let name = if vip.interface.is_empty() {
+            to_clients.name.clone()
+        } else {
+            host::find_interface_name(&vip.interface)?
+        };
         let named = near.clone().find(|interface| interface.name == name)?;
-        let routed = host::choose_interface(&interfaces, vip.address)?;
         let is_unproven =
             named.has_neighbors && find_device(&named.name) != find_device(&routed.name);
         is_unproven.then(|| Problem::UnprovenInterface { named: name, routed: routed.name.clone() })

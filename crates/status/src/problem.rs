@@ -110,11 +110,11 @@ pub enum Problem {
     },
     /// The node's recent silences add up to two leases.
     KeepsFailing,
-    /// The file names an interface, but the kernel reaches its network by another one.
+    /// A VIP has one interface, but heartbeats reach its network by another one.
     UnprovenInterface {
-        /// The interface in the file.
+        /// The interface in the file, or else that of the VIP's route.
         named: String,
-        /// The interface of the kernel's route.
+        /// The interface of the heartbeats.
         routed: String,
     },
 }
@@ -233,7 +233,7 @@ impl Problem {
             Self::Hook { vip, hook, state } => format!("the hook `{hook}` of {vip} {state}"),
             Self::KeepsFailing => "it keeps dropping off the network, or stalling, so it leaves the VIPs to a steady node if there is one. Check its cable or Wi-Fi, its power supply and its load".to_owned(),
             Self::UnprovenInterface { named, routed } => format!(
-                "`interface` is {named}, but heartbeats leave by {routed}, which is in the same network. If {named} hangs, there is no failover. Remove `interface`, or set it to {routed}"
+                "the interface of a VIP is {named}, but heartbeats leave by {routed}, which is in the same network. If {named} hangs, there is no failover. Remove `interface` if the file has it, and let the routes of IPv4 and IPv6 prefer the same interface"
             ),
             Self::NoShare { vip, reason } => format!("it only serves {vip} while it has it: {reason}"),
         }

@@ -9,7 +9,7 @@ use crate::context::sleep_roughly;
 use crate::core::Input;
 use crate::pair;
 use kube_vip_config::Config;
-use kube_vip_preflight::find_unproven_interface;
+use kube_vip_preflight::{find_unproven_interface, may_bypass_heartbeats};
 use kube_vip_status::Obstacle;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
@@ -24,13 +24,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 impl Daemon {
-    /// Reports a problem while heartbeats bypass an interface that the file names. That begins when
+    /// Reports a problem while heartbeats bypass the interface of a VIP. That begins when
     /// a machine on Wi-Fi gets a cable.
     pub(super) async fn watch_named_interfaces(self: Rc<Self>) {
         let mut reported = None;
         loop {
             let config = Config::clone(&self.config());
-            if config.vips.iter().any(|vip| !vip.interface.is_empty()) || reported.is_some() {
+            if config.vips.iter().any(|vip| may_bypass_heartbeats(&config, vip))
+                || reported.is_some()
+            {
                 // Listing the interfaces waits for their drivers.
                 let search = runtime::run_in_thread(move || find_unproven_interface(&config));
                 let found = search.await.unwrap_or_default();
