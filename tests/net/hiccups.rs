@@ -28,6 +28,12 @@ fn stall(node: &Node, time: Duration) {
 fn timed_a_stall_of_a_second_costs_no_packet() {
     let cluster = start_cluster();
     let holder = &cluster.nodes[cluster.wait_settled()];
+
+    // After so many stalls, the holder would give way to a steady node.
+    for standby in cluster.nodes.iter().filter(|node| node.id() != holder.id()) {
+        assert!(standby.run_command(&["cordon"]).success);
+    }
+
     let pings = Prober::start(&cluster.client, VIP4);
     pings.wait_answer(secs(10));
     // Each stall is followed by a heartbeat, so these begin at different times after one.
