@@ -151,9 +151,12 @@ fn idle_clients_stay_on_the_list_when_a_firewall_deletes_all_rules() {
     let holder = wait_holder(&cluster);
     let service = listen(&holder.host, SERVICE_PORT);
     let open = |vip: IpAddr| Waiting::open(&service, &cluster.client, (vip, SERVICE_PORT));
-    let _before = [open(VIP4.into()), open(VIP6.into())];
+    let mut before = [open(VIP4.into()), open(VIP6.into())];
+    before[0].server.write_all(b"hello").expect("it is open");
     wait_known(&cluster, holder, 2);
 
+    // A saved ruleset includes the list, and must still load.
+    holder.host.sh("nft list ruleset | ip netns exec client nft --check --file -");
     holder.host.sh("nft flush ruleset");
     wait_until("the tables are back", PATIENCE, || {
         holder.host.sh("nft list tables").matches("_clients").count() == 2

@@ -11,7 +11,8 @@ const NETLINK_ADDRESS_LEN: u64 = 12;
 /// Makes SOCK_DESTROY fail as it does on Raspberry Pi OS, for this thread and all that it starts. Returns
 /// false where seccomp isn't available, as under an emulator.
 ///
-/// A filter can't read a netlink request, so this one goes by its size.
+/// A filter can't read a netlink request, so this one goes by its size. Any other request of that size
+/// fails too.
 pub fn deny_sock_destroy() -> bool {
     let Ok(architecture) = std::env::consts::ARCH.try_into() else { return false };
 

@@ -15,13 +15,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// The set of the connections. [`parse_key`] reads its elements.
-pub(crate) const ESTABLISHED: &str = "established";
+pub(crate) const ESTABLISHED: &str = "established_connections";
 /// The set of the connections whose SYN this node has answered.
-const OPENING: &str = "opening";
+const OPENING: &str = "opening_connections";
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection is forgotten when this node has sent no data for three weeks. Its client may have
-/// vanished without a FIN or a reset.
+/// vanished without a FIN or a reset. All rules must use the same time: with an element that outlasts
+/// its first timeout, the administrator's saved ruleset couldn't be loaded.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(21 * 24 * 3600);
 /// A deleted element takes room for up to a second.
 const SET_SIZE: i32 = 4 * MAX_CONNECTIONS as i32;
