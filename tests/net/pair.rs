@@ -36,6 +36,10 @@ impl Pair {
         prepare(&router);
         let cluster =
             Cluster::start_with(lab, 2, is_ipv6, |config| config.extra.push(extra.into()));
+        Self::observe(cluster, router)
+    }
+
+    fn observe(cluster: Cluster, router: Host) -> Self {
         // These tests wait for long, and the observer takes much of their processor time.
         let interval = ms(searches::size(40, 10));
         let watch = ArpWatch::start_every(&cluster.client, cluster.vip, interval);
@@ -487,18 +491,15 @@ fn timed_a_router_that_stays_silent_loses_its_vote_until_it_answers_again() {
 #[test]
 #[needs(Namespaces, NfTables)]
 fn timed_a_holder_in_a_crash_loop_does_not_block_the_takeover() {
-    assert_takeover_in_crash_loop(secs(1));
-}
+    let lab = Lab::new();
+    let router = lab.host("router");
+    let cluster = Cluster::start_with(&lab, 2, false, |config| config.lease = "3s".into());
+    let pair = Pair::observe(cluster, router);
+    let holder = pair.wait_vote(|vote| vote.router.is_some());
+    let standby = 1 - holder;
 
-/// Each process lives long enough to begin a test of the router.
-#[test]
-#[needs(Namespaces, NfTables)]
-fn timed_a_holder_in_a_slow_crash_loop_does_not_block_the_takeover() {
-    assert_takeover_in_crash_loop(lab::ms(1600));
-}
-
-fn assert_takeover_in_crash_loop(life_of_process: std::time::Duration) {
-    let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
+    // Each process lives long enough to begin a test of the router, but not to vote.
+    let life_of_process = ms(2500);
     for _ in 0..4 {
         pair.node(holder).signal_daemon(Signal::SIGKILL);
         pair.node(holder).wait_exit(PATIENCE);
