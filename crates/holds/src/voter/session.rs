@@ -16,7 +16,8 @@ pub(super) struct Session {
     pub can_acquire: bool,
     /// When the newest heartbeat was sent, on the candidate's clock.
     pub newest_heartbeat: Instant,
-    /// When the newest heartbeat arrived, or else when the session was opened.
+    /// When a heartbeat last renewed the session, or else when that was opened. A deaf holder goes on
+    /// sending heartbeats long after its VIPs have fallen silent.
     pub heard_at: Instant,
     pub bids: BTreeMap<IpAddr, Bid>,
     /// VIPs to recall for this candidate once its next heartbeat shows that it is alive.
@@ -67,7 +68,9 @@ impl Session {
 
         self.can_acquire = heartbeat.can_acquire;
         self.newest_heartbeat = heartbeat.sent_at;
-        self.heard_at = now;
+        if !lease.is_zero() {
+            self.heard_at = now;
+        }
     }
 
     /// Replaces or withdraws the bid for a VIP. Bids beyond [`MAX_VIPS`] are ignored.
@@ -86,5 +89,29 @@ impl Session {
         let has_sent_heartbeat = self.validity.is_some();
         let can_use_grant = self.can_acquire || bid.is_holding();
         (has_sent_heartbeat && can_use_grant).then_some(bid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_that_renews_nothing_does_not_shorten_the_reported_outage() {
+        let lease = Duration::from_secs(3);
+        let start = Instant::default() + lease;
+        let mut session = Session::new(SessionId(1), NodeId::from(1), start);
+        let heartbeat = Heartbeat {
+            session: session.id,
+            sent_at: start,
+            lease,
+            members_version: None,
+            can_acquire: false,
+            is_standby: true,
+        };
+
+        session.renew(&heartbeat, lease, start);
+        session.renew(&heartbeat, Duration::ZERO, start + lease / 2);
+        assert_eq!(session.heard_at, start);
     }
 }
