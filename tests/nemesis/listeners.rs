@@ -25,7 +25,7 @@ pub fn listen_during(world: &World, fault: impl FnOnce() + Send) -> Option<Findi
     let mut listeners =
         Vec::from_iter(VIPS.iter().filter_map(|vip| Listener::connect(world, vip.ip)));
     let count = listeners.len();
-    sleep(patient(secs(2))); // nothing is promised to a connection in its first second
+    sleep(patient(secs(3))); // nothing is promised to a connection in its first 2 s
 
     scope(|scope| {
         let fault = scope.spawn(fault);

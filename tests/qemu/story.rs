@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to watch for a second answering board after a move.
 const WATCH_AFTER_MOVE: Duration = secs(1);
-/// The age of a waiting connection at the power cut. The peers should know it after a second.
+/// The age of a waiting connection at the power cut. The peers should know it after 2 s.
 const CONNECTION_AGE: Duration = secs(5);
 
 /// All boards, hosts and observers, and the results.

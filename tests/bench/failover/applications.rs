@@ -18,7 +18,7 @@ const PORTS: [u16; 5] = [ECHO_PORT, 22, 80, 1883, 5432];
 /// Time between two pings, and between two looks at the clients.
 const TICK: Duration = ms(20);
 /// How long the clients run before the event.
-const WARM_UP: Duration = secs(2);
+const WARM_UP: Duration = secs(3);
 /// Longer than the keepalive of MQTT and curl.
 const WATCH_TIME: Duration = secs(70);
 const PATIENCE: Duration = secs(60);

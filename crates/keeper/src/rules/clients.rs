@@ -8,7 +8,7 @@ use super::CLIENTS_SUFFIX;
 use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId, Transaction};
 use crate::kernel::{octets, parse_octets};
-use kube_vip_common::connections::{ClientConnection, MAX_CONNECTIONS};
+use kube_vip_common::connections::ClientConnection;
 use libc::{NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,8 +24,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// vanished without a FIN or a reset. All rules must use the same time: with an element that outlasts
 /// its first timeout, the administrator's saved ruleset couldn't be loaded.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(21 * 24 * 3600);
-/// A deleted element takes room for up to a second.
-const SET_SIZE: i32 = 4 * MAX_CONNECTIONS as i32;
 
 /// Both are right after the fence. A reset that the fence drops leaves its connection in the set.
 const ARRIVING_PRIORITY: i32 = -499;
@@ -43,10 +41,11 @@ fn table(name: &str, ip: &Ip, vips: &[IpAddr]) -> Option<Table> {
         return None;
     }
 
+    // The kernel limits these sets to 65,535 elements (nft_dynset.c). With a `size`, it would allocate
+    // all buckets at once, and walk them for every list.
     let key_type = ip.addr_type.and(INET_SERVICE).and(ip.addr_type).and(INET_SERVICE);
     let connections = |name| Set {
         flags: libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL,
-        size: Some(SET_SIZE),
         ..Set::new(name, key_type, [])
     };
 

@@ -19,7 +19,9 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 /// A power cut leaves the clients waiting that have connected since the last list.
-const LIST_INTERVAL: Duration = Duration::from_secs(1);
+const LIST_INTERVAL: Duration = Duration::from_secs(2);
+/// A set with more connections than a list can hold may take long to read.
+const FULL_LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause after the daemon's socket was full, or the kernel's answer was interrupted.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The connections of a VIP stay listed for this long after it has left. The next holder may be
@@ -85,8 +87,12 @@ impl ClientList {
         if clock::now() >= self.next_list {
             let result =
                 self.read(serving, tables).and_then(|list| self.send_changes(daemon, &list));
-            self.next_list =
-                clock::now() + if result.is_ok() { LIST_INTERVAL } else { RETRY_INTERVAL };
+            let pause = match result {
+                Ok(()) if self.reported.len() == MAX_CONNECTIONS => FULL_LIST_INTERVAL,
+                Ok(()) => LIST_INTERVAL,
+                Err(_) => RETRY_INTERVAL,
+            };
+            self.next_list = clock::now() + pause;
         }
         self.next_list
     }

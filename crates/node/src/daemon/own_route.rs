@@ -21,7 +21,7 @@ use std::time::Duration;
 /// How often a node without its partner looks at its routes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node compares the interfaces in its file with its routes.
-const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(8);
+const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(12);
 
 impl Daemon {
     /// Reports a problem while heartbeats bypass the interface of a VIP. That begins when
