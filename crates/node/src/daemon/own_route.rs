@@ -15,13 +15,16 @@ use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use log::{info, warn};
 use smol::future::FutureExt;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How often a node without its partner looks at its routes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a node compares the interfaces in its file with its routes.
-const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(12);
+/// How often a node looks whether its routes to the peers or its file have changed.
+const CHANGE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The interfaces are compared after such a change, or after so many looks without one.
+const CHECKS_PER_COMPARISON: u32 = 12;
 
 impl Daemon {
     /// Reports a problem while heartbeats bypass the interface of a VIP. That begins when
@@ -29,6 +32,7 @@ impl Daemon {
     pub(super) async fn watch_named_interfaces(self: Rc<Self>) {
         let mut reported = None;
         loop {
+            let changed = self.wait_for_new_routes(self.config());
             let config = Config::clone(&self.config());
             if config.vips.iter().any(|vip| may_bypass_heartbeats(&config, vip))
                 || reported.is_some()
@@ -41,7 +45,20 @@ impl Daemon {
                     reported = found;
                 }
             }
-            sleep_roughly(INTERFACE_CHECK_INTERVAL).await;
+            changed.await;
+        }
+    }
+
+    /// Waits until `config` or the present routes to its peers are outdated, but at most a minute.
+    fn wait_for_new_routes(&self, config: Rc<Config>) -> impl Future<Output = ()> {
+        let source = source_of_heartbeats(&config);
+        async move {
+            for _ in 0..CHECKS_PER_COMPARISON {
+                sleep_roughly(CHANGE_CHECK_INTERVAL).await;
+                if !Rc::ptr_eq(&config, &self.config()) || source != source_of_heartbeats(&config) {
+                    return;
+                }
+            }
         }
     }
 
@@ -109,6 +126,11 @@ impl Daemon {
         }
         self.node.handle(Input::Obstacle(Obstacle::NoRoute, is_lost));
     }
+}
+
+/// Returns the address of the interface by which the kernel reaches the first peer.
+fn source_of_heartbeats(config: &Config) -> Option<IpAddr> {
+    host::source_address_for(config.remotes.first()?.address.ip())
 }
 
 /// Returns true if this machine has its node address and a usable route to each peer.
