@@ -13,7 +13,11 @@ tests:
   - {series: 'kube_vip_vip_conflicts_total{vip="10.0.0.100",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi1",instance="pi2"}', values: '1x120'}
   - {series: 'kube_vip_survives_failure{instance="pi1"}', values: '1x60 0x4 1x56'}
+  # A replica.
+  - {series: 'kube_vip_backend_up{balancer="db",backend="10.0.0.7:5432",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_backend_failing{balancer="db",backend="10.0.0.7:5432",instance="pi1"}', values: '0x120'}
   alert_rule_test:
+  - {eval_time: 1h, alertname: KubeVipBackendDown, exp_alerts: []}
   - {eval_time: 1h, alertname: KubeVipNobodyHolds, exp_alerts: []}
   - {eval_time: 1h, alertname: KubeVipMovesOften, exp_alerts: []}
   - {eval_time: 1h, alertname: KubeVipNodeMissing, exp_alerts: []}
@@ -34,8 +38,10 @@ tests:
   - {series: 'kube_vip_peer_up{peer="pi2",instance="pi3"}', values: '1x120'}
   - {series: 'kube_vip_survives_failure{instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_survives_failure{instance="pi2"}', values: '1x120'}
-  - {series: 'kube_vip_backend_up{balancer="web",backend="10.0.0.7:80",instance="pi1"}', values: '0x120'}
-  - {series: 'kube_vip_backend_up{balancer="web",backend="10.0.0.8:80",instance="pi1"}', values: '1x120'}
+  # Without health checks, only the holder knows that a backend is down.
+  - {series: 'kube_vip_backend_failing{balancer="web",backend="10.0.0.7:80",instance="pi1"}', values: '1x120'}
+  - {series: 'kube_vip_backend_failing{balancer="web",backend="10.0.0.7:80",instance="pi2"}', values: '0x120'}
+  - {series: 'kube_vip_backend_failing{balancer="web",backend="10.0.0.8:80",instance="pi1"}', values: '0x120'}
   promql_expr_test:
   - expr: sum by (alertname) (ALERTS{alertstate="firing"})
     eval_time: 1h

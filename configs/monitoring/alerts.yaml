@@ -10,7 +10,7 @@ groups:
       summary: "No node of kube-vip reports any more"
       description: "All nodes are down, or Prometheus can't reach them. Try `systemctl status kube-vip` on one."
   - alert: KubeVipBackendDown
-    expr: max by (balancer, backend) (kube_vip_backend_up) == 0
+    expr: max by (balancer, backend) (kube_vip_backend_failing) == 1
     for: 5m
     labels: {severity: warning}
     annotations:

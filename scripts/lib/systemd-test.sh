@@ -540,6 +540,7 @@ service_moved() {
     service_leaves "$holder" 'the server was killed'
     on "$holder" systemctl reset-failed
     settled 'the repair of the server'
+    wait_for 'status ends with exit code 0' 60 eval 'on pi1 kube-vip status >/dev/null'
 
     each on sed -i '/^hooks:/,$d' "$config"
     each install_again

@@ -191,7 +191,7 @@ fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
     let node = single(&host, |c| web(c, &yaml(&databases), &check));
     let [old, new] = databases.each_ref().map(Backend::address);
     managers[1].set_health(503);
-    wait_state(&node, new, BackendState::Down);
+    wait_state(&node, new, BackendState::Passive);
     let connect = || {
         let vip = SocketAddr::from((VIP4, 80));
         let mut stream = client.enter(|| TcpStream::connect(vip)).expect("the VIP serves");

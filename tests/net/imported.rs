@@ -42,6 +42,12 @@ fn start(lab: &Lab, machines: &[Host], files: &[&str]) -> Cluster {
     Cluster { nodes, client: lab.host("client"), vip: VIP4.into() }
 }
 
+fn wait_healthy(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        node.wait_healthy();
+    }
+}
+
 /// Gives the test an /etc of its own with a script of keepalived, and with the user of the unit.
 fn install_script(name: &str) {
     sh(&format!(
@@ -83,6 +89,7 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
     let has_router =
         |node: &Node| node.run_command(&["status"]).stdout.contains("is the tiebreaker");
     wait_until("the router votes", MOVE, || cluster.nodes.iter().all(has_router));
+    wait_healthy(&cluster);
     machines[1].unplug();
     wait_answer_of(&machines[0]);
 }
@@ -106,6 +113,7 @@ fn kubeadm_clusters_are_reachable_without_keepalived_and_haproxy() {
         });
     };
     wait_answer("through the address");
+    wait_healthy(&cluster);
     let holder = cluster.wait_holder();
     kubernetes.servers[holder].signal(Signal::SIGKILL);
     wait_answer("without the holder's API server");
@@ -135,6 +143,7 @@ fn both_addresses_of_a_router_move_if_one_cable_is_cut() {
         router.has(VIP4) && !router.sh("ip -o address show dev eth1 to 10.98.0.100").is_empty()
     };
     wait_until("the first router has both", MOVE, || has_both(&machines[0]));
+    wait_healthy(&cluster);
 
     let server = Backend::start_on(&internet, [10, 98, 0, 50].into(), 80, Kind::Echo);
     let connect = || TcpStream::connect_timeout(&server.address(), secs(5));
@@ -200,6 +209,7 @@ fn frontends_of_haproxy_survive_the_loss_of_a_server_and_of_the_holder() {
         }
     };
     wait_answers_of(&["web1", "web2"]);
+    wait_healthy(&cluster);
     drop(first);
     wait_answers_of(&["web2"]);
     let holder = cluster.wait_holder();
@@ -247,6 +257,7 @@ fn clients_of_postgresql_lose_no_write_when_patroni_chooses_a_new_primary() {
     wait_until("there is a replica", secs(90), || {
         query(5001, "select count(*) from orders").is_some()
     });
+    wait_healthy(&cluster);
 
     // One connection for many orders. The log has what the server has confirmed.
     let orders = format!(

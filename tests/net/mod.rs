@@ -34,6 +34,7 @@ mod peers; // strangers and damaged frames on the peers' port
 mod pi;
 mod privileges; // what the daemon's user can make root do
 mod quiet; // what the log says while nothing changes
+mod recipes; // the recipes and example files are healthy
 mod redirect; // local services of the holder
 mod reload; // configuration changes while a node runs
 mod reporting; // any node reports where a VIP is, and why

@@ -132,6 +132,9 @@ fn start_bird(host: &Host, config: &str) -> Process {
     let command = with_own_bird(host, Command::new("bird").args(["-d", "-c", &file]));
     let bird = host.spawn(&format!("bird-{}", host.name()), &command);
     bird.wait_for_log("Started", STEP_TIMEOUT);
+    // After a restart, that line may be from the first run.
+    let socket = Path::new(&directory).join("bird.ctl");
+    wait_until("BIRD has its socket", STEP_TIMEOUT, || socket.exists());
 
     // Replaces the group `bird`, which a user namespace doesn't have.
     sh(&format!("chmod a+rw {directory}/bird.ctl"));
@@ -210,4 +213,11 @@ fn the_recipe_for_bird_works_as_printed() {
     hand_over_to("pi1");
     sh("ip link set to-pi1 nomaster");
     expect_answer("a power cut", &["pi2"]);
+
+    sh("ip link set to-pi1 master switch0");
+    let _bird = start_bird(
+        &pi3.host,
+        &recipe.bird_on_pi1.replace("neighbor 192.168.0.1", "neighbor 192.168.2.1"),
+    );
+    wait_until_healthy();
 }

@@ -22,10 +22,6 @@ pub fn insert_cards() {
         done");
 }
 
-fn wait_healthy(node: &Node) {
-    wait_until("`status` is healthy", secs(30), || node.status_text().0 == 0);
-}
-
 /// Writes a shell script, and returns its path.
 fn write_script(name: &str, lines: &str) -> PathBuf {
     let path = Path::new(LAB_DIR).join(name);
@@ -78,22 +74,22 @@ fn a_calm_cluster_reports_a_bad_card_until_it_works_again() {
         worn.wait_for_log(words, secs(10));
     };
 
-    wait_healthy(other);
+    other.wait_healthy();
     set_read_only(&card, true);
     expect_problem("its disk is read-only");
     set_read_only(&card, false);
 
-    wait_healthy(other);
+    other.wait_healthy();
     sh(&format!("! cat /dev/zero > {}/filler", card.display()));
     expect_problem("its disk is full");
     sh(&format!("rm {}/filler", card.display()));
 
-    wait_healthy(other);
+    other.wait_healthy();
     let stall = StalledFiles::new(&card);
     expect_problem("its disk hangs");
     drop(stall);
 
-    wait_healthy(other);
+    other.wait_healthy();
     assert_eq!(worn.wait_status().vips[0].gains, 1);
     assert!(worn.has_vip());
 }
@@ -121,7 +117,7 @@ fn a_file_that_could_not_be_written_follows_when_the_card_works_and_no_other_one
 
     set_read_only(&card, false);
     wait_until("the history was written", secs(20), || describe("history") != history);
-    wait_healthy(worn);
+    worn.wait_healthy();
     assert_eq!(describe("longest-lease"), lease_file);
 }
 
@@ -138,7 +134,7 @@ fn a_check_whose_script_can_not_be_read_stops_neither_clients_nor_hooks() {
     config.balancer("web", 80, true, &[backend.address().to_string()]);
     add_checked_vip(&mut config, &check, "interval: 3s, timeout: 3s, fall: 2");
     let node = Node::start(&host, &config);
-    wait_healthy(&node);
+    node.wait_healthy();
 
     let stall = StalledFiles::new(&check);
     wait_until("the hook has run", secs(20), || !read_lines("hooks").is_empty());
@@ -146,7 +142,7 @@ fn a_check_whose_script_can_not_be_read_stops_neither_clients_nor_hooks() {
     assert!(node.status_text().1.contains("no answer within"), "the stall has ended by itself");
 
     drop(stall);
-    wait_healthy(&node);
+    node.wait_healthy();
 }
 
 #[test]
@@ -162,7 +158,7 @@ fn a_check_that_can_not_be_killed_is_not_started_again_and_blocks_no_hook() {
     let mut config = NodeConfig::single(&host);
     add_checked_vip(&mut config, &check, "interval: 6s, timeout: 6s, fall: 2");
     let node = Node::start(&host, &config);
-    wait_healthy(&node);
+    node.wait_healthy();
 
     sh(&format!("touch {LAB_DIR}/hang"));
     let pid = wait_for("the check hangs", secs(20), || read_lines("checks").pop()?.parse().ok());
@@ -173,7 +169,7 @@ fn a_check_that_can_not_be_killed_is_not_started_again_and_blocks_no_hook() {
 
     sh(&format!("rm {LAB_DIR}/hang"));
     drop(unkillable);
-    wait_healthy(&node);
+    node.wait_healthy();
 }
 
 #[test]
@@ -186,7 +182,7 @@ fn the_vip_leaves_a_node_whose_forwarder_does_not_answer() {
     });
     let first = cluster.wait_settled();
     let node = &cluster.nodes[first];
-    wait_healthy(node);
+    node.wait_healthy();
 
     let frozen = FrozenThread::new(find_thread(node.daemon_pid(), "forwarder"));
     let second = &cluster.nodes[cluster.wait_holder_other_than(first)];
@@ -196,7 +192,7 @@ fn the_vip_leaves_a_node_whose_forwarder_does_not_answer() {
     assert_ne!(node.status_text().0, 0);
 
     drop(frozen);
-    wait_healthy(node);
+    node.wait_healthy();
 }
 
 #[test]
@@ -204,7 +200,7 @@ fn the_vip_leaves_a_node_whose_forwarder_does_not_answer() {
 fn requests_for_the_status_leave_no_threads_while_the_file_hangs() {
     let host = Lab::new().host("n1");
     let node = Node::start(&host, &NodeConfig::single(&host));
-    wait_healthy(&node);
+    node.wait_healthy();
     let daemon = node.daemon_pid();
     let before = threads(daemon);
 
@@ -220,14 +216,14 @@ fn requests_for_the_status_leave_no_threads_while_the_file_hangs() {
 fn a_removed_control_socket_leaves_no_descriptors() {
     let host = Lab::new().host("n1");
     let node = Node::start(&host, &NodeConfig::single(&host));
-    wait_healthy(&node);
+    node.wait_healthy();
     let count_sockets =
         || sh(&format!("ls -l /proc/{}/fd", node.daemon_pid())).matches("socket:").count();
     let before = count_sockets();
 
     sh("rm /run/kube-vip/n1.sock");
     wait_until("the socket is back", secs(20), || Path::new("/run/kube-vip/n1.sock").exists());
-    wait_healthy(&node);
+    node.wait_healthy();
     wait_until("the old socket is closed", secs(10), || count_sockets() <= before);
 }
 

@@ -366,7 +366,15 @@ impl ForwardingEngine {
         let serving = (0..self.sockets.len())
             .any(|socket| self.is_socket_of(socket, listener_index) && self.is_served(socket));
 
-        let resolved = listener.pool.backends().map(backend_status);
+        let has_active_backend = listener.pool.backends().any(PoolBackend::can_take_connections);
+        let resolved = listener.pool.backends().map(|backend| {
+            let mut status = backend_status(backend);
+            let has_declined = status.state == BackendState::Down && backend.has_declined;
+            if has_declined && has_active_backend && self.has_role(backend) {
+                status.state = BackendState::Passive;
+            }
+            status
+        });
         let unresolved =
             listener.config.backends.iter().filter_map(|backend| self.unresolved_status(backend));
 
@@ -376,6 +384,18 @@ impl ForwardingEngine {
             backends: resolved.chain(unresolved).collect(),
             ..listener.counters.clone()
         }
+    }
+
+    /// Returns true if health checks ask for this server's role, such as primary or replica.
+    ///
+    /// `closeWhenDown` in any of the server's load balancers shows that. A second one for read-only
+    /// clients often lacks the key.
+    fn has_role(&self, server: &PoolBackend) -> bool {
+        let listeners = self.listener_order.iter().map(|&index| &self.listeners[index]);
+        listeners
+            .filter(|listener| listener.config.close_when_down)
+            .flat_map(|listener| listener.pool.backends())
+            .any(|backend| backend.address == server.address)
     }
 
     pub(crate) fn pool_states(&self) -> BTreeMap<String, PoolState> {

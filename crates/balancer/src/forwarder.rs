@@ -286,11 +286,15 @@ fn pass_findings_to(
         let CheckSubject::Backend(backend) = subject else { return };
         let health = match finding {
             HealthFinding::Up => BackendHealth::Up,
-            HealthFinding::Down { reason, since, .. } => {
+            HealthFinding::Down { reason, since, has_declined, .. } => {
                 let mut by_balancer = failing_since.borrow_mut();
                 let latest = by_balancer.entry(backend.balancer.clone()).or_insert(since);
                 *latest = since.max(*latest);
-                BackendHealth::Down(reason)
+                if has_declined {
+                    BackendHealth::Declined(reason)
+                } else {
+                    BackendHealth::Down(reason)
+                }
             }
             HealthFinding::InDoubt(_) => return, // only matters for the health checks of a VIP
         };

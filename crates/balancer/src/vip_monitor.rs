@@ -182,7 +182,7 @@ impl VipCheck {
         match finding {
             HealthFinding::InDoubt(in_doubt) => self.in_doubt = in_doubt,
             HealthFinding::Up => self.record_pass(),
-            HealthFinding::Down { reason, since, is_only_at_vip } => {
+            HealthFinding::Down { reason, since, is_only_at_vip, .. } => {
                 self.record_failure(reason, since, is_only_at_vip)
             }
         }

@@ -2,8 +2,8 @@
 
 use crate::explanation::{self, UNREACHABLE_SERVER, format_elapsed, join_few};
 use crate::{
-    BackendState, Cause, FileFacts, MachineStatus, NoConnectionKind, NodeStatus, Obstacle,
-    VipState, VipStatus, redundancy,
+    Cause, FileFacts, MachineStatus, NoConnectionKind, NodeStatus, Obstacle, VipState, VipStatus,
+    redundancy,
 };
 use kube_vip_common::text::{join_all, join_with};
 use kube_vip_holds::NodeId;
@@ -225,9 +225,7 @@ impl List<'_> {
                 continue;
             }
 
-            for backend in
-                balancer.backends.iter().filter(|backend| backend.state == BackendState::Down)
-            {
+            for backend in balancer.backends.iter().filter(|backend| backend.is_failing()) {
                 let why = backend.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
                 let text = format!(
                     "the backend {backend} of {} is down{why}. Start it, or remove it from `backends`",

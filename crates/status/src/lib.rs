@@ -402,7 +402,7 @@ pub struct BackendStatus {
     pub host: Option<String>,
     /// What the reporting node has found. Each node checks a backend by itself.
     pub state: BackendState,
-    /// Why the backend is down, if that is known.
+    /// Why the backend is down or passive, if that is known.
     pub why: Option<String>,
     /// The backend's share of the connections, relative to the other backends.
     pub weight: u16,
@@ -424,6 +424,9 @@ pub enum BackendState {
     Up,
     /// Health checks fail, or the last connect failed.
     Down,
+    /// With `closeWhenDown`: the backend answers its health check with a "no" while another backend
+    /// passes, as a replica does. That is no fault.
+    Passive,
     /// Removed from the configuration. Open connections continue.
     Draining,
     /// Neither a health check nor a client has tried the backend.
@@ -437,6 +440,7 @@ impl BackendState {
         match self {
             Self::Up => "up",
             Self::Down => "down",
+            Self::Passive => "passive",
             Self::Draining => "draining",
             Self::Unknown => "not checked",
         }
@@ -444,9 +448,18 @@ impl BackendState {
 }
 
 impl BackendStatus {
-    /// Returns true if the backend may get new connections.
+    /// Returns true if the backend may get new connections, now or when the active backend fails.
     pub fn takes_clients(&self) -> bool {
-        self.weight > 0 && matches!(self.state, BackendState::Up | BackendState::Unknown)
+        self.weight > 0
+            && matches!(
+                self.state,
+                BackendState::Up | BackendState::Passive | BackendState::Unknown
+            )
+    }
+
+    /// Returns true if the backend is down, and wasn't taken out for maintenance with `weight: 0`.
+    pub fn is_failing(&self) -> bool {
+        self.weight > 0 && self.state == BackendState::Down
     }
 }
 

@@ -162,6 +162,11 @@ impl Metrics {
                 backend.state == BackendState::Up,
                 "The backend may get connections",
             );
+            series.add(
+                "backend_failing",
+                backend.is_failing(),
+                "The backend is down, and that is not intended",
+            );
             series.add("backend_connections", backend.open, "Open connections");
             series.add("backend_connected_total", backend.connected, "Successful connections");
             series.add("backend_failed_total", backend.failed, "Failed connections");
@@ -289,7 +294,7 @@ mod tests {
         }
         assert_eq!(
             (known.len(), seen.len()),
-            (8 + 1 + 9 + 5 + 4, 8 + 1 + 2 * 8 + 1 + 2 * 5 + 2 * 2 * 4),
+            (8 + 1 + 9 + 5 + 5, 8 + 1 + 2 * 8 + 1 + 2 * 5 + 2 * 2 * 5),
             "{text}"
         );
     }

@@ -368,10 +368,11 @@ fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
         views.push(view);
     }
 
-    let is_up_somewhere = views.iter().any(|view| view.state == BackendState::Up);
+    let answers_somewhere =
+        views.iter().any(|view| matches!(view.state, BackendState::Up | BackendState::Passive));
     let mut state = match &down_on[..] {
         [] => backend.state.name().to_owned(),
-        nodes if is_up_somewhere => format!("down from {}", join_few(nodes)),
+        nodes if answers_somewhere => format!("down from {}", join_few(nodes)),
         _ => BackendState::Down.name().to_owned(),
     };
     if backend.weight != 1 {

@@ -327,6 +327,14 @@ impl Node {
         });
     }
 
+    /// Waits until `kube-vip status` ends with exit code 0.
+    #[track_caller]
+    pub fn wait_healthy(&self) {
+        wait_until(&format!("status on {} is healthy", self.id()), secs(30), || {
+            self.status_text().0 == 0
+        });
+    }
+
     /// Returns its default state directory.
     pub fn state_dir(&self) -> PathBuf {
         Path::new("/var/lib/kube-vip").join(self.id())

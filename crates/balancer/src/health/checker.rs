@@ -45,6 +45,8 @@ pub enum HealthFinding<'a> {
         since: Instant,
         /// The server answers at the node's address, so the check would pass on a standby.
         is_only_at_vip: bool,
+        /// The server answers, but with another status or text, as a replica does.
+        has_declined: bool,
     },
     /// `true` while the server is unreliable: its VIP may stay on this node,
     /// but none should move here. Reported after each check.
@@ -313,7 +315,9 @@ impl HealthCheckTask {
         if is_down && !is_reported {
             self.down_reason = Some(reason.to_owned());
             let is_only_at_vip = matches!(outcome, ProbeOutcome::BadAtVip(_));
-            (context.report)(&self.subject, HealthFinding::Down { reason, since, is_only_at_vip });
+            let has_declined = matches!(outcome, ProbeOutcome::Declined(_));
+            let finding = HealthFinding::Down { reason, since, is_only_at_vip, has_declined };
+            (context.report)(&self.subject, finding);
         }
     }
 

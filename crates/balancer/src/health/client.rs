@@ -128,6 +128,7 @@ impl ClientPort {
             ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
             ProbeOutcome::Refused(reason)
             | ProbeOutcome::Bad(reason)
+            | ProbeOutcome::Declined(reason)
             | ProbeOutcome::BadAtVip(reason)
             | ProbeOutcome::Inconclusive(reason) => Err(reason),
         }

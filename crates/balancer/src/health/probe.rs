@@ -37,6 +37,8 @@ pub(super) enum ProbeOutcome {
     Good,
     /// The server doesn't work, for this reason.
     Bad(String),
+    /// The server answers, but with another status or text, as a replica does.
+    Declined(String),
     /// The server works on the holder, but not where its clients arrive.
     BadAtVip(String),
     /// The machine answers, but nothing listens at the port.
@@ -50,7 +52,10 @@ impl ProbeOutcome {
     /// Returns what is wrong with the server, if the probe has shown that something is.
     pub(super) fn failure(&self) -> Option<&str> {
         match self {
-            Self::Bad(reason) | Self::BadAtVip(reason) | Self::Refused(reason) => Some(reason),
+            Self::Bad(reason)
+            | Self::Declined(reason)
+            | Self::BadAtVip(reason)
+            | Self::Refused(reason) => Some(reason),
             Self::Good | Self::Inconclusive(_) => None,
         }
     }
@@ -172,14 +177,17 @@ impl HealthProbe {
             reactor::sleep(self.check.timeout).await;
             None
         });
-        let Some(result) = finished.await else {
-            return ProbeOutcome::Bad(self.explain_timeout(&progress.response.take()));
+        let reason = match finished.await {
+            Some(Ok(Ok(()))) => return ProbeOutcome::Good,
+            Some(Err(error)) => return self.judge_io_error(&error, progress.stage.get()),
+            Some(Ok(Err(reason))) => reason,
+            None => self.explain_timeout(&progress.response.borrow()),
         };
 
-        match result {
-            Ok(Ok(())) => ProbeOutcome::Good,
-            Ok(Err(reason)) => ProbeOutcome::Bad(reason),
-            Err(error) => self.judge_io_error(&error, progress.stage.get()),
+        if protocol::is_negative_answer(&self.check.kind, &progress.response.take()) {
+            ProbeOutcome::Declined(reason)
+        } else {
+            ProbeOutcome::Bad(reason)
         }
     }
 

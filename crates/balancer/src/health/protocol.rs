@@ -86,6 +86,24 @@ pub fn judge_response(
     verdict
 }
 
+/// Returns true if a response that has failed its check still shows a running server, which may
+/// just have another role.
+pub(super) fn is_negative_answer(kind: &HealthCheckKind, response: &[u8]) -> bool {
+    match kind {
+        HealthCheckKind::Text { .. } => !response.is_empty(),
+        HealthCheckKind::Http { .. } => {
+            let any_status = 0..=u16::MAX;
+            judge_http_response(response, true, any_status, &[]) == Some(PASSED)
+        }
+        // These can't tell a server with another role from a broken one.
+        HealthCheckKind::Tcp
+        | HealthCheckKind::Ports(_)
+        | HealthCheckKind::Tls(_)
+        | HealthCheckKind::Dns(_)
+        | HealthCheckKind::Command { .. } => false,
+    }
+}
+
 /// Checks that `data` contains all `texts`, in their order. Returns `None` if a text is missing,
 /// but more data may still arrive. `what` names the data in the error message.
 fn find_texts(

@@ -116,6 +116,10 @@ fn refused() -> ProbeOutcome {
     ProbeOutcome::Refused("connect: Connection refused".into())
 }
 
+fn declined(reason: &str) -> ProbeOutcome {
+    ProbeOutcome::Declined(reason.into())
+}
+
 fn bad(reason: &str) -> ProbeOutcome {
     ProbeOutcome::Bad(reason.into())
 }
@@ -170,8 +174,11 @@ fn a_check_returns_what_is_wrong() {
         probe(server_with("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"), &http),
         ProbeOutcome::Good
     );
-    assert_eq!(probe(server_with("HTTP/1.1 200 OK\r\n\r\nno"), &http), bad("body lacks \"ok\""));
-    assert_eq!(probe(server_with("HTTP/1.0 503 Busy\r\n\r\n"), &http), bad("status 503"));
+    assert_eq!(
+        probe(server_with("HTTP/1.1 200 OK\r\n\r\nno"), &http),
+        declined("body lacks \"ok\"")
+    );
+    assert_eq!(probe(server_with("HTTP/1.0 503 Busy\r\n\r\n"), &http), declined("status 503"));
     assert_eq!(probe(server_with(""), &http), bad("closed without an answer"));
     assert_eq!(probe(server_with("hello\n"), &http), bad("not HTTP: \"hello\""));
     let (refuses, _socket) = reserve_address();
@@ -220,7 +227,7 @@ fn a_check_that_times_out_judges_what_has_arrived() {
         yield_now().await; // lets the reactor see the response
         running.await
     });
-    assert_eq!(outcome.expect("epoll works"), bad("body lacks \"ok\""));
+    assert_eq!(outcome.expect("epoll works"), declined("body lacks \"ok\""));
 }
 
 #[test]
@@ -261,8 +268,8 @@ fn a_server_must_send_all_texts_in_their_order() {
     let send = "PING\r\nROLE\r\n";
     assert_eq!(run(send, &["+PONG\r\n", "master"]), ProbeOutcome::Good);
     assert_eq!(run("", &["+HELLO"]), ProbeOutcome::Good);
-    assert_eq!(run(send, &["master", "+PONG"]), bad("response lacks \"+PONG\""));
-    assert_eq!(run(send, &["slave"]), bad("response lacks \"slave\""));
+    assert_eq!(run(send, &["master", "+PONG"]), declined("response lacks \"+PONG\""));
+    assert_eq!(run(send, &["slave"]), declined("response lacks \"slave\""));
 }
 
 #[test]

@@ -40,6 +40,8 @@ pub(crate) struct PoolBackend {
     pub draining: bool,
     pub checks: CheckState,
     pub down_reason: Option<String>,
+    /// The backend fails its health check, but answers it.
+    pub has_declined: bool,
     /// Includes connections that are still being established.
     pub open_connections: u64,
     pub connect_successes: u64,
@@ -69,6 +71,7 @@ impl PoolBackend {
             draining: false,
             checks: CheckState::Pending,
             down_reason: None,
+            has_declined: false,
             open_connections: 0,
             connect_successes: 0,
             connect_failures: 0,
@@ -194,6 +197,7 @@ impl PoolBackend {
     /// Forgets that a connect failed.
     pub(super) fn clear_failure(&mut self) {
         self.down_reason = None;
+        self.has_declined = false;
         self.backoff_until = None;
     }
 }

@@ -74,6 +74,8 @@ pub enum BackendHealth<'a> {
     Up,
     /// The backend fails, for this reason.
     Down(&'a str),
+    /// Like `Down`, but the backend has answered its check, as a replica does.
+    Declined(&'a str),
 }
 
 /// A new state of a backend, to be logged.
@@ -448,8 +450,11 @@ impl BackendPool {
             match health {
                 BackendHealth::Up if backend.state() == BackendState::Up => continue,
                 BackendHealth::Up => backend.on_check_passed(now),
-                BackendHealth::Down(reason) => backend.on_check_failed(reason),
+                BackendHealth::Down(reason) | BackendHealth::Declined(reason) => {
+                    backend.on_check_failed(reason)
+                }
             }
+            backend.has_declined = matches!(health, BackendHealth::Declined(_));
             updated.push(slot as u16);
             self.has_changed = true;
         }
