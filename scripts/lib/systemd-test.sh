@@ -670,7 +670,7 @@ tutorial() {
     wait_for 'the address returns' 60 has_vip a
     typed a 'kube-vip drill'
     fails_as_typed a 'kube-vip drill --port 80'
-    has_printed a 'Connection refused'
+    has_printed a 'connection refused'
     typed a 'kube-vip cordon'
     one_holds_other_than a || fail 'the cordoned node has the VIP'
     typed a 'kube-vip uncordon'

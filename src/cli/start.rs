@@ -170,7 +170,7 @@ fn wait_for_node_address(file: &Path, overrides: &ConfigOverrides) -> Result<(),
     }
 
     eprintln!(
-        "{}: waiting for this machine's node address. Unless DHCP is only late, correct its entry in `nodes`",
+        "{}: waiting for this machine's node address. If the address has changed, correct its entry in `nodes`",
         file.display()
     );
     while is_missing()? {
@@ -343,9 +343,9 @@ fn log_exit_problems(exit: &KeeperExit) {
     {
         let signal = code - SIGNAL_EXIT_BASE;
         let result = if exit.vips_removed {
-            "Its addresses were removed"
+            "The VIPs were removed"
         } else {
-            "Its addresses could not be removed"
+            "The VIPs could not be removed"
         };
         error!("the daemon was killed by signal {signal}. {result}. Stopping");
     }
@@ -354,9 +354,7 @@ fn log_exit_problems(exit: &KeeperExit) {
         error!("the keeper failed: {e}");
     }
     if !exit.vips_removed {
-        error!(
-            "the addresses could not be removed. The kernel removes them when their lifetime ends"
-        );
+        error!("the VIPs could not be removed. The kernel removes them when their lifetime ends");
     }
 }
 
@@ -429,7 +427,7 @@ fn read_keeper_config(
     let resolved = match checked.and_then(|checked| preflight::resolve_here(&checked)) {
         Ok(resolved) => resolved,
         Err(e) => {
-            error!("can't apply the changed configuration, keeping the addresses: {e}");
+            error!("can't apply the changed configuration: {e}. Keeping the current VIPs");
             return None;
         }
     };

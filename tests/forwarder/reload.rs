@@ -215,7 +215,7 @@ fn a_name_that_can_not_be_looked_up_is_a_backend_that_is_down() {
     let rig = Rig::with(spec(vec![web]));
     let shown = rig.counters().backends.remove(0);
     assert_eq!((&*shown.to_string(), shown.state.name()), ("nas.invalid:80", "down"));
-    assert!(shown.why.is_some_and(|why| why.starts_with("can't look up its name: ")));
+    assert!(shown.why.is_some_and(|why| why.starts_with("name lookup failed: ")));
     rig.ask(|f| f.engine().on_name_resolved("nas.invalid", Ok(vec![VIP])));
     assert!(
         rig.counters().backends.iter().all(|backend| backend.address == Some((VIP, 80).into()))

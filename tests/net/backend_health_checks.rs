@@ -110,7 +110,7 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
     checked.remove(1).kill(&hosts[1]);
     node.wait_for_log(&format!("backend {address} is down"), secs(20));
     // Until the check fails, the reason is that of a client's connection.
-    node.wait_status_says("is down: connect: Connection refused");
+    node.wait_status_says("is down: connection refused");
     let failed = wait_state(&node, address, BackendState::Down).failed;
     assert!(failed > 0, "no client was sent to the dead backend");
     assert_eq!(visits(&client, 20), seen(&[("b1", 10), ("b3", 10)]));
@@ -376,7 +376,7 @@ fn a_new_holder_knows_which_backends_are_dead() {
     for node in &cluster.nodes {
         assert_eq!(
             wait_state(node, address, BackendState::Down).why.as_deref(),
-            Some("connect: Connection refused"),
+            Some("connection refused"),
             "{}",
             node.id()
         );

@@ -505,7 +505,7 @@ fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
     nodes[2].kill_both();
     std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
     nodes[2].restart();
-    nodes[2].wait_for_log("writes the first list", MOVE);
+    nodes[2].wait_for_log("bootstrapping a new cluster", MOVE);
     watch.wait_answer_by(&nodes[2].host, MOVE);
     watch.assert_one_holder();
 }
@@ -545,7 +545,7 @@ fn the_keeper_learns_every_service_and_node() {
     let create = |name: &str| {
         let address = format!("loadBalancerIP: {LAST},");
         cluster.create(&service(name, &address, &cluster.hosts[0], None));
-        node.wait_for_log(&format!("default/{name}: it has {LAST}"), MOVE);
+        node.wait_for_log(&format!("default/{name}: assigned {LAST}"), MOVE);
     };
 
     // A Service arrives while one change waits for the keeper, and another one for its turn.
@@ -553,10 +553,10 @@ fn the_keeper_learns_every_service_and_node() {
     register_node(&cluster, "n3", "10.99.0.9");
     node.signal_daemon(Signal::SIGHUP);
     create("b");
-    node.wait_for_log("can't use that yet", MOVE);
+    node.wait_for_log("can't apply the new list of nodes", MOVE);
     node.signal(Signal::SIGCONT);
     wait_until("it has the new address", MOVE, || node.host.has(LAST));
-    node.wait_for_log("sending the log to n3", MOVE);
+    node.wait_for_log("sending the Raft log to n3", MOVE);
 
     // The keeper reads of a deleted Service too late, when its address is in use again.
     node.signal(Signal::SIGSTOP);
@@ -583,7 +583,7 @@ fn services_and_nodes_change_while_the_file_is_edited() {
 
     write("[");
     register_node(&cluster, "n3", "10.99.0.9");
-    node.wait_for_log("sending the log to n3", MOVE);
+    node.wait_for_log("sending the Raft log to n3", MOVE);
 }
 
 /// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.

@@ -127,7 +127,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
     refused(&cluster.nodes[here], &remove_holder, "run `sudo kube-vip cordon");
     refused(&cluster.nodes[here], &replace, "stop it before its address changes");
     cluster.nodes[other].kill_both();
-    std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
+    std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("the disk is gone");
     cluster.nodes[here].wait_status_says("not seen for");
     edit_all(cluster.nodes.iter().filter(|node| !node.ended()), replace);
     cluster.nodes[other] = join(&new, &dead, &cluster.nodes[here]);
@@ -188,7 +188,7 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
     cluster.wait_settled();
     let [first, stale, dead] = &cluster.nodes[..] else { panic!("three nodes") };
     dead.kill_both();
-    std::fs::remove_dir_all(dead.state_dir()).expect("its disk is gone");
+    std::fs::remove_dir_all(dead.state_dir()).expect("the disk is gone");
     first.wait_status_says("not seen for");
     edit_all([first], |text| with_node(text, "n3", &host));
     let new = join(&host, "n3", first);
@@ -216,7 +216,7 @@ fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
         node.wait_status_says("is not in the configuration of");
     }
     never_within("they have a log of their own", secs(5), || {
-        new.iter().find(|node| node.log().contains("writes the first list")).map(Node::id)
+        new.iter().find(|node| node.log().contains("bootstrapping a new cluster")).map(Node::id)
     });
     edit_all(&old, |_| new[0].config.yaml());
     wait_until("all five vote", secs(90), || new[0].wait_status().voters.len() == 5);
@@ -341,7 +341,7 @@ fn two_replaced_machines_are_no_quorum_when_they_return() {
     };
     let returned: Vec<_> = old.iter().map(start_old).collect();
     for program in &returned {
-        program.wait_for_log("n1 has gone on without this node", CHANGE);
+        program.wait_for_log("n1 reports that this node was removed", CHANGE);
     }
 
     // Not even a probe would stop them now.

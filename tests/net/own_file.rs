@@ -141,7 +141,7 @@ fn a_secret_is_added_and_replaced_node_by_node() {
     standby.stop(Signal::SIGTERM);
     std::fs::write(standby.file().with_extension("secret"), old).expect("writable");
     standby.restart();
-    standby.wait_status_says("it has a different secret");
+    standby.wait_status_says("the peer has a different secret");
     watch.assert_one_holder();
 }
 
@@ -171,6 +171,6 @@ fn a_running_node_writes_a_deleted_state_directory_again() {
     wait_until("it has written its files", secs(30), is_complete);
 
     std::fs::rename(node.state_dir(), node.state_dir().with_extension("deleted")).expect("moved");
-    node.wait_for_log("wrote them again", secs(30));
+    node.wait_for_log("restored missing files", secs(30));
     wait_until("all files are back", secs(30), is_complete);
 }

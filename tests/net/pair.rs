@@ -233,7 +233,7 @@ fn a_node_whose_state_was_deleted_while_it_ran_can_go_on_alone_after_a_boot() {
     let (pair, holder, standby) = Pair::with_router(&Lab::new(), false, "");
     let state = pair.node(standby).state_dir();
     std::fs::rename(&state, state.with_extension("deleted")).expect("moved");
-    pair.node(standby).wait_for_log("wrote them again", PATIENCE);
+    pair.node(standby).wait_for_log("restored missing files", PATIENCE);
     assert!(state.join("pair").exists());
 
     pair.power_off(standby);
@@ -934,7 +934,7 @@ fn new_nodes_that_have_met_an_old_one_wait_for_it_or_for_recover() {
     // The file of n1 doesn't list them yet, so it refuses them.
     let new = [&hosts[1], &hosts[2]].map(|host| Node::start(host, &config(host)));
     for node in &new {
-        node.wait_for_log("n1 has a Raft log", PATIENCE);
+        node.wait_for_log("n1 already has a cluster", PATIENCE);
     }
     power_off(&old);
     assert!(new[0].stop(Signal::SIGTERM).success());

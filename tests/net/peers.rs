@@ -225,7 +225,7 @@ fn timed_a_silent_peer_costs_a_few_log_lines() {
     let others = [leader, (leader + 2) % 3].map(|i| &cluster.nodes[i]);
     let before = others.map(|n| n.log().lines().count());
     cluster.nodes[silent].host.detach();
-    let words = format!("node {}: ", cluster.nodes[silent].id());
+    let words = format!(" to {}", cluster.nodes[silent].id());
     never_within("another node took over", secs(8), || {
         (!cluster.holders().contains(&leader)).then(|| cluster.holders())
     });

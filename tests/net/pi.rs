@@ -306,7 +306,7 @@ fn timed_the_first_datagram_after_an_outage_replaces_the_connection() {
     sleep(ms(3200));
     standby.sh("nft insert rule inet outage in meta l4proto udp accept");
 
-    home.nodes[1].wait_for_log("it was silent for a lease", secs(10));
+    home.nodes[1].wait_for_log("the peer was silent for a whole lease", secs(10));
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn timed_a_holder_without_its_address_gives_way_but_only_to_a_better_partner() {
         end_dhcp_lease(&node.host);
     }
     for node in &home.nodes {
-        node.wait_for_log("gives way to its partner", PATIENCE);
+        node.wait_for_log("which takes over if it can", PATIENCE);
     }
     never_within("the VIP moves", secs(7), || (!home.nodes[0].held()).then_some(()));
 

@@ -268,7 +268,7 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
     let (cluster, mut services) = start_with_service();
     services.pop();
-    let reason = "its health check fails: tcp: connect: Connection refused";
+    let reason = "its health check fails: tcp: connection refused";
     wait_until_all_say(&cluster, 3, &format!("on n2: {reason}"));
     wait_until_all_say(&cluster, 3, "WARNING: if n1 fails, clients of 10.99.0.100 get no answer");
 

@@ -66,7 +66,7 @@ fn only_nodes_with_the_secret_are_accepted() {
     wait_until("n1 or n2 holds", secs(30), || one.has_vip() || two.has_vip());
     let (holder, other) = if one.has_vip() { (one, two) } else { (two, one) };
     // Named where people look: in the status, in the log once, and by `check --here`.
-    let words = "it has a different secret";
+    let words = "the peer has a different secret";
     for (node, peer) in [(one, "n3"), (odd, "n1")] {
         wait_until("the status names it", secs(10), || {
             problem(node, peer).is_some_and(|why| why.starts_with(words))
@@ -74,7 +74,7 @@ fn only_nodes_with_the_secret_are_accepted() {
     }
     odd.wait_status_says("n1, n2 refuse");
     let CommandOutput { stdout: text, .. } = odd.run_command(&["status"]);
-    let refusal = " refuse this node: it has a different secret";
+    let refusal = " refuse this node: the peer has a different secret";
     assert!(text.contains(refusal) && text.matches("ERROR").count() == 1, "{text}");
     let address = odd.wait_status().vips.remove(0);
     assert_eq!(
@@ -94,7 +94,7 @@ fn only_nodes_with_the_secret_are_accepted() {
     for _ in 0..3 {
         impersonate(other, holder);
     }
-    holder.wait_for_log("it does not know this node's secret", secs(5));
+    holder.wait_for_log("the peer does not know this node's secret", secs(5));
     assert!(holder.log().lines().any(|line| line.contains(&address)), "it names the address");
     never_within("the holder was disturbed", A_WHILE, || (!holder.has_vip()).then_some(()));
     assert_eq!((holder.wait_status().vips[0].gains, problem(holder, other.id())), (1, None));
@@ -153,7 +153,7 @@ fn a_recording_of_join_shows_nothing_and_its_replay_is_refused() {
     let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
     let mut stream = other.host.enter(move || TcpStream::connect(address)).expect("it listens");
     stream.write_all(&sent).expect("it reads");
-    holder.wait_for_log("it does not know this node's secret", secs(20));
+    holder.wait_for_log("the peer does not know this node's secret", secs(20));
 }
 
 #[test]

@@ -511,17 +511,17 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
 
     // With a `drainTimeout` of 0, the command may end before the connections are counted.
     nodes[0].run_command(&["node", "drain"]);
-    assert!(run(&nodes[0], &["status"]).contains("it was drained"));
+    assert!(run(&nodes[0], &["status"]).contains("the node was drained"));
     wait_shares(&cluster, &[0, 100, 0]);
     services[1].1 = None;
     wait_shares(&cluster, &[100, 0, 0]);
-    assert!(run(&nodes[1], &["status"]).contains(":53: Connection refused"));
+    assert!(run(&nodes[1], &["status"]).contains("connection refused on UDP port 53"));
 
     // Clients don't reach services on the loopback address. A published port needs no socket.
     let bind = |address| nodes[1].host.enter(|| UdpSocket::bind(address).expect("a free port"));
     let _stub = bind((Ipv4Addr::new(127, 0, 0, 53), UDP_PORT));
     let has_warning = |text| nodes[1].run_command(&["check", "--here"]).stderr.contains(text);
-    assert!(has_warning("fails on this machine now: UDP to"));
+    assert!(has_warning("fails on this machine now: connection refused on UDP port"));
     let _container = bind((nodes[1].host.ip4(), 5353));
     nodes[1].host.sh(&format!(
         "nft 'add table t; add chain t c {{ type nat hook output priority -100; }};

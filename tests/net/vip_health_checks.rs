@@ -81,13 +81,13 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
     assert!(
         cluster.nodes[first]
             .log()
-            .contains("the health check fails on this node: dns: no answer: Connection refused")
+            .contains("the health check fails on this node: dns: connection refused")
     );
 
     // The service fails there too. No other node is better, and the status says so.
     servers[other].take().expect("it runs").signal(Signal::SIGKILL);
     let why = wait_for("the holder knows", MOVE, || problem(&cluster, other));
-    assert_eq!(why, "dns: no answer: Connection refused");
+    assert_eq!(why, "dns: connection refused");
     never_within("it moves to a node that is no better", secs(2), || {
         (cluster.holders() != [other]).then_some(())
     });
@@ -171,7 +171,7 @@ fn a_check_command_runs_without_privileges() {
     let node = Node::start(&host, &config);
     let checked = |why: &String| why != "not checked yet";
     let why = wait_for("it has ended", MOVE, || node.service_problem().filter(checked));
-    assert_eq!(why, "command: exit status: 3: 0 1 2 3 CapEff: 0000000000000000");
+    assert_eq!(why, "command: exit code 3: 0 1 2 3 CapEff: 0000000000000000");
     wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
 }
 

@@ -76,17 +76,17 @@ fn a_calm_cluster_reports_a_bad_card_until_it_works_again() {
 
     other.wait_healthy();
     set_read_only(&card, true);
-    expect_problem("its disk is read-only");
+    expect_problem("the disk is read-only");
     set_read_only(&card, false);
 
     other.wait_healthy();
     sh(&format!("! cat /dev/zero > {}/filler", card.display()));
-    expect_problem("its disk is full");
+    expect_problem("the disk is full");
     sh(&format!("rm {}/filler", card.display()));
 
     other.wait_healthy();
     let stall = StalledFiles::new(&card);
-    expect_problem("its disk hangs");
+    expect_problem("the disk hangs");
     drop(stall);
 
     other.wait_healthy();
@@ -113,7 +113,7 @@ fn a_file_that_could_not_be_written_follows_when_the_card_works_and_no_other_one
         !worn.has_vip() || other.run_command(&["handover", "--to", other.id()]).success
     });
     wait_until("it knows of the move", secs(20), || worn.wait_status().vips[0].moves.len() > 1);
-    worn.wait_status_says("its disk is read-only");
+    worn.wait_status_says("the disk is read-only");
 
     set_read_only(&card, false);
     wait_until("the history was written", secs(20), || describe("history") != history);
@@ -272,7 +272,7 @@ fn the_threads_of_heartbeats_and_clients_wait_for_no_file_and_start_nothing() {
     wait_until("both hooks have run", secs(20), || read_lines("hooks").len() >= hooks_before + 2);
     wait_until("a client is served", secs(20), || is_served(&cluster.client));
     for node in &cluster.nodes {
-        node.wait_for_log("wrote them again", secs(20));
+        node.wait_for_log("restored missing files", secs(20));
         wait_until("the router votes", secs(100), || {
             node.wait_status().tiebreaker.is_some_and(|vote| vote.router.is_some())
         });

@@ -179,7 +179,7 @@ impl ForwardingEngine {
         self.accept_paused = true;
         self.accept_pauses += 1;
         if self.log_once.should_log(self.now, "a pause") {
-            log::warn!("new connections have to wait: {reason} (logged once a minute)");
+            log::warn!("{reason}. New connections are queued (logged once a minute)");
         }
     }
 }

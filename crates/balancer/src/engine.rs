@@ -440,7 +440,7 @@ impl ForwardingEngine {
         Some(BackendStatus {
             host: Some(backend.target.to_string()),
             state: BackendState::Down,
-            why: Some(format!("can't look up its name: {reason}")),
+            why: Some(format!("name lookup failed: {reason}")),
             weight: backend.weight,
             backup: backend.backup,
             ..BackendStatus::default()

@@ -1,6 +1,7 @@
 //! A load balancer's listening sockets, its backends and its counters.
 
 use super::ForwarderLimits;
+use super::health::describe_io_error;
 use super::pool::{BackendChange, BackendPool};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
@@ -128,7 +129,7 @@ impl BalancerListener {
 
     /// Records that the backend in `slot` can't be reached.
     pub(crate) fn on_backend_failed(&mut self, slot: u16, now: Instant, error: &io::Error) {
-        let change = self.pool.on_connect_failed(slot, now, || error.to_string());
+        let change = self.pool.on_connect_failed(slot, now, || describe_io_error(error));
         self.log_backend_changes(change);
     }
 
@@ -145,7 +146,7 @@ impl BalancerListener {
                 }
                 (_, 0) => log::warn!(
                     "balancer {balancer}: backend {address}{host} is {name}{reason}; \
-                     all backends are down now"
+                     no backend is up"
                 ),
                 _ => log::info!(
                     "balancer {balancer}: backend {address}{host} is {name}{reason}; \

@@ -161,7 +161,7 @@ impl ForwardingEngine {
 
         for socket in closed {
             if !closed_before.contains(socket) {
-                log::warn!("{}. Until then, everything else works", socket.reason);
+                log::warn!("{}. The rest of kube-vip keeps running", socket.reason);
             }
         }
 
@@ -438,7 +438,7 @@ impl ForwardingEngine {
             .collect();
 
         let listener = &mut self.listeners[listener_index];
-        let health = BackendHealth::Down("its name leads to the load balancer itself");
+        let health = BackendHealth::Down("the name resolves to the load balancer itself");
         for (address, target) in loops {
             let changes = listener.pool.on_health_result(address, &target, health, self.now);
             listener.log_backend_changes(changes);

@@ -86,7 +86,7 @@ impl NameLookup {
                     known = addresses;
                 }
                 Ok(_) if was_failing => {
-                    log::info!("{host} can be resolved again: {}", join_all(&known))
+                    log::info!("{host} can be resolved again, to {}", join_all(&known))
                 }
                 Err(error) if !was_failing => self.report_failure(&host, error, &known),
                 Ok(_) | Err(_) => {} // nothing new
@@ -110,9 +110,9 @@ impl NameLookup {
 
     fn report_failure(&self, host: &str, error: io::Error, known: &[IpAddr]) {
         let fallback = if known.is_empty() {
-            "it has no backends until a lookup succeeds".to_owned()
+            "this backend is down until a lookup succeeds".to_owned()
         } else {
-            format!("keeping its last addresses: {}", join_all(known))
+            format!("still using {}", join_all(known))
         };
         log::warn!("can't resolve {host}: {error}; {fallback}");
         (self.on_change)(host, Err(error));

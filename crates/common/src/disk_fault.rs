@@ -9,17 +9,17 @@ use std::io::{self, ErrorKind};
 pub enum DiskFault {
     /// The file system is mounted read-only, or the kernel has made it so after an error.
     #[error(
-        "its disk is read-only. A worn SD card ends like that: see `dmesg`, and replace the card or remount it for writing"
+        "the disk is read-only, which is typical of a worn SD card. See `dmesg`, and replace the card or remount it for writing"
     )]
     ReadOnly,
     /// The file system has no blocks or no inodes left.
-    #[error("its disk is full. Free some space")]
+    #[error("the disk is full. Free some space")]
     Full,
     /// Work on the directory has neither ended nor failed for a long time.
-    #[error("its disk hangs. See `dmesg`, and replace the card or disk if this returns")]
+    #[error("the disk hangs. See `dmesg`, and replace the card or disk if this happens again")]
     Stalled,
     /// The daemon's user may not write there.
-    #[error("permission denied. Make kube-vip's user its owner")]
+    #[error("permission denied. Make kube-vip's user the owner of the directory")]
     Denied,
     /// Any other error, with the kernel's text.
     #[error("{0}. The disk may be defective: see `dmesg`")]

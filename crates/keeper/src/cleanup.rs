@@ -157,7 +157,9 @@ fn remove_old_vips(route: &mut Route, ours: &Rules) -> io::Result<FoundVips> {
 
     for address in route.all_addresses()? {
         if ours.get(&address.network.addr()).is_some_and(|rule| rule.is_ours(&address)) {
-            let error = io::Error::other("the kernel reported its removal, but it still exists");
+            let error = io::Error::other(
+                "the address still exists, although the kernel confirmed its removal",
+            );
             return Err(with_address(&address, &error));
         }
     }

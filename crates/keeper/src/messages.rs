@@ -265,10 +265,10 @@ impl RemovalReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefusalReason {
     /// Another program has added the VIP to this host.
-    #[error("another program has added it to this host; remove it first (`ip address del`)")]
+    #[error("another program has added the VIP to this host; remove it first (`ip address del`)")]
     Foreign,
     /// This hold has ended. Only a newer one may begin.
-    #[error("this permission has already ended")]
+    #[error("the lease has already ended")]
     AlreadyEnded,
     /// The keeper has been told to stop.
     #[error("kube-vip is stopping")]
@@ -278,17 +278,17 @@ pub enum RefusalReason {
     NoInterface,
     /// The VIP isn't in the configuration file that the keeper read last.
     #[error(
-        "it isn't in the configuration that the keeper process has read; reload or restart kube-vip"
+        "the VIP isn't in the configuration that the keeper process has read; reload or restart kube-vip"
     )]
     NotConfigured,
     /// The hold had begun, but the VIP disappeared and could not be put back for the length of a
     /// hold.
     #[error(
-        "another program on this host keeps removing it, or the kernel refuses to add it again"
+        "another program on this host keeps removing the VIP, or the kernel refuses to add it again"
     )]
     KeepsDisappearing,
     /// The kernel refused to add the VIP. Contains the OS error number, e.g. EPERM.
-    #[error("the kernel refused it: {}", io::Error::from_raw_os_error(*.0))]
+    #[error("the kernel refused the VIP ({})", io::Error::from_raw_os_error(*.0))]
     Kernel(i32),
 }
 
@@ -326,9 +326,9 @@ impl fmt::Display for RemovalReason {
             Self::Released => "requested by the daemon",
             Self::Deadline => "its lease had ended",
             Self::InterfaceRemoved => "the interface was removed",
-            Self::Foreign => "another program on this host took it over",
-            Self::Refused => "it could not be added",
-            Self::NotConfigured => "it was removed from the configuration",
+            Self::Foreign => "another program on this host took the VIP over",
+            Self::Refused => "the VIP could not be added",
+            Self::NotConfigured => "the VIP was removed from the configuration",
             Self::KeeperUnresponsive => {
                 "the keeper process doesn't respond, so the kernel blocked the VIP"
             }

@@ -61,7 +61,7 @@ pub enum CommandError {
     )]
     AnswersElsewhere(IpAddr, String),
     /// A recovery needs the user's promise that these nodes are off.
-    #[error("there is no connection to {}, and no promise that this is off", join_all(.0))]
+    #[error("there is no connection to {}, and nobody has confirmed a shutdown", join_all(.0))]
     NoPromise(Vec<NodeId>),
     /// A drill has failed. With the node that has asked, and the port and the reason.
     #[error("{0} gets no answer at {1}")]

@@ -106,7 +106,7 @@ impl Health {
         let messages: BTreeSet<&str> = checks
             .map(|check| match &check.result {
                 CheckResult::Pending => "not checked yet",
-                CheckResult::InDoubt => "it has failed or was slow a moment ago",
+                CheckResult::InDoubt => "failed or slow a moment ago",
                 CheckResult::Fails { reason, .. } => reason,
             })
             .collect();

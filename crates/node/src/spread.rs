@@ -414,7 +414,7 @@ impl Spread {
         let obstacle = core.vip(vip.address).and_then(|local| core.obstacle(local));
         // Report a drain that a command has started. The drain of a stopping daemon is normal.
         if self.work.is_draining.get() && obstacle != Some(Obstacle::Stopping) {
-            return Some("it was drained. `kube-vip uncordon` on this node ends that".into());
+            return Some("the node was drained. Run `kube-vip uncordon` there to undo that".into());
         }
 
         let state = &self.cluster.consensus.state().spread;
@@ -432,7 +432,7 @@ impl Spread {
                 return Some(describe_spread_refusal(result.errno));
             }
             if result.node_address.is_none() {
-                return Some("it has no address of its own on that interface".into());
+                return Some("the node has no address of its own on the VIP's interface".into());
             }
         }
 
@@ -440,7 +440,7 @@ impl Spread {
             return Some(format!("at most {MAX_SERVERS} nodes can serve one address"));
         }
         if in_kernel.is_none() {
-            return Some("its kernel has no rules for that".into());
+            return Some("the kernel has no rules for `spread`".into());
         }
         self.work.write_error.borrow().as_ref().map(WriteError::to_string)
     }
@@ -475,7 +475,7 @@ fn log_new_problems(before: &SpreadReport, report: &SpreadReport) {
             before.vips.iter().any(|old| old.vip == refused.vip && old.errno == refused.errno);
         if !was_logged {
             let reason = describe_spread_refusal(refused.errno);
-            warn!("this node only serves {} while it has it: {reason}", refused.vip);
+            warn!("this node serves {} only as the holder, because {reason}", refused.vip);
         }
     }
 }
@@ -534,8 +534,8 @@ fn server_status(table: &SlotTable) -> Vec<ServerStatus> {
 /// Explains why the kernel has refused the rules for `spread`.
 fn describe_spread_refusal(errno: u32) -> String {
     format!(
-        "its kernel refuses the rules for `spread` ({}). They need the modules nft_dup_ipv4 or nft_dup_ipv6, \
-         nft_hash, nft_limit, nft_ct and nft_nat, and don't work in a container with its own users",
+        "the kernel refuses the rules for `spread` ({}). They need the modules nft_dup_ipv4 or nft_dup_ipv6, \
+         nft_hash, nft_limit, nft_ct and nft_nat, and don't work in a rootless container",
         std::io::Error::from_raw_os_error(errno as i32)
     )
 }

@@ -52,7 +52,7 @@ pub(crate) async fn keep_checking(node: Rc<Context>) {
         };
         let has_restored_files = writer.check().or(report_stall).await;
         if has_restored_files {
-            warn!("files are missing in {}: wrote them again", writer.directory().display());
+            warn!("restored missing files in {}", writer.directory().display());
         }
 
         report_fault(&node, &mut logged_fault);

@@ -10,7 +10,7 @@ use kube_vip_sys::{error_text, host, programs, tcp, udp};
 use smol::future::or;
 use smol::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use socket2::{Domain, Socket, Type};
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -61,10 +61,16 @@ impl ProbeOutcome {
     }
 }
 
-/// How far a check has come, for the case that it fails.
-struct ProbeProgress {
-    stage: Cell<&'static str>,
-    response: RefCell<Vec<u8>>,
+/// What the server has sent so far. It outlives a probe that times out.
+type ResponseBuffer = RefCell<Vec<u8>>;
+
+/// Describes why a server can't be reached, for the middle of a sentence: `connection refused`.
+pub(crate) fn describe_io_error(error: &io::Error) -> String {
+    let mut text = error_text(error);
+    if let Some(first_letter) = text.get_mut(..1) {
+        first_letter.make_ascii_lowercase();
+    }
+    text
 }
 
 /// Returns true if a UDP socket of this machine gets the datagrams for `to`. Looks at the list of
@@ -86,7 +92,7 @@ async fn check_ports(address: IpAddr, ports: &[SpreadPort]) -> CheckVerdict {
 
         if let Err(error) = result {
             let protocol = if is_udp { "UDP" } else { "TCP" };
-            return Err(format!("{protocol} to {to}: {}", error_text(&error)));
+            return Err(format!("{} on {protocol} port {port}", describe_io_error(&error)));
         }
     }
     Ok(())
@@ -161,42 +167,41 @@ impl HealthProbe {
         standby.check.is_redirected = true; // asks at the node's address
         standby.check.timeout = self.check.timeout.min(MAX_STANDBY_TIMEOUT);
         if standby.run_once().await == ProbeOutcome::Good {
-            ProbeOutcome::BadAtVip(format!("it runs, but doesn't answer at the VIP ({reason})"))
+            ProbeOutcome::BadAtVip(format!("{reason} at the VIP, although the node address works"))
         } else {
             outcome
         }
     }
 
     async fn run_once(&self) -> ProbeOutcome {
-        let progress =
-            ProbeProgress { stage: Cell::new("no answer"), response: RefCell::default() };
+        let response = ResponseBuffer::default();
 
         // `or` polls the probe first. So a response that arrived in time counts, even if this
         // machine was too busy to read it before the timeout.
-        let finished = or(async { Some(self.try_addresses(&progress).await) }, async {
+        let finished = or(async { Some(self.try_addresses(&response).await) }, async {
             reactor::sleep(self.check.timeout).await;
             None
         });
         let reason = match finished.await {
             Some(Ok(Ok(()))) => return ProbeOutcome::Good,
-            Some(Err(error)) => return self.judge_io_error(&error, progress.stage.get()),
+            Some(Err(error)) => return self.judge_io_error(&error),
             Some(Ok(Err(reason))) => reason,
-            None => self.explain_timeout(&progress.response.borrow()),
+            None => self.explain_timeout(&response.borrow()),
         };
 
-        if protocol::is_negative_answer(&self.check.kind, &progress.response.take()) {
+        if protocol::is_negative_answer(&self.check.kind, &response.take()) {
             ProbeOutcome::Declined(reason)
         } else {
             ProbeOutcome::Bad(reason)
         }
     }
 
-    fn judge_io_error(&self, error: &io::Error, stage: &str) -> ProbeOutcome {
+    fn judge_io_error(&self, error: &io::Error) -> ProbeOutcome {
         if tcp::is_local_failure(self.to, error) {
             return ProbeOutcome::Inconclusive(error_text(error));
         }
 
-        let reason = format!("{stage}: {}", error_text(error));
+        let reason = describe_io_error(error);
         match error.kind() {
             io::ErrorKind::ConnectionRefused => ProbeOutcome::Refused(reason),
             _ => ProbeOutcome::Bad(reason),
@@ -225,25 +230,25 @@ impl HealthProbe {
     /// Asks at the address where clients arrive, or would arrive.
     ///
     /// An I/O error means that no server has answered. The verdict judges a server that has.
-    async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
+    async fn try_addresses(&self, response: &ResponseBuffer) -> io::Result<CheckVerdict> {
         // A probe without a node address checks a backend or runs a program. It has only one
         // address to try.
         let Some(node_address) = self.node_address else {
-            return self.try_address(self.to, progress).await;
+            return self.try_address(self.to, response).await;
         };
 
         // A server that isn't meant for clients listens on 127.0.0.1, or else on the node address.
         if self.check.is_private {
-            if let Ok(verdict) = self.try_address(self.to, progress).await {
+            if let Ok(verdict) = self.try_address(self.to, response).await {
                 return Ok(verdict);
             }
-            return self.try_address(SocketAddr::new(node_address, self.to.port()), progress).await;
+            return self.try_address(SocketAddr::new(node_address, self.to.port()), response).await;
         }
 
         if self.asks_as_holder() {
-            self.try_address(self.to, progress).await
+            self.try_address(self.to, response).await
         } else {
-            self.try_as_standby(progress).await
+            self.try_as_standby(response).await
         }
     }
 
@@ -261,10 +266,10 @@ impl HealthProbe {
     }
 
     /// Asks at this node's addresses until one passes.
-    async fn try_as_standby(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
+    async fn try_as_standby(&self, response: &ResponseBuffer) -> io::Result<CheckVerdict> {
         let mut result = Ok(PASSED);
         for own in self.node_addresses() {
-            result = self.try_address(SocketAddr::new(own, self.to.port()), progress).await;
+            result = self.try_address(SocketAddr::new(own, self.to.port()), response).await;
             if result.as_ref().is_ok_and(|verdict| verdict.is_ok()) {
                 break;
             }
@@ -282,26 +287,25 @@ impl HealthProbe {
     async fn try_address(
         &self,
         to: SocketAddr,
-        progress: &ProbeProgress,
+        response: &ResponseBuffer,
     ) -> io::Result<CheckVerdict> {
         match &self.check.kind {
             HealthCheckKind::Command { command, user } => {
                 Ok(run_command(command, user.as_deref(), to).await)
             }
             HealthCheckKind::Tcp => {
-                progress.stage.set("connect");
                 check_tcp_port(to).await?;
                 Ok(PASSED)
             }
             HealthCheckKind::Ports(ports) => Ok(check_ports(to.ip(), ports).await),
-            _ => self.send_request(to, progress).await,
+            _ => self.send_request(to, response).await,
         }
     }
 
     async fn send_request(
         &self,
         to: SocketAddr,
-        progress: &ProbeProgress,
+        response: &ResponseBuffer,
     ) -> io::Result<CheckVerdict> {
         let header = match self.proxy_version {
             Some(version) if !self.is_dns() => proxy_protocol::proxy_header(version, None),
@@ -309,22 +313,20 @@ impl HealthProbe {
         };
         let request = protocol::build_request(&self.check.kind);
 
-        progress.stage.set("connect");
-        progress.response.take(); // discards what another address has sent
+        response.take(); // discards what another address has sent
         let socket = self.open_socket(to, &request)?;
         // For DNS, the socket is a UDP socket. `TcpStream` works for it too: each write sends one
         // datagram, and each read receives one.
         let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
 
-        progress.stage.set("no answer");
         #[cfg(feature = "https")]
         if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
             (&stream).write_all(&header).await?;
             let name = protocol::server_name(host.as_deref().unwrap_or_default());
             let stream = super::tls::connect(name, &stream).await?;
-            return self.exchange(stream, &request, progress).await;
+            return self.exchange(stream, &request, response).await;
         }
-        self.exchange(&stream, &[header, request].concat(), progress).await
+        self.exchange(&stream, &[header, request].concat(), response).await
     }
 
     /// Returns an unconnected socket from which to send `request`: UDP for DNS, and otherwise TCP.
@@ -354,7 +356,7 @@ impl HealthProbe {
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
         request: &[u8],
-        progress: &ProbeProgress,
+        response: &ResponseBuffer,
     ) -> io::Result<CheckVerdict> {
         stream.write_all(request).await?;
         stream.flush().await?;
@@ -368,7 +370,7 @@ impl HealthProbe {
             };
             let is_complete = len == 0;
 
-            let mut response = progress.response.borrow_mut();
+            let mut response = response.borrow_mut();
             response.extend_from_slice(&chunk[..len]);
             if let Some(verdict) =
                 protocol::judge_response(&self.check.kind, &response, is_complete)

@@ -62,7 +62,7 @@ pub fn judge_response(
 ) -> Option<CheckVerdict> {
     let is_complete = is_complete || response.len() >= MAX_RESPONSE_BYTES;
     if response.is_empty() {
-        return is_complete.then(|| Err("closed without an answer".to_owned()));
+        return is_complete.then(|| Err("connection closed without an answer".to_owned()));
     }
 
     let verdict = match kind {
@@ -313,7 +313,7 @@ mod tests {
             (b"HTTP/1.1 2", false, None, None),
             (b"HTTP/1.1 2", true, None, bad("incomplete response")),
             (b"HTTP/1.1 503 Busy\r\n", false, Some("ok"), bad("status 503")),
-            (b"", true, None, bad("closed without an answer")),
+            (b"", true, None, bad("connection closed without an answer")),
             (b"220 mail.lan ESMTP\r\n", false, None, bad("not HTTP: \"220 mail.lan ESMTP\"")),
             (b"\x15\x03\x01", true, None, bad("not HTTP: \"\\x15\\x03\\x01\"")),
             (b"HTTP/1.1 200 OK\r\nX: ok\r\n\r\n", false, Some("ok"), None),

@@ -113,7 +113,7 @@ fn probe(address: SocketAddr, check: &HealthCheck) -> ProbeOutcome {
 }
 
 fn refused() -> ProbeOutcome {
-    ProbeOutcome::Refused("connect: Connection refused".into())
+    ProbeOutcome::Refused("connection refused".into())
 }
 
 fn declined(reason: &str) -> ProbeOutcome {
@@ -179,7 +179,7 @@ fn a_check_returns_what_is_wrong() {
         declined("body lacks \"ok\"")
     );
     assert_eq!(probe(server_with("HTTP/1.0 503 Busy\r\n\r\n"), &http), declined("status 503"));
-    assert_eq!(probe(server_with(""), &http), bad("closed without an answer"));
+    assert_eq!(probe(server_with(""), &http), bad("connection closed without an answer"));
     assert_eq!(probe(server_with("hello\n"), &http), bad("not HTTP: \"hello\""));
     let (refuses, _socket) = reserve_address();
     assert_eq!(probe(refuses, &http), refused());
@@ -187,7 +187,7 @@ fn a_check_returns_what_is_wrong() {
     let resets = server(|stream| {
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("option")
     });
-    assert_eq!(probe(resets, &http), bad("no answer: Connection reset by peer"));
+    assert_eq!(probe(resets, &http), bad("connection reset by peer"));
     let elsewhere = HealthCheck { port: Some(refuses.port()), ..http };
     assert_eq!(
         probe(server_with("HTTP/1.1 200 OK\r\n\r\nok"), &elsewhere),
@@ -280,7 +280,7 @@ fn a_program_gets_the_address_and_port_to_check() {
     let command = ["sh", "-c", script].map(str::to_owned).into();
     let kind = HealthCheckKind::Command { command, user: None };
     let check = HealthCheck { kind, port: Some(8008), ..tcp() };
-    assert_eq!(probe(address, &check), bad("exit status: 7: 127.0.0.1 8008"));
+    assert_eq!(probe(address, &check), bad("exit code 7: 127.0.0.1 8008"));
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn the_first_check_decides_and_the_first_good_one_brings_a_backend_up() {
         )]);
         assert_eq!(
             next(&reports).await,
-            ("web".into(), address, false, "connect: Connection refused".into())
+            ("web".into(), address, false, "connection refused".into())
         );
         socket.listen(16).expect("listen");
         assert_eq!(next(&reports).await, ("web".into(), address, true, "".into()));
@@ -339,7 +339,7 @@ fn all_checks_of_a_backend_must_succeed() {
         let (other, socket) = reserve_address();
         let checks = vec![http(None), HealthCheck { port: Some(other.port()), ..tcp() }];
         checker.check_backends(vec![CheckedBackend { checks, ..backend("web", address, &tcp()) }]);
-        expect(&reports, false, "connect: Connection refused").await;
+        expect(&reports, false, "connection refused").await;
         socket.listen(16).expect("listen");
         expect(&reports, true, "").await;
     });

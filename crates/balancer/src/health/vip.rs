@@ -83,6 +83,6 @@ mod tests {
 
         // Closing wouldn't do: a process that another test is just starting may share the socket.
         socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("it listens");
-        assert_eq!(run_probe(), ProbeOutcome::Refused("connect: Connection refused".into()));
+        assert_eq!(run_probe(), ProbeOutcome::Refused("connection refused".into()));
     }
 }

@@ -108,7 +108,7 @@ pub enum WriteError {
     #[error("too many nodes are cordoned: uncordon one first")]
     TooManyCordons,
     /// The command would exceed another limit of [`ClusterState`](super::ClusterState).
-    #[error("the log has no room for that")]
+    #[error("the Raft log has no room for this change")]
     NoRoom,
 }
 

@@ -220,7 +220,7 @@ impl Consensus {
             && !self.must_stay_out()
         {
             let count = configured.bootstrap_nodes().len();
-            info!("new cluster: this node writes the first list of {count} members");
+            info!("bootstrapping a new cluster of {count} members");
             self.restart(RecoveryAction::StartLog);
         }
     }
@@ -259,7 +259,7 @@ impl Consensus {
         };
 
         warn!(
-            "this node has been a cluster of its own, and {other} has another Raft log. This node copies that, and forgets its own cordons and handovers"
+            "joining the cluster of {other}. This node was a cluster of its own, and discards its Raft log with its cordons and handovers"
         );
         self.restart(RecoveryAction::CopyFromOthers);
         true
@@ -336,7 +336,7 @@ async fn attempt_change(
     let task = run_to_completion(write_change(raft, list, change, keeps_learners));
 
     let Ok(outcome) = runtime::timeout(MEMBERSHIP_CHANGE_TIMEOUT, task).await else {
-        info!("members: waiting for a quorum to confirm that {description}");
+        info!("members: waiting for a quorum to confirm a change ({description})");
         return BUSY_MEMBERSHIP_INTERVAL;
     };
     match outcome {
@@ -430,11 +430,13 @@ impl std::fmt::Display for MembershipChange {
             }
             MembershipChange::AddLearners(ids) => {
                 let ids: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
-                write!(f, "sending the log to {}", ids.join(", "))
+                write!(f, "sending the Raft log to {}", ids.join(", "))
             }
             MembershipChange::AddVoter(id) => write!(f, "{id} has a vote now"),
             MembershipChange::RemoveVoter(id) => write!(f, "{id} has no vote any more"),
-            MembershipChange::RemoveLearner(id) => write!(f, "{id} no longer receives the log"),
+            MembershipChange::RemoveLearner(id) => {
+                write!(f, "{id} no longer receives the Raft log")
+            }
         }
     }
 }

@@ -145,7 +145,7 @@ impl Consensus {
         let store = &self.client.store;
         let are_nodes_listed = self.client.configured.borrow().are_listed();
         if are_nodes_listed && store.is_empty() && self.awaited_log().is_none() {
-            info!("{node} has a Raft log: this node waits for a copy, and starts no new cluster");
+            info!("{node} already has a cluster; waiting for a copy of its Raft log");
             store.record_log_met(node.clone());
         }
     }
@@ -177,7 +177,9 @@ impl Consensus {
         }
 
         if self.removed_by().is_none() && store.saved().is_convincing(evidence) {
-            warn!("{node} has gone on without this node, which holds no VIP any more");
+            warn!(
+                "{node} reports that this node was removed from the cluster, so this node can't hold VIPs"
+            );
             store.set_removal(Some(Removal { told_by: node.clone(), evidence }));
         }
     }

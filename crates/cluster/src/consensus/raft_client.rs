@@ -55,7 +55,7 @@ impl RaftClient {
     pub(crate) fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
         if self.refusals.should_log(now(), (from.clone(), reason)) {
             warn!(
-                "refused data for the members' log from {from}: {reason} (is its state directory damaged?)"
+                "refused a Raft message from {from}, whose state directory may be damaged: {reason}"
             );
         }
         format!("refused: {reason}")
@@ -215,7 +215,7 @@ fn explain_unexpected(response: ConsensusResponse) -> String {
     match response {
         ConsensusResponse::Refused(why) => why,
         ConsensusResponse::DifferentMembers => {
-            "it lost its state, and its configuration has other nodes than the current list of members".to_string()
+            "the peer has lost its state, and its configuration has other nodes than the current list of members".to_string()
         }
         _ => "the response does not match the request".to_string(),
     }

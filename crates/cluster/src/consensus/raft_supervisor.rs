@@ -141,7 +141,7 @@ impl Consensus {
             Ok(raft) => raft,
             Err(error) => {
                 error!(
-                    "the log in the state directory is inconsistent ({error}): discarding it and copying the other nodes' log"
+                    "the Raft log in the state directory is inconsistent ({error}); discarding it and copying the other nodes' log"
                 );
                 store.reset();
                 store.save_all().await?;
@@ -209,7 +209,7 @@ impl Consensus {
         if let Err(why) = self.start_raft().await {
             // The node reports a disk that fails, whichever file has shown that.
             if self.client.store.is_writable() {
-                warn!("{why}: this node takes no part in the cluster's decisions until this works");
+                warn!("{why}. This node stays out of Raft, and keeps trying");
             }
             // Until the next attempt is due, learn the cluster's decisions from the other voters.
             let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.poll_decisions()).await;
@@ -528,11 +528,11 @@ impl Consensus {
             );
         }
         if !self.client.has_current_log() {
-            return ConsensusResponse::Refused("its log is outdated".to_string());
+            return ConsensusResponse::Refused("the peer's Raft log is outdated".to_string());
         }
         if self.must_stay_out() {
             return ConsensusResponse::Refused(
-                "it waits until all running nodes list it".to_string(),
+                "the peer waits until all running nodes have it in `nodes`".to_string(),
             );
         }
 
@@ -557,7 +557,7 @@ impl Consensus {
     fn answer_member_query(&self, from: &NodeId) -> ConsensusResponse {
         // A node that can't write what was agreed on doesn't count as available.
         if self.raft().is_none() {
-            return ConsensusResponse::Refused("it can't write to its disk".to_string());
+            return ConsensusResponse::Refused("the peer can't write to its disk".to_string());
         }
 
         // Check the list of members now. A sender that was silent may have just started, and be the
@@ -580,7 +580,7 @@ impl Consensus {
 
         let _turn = self.request_lock.lock().await;
         let Some(raft) = self.raft() else {
-            return ConsensusResponse::Refused("it can't write to its disk".to_string());
+            return ConsensusResponse::Refused("the peer can't write to its disk".to_string());
         };
         if let Some(answer) = self.refuse_request(from, &request, &raft) {
             return answer;

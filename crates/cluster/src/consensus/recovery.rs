@@ -48,9 +48,9 @@ impl RecoveryAction {
     fn describe(&self) -> String {
         match self {
             Self::CopyFromOthers => {
-                "this node's log conflicts with the cluster's: discarding it and copying theirs".to_owned()
+                "this node's log conflicts with the cluster's; discarding it and copying theirs".to_owned()
             }
-            Self::StartLog => "no node has a Raft log: starting a new one".to_owned(),
+            Self::StartLog => "no node has a Raft log; starting a new one".to_owned(),
             Self::GoOnWithout { off, .. } => {
                 format!("going on without {}. Each gets its vote back when it returns", join_all(off))
             }

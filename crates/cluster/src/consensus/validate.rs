@@ -17,8 +17,8 @@ const MAX_TERM_OR_INDEX: u64 = 1 << 52;
 /// Why something isn't passed on to openraft.
 pub(crate) type RaftRefusal = &'static str;
 
-const SELF_CONTRADICTION: RaftRefusal = "it contradicts itself";
-const LOG_CONFLICT: RaftRefusal = "it contradicts committed entries in this node's log (`kube-vip node recover` on this node discards its log)";
+const SELF_CONTRADICTION: RaftRefusal = "the message contradicts itself";
+const LOG_CONFLICT: RaftRefusal = "the message contradicts committed entries in this node's log (`kube-vip node recover` on this node discards its log)";
 
 /// Checks a request from member `from` to this node's openraft. `committed` is the last log entry
 /// that can't be replaced any more.

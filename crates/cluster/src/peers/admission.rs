@@ -109,7 +109,7 @@ impl<T: PeerTransport> Admission<T> {
     fn shut_out_strangers(&mut self, last_stranger: IpAddr) {
         if self.network.own_error_log.should_log(now(), "flood") {
             warn!(
-                "machines that aren't nodes open too many connections, the last one from {last_stranger}. While that lasts, most of them are ignored"
+                "too many connections from hosts outside the cluster, most recently from {last_stranger}; dropping most of them"
             );
         }
 

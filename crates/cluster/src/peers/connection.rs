@@ -102,7 +102,7 @@ impl PeerConnection {
         }
 
         if self.send_queue.borrow().len() >= MAX_QUEUED_MESSAGES {
-            self.shut_down("it doesn't read");
+            self.shut_down("the peer has stopped reading");
         }
         if self.shutdown_reason.get().is_none() {
             self.send_queue.borrow_mut().push_back(body);

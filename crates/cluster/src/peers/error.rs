@@ -58,37 +58,37 @@ impl ConnectionError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// The connection doesn't start with kube-vip's preamble.
-    #[error("it is not kube-vip (it sent \"{}\")", .0.escape_ascii())]
+    #[error("the peer is not kube-vip (it sent \"{}\")", .0.escape_ascii())]
     WrongPreamble([u8; 8]),
     /// The peer refused the connection.
     #[error("{}", .0.why)]
     Refused(Refusal),
     /// The frame is longer than allowed. Its length in bytes.
-    #[error("it sent a frame of {0} bytes, which is too long")]
+    #[error("the peer sent a frame of {0} bytes, which is too long")]
     FrameTooLong(u32),
     /// The frame can't be parsed.
-    #[error("it sent an invalid frame")]
+    #[error("the peer sent an invalid frame")]
     MalformedFrame,
     /// The frame is valid, but not at this point of the connection.
-    #[error("it sent an unexpected kind of frame")]
+    #[error("the peer sent an unexpected kind of frame")]
     UnexpectedFrame,
     /// The other node has a secret, and this one has none.
     #[error(
-        "it has a secret and this node has none: copy its secret file to this node, then run `sudo kube-vip reload` here"
+        "the peer has a secret and this node has none. Copy its secret file to this node, then run `sudo kube-vip reload` here"
     )]
     OnlyPeerHasSecret,
     /// This node has a secret, and the other one has none.
     #[error(
-        "only this node has a secret: copy this node's secret file there, then run `sudo kube-vip reload` there"
+        "only this node has a secret. Copy this node's secret file to the peer, then run `sudo kube-vip reload` there"
     )]
     OnlyThisNodeHasSecret,
     /// Both nodes have secrets, but none in common.
     #[error(
-        "it has a different secret: copy the secret file (usually /etc/kube-vip/secret) that most nodes have to the others, then run `sudo kube-vip reload` there"
+        "the peer has a different secret. Copy the secret file (usually /etc/kube-vip/secret) that most nodes have to the others, then run `sudo kube-vip reload` there"
     )]
     DifferentSecret,
     /// The node that connected didn't prove that it knows the secret.
-    #[error("it does not know this node's secret")]
+    #[error("the peer does not know this node's secret")]
     SecretNotProven,
     /// The frame was changed, repeated or reordered, or one before it is missing.
     #[error("a frame was changed, lost or repeated on the way")]
@@ -97,7 +97,7 @@ pub enum ProtocolError {
 
 fn describe_io_error(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => "it closed the connection".to_owned(),
+        io::ErrorKind::UnexpectedEof => "the peer closed the connection".to_owned(),
         _ => kube_vip_sys::error_text(error),
     }
 }

@@ -209,7 +209,7 @@ mod tests {
         let good = [&PREAMBLE[..], &[7; 32]].concat();
         assert_eq!((first(&good), first(&good[..39])), (Ok(Some([7; 32])), Ok(None)));
         let text = first(b"GET / HTTP").unwrap_err().to_string();
-        assert_eq!(text, "it is not kube-vip (it sent \"GET / HT\")");
+        assert_eq!(text, "the peer is not kube-vip (it sent \"GET / HT\")");
     }
 
     #[test]

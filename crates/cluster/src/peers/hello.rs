@@ -85,7 +85,7 @@ impl HelloRefusal {
             ),
             Mismatch::OtherMembers { theirs, ours } => {
                 format!(
-                    "has different nodes in its configuration: {}",
+                    "has different nodes in its configuration. {}",
                     describe_difference(theirs, ours)
                 )
             }
@@ -150,7 +150,7 @@ fn listed_members(settings: &PeerNetworkSettings) -> BTreeSet<NodeId> {
 fn describe_difference(theirs: &BTreeSet<NodeId>, ours: &BTreeSet<NodeId>) -> String {
     let additional = quote_nodes(theirs.difference(ours));
     let missing = quote_nodes(ours.difference(theirs));
-    format!("in addition: {additional}, missing: {missing}. List the same nodes on every node")
+    format!("Extra: {additional}, missing: {missing}. List the same nodes on every node")
 }
 
 fn quote_nodes<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
@@ -215,9 +215,9 @@ mod tests {
             (
                 hello("b", &["a", "b", "d"], "a"),
                 "10.0.0.2",
-                "in addition: \"d\", missing: \"c\". List the same nodes on every node",
+                "Extra: \"d\", missing: \"c\". List the same nodes on every node",
             ),
-            (hello("b", &["a", "b"], "a"), "10.0.0.2", "in addition: none, missing: \"c\""),
+            (hello("b", &["a", "b"], "a"), "10.0.0.2", "Extra: none, missing: \"c\""),
         ];
         for (hello, from, part) in cases {
             let why = check(&hello, from, true).unwrap_err();

@@ -82,7 +82,7 @@ async fn run_incoming(
     let limit = network.answer_timeout().max(MIN_GREETING_TIMEOUT);
     let displaced = async {
         ticket.wait_until_displaced().await;
-        Err(ConnectionError::Closed("too many connections haven't finished their greeting".into()))
+        Err(ConnectionError::Closed("too many connections haven't finished their handshake".into()))
     };
     let greeted = with_timeout(limit, greet_caller(network, stream, from).or(displaced)).await;
 
@@ -170,7 +170,7 @@ async fn send_config_file(
     from: IpAddr,
 ) -> Result<(), ConnectionError> {
     let Some(text) = network.handler.config_text() else {
-        let why = "it wants to join, but this node is stopping";
+        let why = "the peer wants to join, but this node is stopping";
         return Err(ConnectionError::Closed(why.to_owned()));
     };
 
@@ -238,8 +238,8 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) {
     // connection would wait about as long as the outage has lasted before it retransmits.
     let was_cut_off = peer.last_contact().is_some_and(|at| now() - at > network.outage_time());
     if was_cut_off {
-        let reason = "it was silent for a lease";
-        info!("node {}: connecting again, because {reason}", peer.member.id);
+        let reason = "the peer was silent for a whole lease";
+        info!("reconnecting to {}, because {reason}", peer.member.id);
         peer.disconnect(network, reason);
         return;
     }

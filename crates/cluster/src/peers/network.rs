@@ -159,7 +159,7 @@ impl PeerNetwork {
         for peer in self.peers.take() {
             if !settings.members.contains(&peer.member) {
                 peer.removed.notify();
-                peer.disconnect(self, "it was removed from the configuration");
+                peer.disconnect(self, "the peer was removed from the configuration");
                 continue;
             }
 
@@ -167,7 +167,7 @@ impl PeerNetwork {
                 .connection()
                 .is_some_and(|connection| !connection.is_valid_with(&settings.secrets));
             if has_old_secret {
-                peer.disconnect(self, "its secret was replaced");
+                peer.disconnect(self, "the secret was replaced");
             }
             peers.push(peer);
         }
@@ -305,7 +305,9 @@ impl ConsensusTransport for PeerNetwork {
             Ok(match response.await? {
                 PeerResponse::Consensus(response) => *response,
                 PeerResponse::Refused(why) => ConsensusResponse::Refused(why),
-                _ => ConsensusResponse::Refused("it has answered another request".to_owned()),
+                _ => {
+                    ConsensusResponse::Refused("the response does not match the request".to_owned())
+                }
             })
         })
     }

@@ -100,7 +100,7 @@ fn log_failed_attempt(peer: &RemotePeer, why: &ConnectionError) {
     let was_never_seen = !why.is_refusal() && peer.last_contact().is_none();
     let level = if was_never_seen { Level::Info } else { Level::Warn };
     let MemberAddress { id, address } = &peer.member;
-    log!(level, "node {id}: can't connect to {address}: {why} (trying again)");
+    log!(level, "can't connect to {id} at {address}: {why} (trying again)");
 }
 
 fn record_failed_attempt(network: &PeerNetwork, peer: &RemotePeer, why: ConnectionError) {

@@ -117,7 +117,7 @@ impl RemotePeer {
         let was_flapping = self.was_brief.get();
         let level = if was_flapping || self.is_connected() { Level::Debug } else { Level::Info };
         self.disconnect(network, "replaced by a newer connection");
-        log!(level, "node {id}: connected to {address}");
+        log!(level, "connected to {id} at {address}");
 
         self.connection.replace(Some(new.clone()));
         self.record_contact();
@@ -130,12 +130,12 @@ impl RemotePeer {
             return;
         }
 
-        self.disconnect(network, "it has ended");
+        self.disconnect(network, "the connection has ended");
         let was_brief = now() < new.opened_at + NEW_CONNECTION_TIME;
         self.was_brief.set(was_brief);
 
         let level = if was_flapping && was_brief { Level::Debug } else { Level::Info };
-        log!(level, "node {id}: connection to {address} lost: {why}");
+        log!(level, "lost the connection to {id} at {address}: {why}");
         self.problem.replace(why);
     }
 

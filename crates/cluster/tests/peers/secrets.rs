@@ -184,11 +184,15 @@ fn different_and_missing_secrets_are_reported_on_both_nodes() {
             .error
     };
     for (node, of) in [(0, "b"), (1, "a")] {
-        assert!(why(node, of).starts_with("it has a different secret: copy"), "{}", why(node, of));
+        assert!(
+            why(node, of).starts_with("the peer has a different secret. Copy"),
+            "{}",
+            why(node, of)
+        );
     }
-    assert!(why(0, "c").starts_with("only this node has a secret: copy"), "{}", why(0, "c"));
+    assert!(why(0, "c").starts_with("only this node has a secret. Copy"), "{}", why(0, "c"));
     assert!(
-        why(2, "a").starts_with("it has a secret and this node has none: copy"),
+        why(2, "a").starts_with("the peer has a secret and this node has none. Copy"),
         "{}",
         why(2, "a")
     );

@@ -285,7 +285,7 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
         logged(&format!("from {stranger}: \"x\" at {stranger} is not in the configuration")),
         1
     );
-    let line = format!("from {b} (the address of b): it is not kube-vip");
+    let line = format!("from {b} (the address of b): the peer is not kube-vip");
     lab::wait_until("the log names it", LONG, || logged(&line) == 1);
 }
 
@@ -307,7 +307,7 @@ fn many_strangers_do_not_hide_the_errors_of_a_peer() {
     let mut other_program = dial(b, a);
     other_program.write_all(b"SSH-2.0-").expect("sent");
     read_all(other_program);
-    let line = format!("from {b} (the address of b): it is not kube-vip");
+    let line = format!("from {b} (the address of b): the peer is not kube-vip");
     lab::wait_until("the log names it", LONG, || logged(&line) == 1);
 }
 

@@ -325,7 +325,7 @@ fn a_peer_with_ever_new_errors_is_logged_only_a_few_times() {
 
     let nodes = [0, 1].map(|me| Node::start(&world, me, 1));
     world.run(&hosts(nodes.each_ref()), || forgeries.get() >= 100);
-    let lines = logged(&format!("can't connect to {address_of_b}:10000"));
+    let lines = logged(&format!("can't connect to b at {address_of_b}:10000"));
     assert!((1..=8).contains(&lines), "{lines} lines in the log");
 }
 

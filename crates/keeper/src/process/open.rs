@@ -297,7 +297,7 @@ fn remove_earlier_run(
     })?;
 
     for vip in report.removed {
-        log::info!("removed {vip}, which an earlier run left");
+        log::info!("removed {vip}, which an earlier run left behind");
     }
     Ok(())
 }

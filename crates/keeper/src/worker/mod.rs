@@ -139,7 +139,7 @@ impl Worker {
         let closer = ConnectionCloser::open(None, &mut tables.nft);
         if let Err(e) = &closer {
             log::info!(
-                "this kernel can't close connections ({e}): after a VIP has moved, a client that only receives waits until its own timeout"
+                "this kernel can't close connections ({e}). After a VIP has moved, a client that only receives waits until its own timeout"
             );
         }
 

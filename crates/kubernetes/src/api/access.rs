@@ -57,7 +57,7 @@ async fn read_kubeconfig(path: &Path) -> Result<Config, ApiError> {
         // private key. The file is read a second time only to find a harmless explanation: if the
         // file is readable, its content must have been invalid.
         let why = match read_to_string(path) {
-            Ok(_) => "it is not valid".to_owned(),
+            Ok(_) => "the file is not valid".to_owned(),
             Err(error) => error.to_string(),
         };
         let message = format!("can't use the kubeconfig {}: {why}", path.display());

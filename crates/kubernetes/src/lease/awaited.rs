@@ -57,7 +57,7 @@ pub(super) async fn wait_until_abandoned(
                 // Forget how long each Lease has been unchanged. The error may mean an outage of
                 // the API server, during which even a running Go program can't renew its Leases.
                 observers.clear();
-                error.log_error("see if the Go program is still running");
+                error.log_error("check whether the Go program is still running");
                 runtime::sleep(error.retry_after).await;
             }
         }

@@ -275,7 +275,7 @@ impl Registry {
     }
 
     fn on_node_error(&self, error: &ApiError) {
-        error.log_error("see which Nodes there are");
+        error.log_error("list the Nodes");
 
         // Without the permission to list Nodes, go on as if there were none.
         if error.is_refusal() {
@@ -358,7 +358,7 @@ impl Registry {
         }
 
         if let Err(error) = self.leave(&mut client, writer).await {
-            error.log_error("tell the other nodes that this one leaves");
+            error.log_error("announce that this node is leaving");
         }
         self.out.push(NodesEvent::Left);
     }
@@ -469,7 +469,7 @@ impl Registry {
     fn report_obstacle(&self, obstacle: Option<String>) {
         let is_new = obstacle != self.problems.borrow().writing;
         if is_new && let Some(why) = &obstacle {
-            warn!("this node has no vote and no addresses of Services: {why}");
+            warn!("this node can't vote or hold VIPs of Services: {why}");
         }
         self.report_problem(Task::Writing, obstacle);
     }

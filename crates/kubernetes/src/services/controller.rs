@@ -447,7 +447,7 @@ impl ServiceController {
     fn report_conflict(&self, vip: IpAddr, machine: &str) {
         let text = format!(
             "another machine ({machine}) uses {vip}: remove the address there, or recreate the Service, \
-             which then gets another one unless it requests this"
+             which then gets another address unless it requests this one"
         );
         self.report_on_vip(vip, &Notice::warning("AddressInUse", text));
     }

@@ -25,10 +25,10 @@ pub enum Refusal {
     #[error("{0} is outside of `services` in kube-vip's configuration")]
     OutsideRanges(IpAddr),
     /// The requested address and the requested pool contradict each other.
-    #[error("it requests {0}, and a pool that doesn't contain it")]
+    #[error("the Service requests {0}, and a pool that doesn't contain it")]
     OutsidePool(IpAddr),
     /// The requested address and the Service's `ipFamilies` contradict each other.
-    #[error("it requests {}, but {} is not in its `ipFamilies`", .0, IpFamily::of(*.0))]
+    #[error("the Service requests {}, but {} is not in its `ipFamilies`", .0, IpFamily::of(*.0))]
     OtherFamily(IpAddr),
     /// No configured pool has the requested name.
     #[error("there is no pool {0}: add `{0}=RANGE` to `services` in kube-vip's configuration")]

@@ -47,10 +47,10 @@ pub(crate) fn describe_update(
         ServiceUpdate::ReportDeletion(_) if earlier_writes == 0 => None,
         ServiceUpdate::ReportDeletion(_) => Some(describe_stuck_deletion(&service.metadata)),
         ServiceUpdate::ReportRefusal(_, why) if current.is_empty() => {
-            Some(Notice::warning("NoAddress", format!("it has no address: {why}")))
+            Some(Notice::warning("NoAddress", format!("no address assigned, because {why}")))
         }
         ServiceUpdate::ReportRefusal(_, why) => {
-            Some(Notice::warning("NoAddress", format!("it keeps {current}: {why}")))
+            Some(Notice::warning("NoAddress", format!("keeping {current}, because {why}")))
         }
         ServiceUpdate::ReportPod { has_pod: false, .. } => {
             let text = format!(
@@ -79,7 +79,7 @@ fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
         0 if vips.is_empty() => {
             Some(Notice::info("Address", "its addresses are free again".to_owned()))
         }
-        0 => Some(Notice::info("Address", format!("it has {list}"))),
+        0 => Some(Notice::info("Address", format!("assigned {list}"))),
         1 => {
             let interval = STATUS_REWRITE_INTERVAL.as_secs();
             let text = format!(
@@ -94,7 +94,7 @@ fn describe_new_status(vips: &[IpAddr], earlier_writes: u32) -> Option<Notice> {
 fn describe_stuck_deletion(service: &ObjectMeta) -> Notice {
     let ObjectMeta { namespace, name, .. } = service;
     let text = format!(
-        "it can't be deleted before a cloud provider has removed its load balancer. If there is \
+        "the Service can't be deleted before a cloud provider has removed its load balancer. If there is \
          none any more, run: kubectl -n {namespace} patch service {name} --type=merge -p \
          '{{\"metadata\":{{\"finalizers\":null}}}}'"
     );

@@ -227,7 +227,9 @@ impl Context {
                     }
                     return started;
                 }
-                Err(error) if has_changed => warn!("{part} is off: {error}. Everything else works"),
+                Err(error) if has_changed => {
+                    warn!("{part} is off: {error}. The rest of kube-vip keeps running")
+                }
                 Err(_) => {} // an earlier attempt has logged this error
             }
             runtime::sleep(START_RETRY_INTERVAL).await;

@@ -519,7 +519,9 @@ impl Daemon {
     async fn wait_for_partner(&self) {
         let limit = settings::longest_lease(&self.node.inventory()) * 2;
         if runtime::timeout(limit, self.node.pair.wait_for_partner(&self.node)).await.is_err() {
-            warn!("the other node hasn't taken over in time. It may need this one for that");
+            warn!(
+                "stopping before the other node has taken over. The VIPs may be down until this node is back"
+            );
         }
     }
 
@@ -528,7 +530,7 @@ impl Daemon {
     async fn drain_before_stop(&self, spread: &Spread, signals: &AsyncFd<SignalReader>) {
         let limit = self.config().drain_timeout;
         info!(
-            "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
+            "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal skips the wait",
             limit.as_secs()
         );
 
@@ -538,7 +540,9 @@ impl Daemon {
         };
         let is_drained = spread.wait_until_drained(&self.node.me, limit).or(interrupted).await;
         if !is_drained {
-            info!("connections are still open. They continue as long as their services run");
+            info!(
+                "stopping while connections are still open. They continue as long as their services run"
+            );
         }
     }
 

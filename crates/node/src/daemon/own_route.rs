@@ -118,8 +118,7 @@ impl Daemon {
 
         if is_lost {
             warn!(
-                "this node gives way to its partner, if that is better off: {}. See `ip address` and `ip rule`",
-                Obstacle::NoRoute
+                "this node has lost its node address or its route to the other node, which takes over if it can. Check `ip address` and `ip rule`"
             );
         } else {
             info!("this node has its address and its route again");

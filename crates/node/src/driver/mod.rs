@@ -155,7 +155,7 @@ impl Node {
         let limit = self.hooks.borrow().max_stop_time();
         let finished = self.wait_until(|| self.hooks.borrow().may_stop());
         if runtime::timeout(limit, finished).await.is_err() {
-            warn!("the hooks take too long: exiting anyway");
+            warn!("timed out waiting for the hooks; exiting anyway");
         }
     }
 

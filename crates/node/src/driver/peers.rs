@@ -260,7 +260,9 @@ async fn answer(node: &Node, from: &NodeId, request: PeerRequest) -> PeerRespons
         PeerRequest::TestRouter(step) if pair::is_partner(node, from) => {
             node.pair.do_step(node, *step).await
         }
-        PeerRequest::TestRouter(_) => PeerResponse::Refused("it has another partner".to_owned()),
+        PeerRequest::TestRouter(_) => {
+            PeerResponse::Refused("the peer is paired with another node".to_owned())
+        }
         PeerRequest::GetReport => PeerResponse::Report(report::own_report(node).await.into()),
         PeerRequest::AskAsClient(vip, port) => match drill::ask_as_client(node, vip, port).await {
             Ok(()) => PeerResponse::Done,
@@ -274,5 +276,5 @@ async fn answer(node: &Node, from: &NodeId, request: PeerRequest) -> PeerRespons
 }
 
 fn refuse_as_not_running() -> PeerResponse {
-    PeerResponse::Refused("it is starting or stopping".to_owned())
+    PeerResponse::Refused("the peer is starting or stopping".to_owned())
 }

@@ -171,9 +171,7 @@ impl Registration {
                         if let Err(why) = &result
                             && !has_failed
                         {
-                            error!(
-                                "the nodes have changed, but this node can't use that yet: {why}"
-                            );
+                            error!("can't apply the new list of nodes yet: {why}");
                         }
                         has_failed = result.is_err();
                     }
@@ -351,6 +349,8 @@ pub(super) async fn pass_on_only_vote(node: &Context) {
         has_other_leader && !has_vote
     });
     if runtime::timeout(max_wait, passed_on).await.is_err() {
-        warn!("no other node has taken this node's vote. They need an API server to go on");
+        warn!(
+            "stopping before another node has taken over this node's vote. The other nodes need an API server to continue"
+        );
     }
 }

@@ -167,7 +167,7 @@ impl Kubernetes {
     /// on without the other.
     async fn break_ties(self: Rc<Self>, daemon: Rc<Daemon>) {
         if let Err(why) = self.leases.break_ties(&daemon.node.context).await {
-            log::warn!("{why}. Two nodes need each other");
+            log::warn!("{why}. Without the tiebreaker Lease, two nodes can't fail over");
         }
     }
 }

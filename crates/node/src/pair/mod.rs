@@ -176,7 +176,9 @@ impl Pair {
         agreement: Option<Agreement>,
     ) -> io::Result<()> {
         if agreement.is_none() {
-            warn!("{partner} has gone on without this node, which takes no VIP alone any more");
+            warn!(
+                "{partner} has excluded this node from the pair, so this node can't take a VIP on its own"
+            );
             // This node has to stop using the agreement even if its disk fails or hangs.
             self.use_saved(node, None);
             node.state_writer.remove(FILE_NAME).await;

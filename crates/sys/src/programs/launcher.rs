@@ -152,7 +152,7 @@ pub async fn wait_for_exit() -> Result<(), LauncherEnded> {
     };
     match received.await {
         Err(cause) => Err(LauncherEnded(cause)),
-        Ok(_) => Err(LauncherEnded(io::Error::other("it sent an unexpected message"))),
+        Ok(_) => Err(LauncherEnded(io::Error::other("unexpected message"))),
     }
 }
 
@@ -527,7 +527,7 @@ mod tests {
         assert_eq!(run(shell("echo fine")), Ok(()));
         assert_eq!(
             run(shell("echo 'no  disk'; printf '\\033[1mred' >&2; exit 3")),
-            Err("exit status: 3: no disk [1mred".into())
+            Err("exit code 3: no disk [1mred".into())
         );
         let long_output = run(shell("head -c 1000000 /dev/zero | tr '\\0' x; exit 1"));
         assert!(long_output.is_err_and(|error| error.len() < 300), "the program never has to wait");

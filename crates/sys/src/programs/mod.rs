@@ -43,13 +43,13 @@ pub enum ProgramError {
     /// The program has ended with another code than 0, or by a signal.
     #[error("{status}{}{output}", if output.is_empty() { "" } else { ":" })]
     Failed {
-        /// How the program has ended, such as `exit status: 3`.
+        /// How the program has ended, such as `exit code 3`.
         status: String,
         /// The first words that the program has printed, each after a space.
         output: String,
     },
     /// The program was still running at its timeout.
-    #[error("killed, because it took longer than {0:?}")]
+    #[error("timed out after {0:?}")]
     TimedOut(Duration),
     /// The launcher hasn't found this user and command in the configuration file.
     #[error("the configuration doesn't allow this program for this user")]
@@ -58,10 +58,12 @@ pub enum ProgramError {
     #[error("a variable isn't allowed or has an invalid value")]
     InvalidVariable,
     /// The caller has given up, so the program was killed or never started.
-    #[error("nobody waits for it any more")]
+    #[error("cancelled")]
     Cancelled,
     /// The last run of this program was killed, but hasn't ended. Another one would hang, too.
-    #[error("its last run was killed, but still hangs in the kernel. Check the disks that it uses")]
+    #[error(
+        "the previous run was killed, but still hangs in the kernel. Check the disks that it uses"
+    )]
     StillHanging,
     /// systemd sends SIGTERM to all processes of a unit that it stops.
     #[error("ended by SIGTERM")]

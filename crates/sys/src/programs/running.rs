@@ -162,7 +162,11 @@ impl RunningProgram<'_> {
 
         let _ = self.read_output();
         let output = to_one_line(&self.output.borrow());
-        Err(ProgramError::Failed { status: status.to_string(), output })
+        let status = match status.code() {
+            Some(code) => format!("exit code {code}"),
+            None => format!("killed by signal {}", status.signal().unwrap_or_default()),
+        };
+        Err(ProgramError::Failed { status, output })
     }
 
     /// Waits until no process of the program's session is left. A killed one may hang in the kernel
@@ -233,7 +237,10 @@ impl Drop for RunningProgram<'_> {
             && has_writers
             && let Err(error) = self.discard_output()
         {
-            log::warn!("what {} has started may end when it prints: {error}", self.name);
+            log::warn!(
+                "can't discard the output of {} ({error}). Its background processes may get SIGPIPE",
+                self.name
+            );
         }
     }
 }

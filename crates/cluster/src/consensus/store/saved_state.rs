@@ -357,7 +357,7 @@ impl SavedRaftState {
     /// # Errors
     /// What is wrong with the file.
     pub fn decode(file: &[u8]) -> Result<Self, &'static str> {
-        let mut saved: Self = encoding::decode_file(file).ok_or("it is damaged")?;
+        let mut saved: Self = encoding::decode_file(file).ok_or("the file is damaged")?;
         if !saved.is_valid() {
             return Err("its contents are inconsistent");
         }

@@ -182,7 +182,7 @@ fn a_requested_address_is_given_or_refused_with_the_reason() {
         ),
         ("10.9.0.1", "", " (10.9.0.1 is outside of `services` in kube-vip's configuration)"),
         ("vip", "", " (vip is not an IP address)"),
-        ("fd00::8", "", " (it requests fd00::8, but IPv6 is not in its `ipFamilies`)"),
+        ("fd00::8", "", " (the Service requests fd00::8, but IPv6 is not in its `ipFamilies`)"),
     ] {
         let spec = format!(r#""loadBalancerIP": "{spec}""#);
         check("10.0.0.0/24", &[("x/a", &spec, notes)], &[&format!("x/a: {expected}")]);
@@ -437,7 +437,8 @@ fn a_service_can_name_a_pool() {
     let shown = cluster.settle();
     assert!(shown.starts_with("x/a: 10.0.1.9\nx/b: 10.0.1.8 (there is no pool"), "{shown}");
     assert!(
-        shown.ends_with("x/d:  (it requests 10.0.1.9, and a pool that doesn't contain it)"),
+        shown
+            .ends_with("x/d:  (the Service requests 10.0.1.9, and a pool that doesn't contain it)"),
         "{shown}"
     );
 }
