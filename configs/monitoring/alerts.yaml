@@ -56,7 +56,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "If one more machine fails, clients of an address get no answer"
-      description: "The last line of `kube-vip status` on any node says which machine, why, and what to do."
+      description: "The last line of `kube-vip status` on any node says which machine, and why."
   - alert: KubeVipNoFence
     expr: kube_vip_vip_held == 1 and kube_vip_vip_fence_armed == 0
     for: 5m

@@ -279,7 +279,7 @@ confined() {
 reconfigured() {
     append pi1 'drainTimeout: 40s'
     typed pi1 'systemctl reload kube-vip'
-    status_says pi2 'the files differ in drainTimeout' || fail "status doesn't name the other file"
+    status_says pi2 'files differ in `drainTimeout`' || fail "status doesn't name the other file"
     allow_ssh_from_pi1
     copy_and_reload "$config"
     as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can change the configuration'
@@ -331,7 +331,7 @@ replaced() {
     unplug pi3
     nodes=(pi1 pi2)
     wait_for 'another node has the VIP' 30 one_holds
-    wait_for 'its loss is noticed' 30 eval 'status_says pi1 "not seen" && status_says pi2 "not seen"'
+    wait_for 'its loss is noticed' 30 eval 'status_says pi1 "pi3 is unreachable" && status_says pi2 "pi3 is unreachable"'
     edit 's/192\.168\.0\.13\b/192.168.0.14/'
     nodes+=(new)
     boot new

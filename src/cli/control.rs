@@ -42,7 +42,7 @@ fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
     // The file is invalid, but a node is running. Use that node, because the file may have been
     // damaged after its start.
     eprintln!(
-        "{problems}\nA running node keeps its configuration, but can't start with this file."
+        "{problems}\nkube-vip still runs with its old configuration, but can't start with this file."
     );
     choose_socket(&sockets)
 }

@@ -218,7 +218,7 @@ pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
 }
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
-const WARNINGS: [&str; 6] = ["stuck", "cordoned", "problem", "quiet", "draining", "lastConflict"];
+const WARNINGS: [&str; 5] = ["cordoned", "problem", "quiet", "draining", "lastConflict"];
 
 /// Complains about all that is worrying or untrue in the output of `status --json`.
 pub fn status_complaints(
@@ -239,7 +239,6 @@ pub fn status_complaints(
     expect("voters", voters.into(), nodes.into());
     expect("redundancy.isSafe", status["redundancy"]["isSafe"].clone(), true.into());
     expect("health", status["health"].clone(), "healthy".into());
-    expect("diskOk", status["diskOk"].clone(), true.into());
     expect("the number of vips", list("vips").len().into(), holders.len().into());
     for (ip, holder) in holders {
         let entry = list("vips").into_iter().find(|entry| entry["vip"] == ip.to_string());
@@ -332,7 +331,7 @@ mod tests {
     #[test]
     fn a_status_must_be_content_and_true() {
         let good = json!({
-            "id": "n1", "voters": ["n2", "n1", "n3"], "redundancy": {"isSafe": true}, "diskOk": true,
+            "id": "n1", "voters": ["n2", "n1", "n3"], "redundancy": {"isSafe": true},
             "vips": [{"vip": IP, "holder": "n2"}], "health": "healthy",
             "peers": [{"id": "n2", "problem": null, "obstacles": {}}, {"id": "n3", "obstacles": {"all": "a witness"}}],
         });
@@ -342,7 +341,6 @@ mod tests {
         for (place, bad) in [
             ("/voters", json!(["n1", "n2"])),
             ("/redundancy", json!(null)),
-            ("/diskOk", json!(false)),
             ("/vips", json!([good["vips"][0], {"vip": "10.99.0.110"}])),
             ("/vips/0/holder", json!("n1")),
             ("/health", json!("degraded")),

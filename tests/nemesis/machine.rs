@@ -8,7 +8,6 @@ use crate::nemesis::plan::{CardFault, Whom};
 use crate::nemesis::setup::{ROUTERS, SERVICE_PORTS, SILENT_PORT};
 use kube_vip_control::socket::query_node_status;
 use kube_vip_status::NodeStatus;
-use kube_vip_status::table::unwrap_lines;
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::wear::{self, StalledFiles};
@@ -136,7 +135,7 @@ impl Machine {
 
     pub fn status(&self) -> Status {
         let out = self.run(&["status"]);
-        let text = unwrap_lines(&String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
+        let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
         Status { is_healthy: out.status.success(), text }
     }
 
@@ -151,7 +150,7 @@ impl Machine {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         // The exit code of `status` describes the cluster.
         if out.status.success() || words[0] == "status" && !out.stdout.is_empty() {
-            return Ok(unwrap_lines(&text(&out.stdout)));
+            return Ok(text(&out.stdout));
         }
         Err(format!("{}: {} {}", out.status, text(&out.stderr), text(&out.stdout)))
     }

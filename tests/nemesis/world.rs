@@ -343,7 +343,7 @@ impl World {
     /// Returns true as soon as any node says that the cluster survives the loss of any machine.
     pub fn wait_for_promise(&self, time: Duration) -> bool {
         let promises = |machine: &Arc<Machine>| {
-            machine.command(&["status"]).is_ok_and(|text| text.contains("This cluster survives"))
+            machine.command(&["status"]).is_ok_and(|text| text.contains("this cluster survives"))
         };
         let end = Instant::now() + time;
         while Instant::now() < end {
@@ -412,7 +412,7 @@ impl World {
                 let differ = members
                     .iter()
                     .any(|other| !setup::is_same(&here.read_file(), &other.read_file()));
-                if status.contains("the files differ in") != differ {
+                if status.contains("files differ in") != differ {
                     complaints.push(
                         Check::Status.fails(format!(
                             "that files differ is {differ}, but not for {}",

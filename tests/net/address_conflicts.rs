@@ -2,7 +2,6 @@
 //! an administrator's own command.
 
 use kube_vip_keeper::frames::{self, FrameKind};
-use kube_vip_status::Problem;
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
 use lab::{Cluster, Host, Lab, Node, NodeConfig, ms, secs, wait_until};
@@ -32,7 +31,7 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
     add(&router, vip);
     let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     for node in &cluster.nodes {
-        let line = node.wait_for_log("uses it, so no node takes it", secs(20));
+        let line = node.wait_for_log("uses the VIP, so no node holds", secs(20));
         assert!(
             line.contains(&vip.to_string()) && line.contains(&mac_text(router.mac())),
             "{line}"
@@ -163,7 +162,7 @@ fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
         });
         let cluster = Cluster::start(&lab, 3);
         for node in &cluster.nodes {
-            node.wait_for_log("uses it, so no node takes it", secs(20));
+            node.wait_for_log("uses the VIP, so no node holds", secs(20));
             assert_eq!(node.wait_status().vips[0].gains, 0, "{}", node.log());
         }
         done.store(true, Relaxed);
@@ -185,9 +184,7 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
         node.run_command(&["status"]).stdout.contains(&format!("another machine ({mac})"))
     });
     remove(&copy, node.config.address);
-    wait_until("status forgets it", secs(60), || {
-        !node.has_problem(|problem| matches!(problem, Problem::NodeAddressClaimed { .. }))
-    });
+    wait_until("status forgets it", secs(60), || !node.has_problem("nodeAddressClaimed"));
     assert_eq!(node.log().matches("has the same address").count(), 1, "{}", node.log());
     assert_eq!(cluster.nodes[before].wait_status().vips[0].gains, 1, "the address stayed");
 }
@@ -212,7 +209,7 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     add(&node.host, cluster.vip);
     node.wait_for_log(&format!("another program has {}", cluster.vip), secs(5));
     wait_until("status names it", secs(5), || {
-        node.run_command(&["status"]).stdout.contains("another program added the VIP")
+        node.run_command(&["status"]).stdout.contains("another program has added the VIP")
     });
     remove(&node.host, cluster.vip);
     node.wait_for_log("no other program has ", secs(5));

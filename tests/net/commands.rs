@@ -45,8 +45,8 @@ fn an_address_in_use_on_another_machine_is_left_alone_until_it_is_free() {
     wait_until("it says who has it", secs(30), || {
         let text =
             node.run_command(&["status"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        text.contains("NOBODY HOLDS IT")
-            && text.contains(&format!("Another machine ({mac}) uses it"))
+        text.contains("no node holds")
+            && text.contains(&format!("another machine ({mac}) uses the VIP"))
     });
     let checked = node.host.run(kube_vip().args(["check", "--here", "-c"]).arg(node.file()));
     let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
@@ -156,11 +156,11 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
         .expect("the lab's directory is writable");
     let CommandOutput { success: done, stderr: warned, .. } = odd.run_command(&["reload"]);
     assert!(done && warned.contains("10.98.0.101 is not in the network of eth0"), "{warned}");
-    node.wait_status_says("the files differ in vip");
+    node.wait_status_says("files differ in `vip`");
     for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
         let CommandOutput { success: done, stderr: why, .. } = node.run_command(words);
         assert!(
-            !done && why.contains(odd.id()) && why.contains("its configuration lacks"),
+            !done && why.contains(odd.id()) && why.contains("isn't configured on"),
             "{words:?}: {why}"
         );
     }

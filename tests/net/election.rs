@@ -45,7 +45,7 @@ fn three_nodes_elect_one_holder() {
                 && status.vips[0].wanted_on.as_deref() == Some(cluster.nodes[holder].id())
         );
         assert_eq!(status.peers.len(), 2);
-        assert!(status.disk_ok);
+        assert!(status.is_disk_ok());
     }
     watch.assert_one_holder();
 }

@@ -69,7 +69,7 @@ fn wait_safe(nodes: &[Node]) {
         let votes = s.voters.len() >= 3
             && s.machines().all(|machine| machine.is_running && !machine.is_quiet());
         let redundancy = s.redundancy?;
-        Some(redundancy.is_safe || votes && redundancy.text.starts_with("clients of "))
+        Some(redundancy.is_safe || votes && s.health == kube_vip_status::Health::Down)
     };
     wait_until("all nodes take part", secs(60), || {
         nodes.iter().all(|node| is_safe(node) == Some(true))
@@ -269,7 +269,7 @@ fn the_control_plane_needs_nothing_but_its_api() {
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ")
-            .contains("No node has its Lease, and this one can't have it")
+            .contains("no API server runs on n3, so no node holds")
     });
     never_within("a worker has it", secs(14), || nodes[2].has_vip().then_some(()));
     watch.assert_one_holder();

@@ -56,7 +56,7 @@ fn nodes_with_separate_files_can_change_members() {
     wait_for_log(&cluster.nodes, "members: n4 has a vote now");
     let log = cluster.nodes[3].log();
     assert!(
-        !log.contains("NOBODY HOLDS") && !log.contains("another host"),
+        !log.contains("no node holds") && !log.contains("another host"),
         "who joins takes the holder for no stranger: {log}"
     );
     assert_eq!(cluster.wait_settled(), holder);
@@ -116,7 +116,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
     };
 
     edit_all(&cluster.nodes, |text| with_node(text, "n4", &fourth));
-    cluster.nodes[here].wait_status_says("a change of `nodes` is incomplete: n4 has no vote");
+    cluster.nodes[here].wait_status_says("kube-vip isn't running on n4");
     cluster.nodes.push(join(&fourth, "n4", &cluster.nodes[here]));
     wait_for_log(&cluster.nodes, "members: n4 has a vote now");
 
@@ -127,8 +127,8 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
     refused(&cluster.nodes[here], &remove_holder, "run `sudo kube-vip cordon");
     refused(&cluster.nodes[here], &replace, "stop it before its address changes");
     cluster.nodes[other].kill_both();
-    std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("the disk is gone");
-    cluster.nodes[here].wait_status_says("not seen for");
+    std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
+    cluster.nodes[here].wait_status_says("not running for");
     edit_all(cluster.nodes.iter().filter(|node| !node.ended()), replace);
     cluster.nodes[other] = join(&new, &dead, &cluster.nodes[here]);
     assert_eq!(cluster.wait_settled(), holder, "the new one follows");
@@ -174,7 +174,7 @@ fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
     let holder = cluster.wait_settled();
     let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
     edit_all([here], |text| without_node(text, dropped.id()));
-    here.wait_status_says(&format!("is incomplete: {} still has a vote", dropped.id()));
+    here.wait_status_says("files differ in `nodes`");
     cluster.nodes[holder].host.power_off();
     wait_until("another node has the VIP", secs(30), || here.has_vip() || dropped.has_vip());
 }
@@ -188,8 +188,8 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
     cluster.wait_settled();
     let [first, stale, dead] = &cluster.nodes[..] else { panic!("three nodes") };
     dead.kill_both();
-    std::fs::remove_dir_all(dead.state_dir()).expect("the disk is gone");
-    first.wait_status_says("not seen for");
+    std::fs::remove_dir_all(dead.state_dir()).expect("its disk is gone");
+    first.wait_status_says("not running for");
     edit_all([first], |text| with_node(text, "n3", &host));
     let new = join(&host, "n3", first);
     new.wait_status_says("should have the address");

@@ -35,7 +35,7 @@ fn follow_advice(cluster: &Cluster) -> usize {
     nodes.iter().map(|node| &node.host).chain([&cluster.client]).for_each(move_host);
     let wait_for_advice = |node: &Node| {
         wait_until(&format!("status on {} names the procedure", node.id()), PATIENCE, || {
-            status_text(node).contains("(a new router), restart kube-vip on each")
+            status_text(node).contains("restart kube-vip wherever the address has changed")
         });
     };
     nodes.iter().for_each(wait_for_advice);

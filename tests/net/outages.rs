@@ -43,7 +43,7 @@ fn a_time_without_any_backend_is_one_problem_and_then_in_the_history() {
     for node in nodes {
         node.host.sh(&format!("ip {BLOCK_BACKEND}"));
     }
-    nodes[0].wait_status_says("on n1, n2, n3: its load balancer reaches no backend");
+    nodes[0].wait_status_says("on n1, n2 and n3 has no working backend");
     for node in nodes.iter().rev() {
         node.host.sh(&format!("ip {}", BLOCK_BACKEND.replace("add", "del")));
     }
@@ -71,7 +71,7 @@ fn a_time_without_any_backend_counts_from_the_first_failed_check() {
     node.wait_status_says("8080  up");
 
     host.sh(&format!("ip {BLOCK_BACKEND}"));
-    node.wait_status_says("its load balancer reaches no backend");
+    node.wait_status_says("on n1 has no working backend");
     host.sh(&format!("ip {}", BLOCK_BACKEND.replace("add", "del")));
 
     let find_outage = || node.wait_status().history.pop().filter(|entry| entry.is_failure);

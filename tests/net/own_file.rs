@@ -37,7 +37,7 @@ fn a_reload_changes_one_node_and_names_the_others() {
 
     let files = [read(&nodes[1]), read(&nodes[2])];
     let said = nodes[0].reload_with(add_address).expect("applied");
-    let difference = "the files differ in vip: one is on n1 and another on n2, n3.";
+    let difference = "files differ in `vip`: one version is on n1, another on n2 and n3.";
     assert!(said.contains(difference), "{said}");
     wait_until("only n1 has the second address", secs(20), || nodes[0].host.has(SECOND));
     let (code, text) = nodes[1].status_text();
@@ -66,7 +66,7 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
     assert!(said.contains("n2 doesn't answer"), "{said}");
 
     nodes[1..].iter().for_each(Node::restart);
-    nodes[2].wait_status_says("the files differ in lease, prefer, vip");
+    nodes[2].wait_status_says("files differ in `lease`, `prefer` and `vip`");
     wait_until("n1 has the VIP", secs(60), || cluster.settled() == Some(0));
     nodes[0].host.power_off();
     wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));

@@ -3,7 +3,7 @@
 use crate::net::forward::{connect, read_text};
 use crate::net::secrets::keygen;
 use kube_vip_keeper::frames::{FrameKind, build_frame};
-use kube_vip_status::{NodeStatus, Problem, TiebreakerStatus};
+use kube_vip_status::{NodeStatus, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
 use lab::node::{SECRET_FILE, write_config};
@@ -189,13 +189,13 @@ fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
     pair.power_off(holder);
     pair.wait_holder(standby);
     Prober::start(&pair.router, pair.cluster.vip).wait_answer(PATIENCE);
-    pair.wait_status(standby, "or the router fails, nobody has");
+    pair.wait_status(standby, "is serving, with no standby");
     wait_until("the partner counts as absent", PATIENCE, || {
         !pair.node(standby).wait_status().quorum
     });
     let CommandOutput { success: has_worked, stderr: why, .. } =
         pair.node(standby).run_command(&["handover"]);
-    assert!(!has_worked && why.contains("2 are needed"), "{why}");
+    assert!(!has_worked && why.contains("2 of 2 nodes are needed"), "{why}");
 
     pair.power_on(holder);
     pair.wait_status(standby, "survives the loss of any one machine");
@@ -256,7 +256,7 @@ fn one_of_a_pair_gets_a_new_address_and_the_other_one_reloads() {
     write_config(moved.id(), &text);
     moved.restart();
     pair.wait_status(standby, "reload");
-    pair.wait_status(holder, "not seen"); // it knows by now that it has no quorum
+    pair.wait_status(holder, "stopped for"); // it knows by now that it has no quorum
     pair.node(holder).reload_with(|text| text.replace(&old, new)).expect("as advised");
 
     for node in [holder, standby] {
@@ -360,10 +360,10 @@ fn timed_in_a_split_the_holder_stays_even_if_the_switch_floods() {
     let pings = Prober::start(&pair.router, VIP4);
     pings.wait_answer(PATIENCE);
     pair.assert_stays(holder, || pair.split(true));
-    pair.wait_status(standby, "doesn't know the holder");
+    pair.wait_status(standby, "is unknown here");
     let (status, log) = (pair.status(standby), || pair.node(standby).log());
-    wait_until("the log says so", PATIENCE, || log().contains("doesn't know the holder"));
-    assert!(status.contains("port 10000") && !(status + &log()).contains("NOBODY"));
+    wait_until("the log says so", PATIENCE, || log().contains("is unknown here"));
+    assert!(status.contains("port 10000") && !(status + &log()).contains("no node holds"));
     assert!(pings.outages().is_empty(), "{:?}", pings.outages());
     // Now the standby sees every reply that is meant for the holder.
     pair.assert_stays(holder, || drop(lab::sh("ip link set br0 type bridge ageing_time 0")));
@@ -464,7 +464,7 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
     pair.router.detach();
     pair.reconnect(standby);
     pair.wait_vote(|vote| vote.router.is_some() && has_problem(vote, "doesn't answer pings"));
-    assert!(pair.status(holder).contains("WARNING") && read_disk() == before);
+    assert!(pair.status(holder).contains("Degraded") && read_disk() == before);
     pair.router.sh("ip link set eth0 down; ip link set eth0 address 02:00:00:00:77:77 up");
     pair.router.attach();
     // Only the regular test can find it.
@@ -755,7 +755,7 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
     let state = standby.state_dir().display().to_string();
     standby.host.sh(&format!("mv {state} {state}.away; touch {state}"));
     holder.run_command(&["cordon", standby.id()]);
-    wait_until("its disk has failed", PATIENCE, || !standby.wait_status().disk_ok);
+    wait_until("its disk has failed", PATIENCE, || !standby.wait_status().is_disk_ok());
     let CommandOutput { success: has_worked, stderr: why, .. } = holder.run_command(&RECOVER);
     assert!(!has_worked && why.contains("can't write to its disk"), "{why}");
 }
@@ -910,7 +910,7 @@ fn a_running_partner_can_be_swapped_as_status_advises() {
     pair.node(0).reload_with(swap).expect("n2 holds nothing");
     let text = std::fs::read_to_string(pair.node(0).file()).expect("a file");
     let new = Node::start_file(&host, &NodeConfig::single(&host), &write_config("n3", &text));
-    pair.wait_status(0, "from n2. Stop kube-vip there, and run `sudo kube-vip node recover`");
+    pair.wait_status(0, "of n2. Stop kube-vip there, and run `sudo kube-vip node recover`");
 
     assert!(pair.node(1).stop(Signal::SIGTERM).success());
     wait_until("it goes on alone", PATIENCE, || pair.node(0).run_command(&RECOVER).success);
@@ -943,7 +943,8 @@ fn new_nodes_that_have_met_an_old_one_wait_for_it_or_for_recover() {
     let any_has_vip = || new.iter().any(Node::has_vip);
     never_within("a second cluster", A_WHILE * 2, || any_has_vip().then_some(()));
     let status = new[0].wait_status();
-    assert!(matches!(status.machine.exclusion(), Some(Problem::AwaitsLogOf(node)) if node == "n1"));
+    let exclusion = status.machine.exclusion().expect("it takes no part");
+    assert!(exclusion.text.fact.ends_with("is waiting for the Raft log of n1"));
 
     assert!(run(&new[0], &RECOVER).contains("going on without n1"));
     wait_until("both vote", PATIENCE, || new[1].wait_status().voters.len() == 2);
@@ -957,8 +958,8 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
     let (mut pair, holder, standby) = Pair::with_router(&lab, false, "");
     pair.power_off(holder);
     pair.wait_holder(standby);
-    pair.wait_status(standby, "is already missing");
-    pair.wait_status(standby, "not seen"); // its connection has timed out, too
+    pair.wait_status(standby, "with no standby");
+    pair.wait_status(standby, "unreachable for"); // its connection has timed out, too
     let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
     pair.add_routes(&host);
     let replace = |text| lab::node::with_node(text, &id, &host);

@@ -182,7 +182,7 @@ fn status_warns_if_only_the_route_of_an_ipv6_vip_prefers_wifi() {
         config.interface.clear();
         Node::start(host, &config)
     });
-    nodes[1].wait_status_says("is wlan0, but heartbeats leave by eth0");
+    nodes[1].wait_status_says("uses wlan0, but heartbeats leave by eth0");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_standby_without_ipv6_promises_no_failover_of_an_ipv6_vip() {
 
     set_disable_ipv6(1);
     holder.wait_status_says("IPv6 is turned off on eth0");
-    holder.wait_status_says(&format!("if {} fails", holder.id()));
+    holder.wait_status_says(&format!("If {} fails", holder.id()));
     set_disable_ipv6(0);
     holder.wait_status_says("survives");
 }

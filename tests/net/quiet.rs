@@ -85,7 +85,7 @@ fn a_server_and_a_worker_with_and_without_their_api_server() {
     });
     assert_nodes_quiet(&nodes);
     nodes[1].wait_status_says(
-        "if n1 fails, nobody has 10.99.0.100, 10.99.0.200: it has the only API server",
+        "n1 has the only API server. If n1 fails, 10.99.0.100 and 10.99.0.200 will go down",
     );
 
     cluster.servers[0].signal(Signal::SIGKILL);

@@ -1,6 +1,5 @@
 //! Any node can report where a VIP is, also if no node has it, and why.
 
-use kube_vip_status::table::unwrap_lines;
 use kube_vip_status::{MoveStatus, NodeStatus};
 
 use lab::node::kube_vip;
@@ -13,7 +12,7 @@ const LONG: std::time::Duration = secs(60);
 /// Runs a command on the node's host and returns its exit code and output.
 fn output_of(node: &Node, words: &[&str]) -> (i32, String) {
     let out = node.host.run(kube_vip().args(words).arg("-c").arg(node.file()));
-    (out.status.code().unwrap_or(-1), unwrap_lines(String::from_utf8_lossy(&out.stdout).trim_end()))
+    (out.status.code().unwrap_or(-1), String::from_utf8_lossy(&out.stdout).trim_end().to_owned())
 }
 
 #[test]
@@ -53,20 +52,19 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     wait_until("and who is missing", LONG, || {
         let (code, text) = output_of(left, &["status"]);
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let missing =
-            format!("{} and {} don't answer: start one of them", lost[0].id(), lost[1].id());
-        let why = format!(". 1 of 3 nodes is available, but 2 are needed. {missing}");
-        code == 2 && text.contains("10.99.0.100: this node has no quorum") && text.contains(&why)
+        let missing = format!("kube-vip isn't running on {} and {}", lost[0].id(), lost[1].id());
+        let why = format!(": 2 of 3 nodes are needed, but {missing}");
+        code == 2 && text.contains("Down: this node has no quorum") && text.contains(&why)
     });
     let mut s = left.wait_status();
     let address = s.vips.remove(0);
     assert_eq!((address.holder, address.held_since, s.leader, s.quorum), (None, None, None, false));
-    wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
+    wait_until("the log says so", LONG, || count_lines("is unknown here") > 0);
     let CommandOutput { success: done, stderr: why, .. } = left.run_command(&["handover"]);
     assert!(
         !done
             && why.contains(
-                "can't agree on anything now: 1 of 3 nodes is available, but 2 are needed"
+                "can't agree on anything now, because this node has no quorum: 2 of 3 nodes are needed"
             ),
         "{why}"
     );
@@ -78,10 +76,10 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
     );
 
     lost[0].restart();
-    wait_until("the log names a holder", LONG, || count_lines("didn't know who had it") > 0);
+    wait_until("the log names a holder", LONG, || count_lines("didn't know the holder") > 0);
     let (code, text) = output_of(left, &["status", "--holder"]);
     assert!(code < 2, "{text}\n{}", left.log());
-    assert_eq!(count_lines("doesn't know the holder"), 1, "{}", left.log());
+    assert_eq!(count_lines("is unknown here"), 1, "{}", left.log());
 }
 
 fn start_with_short_lease() -> Cluster {
@@ -193,20 +191,20 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
             cluster.nodes.iter().all(|node| last_line(node).as_deref() == Some(text))
         });
     };
-    all_say("This cluster survives the loss of any one machine");
+    all_say("Healthy: this cluster survives the loss of any one machine.");
     let standbys: Vec<&Node> =
         cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[holder].id()).collect();
     standbys[0].host.block_frames_from(&standbys[1].host);
     let holder = cluster.nodes[holder].id();
     let broken_link = format!(
-        "{} and {} can't reach each other on port 10000",
+        "{} and {} can't reach each other. Both are running. Allow TCP and UDP port 10000",
         standbys[0].id(),
         standbys[1].id()
     );
     wait_until_all_say(&cluster, 3, &broken_link);
-    wait_until_all_say(&cluster, 3, &format!("WARNING: if {holder} fails, nobody has 10.99.0.100"));
+    wait_until_all_say(&cluster, 3, &format!("If {holder} fails, 10.99.0.100 will go down"));
     standbys[0].host.unblock_frames();
-    all_say("This cluster survives the loss of any one machine");
+    all_say("Healthy: this cluster survives the loss of any one machine.");
 }
 
 #[test]
@@ -268,12 +266,58 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
     let (cluster, mut services) = start_with_service();
     services.pop();
-    let reason = "its health check fails: tcp: connection refused";
-    wait_until_all_say(&cluster, 3, &format!("on n2: {reason}"));
-    wait_until_all_say(&cluster, 3, "WARNING: if n1 fails, clients of 10.99.0.100 get no answer");
+    wait_until_all_say(&cluster, 3, "the TCP check fails on n2: connection refused");
+    wait_until_all_say(&cluster, 3, "Degraded: the TCP check fails on n2, so it can't take over");
 
     services.pop();
-    wait_until_all_say(&cluster, 2, &format!("on n1, n2: {reason}"));
+    wait_until_all_say(&cluster, 2, "Down: the TCP check fails on n1 and n2, so clients");
+}
+
+/// Waits until `status` has this verdict, and checks that it lists a single problem.
+fn expect_one_finding(node: &Node, verdict: &str) -> String {
+    let text = wait_for(verdict, LONG, || {
+        Some(output_of(node, &["status"]).1).filter(|text| text.contains(verdict))
+    });
+    let is_finding = |line: &&str| line.starts_with("ERROR") || line.starts_with("WARNING");
+    assert_eq!(text.lines().filter(is_finding).count(), 1, "{text}");
+    text
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_clean_stop_is_told_from_a_crash() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let [watcher, _, other] = &cluster.nodes[..] else { panic!("three nodes run") };
+    wait_until_all_say(&cluster, 0, "Healthy");
+
+    other.stop(Signal::SIGTERM);
+    other.host.unplug();
+    let text = expect_one_finding(watcher, "Degraded: kube-vip was stopped on n3");
+    assert!(!text.contains("cable"), "{text}");
+
+    other.host.plug();
+    other.restart();
+    wait_until_all_say(&cluster, 0, "Healthy");
+    other.kill_both();
+    expect_one_finding(watcher, "Degraded: kube-vip isn't running on n3");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn one_dead_load_balancer_is_no_dead_vip() {
+    let host = Lab::new().host("n1");
+    let listen = |port| host.enter(|| TcpListener::bind(("0.0.0.0", port))).expect("free");
+    let _other_program = listen(80);
+    let service = listen(443);
+
+    let extra = vec!["healthCheck: {tcp: 443, interval: 200ms}".to_owned()];
+    let mut config = NodeConfig { extra, ..NodeConfig::single(&host) };
+    config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
+    let node = Node::start(&host, &config);
+    expect_one_finding(&node, "Degraded: the load balancer web can't open its port on n1");
+
+    drop(service);
+    node.wait_status_says("Down: ");
 }
 
 #[test]
@@ -281,10 +325,10 @@ fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
 fn all_nodes_show_a_frozen_keeper_on_the_standby() {
     let (cluster, _services) = start_with_service();
     cluster.nodes[1].signal(Signal::SIGSTOP);
-    wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
-    wait_until_all_say(&cluster, 3, "WARNING: if n1 fails");
+    wait_until_all_say(&cluster, 3, "keeper process hangs on n2");
+    wait_until_all_say(&cluster, 3, "If n1 fails");
     cluster.nodes[1].signal(Signal::SIGCONT);
-    wait_until_all_say(&cluster, 0, "This cluster survives the loss of any one machine");
+    wait_until_all_say(&cluster, 0, "Healthy: this cluster survives the loss of any one machine.");
 }
 
 #[test]
@@ -305,7 +349,7 @@ fn a_drill_fails_if_the_only_backend_is_switched_off() {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
     });
-    wait_until_all_say(&cluster, 0, "This cluster survives");
+    wait_until_all_say(&cluster, 0, "Healthy: ");
     let CommandOutput { success: has_worked, stderr: why, .. } =
         cluster.nodes[0].run_command(&["drill"]);
     assert!(!has_worked && why.contains("the load balancer finds no backend"), "{why}");
@@ -355,7 +399,7 @@ fn history_tells_a_lost_quorum_from_a_lost_holder() {
     let before = holder.wait_status().history.len();
     let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
     others().for_each(Node::kill_both);
-    holder.wait_for_log("doesn't know the holder", LONG);
+    holder.wait_for_log("is unknown here", LONG);
     others().for_each(Node::restart);
     let moved = wait_for("the outage is in the history", LONG, || {
         holder.status()?.history.get(before).cloned()

@@ -72,7 +72,7 @@ fn only_nodes_with_the_secret_are_accepted() {
             problem(node, peer).is_some_and(|why| why.starts_with(words))
         });
     }
-    odd.wait_status_says("n1, n2 refuse");
+    odd.wait_status_says("n1 and n2 refuse");
     let CommandOutput { stdout: text, .. } = odd.run_command(&["status"]);
     let refusal = " refuse this node: the peer has a different secret";
     assert!(text.contains(refusal) && text.matches("ERROR").count() == 1, "{text}");

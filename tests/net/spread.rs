@@ -424,7 +424,7 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     hand_over(&cluster, 0);
     filter_shared_addresses("p2");
     wait_shares(&cluster, &[50, 0, 50]);
-    assert!(run(&nodes[2], &["status"]).contains("n2: the holder can't pass any clients on"));
+    assert!(run(&nodes[2], &["status"]).contains("the holder can't pass clients on to n2"));
     services[2].stop();
     wait_shares(&cluster, &[100, 0, 0]);
     open_sessions(&cluster.client, 1);
@@ -585,7 +585,8 @@ fn in_a_user_namespace_all_clients_are_served() {
     let is_refused = wait_for("the kernel has answered", secs(30), || {
         let status = node.status()?;
         let address = &status.vips[0];
-        let is_refused = status.problems.iter().any(|problem| problem.text.contains("refuses"));
+        let is_refused =
+            status.problems.iter().any(|problem| problem.text.to_string().contains("refuses"));
         (is_refused || !address.servers.is_empty()).then_some(is_refused)
     });
 

@@ -93,7 +93,7 @@ fn a_node_without_an_interface_votes(
         |node: &Node| node.host.sh("ip address show dev eth1 || true").contains(SECOND_VIP);
     cluster.wait_settled();
     wait_until("the other node has the second address", secs(20), || has_second_vip(first));
-    let expected = format!("ERROR     {SECOND_VIP} on {}: {reason}", second.id());
+    let expected = format!("ERROR     for {SECOND_VIP}, {reason} on {}", second.id());
     wait_until("status shows the reason", secs(10), || {
         second.run_command(&["status"]).stdout.contains(&expected)
     });
@@ -138,7 +138,7 @@ fn a_node_whose_interface_is_turned_off_votes_and_uses_it_later() {
 fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
     a_node_without_an_interface_votes(
         SECOND_VIP,
-        "it has no interface",
+        "there is no interface for the VIP",
         "ip link del eth1",
         add_eth1,
     );
@@ -158,8 +158,8 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
     let cluster = start(&lab, &nodes);
     let fails = |n: usize| cluster.nodes[n].service_problem();
     wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
-    let reason = fails(0).expect("its load balancer can't listen");
-    assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");
+    let reason = fails(0).expect("web can't open its port");
+    assert!(reason.contains("web can't open its port"), "{reason}");
     assert_eq!(fails(2), None);
     cluster.nodes[2].kill_both();
     wait_until("without a better node, another one has it", secs(30), || {

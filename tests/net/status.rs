@@ -2,7 +2,6 @@
 //! the processes.
 
 use kube_vip_control::protocol::{ControlRequest, OutputFormat};
-use kube_vip_status::Problem;
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};
 use lab::process::{emulated, proc_status, threads};
@@ -43,11 +42,10 @@ fn status_shows_leader_holder_and_traffic() {
             i == holder,
             "VIP:80 is served by the holder alone"
         );
-        assert_eq!(json.version, env!("CARGO_PKG_VERSION"));
+        assert!(json.version().starts_with(env!("CARGO_PKG_VERSION")));
 
         assert!(
-            vip.fence_armed
-                != node.has_problem(|problem| matches!(problem, Problem::NoFence { .. })),
+            vip.fence_armed != node.has_problem("noFence"),
             "fenced, or the reason why not: {json:?}"
         );
         assert!(json.peers.iter().all(|p| p.can_hold(vip.address)), "{json:?}");
@@ -297,7 +295,7 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
     assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
     let CommandOutput { stdout: table, .. } = node.run_command(&["status"]);
     assert!(
-        table.contains("ERROR     n1: another machine") && table.contains(&mac_text(mac)),
+        table.contains("ERROR     another machine") && table.contains(&mac_text(mac)),
         "{table}"
     );
     assert!(node.has_vip(), "a stranger alone takes nothing away");

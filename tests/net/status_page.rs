@@ -3,7 +3,6 @@
 //!
 //! `KUBE_VIP_SCREENSHOT=FILE` saves a screenshot of it; see scripts/pictures.
 
-use kube_vip_status::Problem;
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
 use lab::node::{SECRET_FILE, write_config};
@@ -87,13 +86,11 @@ fn a_taken_port_turns_off_only_the_page() {
     wait_until("the address is held", LONG, || node.has_vip() && node.held());
     let status = node.run_command(&["status"]).stdout;
     assert!(
-        status.contains("ERROR     n1: the status page is off: `statusPage` can't listen"),
+        status.contains("WARNING   on n1, the status page is off: `statusPage` can't listen"),
         "{status}"
     );
     drop(other);
-    wait_until("the page is off no more", LONG, || {
-        !node.has_problem(|problem| matches!(problem, Problem::PartIsOff { .. }))
-    });
+    wait_until("the page is off no more", LONG, || !node.has_problem("partIsOff"));
     assert_eq!(get(&desk, &node, "/healthz").0, "200");
 }
 
@@ -246,26 +243,23 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
     wait_until("pi1 has the VIP", LONG, || first.has_vip());
     browser.open(&format!("http://{}/", page(watched)));
     browser.evaluate("window.neverLoadedAgain = true");
-    expect_page(&browser, &["All is well"]);
+    expect_page(&browser, &["Healthy"]);
     let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((EXAMPLE_VIP, 80))));
-    expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
-    assert_eq!(browser.evaluate("document.title"), "pi1 has 192.168.0.100");
+    expect_page(&browser, &["Healthy", "Holder", "Standby", "2 open", "Timeline"]);
+    assert_eq!(browser.evaluate("document.title"), "pi1 holds 192.168.0.100");
 
     drop(standby_service);
-    expect_page(
-        &browser,
-        &["needs attention", "if pi1 fails", "on pi2: its health check fails: tcp"],
-    );
+    expect_page(&browser, &["Degraded", "If pi1 fails", "the TCP check fails on pi2"]);
     if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
         browser.screenshot(900, Path::new(&file));
     }
-    assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("Fails"));
+    assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("Failing"));
 
     let _standby_service = listen(&second.host);
     first.kill_both();
-    expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
+    expect_page(&browser, &["on pi2 for", "pi1 was lost", "Unreachable"]);
     second.kill_both();
-    expect_page(&browser, &["holder unknown", "don't answer: start one of them"]);
+    expect_page(&browser, &["holder unknown", "isn't running on pi1 and pi2"]);
     watched.stop(nix::sys::signal::Signal::SIGKILL);
     expect_page(&browser, &["pi3 doesn't answer"]);
     assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");
@@ -280,7 +274,7 @@ fn a_browser_sees_a_drain() {
     let browser = Browser::start(&desk);
     holder(&nodes);
     browser.open(&format!("http://{}/", page(&nodes[0])));
-    expect_page(&browser, &["All is well", "33 % of new clients"]);
+    expect_page(&browser, &["Healthy", "33 % of new clients"]);
     let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 443))));
     let has_clients = |node: &&Node| {
         node.host.sh("ss -tnH state established sport = :443").contains(&desk.ip4().to_string())

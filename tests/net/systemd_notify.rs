@@ -190,7 +190,7 @@ fn each_node_of_a_cluster_reports_the_holder() {
     // Its peers are down. The boot continues anyway, but not immediately.
     let begun = clock::now();
     let first = start(&managers, 0);
-    let waiting = "STATUS=10.99.0.100: this node has no quorum, so it doesn't know the holder. 1 of 3 nodes is available, but 2 are needed. n2 and n3 don't answer";
+    let waiting = "STATUS=this node has no quorum, so the holder of 10.99.0.100 is unknown here: 2 of 3 nodes are needed, but ";
     managers[0].wait_for(waiting, secs(30));
     managers[0].wait_for("READY=1", secs(30));
     assert!(clock::now() - begun > secs(14), "{:?}", managers[0].heard);

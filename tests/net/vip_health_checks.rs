@@ -79,24 +79,19 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
     wait_answer_of(&cluster, other);
     println!("killed: clients have an answer again after {:?}", begun.elapsed());
     assert!(
-        cluster.nodes[first]
-            .log()
-            .contains("the health check fails on this node: dns: connection refused")
+        cluster.nodes[first].log().contains("the DNS check fails on this node: connection refused")
     );
 
     // The service fails there too. No other node is better, and the status says so.
     servers[other].take().expect("it runs").signal(Signal::SIGKILL);
     let why = wait_for("the holder knows", MOVE, || problem(&cluster, other));
-    assert_eq!(why, "dns: connection refused");
+    assert_eq!(why, "the DNS check fails on this node: connection refused");
     never_within("it moves to a node that is no better", secs(2), || {
         (cluster.holders() != [other]).then_some(())
     });
     let CommandOutput { stdout: table, .. } = cluster.nodes[other].run_command(&["status"]);
     let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(
-        words.contains("NO ANSWER") && words.contains("its health check fails: dns"),
-        "{table}"
-    );
+    assert!(words.contains("NO ANSWER") && words.contains("the DNS check fails on"), "{table}");
 
     // A service that hangs is no better. The first one that answers gets the VIP.
     servers[other] = Some(dnsmasq(&cluster.nodes[other].host));
@@ -124,7 +119,7 @@ fn timed_an_address_stays_while_all_dns_servers_are_slow() {
     wait_until("all are known to work", MOVE, || (0..3).all(|i| problem(&cluster, i).is_none()));
     let first = cluster.wait_settled();
     std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
-    let failures = || cluster.nodes[first].log().matches("health check fails on this node").count();
+    let failures = || cluster.nodes[first].log().matches("check fails on this node").count();
     let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
     for slow in [3000, 9000] {
         // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
@@ -169,16 +164,24 @@ fn a_check_command_runs_without_privileges() {
     let mut config = NodeConfig::single(&host);
     config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
     let node = Node::start(&host, &config);
-    let checked = |why: &String| why != "not checked yet";
+    let checked = |why: &String| !why.contains("hasn't passed yet");
     let why = wait_for("it has ended", MOVE, || node.service_problem().filter(checked));
-    assert_eq!(why, "command: exit code 3: 0 1 2 3 CapEff: 0000000000000000");
+    assert_eq!(
+        why,
+        "the command check fails on this node: exit code 3: 0 1 2 3 CapEff: 0000000000000000"
+    );
     wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
 }
 
 fn exit_code(node: &Node) -> i32 {
     let (code, text) = node.status_text();
     let last = text.lines().last().unwrap_or_default();
-    assert_eq!(last.starts_with("WARNING"), code != 0, "exit code {code}: {text}");
+    let word = match code {
+        0 => "Healthy: ",
+        3 => "Degraded: ",
+        _ => "Down: ",
+    };
+    assert!(last.starts_with(word), "exit code {code}: {text}");
     code
 }
 

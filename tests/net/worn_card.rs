@@ -70,7 +70,7 @@ fn a_calm_cluster_reports_a_bad_card_until_it_works_again() {
         other.wait_status_says(words);
         let (exit_code, text) = worn.status_text();
         assert!(exit_code > 0 && text.contains(words), "{text}");
-        assert_eq!(text.matches("can't write").count(), 1, "{text}");
+        assert_eq!(text.matches("ERROR").count(), 1, "{text}");
         worn.wait_for_log(words, secs(10));
     };
 
@@ -188,7 +188,7 @@ fn the_vip_leaves_a_node_whose_forwarder_does_not_answer() {
     let second = &cluster.nodes[cluster.wait_holder_other_than(first)];
     wait_until("a client is served", secs(20), || is_served(&cluster.client));
     assert_eq!(node.obstacle().map(|cause| cause.obstacle), Some(Obstacle::FrozenForwarder));
-    second.wait_status_says("load balancers and health checks doesn't respond");
+    second.wait_status_says("load balancers and health checks hang");
     assert_ne!(node.status_text().0, 0);
 
     drop(frozen);

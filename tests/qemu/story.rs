@@ -5,7 +5,7 @@ use super::board::Board;
 use super::options::Options;
 use super::transfer::{Servers, connect_and_wait};
 use super::view::View;
-use kube_vip_status::{Problem, RaftRole};
+use kube_vip_status::RaftRole;
 use lab::net::VIP4;
 use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::{ErrorKind, Read};
@@ -107,11 +107,8 @@ impl TestRun {
         for board in &mut self.boards {
             let status = wait_for("kube-vip status answers", STEP_TIMEOUT, || board.status());
             let address = &status.vips[0];
-            let problem = status
-                .machine
-                .problems()
-                .iter()
-                .find(|problem| matches!(problem, Problem::NoFence { .. }));
+            let problem =
+                status.machine.problems().iter().find(|problem| problem.code == "noFence");
             let what = match (problem, address.fence_armed) {
                 (_, true) => "kernel fence in place".to_owned(),
                 (Some(problem), _) => format!("no kernel fence: {}", problem.describe(&status.id)),

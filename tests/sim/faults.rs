@@ -479,8 +479,12 @@ impl World {
                 reason: "refused".to_owned(),
                 since: kube_vip_sys::runtime::now(),
             };
-            let service =
-                FailingCheck { vip: address_of(vip), obstacle: Obstacle::HealthCheck, result };
+            let service = FailingCheck {
+                vip: address_of(vip),
+                obstacle: Obstacle::HealthCheck,
+                name: "TCP".to_owned(),
+                result,
+            };
             node.set_health(HealthSummary { failing: vec![service], ..HealthSummary::default() });
         });
         self.begin(ActiveFault::Service { node }, lasts);

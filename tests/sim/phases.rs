@@ -281,7 +281,7 @@ impl World {
                 .daemon
                 .as_ref()
                 .and_then(Daemon::status)
-                .is_some_and(|status| status.stuck)
+                .is_some_and(|status| status.is_stuck())
         };
         let stuck: Vec<usize> = (0..self.hosts.len()).filter(is_stuck).collect();
         if !stuck.is_empty() && self.can_decide() {
@@ -313,11 +313,11 @@ impl World {
             if !self.can_decide() || self.hosts[node].disk.stays_full {
                 continue;
             }
-            if status.stuck {
+            if status.is_stuck() {
                 return Some(format!("{name} is stuck"));
             }
             if !matches!(status.raft_role, RaftRole::Leader | RaftRole::Follower)
-                || !status.disk_ok
+                || !status.is_disk_ok()
                 || status.leader.is_none()
             {
                 return Some(format!("{name} is {:?} under {:?}", status.raft_role, status.leader));

@@ -268,7 +268,8 @@ impl Forwarder {
                     failing.push(FailingCheck {
                         vip,
                         obstacle: Obstacle::NoListener,
-                        result: CheckResult::Fails { reason: socket.reason.clone(), since },
+                        name: socket.balancer.clone(),
+                        result: CheckResult::Fails { reason: socket.error.clone(), since },
                     });
                 }
             }

@@ -50,10 +50,12 @@ impl ListenSocket {
             tcp::listen(address, vip.is_some(), limits.backlog)
         };
         let fd = opened.map_err(|error| ClosedSocket {
+            balancer: balancer.name.clone(),
             vip,
             port: balancer.port,
             udp: balancer.udp,
             reason: explain_listen_error(balancer, address, &error),
+            error: tcp::explain_bind_error(&error, address.port(), balancer.udp),
         })?;
 
         if !balancer.udp {
@@ -83,12 +85,15 @@ impl ListenSocket {
 /// A configured socket that can't be opened at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClosedSocket {
+    pub balancer: String,
     /// The VIP that the socket belongs to, or None if it would listen on all addresses.
     pub vip: Option<IpAddr>,
     pub port: u16,
     pub udp: bool,
     /// What is wrong, and how to fix it.
     pub reason: String,
+    /// Like `reason`, without the load balancer's name and address.
+    pub error: String,
 }
 
 impl ClosedSocket {

@@ -303,7 +303,7 @@ impl ForwardingEngine {
         }
 
         let listener = &mut self.listeners[listener_index];
-        let protocol = if listener.config.udp { "UDP " } else { "" };
+        let protocol = if listener.config.udp && !addresses.is_empty() { "UDP " } else { "" };
         listener.counters.listen = format!("{protocol}{}", addresses.join(", "));
     }
 

@@ -33,6 +33,8 @@ pub struct FailingCheck {
     pub vip: IpAddr,
     /// The kind of failure, which decides how much it counts against this node.
     pub obstacle: Obstacle,
+    /// The name of the load balancer, or the kind of health check, such as `DNS`.
+    pub name: String,
     /// How certain the failure is.
     pub result: CheckResult,
 }
@@ -46,7 +48,7 @@ pub enum CheckResult {
     InDoubt,
     /// The failure is confirmed.
     Fails {
-        /// For example `dns: SERVFAIL`, or why a load balancer can't listen.
+        /// For example `SERVFAIL`, or why a load balancer can't listen.
         reason: String,
         /// When the failure was first seen.
         since: Instant,
@@ -166,6 +168,14 @@ impl VipCheck {
         self.vip == vip && self.key == key
     }
 
+    /// Returns the kind of check as people write it.
+    fn name(&self) -> String {
+        match self.key {
+            "dns" | "tcp" | "http" => self.key.to_uppercase(),
+            key => key.to_owned(),
+        }
+    }
+
     fn to_request(&self, settings: &HealthCheck, node_address: IpAddr) -> RequestedCheck {
         RequestedCheck {
             subject: CheckSubject::Vip(self.vip, self.key),
@@ -211,7 +221,7 @@ impl VipCheck {
         }
 
         self.failure = None;
-        info!("{}: the health check passes on this node: {}", self.vip, self.key);
+        info!("{}: the {} check passes on this node", self.vip, self.name());
     }
 
     /// Stores a failure, and logs it unless the health check was failing already.
@@ -222,14 +232,13 @@ impl VipCheck {
             self.retry_at = None;
         }
 
-        let reason = format!("{}: {reason}", self.key);
         let was_failing = matches!(self.failure, Some(CheckResult::Fails { .. }));
         if !was_failing {
             // With `strict`, failing is the normal state of a standby.
             let level = if self.strict { Level::Info } else { Level::Warn };
-            log!(level, "{}: the health check fails on this node: {reason}", self.vip);
+            log!(level, "{}: the {} check fails on this node: {reason}", self.vip, self.name());
         }
-        self.failure = Some(CheckResult::Fails { reason, since });
+        self.failure = Some(CheckResult::Fails { reason: reason.to_owned(), since });
     }
 
     fn to_failing(&self) -> Option<FailingCheck> {
@@ -239,7 +248,7 @@ impl VipCheck {
             None => return None,
         };
         let obstacle = if self.strict { Obstacle::StrictCheck } else { Obstacle::HealthCheck };
-        Some(FailingCheck { vip: self.vip, obstacle, result })
+        Some(FailingCheck { vip: self.vip, obstacle, name: self.name(), result })
     }
 }
 

@@ -1,9 +1,10 @@
 //! What a node can ask of another one, and the answers.
 
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
+use kube_vip_common::encoding::read_if_known;
 use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
 use kube_vip_status::NodeReport;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::net::IpAddr;
 
 /// A question or an order that expects a [`PeerResponse`].
@@ -39,7 +40,9 @@ pub enum PeerResponse {
     /// Answers [`PeerRequest::Pair`].
     Pair(Box<PairReport>),
     /// Answers [`TestStep::Locate`] with the member's interface to the router.
-    RouterLocated(Result<(String, RouterEntry), RouterProblem>),
+    RouterLocated(
+        #[serde(deserialize_with = "read_location")] Result<(String, RouterEntry), RouterProblem>,
+    ),
     /// Answers each [`TestStep`] except `Locate`.
     RouterCounts(RouterCounts),
 }
@@ -52,7 +55,22 @@ pub struct PairReport {
     /// What the sender's file says about the router.
     pub settings: RouterSettings,
     /// How the sender's last test of the router has ended.
+    #[serde(deserialize_with = "read_test")]
     pub test: Option<Result<(), RouterProblem>>,
+}
+
+/// Reads the result of a router's test. An unknown problem is still a failure.
+fn read_test<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Result<(), RouterProblem>>, D::Error> {
+    Ok(read_if_known(deserializer)?.unwrap_or(Some(Err(RouterProblem::Unknown))))
+}
+
+/// Reads where a router is. An unknown problem is still a failure.
+fn read_location<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Result<(String, RouterEntry), RouterProblem>, D::Error> {
+    Ok(read_if_known(deserializer)?.unwrap_or(Err(RouterProblem::Unknown)))
 }
 
 /// What a node's file says about the router.

@@ -1,11 +1,9 @@
 //! Why the state directory can't be written, and what to do about it.
 
-use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
 
 /// Why the state directory can't be written. The text continues "can't write to the state directory:".
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskFault {
     /// The file system is mounted read-only, or the kernel has made it so after an error.
     #[error(

@@ -1,10 +1,11 @@
 //! The format of all messages and state files: JSON (RFC 8259), as serde derives it. Pure.
 //!
 //! A program skips fields that it doesn't know, so the types that nodes send or store may get new
-//! ones, with `#[serde(default)]`. An unknown variant is an error. CONTRIBUTING.md has the rules.
+//! ones, with `#[serde(default)]`. An unknown variant is an error, except in what nodes only show.
+//! CONTRIBUTING.md has the rules.
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Encodes a message.
 ///
@@ -20,6 +21,22 @@ pub fn encode(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
 /// The bytes are damaged, or contain an unknown variant.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(bytes)
+}
+
+/// Reads a part of a message. Returns `None` if it has a variant that this version doesn't know.
+///
+/// # Errors
+/// The part isn't JSON.
+pub fn read_if_known<'de, T: DeserializeOwned, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    // Only a format that describes itself allows a value to be skipped.
+    if !deserializer.is_human_readable() {
+        return T::deserialize(deserializer).map(Some);
+    }
+
+    let part = serde_json::Value::deserialize(deserializer)?;
+    Ok(decode(part.to_string().as_bytes()).ok())
 }
 
 /// Returns the contents of a state file: a line of JSON, and a line with its checksum.

@@ -73,7 +73,7 @@ pub enum OutputFormat {
     Table,
     /// For a terminal.
     ColoredTable,
-    /// Where the VIPs are, and what happens if a machine fails, in one line.
+    /// Where the VIPs are, the problems, and the verdict.
     Summary,
     /// The whole [`NodeStatus`](kube_vip_status::NodeStatus), for programs.
     Json,

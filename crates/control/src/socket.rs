@@ -245,13 +245,7 @@ fn render(status: &NodeStatus, format: OutputFormat) -> Result<RenderedStatus, R
         OutputFormat::ColoredTable => table::render_table(status, Style::Colored),
         OutputFormat::Json => serde_json::to_string_pretty(status).map_err(Refusal::new)?,
         OutputFormat::Metrics => metrics::render_metrics(status),
-        OutputFormat::Summary => {
-            let mut text = explanation::summarize_vips(status);
-            if let Some(redundancy) = &status.redundancy {
-                text += &format!(". {}", redundancy.to_sentence());
-            }
-            to_printable(&text)
-        }
+        OutputFormat::Summary => table::render_summary(status),
     };
     Ok(RenderedStatus { text, health: status.health })
 }

@@ -140,6 +140,11 @@ pub enum RouterProblem {
     /// The host with this address would write the lock, too.
     #[error("a host answers for the lock's address {0}, which has to be unused")]
     LockInUse(IpAddr),
+    /// The partner has sent a problem that this version doesn't know.
+    #[error(
+        "the other node has a newer version, and rejects the router. Run `kube-vip status` there"
+    )]
+    Unknown,
 }
 
 impl RouterProblem {

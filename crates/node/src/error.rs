@@ -84,7 +84,7 @@ pub enum CommandError {
     #[error("this node has no cluster: its configuration lists no node addresses in `nodes`")]
     NoCluster,
     /// The Raft log can't be written. With the explanation of `status`.
-    #[error("the nodes can't agree on anything now: {0}")]
+    #[error("the nodes can't agree on anything now, because {0}")]
     NoQuorum(String),
     /// With the name that was given, and the names of all nodes.
     #[error("{0} is not a node of this cluster. Its nodes: {1}")]
@@ -145,7 +145,7 @@ pub enum HandoverError {
     #[error("{0} is cordoned")]
     Cordoned(NodeId),
     /// The chosen node doesn't bid. With the reason that it has reported.
-    #[error("{0} can't take {1}: {2}")]
+    #[error("{0} can't take {1}, because {2}")]
     Unable(NodeId, IpAddr, String),
     /// The chosen node doesn't bid, and has reported no reason.
     #[error("{0} does not answer, or has just started: try again in a few seconds")]
@@ -245,6 +245,6 @@ pub enum NodeChangeError {
     #[error("{0} serves {1}: run `sudo kube-vip cordon {0}` before you remove it")]
     Serving(NodeId, IpAddr),
     /// The voters can't change now. With the explanation of `status`.
-    #[error("a change of `nodes` needs a quorum: {0}")]
+    #[error("a change of `nodes` needs a quorum, but {0}")]
     NoQuorum(String),
 }

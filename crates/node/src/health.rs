@@ -95,26 +95,51 @@ impl Health {
         working.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the messages of the VIP's health checks that cause this obstacle, joined into one
-    /// text.
-    pub(crate) fn explain(&self, vip: IpAddr, obstacle: Obstacle) -> Option<String> {
-        let checks = self
-            .summary
-            .failing
-            .iter()
-            .filter(|check| check.vip == vip && check.obstacle == obstacle);
-        let messages: BTreeSet<&str> = checks
-            .map(|check| match &check.result {
-                CheckResult::Pending => "not checked yet",
-                CheckResult::InDoubt => "failed or slow a moment ago",
-                CheckResult::Fails { reason, .. } => reason,
-            })
-            .collect();
+    /// Returns the first of the VIP's health checks that causes this obstacle, with its error.
+    pub(crate) fn explain(&self, vip: IpAddr, obstacle: Obstacle) -> Cause {
+        let of_vip = self.summary.failing.iter().filter(|check| check.vip == vip);
+        let checks = of_vip.filter(|check| check.obstacle == obstacle);
 
-        if messages.is_empty() {
-            return None;
+        let mut cause = Cause::from(obstacle);
+        for check in checks {
+            match &check.result {
+                CheckResult::Pending => {}
+                CheckResult::InDoubt => {
+                    cause.detail = Some("failed or slow a moment ago".to_owned());
+                }
+                CheckResult::Fails { reason, .. } => {
+                    return Cause {
+                        obstacle,
+                        name: Some(check.name.clone()),
+                        detail: Some(reason.clone()),
+                    };
+                }
+            }
         }
-        Some(Vec::from_iter(messages).join("; "))
+        cause
+    }
+
+    /// Returns true if a load balancer of the VIP works here, or if a health check passes at another
+    /// of its ports.
+    pub(crate) fn has_working_port(&self, config: &Config, vip: &Vip) -> bool {
+        let of_vip = self.summary.failing.iter().filter(|check| check.vip == vip.address());
+        let (closed, failing_checks): (Vec<_>, Vec<_>) =
+            of_vip.partition(|check| check.obstacle == Obstacle::NoListener);
+
+        let mut dead_ports = Vec::new();
+        for balancer in config.balancers.iter().filter(|balancer| vip.is_served_by(balancer)) {
+            let is_closed = closed.iter().any(|socket| socket.name == balancer.name);
+            let pool = self.summary.pools.get(&balancer.name);
+            if !is_closed && pool.is_some_and(|pool| pool.errors().is_none()) {
+                return true;
+            }
+            dead_ports.push(balancer.port);
+        }
+
+        let checks = vip.config.health_check.iter().flat_map(|health_check| &health_check.checks);
+        let mut checked_ports =
+            checks.filter(|(_, check)| !check.is_private).filter_map(|(_, check)| check.port);
+        failing_checks.is_empty() && checked_ports.any(|port| !dead_ports.contains(&port))
     }
 
     /// Returns why the VIP's clients would get no answer here: first a failed health check, if any,
@@ -139,7 +164,11 @@ impl Health {
     fn find_failed_check(&self, vip: IpAddr) -> Option<Failure> {
         for check in self.summary.failing.iter().filter(|check| check.vip == vip) {
             if let CheckResult::Fails { reason, since } = &check.result {
-                let cause = Cause { obstacle: check.obstacle, detail: Some(reason.clone()) };
+                let cause = Cause {
+                    obstacle: check.obstacle,
+                    name: Some(check.name.clone()),
+                    detail: Some(reason.clone()),
+                };
                 return Some(Failure { cause, since: *since, balancer: None });
             }
         }
@@ -158,7 +187,8 @@ impl Health {
         Some(Failure {
             cause: Cause {
                 obstacle: Obstacle::NoBackend,
-                detail: Some(format!("{name}: {}", pool.errors()?)),
+                name: Some(name.to_owned()),
+                detail: Some(pool.errors()?.to_owned()),
             },
             since: *self.without_backend.get(name)?,
             balancer: Some(name.to_owned()),

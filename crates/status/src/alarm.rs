@@ -44,11 +44,10 @@ impl HolderAlarm {
     /// date may jump.
     pub fn update(&mut self, status: &NodeStatus, now: u64) -> Vec<(Level, String)> {
         let mut messages = Vec::new();
-        if status.stuck && !self.stuck {
-            let problem = Problem::NoLeader.describe(&status.id);
-            messages.push((Level::Warn, format!("{}: {problem}", status.id)));
+        if status.is_stuck() && !self.stuck {
+            messages.push((Level::Warn, Problem::NoLeader.describe(&status.id)));
         }
-        self.stuck = status.stuck;
+        self.stuck = status.is_stuck();
 
         if let Some(message) = self.update_redundancy(status, now) {
             messages.push(message);
@@ -88,7 +87,7 @@ impl HolderAlarm {
         let duration = format_elapsed(now.saturating_sub(vacancy.since) * 1000);
         // The text doesn't claim an outage, because the VIP may have had a holder all along.
         let text = format!(
-            "{} is on {holder}. For {duration}, this node didn't know who had it",
+            "{} is on {holder}. For {duration}, this node didn't know the holder",
             vip.address
         );
         Some((Level::Info, text))
@@ -202,17 +201,17 @@ mod tests {
         for (at, status, expected) in [
             (0, &cut_off, ""),
             (4, &cut_off, ""),
-            (5, &cut_off, "10.0.0.100: this node has no quorum, so it doesn't know the holder"),
+            (5, &cut_off, "this node has no quorum, so the holder of 10.0.0.100 is unknown here"),
             (12, &cut_off, ""),
             (13, &vacant, ""), // its cable is back
-            (18, &vacant, "10.0.0.100: NOBODY HOLDS IT"),
+            (18, &vacant, "a failover is under way, so no node holds 10.0.0.100"),
             (19, &vacant, ""),
-            (20, &held, "10.0.0.100 is on a"),
+            (20, &held, "10.0.0.100 is on a. For 20 s, this node didn't know the holder"),
             (21, &held, ""),
         ] {
             let lines = alarm.update(&NodeStatus { at: jumping_date(at), ..judged(status) }, at);
             let text: String = lines.into_iter().map(|(_, text)| text).collect();
-            assert_eq!(text.split(". ").next(), Some(expected), "at {at}");
+            assert_eq!(text.split(": ").next(), Some(expected), "at {at}");
         }
     }
 }

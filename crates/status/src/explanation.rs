@@ -1,20 +1,66 @@
 //! Describes in one sentence where a VIP is, or why nobody has it and what to do. `status`,
 //! the log and the service manager all show the same text.
 
+use crate::machine::Absence;
 use crate::redundancy::list_obstacles;
 use crate::{
-    Health, LeaseStatus, MachineStatus, NoConnectionKind, NodeStatus, Problem, RaftRole,
-    ReturnDelay, ServerStatus, Severity, VipState, VipStatus,
+    Finding, Health, LeaseStatus, MachineStatus, NoConnectionKind, NodeStatus, Problem, RaftRole,
+    ReturnDelay, ServerStatus, Severity, VipState, VipStatus, findings,
 };
 use kube_vip_common::text::{join_all, join_with};
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
-use std::fmt::Display;
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A start and a failover are shorter than this many seconds.
 pub(crate) const SETTLING_SECS: u64 = 5;
+
+/// What is wrong, and what to do. No part ends with a full stop.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Explanation {
+    /// A clause that can stand in a longer sentence, e.g. `the DNS check fails on pi2`.
+    #[serde(rename = "text")]
+    pub fact: String,
+    /// The error, or other evidence.
+    pub detail: Option<String>,
+    /// What to do, in whole sentences.
+    pub advice: Option<String>,
+}
+
+impl Explanation {
+    pub(crate) fn new(fact: impl Into<String>) -> Self {
+        Self { fact: fact.into(), detail: None, advice: None }
+    }
+
+    pub(crate) fn with_detail(self, detail: impl Into<String>) -> Self {
+        Self { detail: Some(detail.into()), ..self }
+    }
+
+    /// Appends a sentence to the advice.
+    pub(crate) fn with_advice(self, sentence: impl Into<String>) -> Self {
+        let advice = match self.advice {
+            Some(earlier) => format!("{earlier}. {}", sentence.into()),
+            None => sentence.into(),
+        };
+        Self { advice: Some(advice), ..self }
+    }
+}
+
+impl Display for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.fact)?;
+        if let Some(detail) = &self.detail {
+            write!(f, ": {detail}")?;
+        }
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
+        }
+        Ok(())
+    }
+}
 
 /// Returns the first three items, and how many more there are.
 pub(crate) fn join_few(items: &[impl Display]) -> String {
@@ -22,45 +68,85 @@ pub(crate) fn join_few(items: &[impl Display]) -> String {
 
     // List a fourth item too if it is the last: "and 1 more" would be no shorter.
     if items.len() <= SHOWN + 1 {
-        return join_all(items);
+        return join_with(items.iter().map(ToString::to_string), "and");
     }
     format!("{} and {} more", join_all(&items[..SHOWN]), items.len() - SHOWN)
 }
 
-/// Returns the last line of `status`. It is a warning unless the exit code is 0.
+/// Returns the last line of `status`: the health in one word, and then the reason.
 pub(crate) fn conclude(status: &NodeStatus) -> String {
-    let unserved = list_vips(status, &[VipState::NoHolder, VipState::Failing]);
-    if !unserved.is_empty() {
-        return format!("WARNING: clients of {} get no answer", join_few(&unserved));
-    }
-    let unknown = list_vips(status, &[VipState::Unknown]);
-    if !unknown.is_empty() {
-        return format!(
-            "WARNING: this node doesn't know who has {}. If no other node knows that either, this is an outage",
-            join_few(&unknown)
-        );
-    }
+    let word = match status.health {
+        Health::Healthy => "Healthy",
+        Health::Degraded => "Degraded",
+        Health::Down => "Down",
+    };
+    let reason = describe_outage(status).unwrap_or_else(|| describe_risk(status));
+    format!("{word}: {reason}.")
+}
 
-    let is_healthy = status.health == Health::Healthy;
-    // Always show a warning about the redundancy. Show good news about it only if the cluster is
-    // healthy, because the last line must otherwise be a warning.
-    if let Some(redundancy) = &status.redundancy
-        && (is_healthy || !redundancy.is_safe)
-    {
-        return redundancy.to_sentence();
-    }
-    if is_healthy {
-        return "Nothing needs attention".to_owned();
-    }
-
-    match status.problems.iter().filter(|problem| problem.severity > Severity::Note).count() {
-        1 => "WARNING: clients get answers, but 1 problem needs attention".to_owned(),
-        count => format!("WARNING: clients get answers, but {count} problems need attention"),
+/// Says which clients get no answer, and why. Returns `None` if all VIPs are served.
+pub(crate) fn describe_outage(status: &NodeStatus) -> Option<String> {
+    let worst = status.vips.iter().min_by_key(|vip| vip.state)?;
+    match worst.state {
+        VipState::Served => None,
+        VipState::NoHolder => Some(explain_all_like(status, worst).fact),
+        VipState::Unknown => Some(format!(
+            "{}. That is only this node's view: also run `kube-vip status` on another one",
+            explain_all_like(status, worst).fact
+        )),
+        VipState::Failing | VipState::PartlyServed => describe_failure(status, worst),
     }
 }
 
-pub(crate) fn list_vips(status: &NodeStatus, states: &[VipState]) -> Vec<IpAddr> {
-    status.vips.iter().filter(|vip| states.contains(&vip.state)).map(|vip| vip.address).collect()
+/// Says which fault of its holder, or of another serving node, a VIP's clients run into.
+fn describe_failure(status: &NodeStatus, vip: &VipStatus) -> Option<String> {
+    let mut servers = status.machines().filter(|machine| vip.has_clients_on(&machine.id));
+    let cause = servers.find_map(|server| server.fault(vip))?;
+    let has_cause = |machine: &MachineStatus, vip: &VipStatus| {
+        let fault = machine.fault(vip);
+        fault.is_some_and(|fault| fault.obstacle == cause.obstacle && fault.name == cause.name)
+    };
+
+    let machines = status.machines().filter(|machine| has_cause(machine, vip));
+    let nodes: Vec<&NodeId> = machines.clone().map(|machine| &machine.id).collect();
+    let fact = cause.summarize(&join_few(&nodes));
+    if vip.state == VipState::PartlyServed {
+        return Some(format!(
+            "{fact}, so its clients get no answer. {} still answers on other ports",
+            vip.address
+        ));
+    }
+    if cause.balancer().is_some() {
+        return Some(format!("{fact}, so its clients get no answer"));
+    }
+
+    let failing = status.vips.iter().filter(|other| other.state == VipState::Failing);
+    let alike = failing.filter(|other| machines.clone().any(|machine| has_cause(machine, other)));
+    let vips: Vec<IpAddr> = alike.map(|other| other.address).collect();
+    Some(format!("{fact}, so clients of {} get no answer", join_few(&vips)))
+}
+
+/// Says what needs attention while all VIPs are served, or that nothing does.
+fn describe_risk(status: &NodeStatus) -> String {
+    let worst = status.problems.first().filter(|finding| finding.severity > Severity::Note);
+    // A weakness comes first, unless it is only a symptom.
+    if let Some(redundancy) = &status.redundancy {
+        let is_main_risk = !redundancy.is_safe && !findings::has_root_cause(status);
+        if is_main_risk || worst.is_none() {
+            return redundancy.text.clone();
+        }
+    }
+
+    let Some(Finding { nodes, vips, text, .. }) = worst else {
+        return "nothing needs attention".to_owned();
+    };
+    let is_standby = |node| !status.vips.iter().any(|vip| vip.has_clients_on(node));
+    match &nodes[..] {
+        [node] if !vips.is_empty() && is_standby(node) => {
+            format!("{}, so it can't take over", text.fact)
+        }
+        _ => text.fact.clone(),
+    }
 }
 
 /// Describes all VIPs without times, so that the text only changes if something happens.
@@ -70,14 +156,17 @@ pub fn summarize_vips(status: &NodeStatus) -> String {
     let mut parts = Vec::new();
     for state in [VipState::NoHolder, VipState::Unknown] {
         if let Some(first) = status.vips.iter().find(|vip| vip.state == state) {
-            let vips = join_few(&list_vips(status, &[state]));
-            parts.push(format!("{vips}: {}", explain_no_holder(status, first)));
+            parts.push(explain_all_like(status, first).to_string());
         }
     }
 
     for vip in status.vips.iter().take(MAX_NAMED) {
         if let Some(holder) = &vip.holder {
-            let fails = if vip.state == VipState::Failing { ", but FAILS" } else { "" };
+            let fails = match vip.state {
+                VipState::Failing => ", but clients get no answer",
+                VipState::PartlyServed => ", but a load balancer is down",
+                _ => "",
+            };
             parts.push(format!("{} is on {holder}{fails}", vip.address));
         }
     }
@@ -90,25 +179,42 @@ pub fn summarize_vips(status: &NodeStatus) -> String {
 
 /// Returns a sentence about a VIP without a known holder.
 pub fn describe_no_holder(status: &NodeStatus, vip: &VipStatus) -> String {
-    format!("{}: {}", vip.address, explain_no_holder(status, vip))
+    add_consequence(explain_no_holder(status, vip), vip.state, &[vip.address]).to_string()
+}
+
+/// Explains all VIPs that lack a known holder for the same reason as `vip`.
+fn explain_all_like(status: &NodeStatus, vip: &VipStatus) -> Explanation {
+    let reason = explain_no_holder(status, vip);
+    let vips: Vec<IpAddr> = status
+        .vips
+        .iter()
+        .filter(|other| other.state == vip.state && explain_no_holder(status, other) == reason)
+        .map(|other| other.address)
+        .collect();
+    add_consequence(reason, vip.state, &vips)
+}
+
+fn add_consequence(mut reason: Explanation, state: VipState, vips: &[IpAddr]) -> Explanation {
+    let vips = join_few(vips);
+    reason.fact += &match state {
+        VipState::Unknown => format!(", so the holder of {vips} is unknown here"),
+        _ => format!(", so no node holds {vips}"),
+    };
+    reason
 }
 
 /// Returns why no holder of the VIP is known, and what to do.
-pub(crate) fn explain_no_holder(status: &NodeStatus, vip: &VipStatus) -> String {
-    explain_ignorance(status, vip)
-        .unwrap_or_else(|| format!("NOBODY HOLDS IT. {}", explain_vacancy(status, vip)))
+pub(crate) fn explain_no_holder(status: &NodeStatus, vip: &VipStatus) -> Explanation {
+    explain_ignorance(status, vip).unwrap_or_else(|| explain_vacancy(status, vip))
 }
 
 /// If the VIP may have a holder of which this node knows nothing, returns why, and what to do.
-pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<String> {
-    const UNKNOWN: &str = "so it doesn't know the holder";
-
+pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<Explanation> {
     match vip.lease {
         Some(LeaseStatus::Watched) => return None,
         Some(LeaseStatus::NoApiServer) => {
-            return Some(format!(
-                "this node can't read the Lease, {UNKNOWN}. Check the API servers; the log has their last error"
-            ));
+            let advice = "Check the API servers. The log has their last error";
+            return Some(Explanation::new("this node can't read the Lease").with_advice(advice));
         }
         None => {}
     }
@@ -116,26 +222,24 @@ pub(crate) fn explain_ignorance(status: &NodeStatus, vip: &VipStatus) -> Option<
     // Check the link before the quorum: for a moment after this node's cable was pulled, the other
     // nodes still count as connected.
     if status.lacks_link(vip) && !status.peers.is_empty() {
-        return Some(format!(
-            "this node has no link on {}, {UNKNOWN}. Check its cable, and `ip link`",
-            vip.interface
-        ));
+        let fact = format!("this node has no link on {}", vip.interface);
+        return Some(Explanation::new(fact).with_advice("Check the cable, and `ip link`"));
     }
     if !status.quorum {
-        return Some(format!("this node has no quorum, {UNKNOWN}. {}", explain_no_quorum(status)));
+        return Some(explain_no_quorum(status));
     }
     if let Some(reason) = explain_exclusion(status) {
         return Some(reason);
     }
     if let Some(holder) = status.reported_holders(vip.address).next() {
-        return Some(format!("this node hasn't heard from {holder}, which may have it"));
+        return Some(Explanation::new(format!("this node hasn't heard from {holder}")));
     }
 
     // This node can only be sure that there is no holder if it has current facts from more than
     // half of the voters.
     let heard = status.voters.iter().filter(|voter| hears_voter(status, voter)).count();
     if !status.voters.is_empty() && heard * 2 <= status.voters.len() {
-        return Some(format!("this node has too few answers from the others, {UNKNOWN}"));
+        return Some(Explanation::new("too few nodes answer"));
     }
     None
 }
@@ -151,11 +255,10 @@ fn hears_voter(status: &NodeStatus, voter: &NodeId) -> bool {
 }
 
 /// Returns why this node can't take part although the others may run, and what to do.
-pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<String> {
+pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<Explanation> {
     let mut problems = status.machine.problems().iter();
-    if let Some(lost) = problems.find(|problem| matches!(problem, Problem::LostNodeAddress { .. }))
-    {
-        return Some(lost.describe(&status.id));
+    if let Some(lost) = problems.find(|problem| problem.code == Problem::LOST_ADDRESS) {
+        return Some(lost.text.clone());
     }
 
     let is_joining = status.raft_role == RaftRole::Joining;
@@ -166,18 +269,18 @@ pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<String> {
         return Some(refusal);
     }
     if let Some(exclusion) = status.machine.exclusion() {
-        return Some(exclusion.describe(&status.id));
+        return Some(exclusion.text.clone());
     }
 
     if is_joining && status.peers.iter().any(|peer| peer.is_reachable) {
-        let text = "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`";
-        return Some(text.to_owned());
+        let advice = "It gets one when all running nodes have it in `nodes`. Copy the file there, and run `sudo kube-vip reload`";
+        return Some(Explanation::new("this node has no vote yet").with_advice(advice));
     }
     None
 }
 
 /// Returns why a peer refuses this node. The text names all peers that give this reason.
-pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Option<String> {
+pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Option<Explanation> {
     let refusal = peer.refusal()?;
     let alike: Vec<&NodeId> = status
         .peers
@@ -186,7 +289,8 @@ pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Opti
         .map(|other| &other.id)
         .collect();
     let verb = if alike.len() == 1 { "refuses" } else { "refuse" };
-    let mut text = format!("{} {verb} this node: {}", join_few(&alike), refusal.error);
+    let fact = format!("{} {verb} this node", join_few(&alike));
+    let mut text = Explanation::new(fact).with_detail(&refusal.error);
 
     // If the secrets differ, add when this node's secret was changed, to help find the outdated
     // one. The peer's time is unknown, because nodes without a common secret exchange no facts.
@@ -197,22 +301,73 @@ pub(crate) fn explain_refusal(status: &NodeStatus, peer: &MachineStatus) -> Opti
         let time = humantime::format_rfc3339_seconds(
             UNIX_EPOCH + Duration::from_secs(changed_at.min(status.at)),
         );
-        text += &format!(". The secret on {} was last changed at {time}", status.id);
+        text = text.with_advice(format!("The secret on {} was last changed at {time}", status.id));
     }
     Some(text)
 }
 
+/// Groups missing nodes by the way in which they are missing.
+pub(crate) fn group_by_absence<'a>(
+    status: &NodeStatus,
+    missing: &[&'a NodeId],
+) -> BTreeMap<Absence, Vec<&'a NodeId>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for &node in missing {
+        let absence =
+            status.find_machine(node).map_or(Absence::Unreachable, MachineStatus::absence);
+        groups.entry(absence).or_default().push(node);
+    }
+    groups
+}
+
+/// Says in which way some nodes are missing, and how to bring them back.
+pub(crate) fn explain_missing(status: &NodeStatus, missing: &[&NodeId]) -> Explanation {
+    let mut text = Explanation::default();
+    let mut facts = Vec::new();
+    for (absence, nodes) in group_by_absence(status, missing) {
+        let names = join_few(&nodes);
+        let verb = if nodes.len() == 1 { "is" } else { "are" };
+        facts.push(match absence {
+            Absence::Refusing => format!("{names} {verb} refusing this node"),
+            Absence::Unreachable => format!("{names} {verb} unreachable"),
+            Absence::NotRunning => format!("kube-vip isn't running on {names}"),
+            Absence::Stopped => format!("kube-vip was stopped on {names}"),
+        });
+
+        let port = status.find_machine(nodes[0]).unwrap_or(&status.machine).address.port();
+        let advice = match absence {
+            Absence::Refusing => continue,
+            Absence::Unreachable => format!(
+                "Check the power, cable and IP address of {names}, and that no firewall blocks TCP and UDP port {port}"
+            ),
+            _ if !status.are_nodes_listed => {
+                format!(
+                    "Look for the Pod of kube-vip on {names} with `kubectl get pods -A -o wide`"
+                )
+            }
+            Absence::NotRunning => format!(
+                "Port {port} is closed on {names}. Start kube-vip there. `journalctl -eu kube-vip` shows why it has ended"
+            ),
+            Absence::Stopped => {
+                format!("Unless that is part of a reboot, start kube-vip on {names} again")
+            }
+        };
+        text = text.with_advice(advice);
+    }
+    Explanation { fact: facts.join(", and "), ..text }
+}
+
 /// Describes until when and why a VIP doesn't return to a preferred node.
-pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> String {
+pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> Explanation {
     let ReturnDelay { node, failures, probation_secs, left_secs } = delay;
+    let probation = format_elapsed(probation_secs * 1000);
     let earliest = match left_secs {
         0 => String::new(),
         _ => format!(", in {} at the earliest", format_elapsed(left_secs * 1000)),
     };
-    format!(
-        "{vip} returns to {node} when that has worked for {}{earliest}, because it failed {failures} times in a row. While {node} works, `kube-vip handover {vip} --to {node}` moves it at once",
-        format_elapsed(probation_secs * 1000),
-    )
+    Explanation::new(format!("{node} has failed {failures} times in a row"))
+        .with_advice(format!("{vip} returns when {node} has worked for {probation}{earliest}"))
+        .with_advice(format!("To move it now, run `sudo kube-vip handover {vip} --to {node}`"))
 }
 
 /// Returns why this node couldn't stand in yet if another one stopped. `None` if it is ready.
@@ -227,7 +382,7 @@ pub fn explain_not_ready(status: &NodeStatus) -> Option<String> {
         return None;
     }
     if !status.voters.is_empty() {
-        return Some(explain_no_quorum(status));
+        return Some(explain_no_quorum(status).to_string());
     }
 
     match status.raft_role {
@@ -244,36 +399,34 @@ pub fn explain_not_ready(status: &NodeStatus) -> Option<String> {
 }
 
 /// Returns why a VIP has no holder, and what to do.
-fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> String {
+fn explain_vacancy(status: &NodeStatus, vip: &VipStatus) -> Explanation {
     if let Some(mac) = &vip.last_conflict {
-        return format!(
-            "Another machine ({mac}) uses it, so no node takes it. Give that machine another address, or choose one for kube-vip that your router doesn't assign to anybody"
-        );
+        let advice =
+            "Give that machine another address, or choose a VIP outside your router's DHCP range";
+        return Explanation::new(format!("another machine ({mac}) uses the VIP"))
+            .with_advice(advice);
     }
 
     if vip.lease.is_some() {
-        return match status.machine.obstacle(vip.address).filter(|obstacle| obstacle.keeps_away()) {
-            Some(obstacle) => {
-                format!("No node has its Lease, and this one can't have it: {obstacle}")
-            }
-            None => {
-                "A node takes it as soon as no earlier holder of its Lease can have it".to_owned()
-            }
+        return match status.machine.cause(vip.address).filter(|cause| cause.obstacle.keeps_away()) {
+            Some(cause) => Explanation::new(cause.summarize(&status.id)),
+            None => Explanation::new("the Lease is changing hands"),
         };
     }
     if status.raft_role == RaftRole::Quiet {
-        return "The nodes have just started. They wait for a few seconds, because another node may still have it from before".to_owned();
+        return Explanation::new("the nodes have just started")
+            .with_advice("They wait a few seconds, until all earlier leases have expired");
     }
     if status.machines().any(|machine| machine.can_hold(vip.address)) {
-        return format!("{} is about to take it", vip.wanted_on.as_deref().unwrap_or("A node"));
+        return Explanation::new("a failover is under way");
     }
 
     // Don't list obstacles in the first seconds without a holder. It is normal that nodes can't
     // hold a VIP right after their start, or right after the VIP was configured.
     if vip.nobody_since.is_some_and(|since| status.at < since + SETTLING_SECS) {
-        return "A node takes it in a few seconds".to_owned();
+        return Explanation::new("the nodes aren't ready yet");
     }
-    format!("None of the connected nodes can have it: {}", list_obstacles(vip, status.machines()))
+    Explanation::new(list_obstacles(vip, status.machines()))
 }
 
 /// Through which nodes a drill moves a VIP.
@@ -309,7 +462,8 @@ pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, Str
     let mut faults = Vec::new();
     for machine in status.machines() {
         if let Some(fault) = machine.fault(vip) {
-            faults.push(format!("{} can't serve {address}: {fault}", machine.id));
+            let node = &machine.id;
+            faults.push(format!("{node} can't serve {address}, because {}", fault.describe(node)));
         }
         if machine.id != holder && machine.obstacle(address).is_none() {
             others.push(machine.id.clone());
@@ -322,9 +476,8 @@ pub fn plan_drill(status: &NodeStatus, vip: &VipStatus) -> Result<DrillPlan, Str
     Ok(DrillPlan { vip: address, holder, others, faults })
 }
 
-/// Returns e.g. `1 of 3 nodes is available, but 2 are needed. pi1 and pi3 don't answer: start one
-/// of them`.
-pub fn explain_no_quorum(status: &NodeStatus) -> String {
+/// Returns why this node has no quorum, and what to do.
+pub fn explain_no_quorum(status: &NodeStatus) -> Explanation {
     if let Some(reason) = explain_exclusion(status) {
         return reason;
     }
@@ -338,30 +491,37 @@ pub fn explain_no_quorum(status: &NodeStatus) -> String {
         voters.iter().copied().filter(|id| !is_available(status, id)).collect();
     if silent.is_empty() {
         if status.peers.is_empty() {
-            return "This node hasn't found its cluster yet".to_owned();
+            return Explanation::new("this node hasn't found its cluster yet");
         }
-        return "The nodes have just connected to each other".to_owned();
+        return Explanation::new("the nodes have just connected to each other");
     }
 
     let total = voters.len();
-    let available = total - silent.len();
     let needed = total / 2 + 1;
-    let verb = if available == 1 { "is" } else { "are" };
-    let advice = advise_start(&silent, needed.saturating_sub(available));
-    let port = status.machine.address.port();
-    let mut text = format!(
-        "{available} of {total} nodes {verb} available, but {needed} are needed. {advice}, or check that no firewall blocks port {port}"
-    );
+    let missing = explain_missing(status, &silent);
+    let has_router =
+        status.tiebreaker.as_ref().is_some_and(|tiebreaker| tiebreaker.router.is_some());
+    let is_holder = status.vips.iter().any(|vip| vip.held);
+    let detail = if has_router && !is_holder {
+        format!("{}, and the router doesn't vote for this node", missing.fact)
+    } else {
+        format!("{needed} of {total} nodes are needed, but {}", missing.fact)
+    };
+    let mut text = Explanation {
+        fact: "this node has no quorum".to_owned(),
+        detail: Some(detail),
+        advice: missing.advice,
+    };
 
     let removed: Vec<&NodeId> = silent.into_iter().filter(|id| !configured.contains(id)).collect();
     if !removed.is_empty() {
-        text += &format!(
-            ". {} left the configuration, but can only lose the vote when {needed} nodes run",
-            join_with(removed, "and")
-        );
+        let removed = join_with(removed, "and");
+        text = text.with_advice(format!("The removal of {removed} also needs a quorum"));
     }
     if status.are_nodes_listed {
-        text += ". Only if you are sure that the missing nodes are off, go on without them: run `sudo kube-vip node recover`";
+        text = text.with_advice(
+            "If you are sure that the missing nodes are off, run `sudo kube-vip node recover`. That causes split brain if one still runs",
+        );
     }
     text
 }
@@ -369,16 +529,6 @@ pub fn explain_no_quorum(status: &NodeStatus) -> String {
 /// Returns true for this node, and for the peers that it reaches.
 fn is_available(status: &NodeStatus, id: &NodeId) -> bool {
     status.id == *id || status.peers.iter().any(|peer| peer.id == *id && peer.is_reachable)
-}
-
-/// Tells the user to start `count` of the `silent` nodes, but at least one.
-fn advise_start(silent: &[&NodeId], count: usize) -> String {
-    if let [only] = silent {
-        return format!("{only} doesn't answer: start it");
-    }
-
-    let count = if count <= 1 { "one".to_owned() } else { count.to_string() };
-    format!("{} don't answer: start {count} of them", join_with(silent, "and"))
 }
 
 /// Formats a duration, e.g. `3 d 4 h`.

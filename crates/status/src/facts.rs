@@ -3,7 +3,7 @@
 //! It sends its [`NodeFacts`] whenever they change, and other nodes decide from them. What changes all the
 //! time is in a [`NodeReport`], which is only sent on request, and only shown.
 
-use crate::{BalancerStatus, Cause, Obstacle, Problem};
+use crate::{BalancerStatus, Cause, Obstacle, ReportedProblem};
 use kube_vip_common::digest::SettingsDigest;
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
@@ -29,14 +29,15 @@ pub struct NodeFacts {
     pub holders: BTreeMap<IpAddr, Option<NodeId>>,
     /// The VIPs that the node couldn't serve now, or only as the last choice.
     pub obstacles: BTreeMap<IpAddr, Cause>,
+    /// The VIPs at which a load balancer fails on the node, while another port works.
+    pub partly_served: BTreeSet<IpAddr>,
     /// The names of the node's load balancers that have a backend which is up.
     pub working_balancers: BTreeSet<String>,
     /// What is wrong with the node, apart from its `obstacles`.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ReportedProblem>,
     /// Shows whether the node runs with other files than its peers.
     pub files: FileFacts,
     /// The node has lately been silent for no more than one hiccup.
-    #[serde(default)]
     pub is_steady: bool,
 }
 
@@ -49,6 +50,16 @@ impl NodeFacts {
             return Some(Obstacle::NotConfigured);
         }
         self.obstacles.get(&vip).map(|cause| cause.obstacle)
+    }
+
+    /// Returns true if the node reports a problem with this [`ReportedProblem::code`].
+    pub fn has_problem(&self, code: &str) -> bool {
+        self.problems.iter().any(|problem| problem.code == code)
+    }
+
+    /// Returns true if the node has begun an orderly stop.
+    pub fn is_stopping(&self) -> bool {
+        self.obstacles.values().any(|cause| cause.obstacle == Obstacle::Stopping)
     }
 
     /// Returns true if a node that keeps failing should leave VIPs to this one.

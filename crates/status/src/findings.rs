@@ -1,11 +1,13 @@
 //! Lists each problem of the cluster once, with the nodes that have it and what to do. Pure.
 
-use crate::explanation::{self, UNREACHABLE_SERVER, format_elapsed, join_few};
+use crate::explanation::{self, Explanation, UNREACHABLE_SERVER, format_elapsed, join_few};
+use crate::machine::Absence;
+use crate::redundancy::{self, Weakness};
 use crate::{
-    Cause, FileFacts, MachineStatus, NoConnectionKind, NodeStatus, Obstacle, VipState, VipStatus,
-    redundancy,
+    BackendStatus, Cause, FileFacts, MachineStatus, NodeStatus, Obstacle, Problem, ReportedProblem,
+    Subject, VipState, VipStatus,
 };
-use kube_vip_common::text::{join_all, join_with};
+use kube_vip_common::text::join_with;
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -26,8 +28,9 @@ pub struct Finding {
     pub nodes: Vec<NodeId>,
     /// The VIPs that the problem concerns, if any.
     pub vips: Vec<IpAddr>,
-    /// What is wrong, and what to do.
-    pub text: String,
+    /// What is wrong on which nodes, and what to do.
+    #[serde(flatten)]
+    pub text: Explanation,
 }
 
 /// How bad a problem is. Ordered from least bad to worst.
@@ -38,40 +41,70 @@ pub enum Severity {
     Note,
     /// Needs an administrator, unless it passes by itself.
     Warning,
-    /// Something is broken.
+    /// Something is broken. A severity that this version doesn't know is read as this one.
+    #[serde(other)]
     Error,
 }
 
 /// Returns the findings, the worst first.
-pub(crate) fn list(status: &NodeStatus) -> Vec<Finding> {
-    let mut list = List { status, findings: Vec::new() };
-    list.add_vips_without_holder();
+pub(crate) fn list(status: &NodeStatus, weakness: Option<&Weakness>) -> Vec<Finding> {
+    let mut list =
+        List { status, differing_keys: list_differing_keys(status), findings: Vec::new() };
     list.add_obstacles();
-    for peer in &status.peers {
-        list.add_missing_peer(peer);
-    }
-    for link in redundancy::broken_links(status) {
-        list.add(Severity::Warning, None, link);
-    }
+    list.add_cordons();
+    list.add_vips_without_holder();
+    list.add_missing_peers();
     list.add_differences();
-    for machine in status.machines() {
-        list.add_problems(machine);
-        list.add_dead_backends(machine);
+    list.add_problems();
+    list.add_dead_backends();
+    list.add_notes();
+
+    if !has_root_cause(status) {
+        for link in redundancy::broken_links(status) {
+            list.add(Severity::Warning, &[], link);
+        }
+        // The verdict has the bare fact of a weakness.
+        if let Some(Weakness { reason, .. }) = weakness
+            && (reason.detail.is_some() || reason.advice.is_some())
+        {
+            list.add(Severity::Warning, &[], reason.clone());
+        }
     }
-    list.add_vip_notes();
 
     list.findings.sort_by_key(|finding| Reverse(finding.severity));
     list.findings
 }
 
+/// Returns true if one finding explains why connections and votes are missing.
+pub(crate) fn has_root_cause(status: &NodeStatus) -> bool {
+    status.machine.has_problem(Problem::LOST_ADDRESS)
+        || list_differing_keys(status).contains("nodes")
+}
+
+fn list_files(status: &NodeStatus) -> Vec<NodeFiles<'_>> {
+    let files = status.machines().filter_map(|machine| {
+        Some(NodeFiles { node: &machine.id, files: &machine.facts.as_ref()?.files })
+    });
+    files.collect()
+}
+
+/// Returns the keys in which the file of any peer differs from this node's.
+fn list_differing_keys(status: &NodeStatus) -> BTreeSet<&str> {
+    let Some(own) = &status.machine.facts else { return BTreeSet::new() };
+    let peers = status.peers.iter().filter_map(|peer| peer.facts.as_ref());
+    peers.flat_map(|peer| own.files.settings.differences(&peer.files.settings)).collect()
+}
+
 struct List<'a> {
     status: &'a NodeStatus,
+    differing_keys: BTreeSet<&'a str>,
     findings: Vec<Finding>,
 }
 
 /// One obstacle, which some nodes have for the same VIPs.
 struct SharedObstacle {
     obstacle: Obstacle,
+    name: Option<String>,
     severity: Severity,
     nodes: Vec<NodeId>,
     vips: Vec<IpAddr>,
@@ -79,41 +112,37 @@ struct SharedObstacle {
 }
 
 impl List<'_> {
-    /// Adds a finding. If a listed finding already has this text, only adds `node` to that finding.
-    fn add(&mut self, severity: Severity, node: Option<&NodeId>, text: String) {
-        // Compare with `ends_with`, because the finding about a VIP without a known holder may
-        // quote `text` at its end, as the reason.
-        if let Some(known) = self.findings.iter_mut().find(|known| known.text.ends_with(&text)) {
-            if let Some(node) = node
-                && !known.nodes.contains(node)
-            {
-                known.nodes.push(node.clone());
-            }
-        } else if self.findings.len() < MAX_FINDINGS {
-            self.findings.push(Finding {
-                severity,
-                nodes: Vec::from_iter(node.cloned()),
-                vips: Vec::new(),
-                text,
-            });
+    /// Adds a finding, unless one with this text is listed already.
+    fn add(&mut self, severity: Severity, nodes: &[&NodeId], text: Explanation) {
+        if !self.has(&text) && self.findings.len() < MAX_FINDINGS {
+            let nodes = nodes.iter().copied().cloned().collect();
+            self.findings.push(Finding { severity, nodes, vips: Vec::new(), text });
         }
     }
 
+    fn has(&self, text: &Explanation) -> bool {
+        self.findings.iter().any(|known| known.text == *text)
+    }
+
+    /// Adds why VIPs have no known holder, unless the listed obstacles and cordons say that.
     fn add_vips_without_holder(&mut self) {
-        let mut by_reason: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+        let serious = self.findings.iter().filter(|finding| finding.severity > Severity::Note);
+        let obstructed: BTreeSet<&IpAddr> = serious.flat_map(|finding| &finding.vips).collect();
+
+        let mut by_reason: BTreeMap<Explanation, Vec<IpAddr>> = BTreeMap::new();
         for vip in self.status.vips.iter().filter(|vip| vip.holder.is_none()) {
-            by_reason
-                .entry(explanation::explain_no_holder(self.status, vip))
-                .or_default()
-                .push(vip.address);
+            let is_explained = vip.state == VipState::NoHolder
+                && vip.last_conflict.is_none()
+                && obstructed.contains(&vip.address);
+            if !is_explained {
+                let reason = explanation::explain_no_holder(self.status, vip);
+                by_reason.entry(reason).or_default().push(vip.address);
+            }
         }
+
         for (text, vips) in by_reason {
-            self.findings.push(Finding {
-                severity: Severity::Error,
-                nodes: Vec::new(),
-                vips,
-                text,
-            });
+            self.findings
+                .insert(0, Finding { severity: Severity::Error, nodes: Vec::new(), vips, text });
         }
     }
 
@@ -122,8 +151,13 @@ impl List<'_> {
         let mut all: Vec<SharedObstacle> = Vec::new();
         for new in self.status.machines().flat_map(|machine| group_obstacles(self.status, machine))
         {
+            if new.obstacle == Obstacle::NotConfigured && self.differing_keys.contains("vip") {
+                continue;
+            }
+
             let same = all.iter_mut().find(|known| {
                 known.obstacle == new.obstacle
+                    && known.name == new.name
                     && known.severity == new.severity
                     && known.vips == new.vips
             });
@@ -138,115 +172,176 @@ impl List<'_> {
         self.findings.extend(all.into_iter().map(SharedObstacle::into_finding));
     }
 
-    /// Adds a finding if the peer refuses this node, or doesn't seem to run.
-    fn add_missing_peer(&mut self, peer: &MachineStatus) {
-        if let Some(text) = explanation::explain_refusal(self.status, peer) {
-            self.add(Severity::Error, None, text);
-            return;
-        }
-        // Don't report a peer that runs. Don't report any peer while this node's own interface has
-        // no link, because all peers then seem to be missing.
-        if peer.is_running || self.status.vips.iter().any(|vip| self.status.lacks_link(vip)) {
-            return;
-        }
-
-        let port = peer.address.port();
-        let text = match peer.problem.as_ref().map(|problem| problem.kind) {
-            Some(NoConnectionKind::PortClosed) => format!(
-                "the machine answers, but port {port} is closed. Start kube-vip there; `journalctl -eu kube-vip` shows why it has ended"
-            ),
-            _ => format!(
-                "no answer. Check power and cable, and that no firewall blocks TCP and UDP port {port}"
-            ),
-        };
-        self.add(Severity::Error, Some(&peer.id), text);
-    }
-
-    fn add_differences(&mut self) {
-        let files = self.status.machines().filter_map(|machine| {
-            Some(NodeFiles { node: &machine.id, files: &machine.facts.as_ref()?.files })
-        });
-        for text in describe_differences(&files.collect::<Vec<_>>(), self.status.at) {
-            self.add(Severity::Warning, None, text);
-        }
-    }
-
-    fn add_problems(&mut self, machine: &MachineStatus) {
-        for problem in machine.problems().iter().take(MAX_FINDINGS) {
-            self.add(problem.severity(), Some(&machine.id), problem.describe(&machine.id));
-        }
-
-        // Warn about a cordon only while a VIP is unserved, because the cordoned machine might then
-        // end the outage by taking that VIP.
-        let mut unserved = self
-            .status
-            .vips
-            .iter()
-            .filter(|vip| matches!(vip.state, VipState::NoHolder | VipState::Failing));
-        if unserved.any(|vip| machine.obstacle(vip.address) == Some(Obstacle::Cordoned)) {
-            let text = format!(
-                "it is cordoned. To let it take over, run `sudo kube-vip uncordon {}`",
-                machine.id
-            );
-            self.add(Severity::Warning, Some(&machine.id), text);
-        }
-
-        if let Some(drain) = machine.drain {
-            let open = drain.open.map_or("its".to_owned(), |count| count.to_string());
-            let left = format_elapsed(drain.left_secs.saturating_mul(1000));
-            self.add(
-                Severity::Note,
-                Some(&machine.id),
-                format!("it finishes {open} connections, {left} left"),
-            );
-        }
-    }
-
-    fn add_dead_backends(&mut self, machine: &MachineStatus) {
-        // Without a link, the machine's health checks say nothing about the backends.
-        let lacks_link = self
-            .status
-            .vips
-            .iter()
-            .any(|vip| machine.obstacle(vip.address) == Some(Obstacle::NoLink));
-        if lacks_link {
-            return;
-        }
-
-        for balancer in &machine.balancers {
-            // Skip a load balancer without any working backend if the machine reports the obstacle
-            // `NoBackend`, which has a finding of its own.
-            let has_backend = balancer.backends.iter().any(|backend| backend.takes_clients());
-            let mut vips =
-                self.status.vips.iter().filter(|vip| vip.balancers.contains(&balancer.name));
-            let is_covered = !has_backend
-                && vips.any(|vip| machine.obstacle(vip.address) == Some(Obstacle::NoBackend));
-            if is_covered {
+    /// Warns about each cordoned machine that might end an outage by taking a VIP.
+    fn add_cordons(&mut self) {
+        for machine in self.status.machines() {
+            let vips: Vec<IpAddr> = self
+                .status
+                .vips
+                .iter()
+                .filter(|vip| !matches!(vip.state, VipState::Served | VipState::Unknown))
+                .map(|vip| vip.address)
+                .filter(|vip| machine.obstacle(*vip) == Some(Obstacle::Cordoned))
+                .collect();
+            if vips.is_empty() {
                 continue;
             }
 
-            for backend in balancer.backends.iter().filter(|backend| backend.is_failing()) {
-                let why = backend.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-                let text = format!(
-                    "the backend {backend} of {} is down{why}. Start it, or remove it from `backends`",
-                    balancer.name
-                );
-                self.add(Severity::Warning, Some(&machine.id), text);
-            }
+            let text = Explanation::new(Cause::from(Obstacle::Cordoned).summarize(&machine.id))
+                .with_advice(redundancy::advise_uncordon(&machine.id));
+            let nodes = vec![machine.id.clone()];
+            self.findings.push(Finding { severity: Severity::Warning, nodes, vips, text });
         }
     }
 
-    fn add_vip_notes(&mut self) {
+    /// Adds the peers that refuse this node, or don't seem to run.
+    fn add_missing_peers(&mut self) {
+        let status = self.status;
+        if is_cut_off(status, &status.machine) {
+            return;
+        }
+
+        let mut missing = Vec::new();
+        for peer in &status.peers {
+            if let Some(text) = explanation::explain_refusal(status, peer) {
+                self.add(Severity::Error, &[], text);
+            } else if !peer.is_running {
+                missing.push(&peer.id);
+            }
+        }
+
+        let are_named_with_quorum = !status.quorum
+            && explanation::explain_exclusion(status).is_none()
+            && self.has(&explanation::explain_no_quorum(status));
+        if are_named_with_quorum {
+            return;
+        }
+
+        for (absence, nodes) in explanation::group_by_absence(status, &missing) {
+            let mut text = explanation::explain_missing(status, &nodes);
+            if redundancy::could_be_a_pair(status) {
+                text = text.with_advice(
+                    "If it stays away, remove it from `nodes`, so that the other two can fail over as a pair",
+                );
+            }
+            let severity =
+                if absence == Absence::Stopped { Severity::Warning } else { Severity::Error };
+            self.add(severity, &nodes, text);
+        }
+    }
+
+    fn add_differences(&mut self) {
+        // The reload comes first, and may well remove the differences.
+        if self.status.machine.has_problem(Problem::UNAPPLIED_FILE) {
+            return;
+        }
+        for text in describe_differences(&list_files(self.status), self.status.at) {
+            self.add(Severity::Warning, &[], text);
+        }
+    }
+
+    /// Adds the problems that the nodes report. Nodes that have an equal one share a finding.
+    fn add_problems(&mut self) {
+        let mut all: Vec<(&ReportedProblem, Vec<&NodeId>)> = Vec::new();
+        for machine in self.status.machines() {
+            for problem in machine.problems().iter().take(MAX_FINDINGS) {
+                match all.iter_mut().find(|(known, _)| *known == problem) {
+                    Some((_, nodes)) => nodes.push(&machine.id),
+                    None => all.push((problem, vec![&machine.id])),
+                }
+            }
+        }
+
+        for (problem, nodes) in all {
+            if self.is_symptom(problem) {
+                continue;
+            }
+
+            let mut text = problem.text.clone();
+            if problem.subject == Subject::Machine {
+                text.fact = format!("on {}, {}", join_few(&nodes), text.fact);
+            }
+            self.add(problem.severity, &nodes, text);
+        }
+    }
+
+    /// Returns true if a change of `nodes` only waits for something that has its own finding.
+    fn is_symptom(&self, problem: &ReportedProblem) -> bool {
+        let peers = &self.status.peers;
+        let do_nodes_disagree = self.differing_keys.contains("nodes")
+            || peers.iter().any(|peer| peer.refusal().is_some());
+        let is_newcomer_missing =
+            peers.iter().any(|peer| !peer.is_running && !self.status.voters.contains(&peer.id));
+
+        match problem.code.as_str() {
+            Problem::HAS_NO_VOTE => do_nodes_disagree || is_newcomer_missing,
+            Problem::STILL_VOTES | Problem::AWAITS_LOG => do_nodes_disagree,
+            _ => false,
+        }
+    }
+
+    /// Adds each dead backend once, with the error of the first node that reports it.
+    fn add_dead_backends(&mut self) {
+        let status = self.status;
+        let mut all = BTreeMap::new();
+        for machine in status.machines().filter(|machine| !is_cut_off(status, machine)) {
+            for balancer in &machine.balancers {
+                // A load balancer without any working backend usually has a finding of its own.
+                let mut causes = status.vips.iter().filter_map(|vip| machine.cause(vip.address));
+                let is_covered = causes.any(|cause| {
+                    cause.obstacle == Obstacle::NoBackend
+                        && cause.balancer() == Some(&balancer.name)
+                });
+                if is_covered {
+                    continue;
+                }
+
+                for backend in &balancer.backends {
+                    if backend.is_failing() && !is_on_lost_peer(status, backend) {
+                        let key = (&balancer.name, backend.to_string());
+                        let (_, nodes) = all.entry(key).or_insert((&backend.why, Vec::new()));
+                        nodes.push(&machine.id);
+                    }
+                }
+            }
+        }
+
+        let checking = status.machines().filter(|machine| !machine.balancers.is_empty()).count();
+        for ((balancer, backend), (why, nodes)) in all {
+            let mut fact = format!("the backend {backend} of {balancer} is down");
+            if nodes.len() < checking {
+                fact += &format!(", as seen from {}", join_few(&nodes));
+            }
+            let text = Explanation { fact, detail: why.clone(), advice: None }
+                .with_advice("Start or repair it, or remove it from `backends`");
+            self.add(Severity::Warning, &nodes, text);
+        }
+    }
+
+    fn add_notes(&mut self) {
+        for machine in self.status.machines() {
+            let Some(drain) = machine.drain else { continue };
+            let open = drain.open.map_or("its".to_owned(), |count| count.to_string());
+            let left = format_elapsed(drain.left_secs.saturating_mul(1000));
+            let fact = format!("{} is draining {open} connections, for up to {left}", machine.id);
+            self.add(Severity::Note, &[&machine.id], Explanation::new(fact));
+        }
+
         for vip in &self.status.vips {
             for server in vip.servers.iter().filter(|server| server.is_cut_off()) {
-                let text =
-                    format!("the holder can't pass any clients on to it: {UNREACHABLE_SERVER}");
-                self.add(Severity::Warning, Some(&server.node), text);
+                let node = &server.node;
+                let is_missing =
+                    self.status.find_machine(node).is_some_and(|peer| !peer.is_running);
+                if !is_missing {
+                    let text =
+                        Explanation::new(format!("the holder can't pass clients on to {node}"));
+                    self.add(Severity::Warning, &[node], text.with_detail(UNREACHABLE_SERVER));
+                }
             }
             if let Some(delay) = &vip.return_delay {
                 self.add(
                     Severity::Note,
-                    None,
+                    &[],
                     explanation::describe_return_delay(vip.address, delay),
                 );
             }
@@ -254,24 +349,47 @@ impl List<'_> {
     }
 }
 
+/// Returns true if a machine has lost its link or its address. To such a machine, all peers and
+/// backends seem to be down.
+fn is_cut_off(status: &NodeStatus, machine: &MachineStatus) -> bool {
+    let mut obstacles = status.vips.iter().filter_map(|vip| machine.obstacle(vip.address));
+    machine.has_problem(Problem::LOST_ADDRESS)
+        || obstacles.any(|obstacle| matches!(obstacle, Obstacle::NoLink | Obstacle::NoRoute))
+}
+
+/// Returns true if a backend has the address of a peer whose whole machine doesn't answer.
+fn is_on_lost_peer(status: &NodeStatus, backend: &BackendStatus) -> bool {
+    let Some(address) = backend.address else { return false };
+    status.peers.iter().any(|peer| {
+        peer.address.ip() == address.ip()
+            && !peer.is_running
+            && peer.absence() == Absence::Unreachable
+    })
+}
+
 /// Groups the VIPs by the obstacle that the machine has for them. Leaves out obstacles that are
 /// intended, or that other lines of the status explain.
 fn group_obstacles(status: &NodeStatus, machine: &MachineStatus) -> Vec<SharedObstacle> {
     let mut groups = BTreeMap::new();
     for vip in &status.vips {
-        let Some(Cause { obstacle, detail }) = machine.cause(vip.address) else { continue };
-        let severity = if machine.fault(vip).is_some() { Severity::Error } else { Severity::Note };
+        let Some(Cause { obstacle, name, detail }) = machine.cause(vip.address) else { continue };
+        let causes_vacancy = vip.state == VipState::NoHolder && obstacle.keeps_away();
+        let is_broken =
+            machine.fault(vip).is_some() || causes_vacancy || obstacle == Obstacle::NoRoute;
+        let severity = if is_broken { Severity::Error } else { Severity::Note };
         if !needs_finding(status, machine, vip, obstacle) {
             continue;
         }
 
-        let group = groups.entry((obstacle, severity)).or_insert_with(|| SharedObstacle {
-            obstacle,
-            severity,
-            nodes: vec![machine.id.clone()],
-            vips: Vec::new(),
-            details: BTreeSet::new(),
-        });
+        let group =
+            groups.entry((obstacle, name.clone(), severity)).or_insert_with(|| SharedObstacle {
+                obstacle,
+                name,
+                severity,
+                nodes: vec![machine.id.clone()],
+                vips: Vec::new(),
+                details: BTreeSet::new(),
+            });
         group.vips.push(vip.address);
         group.details.extend(detail);
     }
@@ -285,6 +403,10 @@ fn needs_finding(
     vip: &VipStatus,
     obstacle: Obstacle,
 ) -> bool {
+    if machine.has_problem(Problem::LOST_ADDRESS) {
+        return false;
+    }
+
     match obstacle {
         Obstacle::Group | Obstacle::DuplicateNode | Obstacle::Unsteady => false,
         Obstacle::NoPod | Obstacle::EndingPod => machine.fault(vip).is_some(),
@@ -303,17 +425,19 @@ fn needs_finding(
 
 impl SharedObstacle {
     fn into_finding(self) -> Finding {
-        let Self { obstacle, severity, nodes, vips, details } = self;
+        let Self { obstacle, name, severity, nodes, vips, details } = self;
         let details: Vec<String> = details.into_iter().take(MAX_DETAILS).collect();
-        let cause = Cause { obstacle, detail: (!details.is_empty()).then(|| details.join("; ")) };
-
         let advice = match (obstacle, severity) {
-            (Obstacle::StrictCheck, Severity::Note) => Some("It can take the VIP when that passes"),
+            (Obstacle::StrictCheck, Severity::Note) => {
+                Some("With `strict`, that is normal for a standby")
+            }
             _ => obstacle.advice(),
         };
-        let text = match advice {
-            Some(advice) => format!("{cause}. {advice}"),
-            None => cause.to_string(),
+
+        let text = Explanation {
+            fact: Cause { obstacle, name, detail: None }.summarize(&join_few(&nodes)),
+            detail: (!details.is_empty()).then(|| details.join("; ")),
+            advice: advice.map(str::to_owned),
         };
         Finding { severity, nodes, vips, text }
     }
@@ -330,13 +454,13 @@ pub struct NodeFiles<'a> {
 
 /// Returns a paragraph if the nodes run with different files, and one if they have different secrets.
 /// `now` is in seconds since 1970.
-pub fn describe_differences(nodes: &[NodeFiles], now: u64) -> Vec<String> {
+pub fn describe_differences(nodes: &[NodeFiles], now: u64) -> Vec<Explanation> {
     let files = describe_different_files(nodes, now);
     let secrets = describe_different_secrets(nodes, now);
     files.into_iter().chain(secrets).collect()
 }
 
-fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<String> {
+fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<Explanation> {
     let camps =
         split_into_camps(nodes, |one, other| one.settings.differences(&other.settings).is_empty());
     if camps.len() < 2 {
@@ -352,25 +476,29 @@ fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<String> {
     let can_copy = nodes.iter().all(|node| node.files.is_shared);
     let advice = if can_copy { "Copy the right file to" } else { "Make the same change on" };
 
-    let keys = join_all(keys);
-    let camps = describe_camps(&camps);
-    let newest = describe_newest(nodes, |files| files.changed_at.file, now);
-    Some(format!(
-        "the files differ in {keys}: {camps}.{newest} {advice} the others, and run `sudo kube-vip reload` there"
-    ))
+    let keys = join_with(keys.iter().map(|key| format!("`{key}`")), "and");
+    let text = Explanation {
+        fact: format!("the configuration files differ in {keys}"),
+        detail: Some(describe_camps(&camps)),
+        advice: describe_newest(nodes, |files| files.changed_at.file, now),
+    };
+    Some(text.with_advice(format!("{advice} the others, and run `sudo kube-vip reload` there")))
 }
 
-fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<String> {
+fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<Explanation> {
     let camps =
         split_into_camps(nodes, |one, other| one.secrets_fingerprint == other.secrets_fingerprint);
     if camps.len() < 2 {
         return None;
     }
 
-    let camps = describe_camps(&camps);
-    let newest = describe_newest(nodes, |files| files.changed_at.secrets, now);
-    Some(format!(
-        "the lists of secrets differ: {camps}.{newest} Copy the right list to the others, and run `sudo kube-vip reload` there, before you remove a secret"
+    let text = Explanation {
+        fact: "the lists of secrets differ".to_owned(),
+        detail: Some(describe_camps(&camps)),
+        advice: describe_newest(nodes, |files| files.changed_at.secrets, now),
+    };
+    Some(text.with_advice(
+        "Before you remove a secret, copy the right list to the others, and run `sudo kube-vip reload` there",
     ))
 }
 
@@ -389,27 +517,25 @@ fn split_into_camps<'a>(
     camps
 }
 
-/// Returns e.g. `one is on pi1, pi2 and another on pi3`.
+/// Returns e.g. `one version is on pi1 and pi2, another on pi3`.
 fn describe_camps(camps: &[Vec<NodeFiles>]) -> String {
     let mut parts = Vec::new();
     for camp in camps {
-        let start = if parts.is_empty() { "one is" } else { "another" };
+        let start = if parts.is_empty() { "one version is" } else { "another" };
         let names: Vec<&NodeId> = camp.iter().map(|member| member.node).collect();
         parts.push(format!("{start} on {}", join_few(&names)));
     }
-    join_with(parts, "and")
+    parts.join(", ")
 }
 
-/// Says which nodes have the newest file, with a space before the sentence. Returns an empty text
-/// if a time is unknown, or if all are equal.
+/// Says which nodes have the newest file. Returns `None` if a time is unknown, or if all are equal.
 fn describe_newest(
     nodes: &[NodeFiles],
     changed_at: fn(&FileFacts) -> Option<u64>,
     now: u64,
-) -> String {
+) -> Option<String> {
     let times: Option<Vec<u64>> = nodes.iter().map(|node| changed_at(node.files)).collect();
-    let Some(all_times) = times else { return String::new() };
-    let Some(last) = all_times.into_iter().max() else { return String::new() };
+    let last = times?.into_iter().max()?;
 
     let newest: Vec<&NodeId> = nodes
         .iter()
@@ -417,8 +543,8 @@ fn describe_newest(
         .map(|node| node.node)
         .collect();
     if newest.len() == nodes.len() {
-        return String::new();
+        return None;
     }
     let ago = format_elapsed(now.saturating_sub(last).saturating_mul(1000));
-    format!(" The one on {} was changed last, {ago} ago.", join_few(&newest))
+    Some(format!("The newest is on {}, changed {ago} ago", join_few(&newest)))
 }

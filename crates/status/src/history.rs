@@ -133,7 +133,7 @@ impl Silence {
 impl fmt::Display for OutageCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Failure(cause) => return cause.fmt(f),
+            Self::Failure(cause) => return f.write_str(&cause.describe("the holder")),
             Self::Silence(Silence::Stall) => "kube-vip or its machine was paused or overloaded",
             Self::Silence(Silence::NoQuorum) => "no quorum of the nodes answered in time",
             Self::Silence(Silence::NoLink) => "its interface had no link",
@@ -387,7 +387,11 @@ impl Arrival {
             return format!("{from} had it last, and then the nodes were off or had no quorum");
         };
 
-        let cause = self.cause.as_ref().map(|cause| format!(" ({cause})")).unwrap_or_default();
+        let cause = self
+            .cause
+            .as_ref()
+            .map(|cause| format!(" ({})", cause.describe(from)))
+            .unwrap_or_default();
         match (reason, &self.ordered_by) {
             (Reason::Handover | Reason::Together, Some(by)) => {
                 format!("ordered with a command on {by}")

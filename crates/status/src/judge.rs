@@ -1,8 +1,9 @@
 //! Draws all conclusions from what the machines say. Pure.
 
-use crate::redundancy::{self, Bids};
+use crate::redundancy::{self, Bids, Prediction};
 use crate::{
-    Health, MachineStatus, NodeStatus, Severity, VipState, VipStatus, explanation, findings,
+    Health, MachineStatus, NodeStatus, Obstacle, Severity, VipState, VipStatus, explanation,
+    findings,
 };
 use kube_vip_holds::NodeId;
 
@@ -24,8 +25,9 @@ pub fn judge(status: &mut NodeStatus, bids: Bids) {
         status.vips[index].state = find_state(status, &status.vips[index]);
     }
 
-    status.problems = findings::list(status);
-    status.redundancy = redundancy::predict(status, bids);
+    let prediction = redundancy::predict(status, bids);
+    status.problems = findings::list(status, prediction.as_ref().and_then(Prediction::weakness));
+    status.redundancy = prediction.map(|prediction| prediction.to_redundancy(status));
     status.health = find_health(status);
     status.verdict = explanation::conclude(status);
 }
@@ -62,14 +64,25 @@ fn find_state(status: &NodeStatus, vip: &VipStatus) -> VipState {
         };
     }
 
-    let fails = status
-        .machines()
-        .any(|machine| vip.has_clients_on(&machine.id) && machine.fault(vip).is_some());
-    if fails { VipState::Failing } else { VipState::Served }
+    let servers = status.machines().filter(|machine| vip.has_clients_on(&machine.id));
+    servers.map(|server| find_state_on(server, vip)).min().unwrap_or(VipState::Served)
+}
+
+/// Returns what those clients of a VIP get that arrive at `server`.
+fn find_state_on(server: &MachineStatus, vip: &VipStatus) -> VipState {
+    let Some(fault) = server.fault(vip) else { return VipState::Served };
+    // Don't guess at an outage. The finding about the obstacle makes the cluster degraded.
+    if fault.obstacle == Obstacle::Unknown {
+        return VipState::Served;
+    }
+
+    let has_working_port =
+        server.facts.as_ref().is_some_and(|facts| facts.partly_served.contains(&vip.address));
+    if has_working_port { VipState::PartlyServed } else { VipState::Failing }
 }
 
 fn find_health(status: &NodeStatus) -> Health {
-    if status.vips.iter().any(|vip| vip.state != VipState::Served) {
+    if status.vips.iter().any(|vip| vip.state < VipState::PartlyServed) {
         return Health::Down;
     }
 

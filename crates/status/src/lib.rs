@@ -25,7 +25,7 @@ pub use findings::{Finding, Severity};
 pub use judge::judge;
 pub use machine::{MachineStatus, NoConnection, NoConnectionKind};
 pub use obstacle::{Cause, Obstacle};
-pub use problem::{Part, Problem};
+pub use problem::{Part, Problem, ReportedProblem, Subject};
 
 use history::{Change, Silence};
 use kube_vip_holds::NodeId;
@@ -39,8 +39,6 @@ use std::net::{IpAddr, SocketAddr};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// The version of this node's binary.
-    pub version: String,
     /// The node that has made this status.
     pub id: NodeId,
     /// Time of this snapshot, in seconds since 1970.
@@ -53,9 +51,6 @@ pub struct NodeStatus {
     pub leader: Option<NodeId>,
     /// True if more than half of the nodes are connected, including this one.
     pub quorum: bool,
-    /// True if this node hasn't had a leader for a minute despite a quorum. `kube-vip node recover`
-    /// fixes that.
-    pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
     pub voters: Vec<NodeId>,
     /// False if the nodes find each other through Kubernetes.
@@ -68,7 +63,7 @@ pub struct NodeStatus {
     pub only_api_server: Option<NodeId>,
     /// The whole cluster in one word. Set by [`judge()`].
     pub health: Health,
-    /// The cluster's `health` in a sentence.
+    /// Begins with the cluster's `health`, and says why.
     pub verdict: String,
     /// Each problem once, the worst first.
     pub problems: Vec<Finding>,
@@ -86,8 +81,6 @@ pub struct NodeStatus {
     pub loop_delay_ms: u64,
     /// Milliseconds since the daemon started.
     pub uptime_ms: u64,
-    /// False if the state directory can't be written.
-    pub disk_ok: bool,
     /// This machine, as the others see it too.
     pub machine: MachineStatus,
     /// The other machines, sorted by name.
@@ -95,6 +88,21 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Returns the version of this node's binary.
+    pub fn version(&self) -> &str {
+        self.machine.facts.as_ref().map_or("", |facts| &facts.version)
+    }
+
+    /// Returns true if this node hasn't had a leader for a minute despite a quorum.
+    pub fn is_stuck(&self) -> bool {
+        self.machine.has_problem(Problem::NO_LEADER)
+    }
+
+    /// Returns false if this node's state directory can't be written.
+    pub fn is_disk_ok(&self) -> bool {
+        !self.machine.has_problem(Problem::UNWRITABLE_DISK)
+    }
+
     /// Returns all machines, sorted by name.
     pub fn machines(&self) -> impl Iterator<Item = &MachineStatus> + Clone {
         let own_place = self.peers.partition_point(|peer| peer.id < self.id);
@@ -128,7 +136,7 @@ impl NodeStatus {
 pub enum Health {
     /// Clients get answers, and nothing is wrong.
     Healthy,
-    /// Clients get answers, but something needs an administrator.
+    /// Each VIP is served, at least on some ports, but something needs an administrator.
     Degraded,
     /// Clients of a VIP get no answer, or this node can't know.
     #[default]
@@ -267,6 +275,8 @@ pub enum VipState {
     Failing,
     /// This node doesn't know the holder. There may well be one.
     Unknown,
+    /// A load balancer of the VIP fails, but another port works.
+    PartlyServed,
     /// The VIP has a holder, and no node that gets its clients has a fault.
     Served,
 }
@@ -432,6 +442,9 @@ pub enum BackendState {
     /// Neither a health check nor a client has tried the backend.
     #[default]
     Unknown,
+    /// A node with a newer version has sent another name. The backend isn't counted on.
+    #[serde(other)]
+    Other,
 }
 
 impl BackendState {
@@ -443,6 +456,7 @@ impl BackendState {
             Self::Passive => "passive",
             Self::Draining => "draining",
             Self::Unknown => "not checked",
+            Self::Other => "unknown",
         }
     }
 }

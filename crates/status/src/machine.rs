@@ -1,8 +1,8 @@
 //! One machine in the status: what this node sees of it, and what it says about itself.
 
 use crate::{
-    BackendStatus, BalancerStatus, Cause, DrainStatus, NodeFacts, Obstacle, Problem, UsableVotes,
-    VipStatus,
+    BackendStatus, BalancerStatus, Cause, DrainStatus, NodeFacts, Obstacle, ReportedProblem,
+    Subject, UsableVotes, VipStatus,
 };
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,8 @@ pub struct MachineStatus {
     pub is_reachable: bool,
     /// Why the machine isn't connected.
     pub problem: Option<NoConnection>,
+    /// True if the machine's last message said that kube-vip is stopping.
+    pub was_stopped: bool,
     /// True if the machine runs, as far as any node knows. Set by [`judge`](crate::judge()).
     pub is_running: bool,
     /// `None` without a connection, and if the machine hasn't answered the request for a report.
@@ -57,6 +59,19 @@ pub enum NoConnectionKind {
     Refused,
 }
 
+/// In which way a peer is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Absence {
+    /// One of the nodes rejects the other.
+    Refusing,
+    /// The machine is off, or cut off.
+    Unreachable,
+    /// The machine answers, but kube-vip doesn't.
+    NotRunning,
+    /// kube-vip has stopped in an orderly way. The machine may be rebooting.
+    Stopped,
+}
+
 impl NoConnection {
     /// Returns true if the peer can be reached, but one of the two nodes rejects the other.
     pub fn is_refusal(&self) -> bool {
@@ -72,6 +87,7 @@ impl Default for MachineStatus {
             last_contact_ms: None,
             is_reachable: false,
             problem: None,
+            was_stopped: false,
             is_running: false,
             facts: None,
             balancers: Vec::new(),
@@ -92,13 +108,28 @@ impl MachineStatus {
     }
 
     /// Returns the problems that the machine reports: none if its facts are unknown.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[ReportedProblem] {
         self.facts.as_ref().map_or(&[], |facts| &facts.problems)
     }
 
+    /// Returns true if the machine reports a problem with this [`ReportedProblem::code`].
+    pub fn has_problem(&self, code: &str) -> bool {
+        self.facts.as_ref().is_some_and(|facts| facts.has_problem(code))
+    }
+
+    /// Returns in which way the machine is missing, if it isn't connected.
+    pub(crate) fn absence(&self) -> Absence {
+        match self.problem.as_ref().map(|problem| problem.kind) {
+            Some(NoConnectionKind::OtherSecret | NoConnectionKind::Refused) => Absence::Refusing,
+            _ if self.was_stopped => Absence::Stopped,
+            Some(NoConnectionKind::PortClosed) => Absence::NotRunning,
+            Some(NoConnectionKind::NoAnswer) | None => Absence::Unreachable,
+        }
+    }
+
     /// Returns a problem that bars the machine from all VIPs, even if it reaches all other nodes.
-    pub fn exclusion(&self) -> Option<&Problem> {
-        self.problems().iter().find(|problem| problem.is_exclusion())
+    pub fn exclusion(&self) -> Option<&ReportedProblem> {
+        self.problems().iter().find(|problem| problem.subject == Subject::Exclusion)
     }
 
     pub(crate) fn votes(&self) -> Option<&UsableVotes> {

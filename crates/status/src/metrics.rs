@@ -41,7 +41,7 @@ impl Metrics {
     }
 
     fn add_node(&mut self, status: &NodeStatus) {
-        let mut series = self.labeled(&[("node", &status.id), ("version", &status.version)]);
+        let mut series = self.labeled(&[("node", &status.id), ("version", status.version())]);
         series.add("info", 1_u64, "Id and version of this node");
 
         for peer in &status.peers {
@@ -58,7 +58,7 @@ impl Metrics {
         );
         series.add("quorum", status.quorum, "More than half of the nodes are connected");
         series.add("cordoned", status.cordoned, "This node gets no VIP until kube-vip uncordon");
-        series.add("disk_writable", status.disk_ok, "The state directory can be written");
+        series.add("disk_writable", status.is_disk_ok(), "The state directory can be written");
         series.add(
             "delay_seconds",
             status.loop_delay_ms,
@@ -116,7 +116,7 @@ impl Metrics {
         series.add(
             "vip_served",
             vip.state == VipState::Served,
-            "Its clients get an answer, from whichever node",
+            "Clients of all its ports get an answer, from whichever node",
         );
         series.add(
             "vip_ready_nodes",
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
     use crate::history::{OutageCause, Silence};
     use crate::redundancy::Redundancy;
-    use crate::tests::{id, outage};
+    use crate::tests::{healthy, id, outage};
     use crate::{BackendStatus, MachineStatus};
     use std::collections::BTreeSet;
 
@@ -252,7 +252,6 @@ mod tests {
         };
         render_metrics(&NodeStatus {
             id: id("pi1"),
-            version: "0.1.0".into(),
             at: 1_000,
             history: vec![outage(900, OutageCause::Silence(Silence::NoLink), 238)],
             uptime_ms: 1_500,
@@ -262,7 +261,7 @@ mod tests {
             vips: vec![vip("10.0.0.100"), vip("fd00::100")],
             machine: MachineStatus {
                 balancers: vec![balancer("web"), balancer("an \"API\"\\")],
-                ..Default::default()
+                ..healthy("a").machine
             },
             ..NodeStatus::default()
         })

@@ -3,9 +3,10 @@
 
 use kube_vip_holds::Fitness;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// Why a node can't serve a VIP, or not well. Ordered from worst to least bad.
+///
+/// No variant may have content, or older versions couldn't read it as [`Self::Unknown`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Obstacle {
@@ -67,67 +68,264 @@ pub enum Obstacle {
     Group,
     /// The node keeps falling silent for moments, while another one is steady.
     Unsteady,
+    /// A node with a newer version has sent another name. It counts as unable to hold the VIP.
+    #[serde(other)]
+    Unknown,
+}
+
+/// All that follows from an obstacle.
+struct Meaning {
+    code: &'static str,
+    fitness: Fitness,
+    kind: Kind,
+    /// `NODE` stands for one node if the obstacle is intended, and otherwise for any number.
+    fact: &'static str,
+    advice: Option<&'static str>,
+}
+
+/// What an obstacle says about its node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// An administrator wants the node to stay without the VIP.
+    Intended,
+    /// Nothing is known to be broken on the machine right now.
+    Circumstance,
+    /// The machine can't reach its peers, but may still reach clients.
+    Isolation,
+    /// The VIP itself wouldn't answer there.
+    MachineFault,
+    /// What runs behind the VIP wouldn't answer there.
+    ServiceFault,
 }
 
 impl Obstacle {
+    fn meaning(self) -> Meaning {
+        match self {
+            Self::Stopping => Meaning {
+                code: "stopped",
+                fitness: Fitness::Stopping,
+                kind: Kind::Intended,
+                fact: "kube-vip is stopping on NODE",
+                advice: None,
+            },
+            Self::NoKeeper => Meaning {
+                code: "witness",
+                fitness: Fitness::Unable,
+                kind: Kind::Intended,
+                fact: "NODE runs with --disable-vip",
+                advice: None,
+            },
+            Self::NotConfigured => Meaning {
+                code: "not-configured",
+                fitness: Fitness::Unable,
+                kind: Kind::Circumstance,
+                fact: "the VIP isn't configured on NODE",
+                advice: Some("Give all nodes the same `vip`"),
+            },
+            Self::NoInterface => Meaning {
+                code: "no-link",
+                fitness: Fitness::Unable,
+                kind: Kind::MachineFault,
+                fact: "there is no interface for the VIP on NODE",
+                advice: Some(
+                    "See `ip address` there. If the network has changed, correct `vip`. If the interface was renamed, correct `interface`, and restart kube-vip",
+                ),
+            },
+            Self::NoLink => Meaning {
+                code: "no-link",
+                fitness: Fitness::Unable,
+                kind: Kind::MachineFault,
+                fact: "the link is down on NODE",
+                advice: Some("Check the cable, and `ip link`"),
+            },
+            Self::FrozenKeeper => Meaning {
+                code: "keeper-unresponsive",
+                fitness: Fitness::Unable,
+                kind: Kind::MachineFault,
+                fact: "kube-vip's keeper process hangs on NODE",
+                advice: Some("If this lasts, restart kube-vip there"),
+            },
+            Self::Foreign => Meaning {
+                code: "address-conflict",
+                fitness: Fitness::Unable,
+                kind: Kind::MachineFault,
+                fact: "another program has added the VIP on NODE",
+                advice: Some("Remove the address there, or stop a second kube-vip"),
+            },
+            Self::Refused => Meaning {
+                code: "kernel-error",
+                fitness: Fitness::Unable,
+                kind: Kind::MachineFault,
+                fact: "the VIP couldn't be added on NODE",
+                advice: Some("The log there says why"),
+            },
+            Self::GoProgram => Meaning {
+                code: "go-program",
+                fitness: Fitness::Unable,
+                kind: Kind::Circumstance,
+                fact: "a Lease of the Go program kube-vip blocks the VIP on NODE",
+                advice: Some("Replace or stop all Pods of that program"),
+            },
+            Self::StrictCheck => Meaning {
+                code: "health-check",
+                fitness: Fitness::Unable,
+                kind: Kind::ServiceFault,
+                fact: "the health check hasn't passed yet on NODE",
+                advice: Some("Start or repair the checked service there"),
+            },
+            Self::NoApiServer => Meaning {
+                code: "no-api-server",
+                fitness: Fitness::Unable,
+                kind: Kind::ServiceFault,
+                fact: "the API server refuses connections on NODE",
+                advice: Some("Start or repair the API server"),
+            },
+            Self::AddressConflict => Meaning {
+                code: "address-conflict",
+                fitness: Fitness::Unable,
+                kind: Kind::Circumstance,
+                fact: "NODE found another machine that uses the VIP",
+                advice: Some("Give that machine another address"),
+            },
+            Self::Full => Meaning {
+                code: "full",
+                fitness: Fitness::Unable,
+                kind: Kind::Circumstance,
+                fact: "there is no room for more VIPs on NODE",
+                advice: Some("Add a node, or delete Services"),
+            },
+            Self::Witness => Meaning {
+                code: "witness",
+                fitness: Fitness::Cordoned,
+                kind: Kind::Intended,
+                fact: "NODE is only a witness",
+                advice: None,
+            },
+            Self::Worker => Meaning {
+                code: "no-api-server",
+                fitness: Fitness::Cordoned,
+                kind: Kind::Intended,
+                fact: "no API server runs on NODE",
+                advice: None,
+            },
+            Self::Cordoned => Meaning {
+                code: "cordoned",
+                fitness: Fitness::Cordoned,
+                kind: Kind::Intended,
+                fact: "NODE is cordoned",
+                advice: None,
+            },
+            Self::NoAddress => Meaning {
+                code: "no-address",
+                fitness: Fitness::Poor,
+                kind: Kind::MachineFault,
+                fact: "the interface has lost its IP address on NODE",
+                advice: Some("Check the DHCP client or the network settings, and `ip address`"),
+            },
+            Self::NoRoute => Meaning {
+                code: "no-route",
+                fitness: Fitness::Poor,
+                kind: Kind::Isolation,
+                fact: "there is no route from NODE to the other nodes",
+                advice: Some("See `ip address` and `ip rule` there"),
+            },
+            Self::FrozenForwarder => Meaning {
+                code: "forwarder-unresponsive",
+                fitness: Fitness::Poor,
+                kind: Kind::ServiceFault,
+                fact: "the load balancers and health checks hang on NODE",
+                advice: Some("If this lasts, restart kube-vip there"),
+            },
+            Self::HealthCheck => Meaning {
+                code: "health-check",
+                fitness: Fitness::Poor,
+                kind: Kind::ServiceFault,
+                fact: "the health check hasn't passed yet on NODE",
+                advice: Some("Start or repair the checked service there"),
+            },
+            Self::NoListener => Meaning {
+                code: "health-check",
+                fitness: Fitness::Poor,
+                kind: Kind::ServiceFault,
+                fact: "a load balancer can't open its port on NODE",
+                advice: Some("kube-vip keeps trying"),
+            },
+            Self::NoBackend => Meaning {
+                code: "no-backend",
+                fitness: Fitness::Poor,
+                kind: Kind::ServiceFault,
+                fact: "a load balancer on NODE has no working backend",
+                advice: Some(
+                    "Check that the backends run, that `backends` and `healthCheck` match them, and that no firewall is in the way",
+                ),
+            },
+            Self::NoPod => Meaning {
+                code: "no-pod",
+                fitness: Fitness::Poor,
+                kind: Kind::ServiceFault,
+                fact: "the Service has no ready Pod on NODE",
+                advice: Some("Start a Pod of the Service"),
+            },
+            Self::EndingPod => Meaning {
+                code: "no-pod",
+                fitness: Fitness::Poor,
+                kind: Kind::Circumstance,
+                fact: "the Service's Pod is terminating on NODE",
+                advice: None,
+            },
+            Self::NodeNotReady => Meaning {
+                code: "node-not-ready",
+                fitness: Fitness::Poor,
+                kind: Kind::Circumstance,
+                fact: "Kubernetes reports NODE as not ready",
+                advice: Some("See `kubectl describe node`"),
+            },
+            Self::NodeExcluded => Meaning {
+                code: "cordoned",
+                fitness: Fitness::Poor,
+                kind: Kind::Circumstance,
+                fact: "Kubernetes has NODE cordoned or excluded from load balancers",
+                advice: None,
+            },
+            Self::DuplicateNode => Meaning {
+                code: "duplicate-node",
+                fitness: Fitness::Poor,
+                kind: Kind::Circumstance,
+                fact: "another machine uses the address of NODE",
+                advice: Some("Give that machine another address"),
+            },
+            Self::Group => Meaning {
+                code: "group",
+                fitness: Fitness::Poor,
+                kind: Kind::Circumstance,
+                fact: "NODE can't serve another VIP of the group",
+                advice: None,
+            },
+            Self::Unsteady => Meaning {
+                code: "unsteady",
+                fitness: Fitness::Unsteady,
+                kind: Kind::Circumstance,
+                fact: "the network keeps dropping out or the machine keeps stalling on NODE",
+                advice: Some("Check the cable or Wi-Fi, the power supply and the load"),
+            },
+            Self::Unknown => Meaning {
+                code: "unknown",
+                fitness: Fitness::Unable,
+                kind: Kind::Circumstance,
+                fact: "a newer kube-vip on NODE reports a problem that this version doesn't know",
+                advice: Some("Run `kube-vip status` there"),
+            },
+        }
+    }
+
     /// Returns the obstacle's fixed name in `KUBE_VIP_REASON`.
     pub fn code(self) -> &'static str {
-        match self {
-            Self::Stopping => "stopped",
-            Self::NoKeeper | Self::Witness => "witness",
-            Self::NotConfigured => "not-configured",
-            Self::NoInterface | Self::NoLink => "no-link",
-            Self::FrozenKeeper => "keeper-unresponsive",
-            Self::FrozenForwarder => "forwarder-unresponsive",
-            Self::Foreign | Self::AddressConflict => "address-conflict",
-            Self::Refused => "kernel-error",
-            Self::GoProgram => "go-program",
-            Self::StrictCheck | Self::HealthCheck | Self::NoListener => "health-check",
-            Self::NoApiServer | Self::Worker => "no-api-server",
-            Self::NoAddress => "no-address",
-            Self::NoRoute => "no-route",
-            Self::Full => "full",
-            Self::Cordoned | Self::NodeExcluded => "cordoned",
-            Self::NoBackend => "no-backend",
-            Self::NoPod | Self::EndingPod => "no-pod",
-            Self::NodeNotReady => "node-not-ready",
-            Self::DuplicateNode => "duplicate-node",
-            Self::Group => "group",
-            Self::Unsteady => "unsteady",
-        }
+        self.meaning().code
     }
 
     /// Returns the best bid of a node with this obstacle.
     pub fn fitness(self) -> Fitness {
-        match self {
-            Self::Stopping => Fitness::Stopping,
-            Self::NoKeeper
-            | Self::NotConfigured
-            | Self::NoInterface
-            | Self::NoLink
-            | Self::FrozenKeeper
-            | Self::Foreign
-            | Self::Refused
-            | Self::GoProgram
-            | Self::StrictCheck
-            | Self::NoApiServer
-            | Self::AddressConflict
-            | Self::Full => Fitness::Unable,
-            Self::Witness | Self::Worker | Self::Cordoned => Fitness::Cordoned,
-            Self::NoAddress
-            | Self::NoRoute
-            | Self::FrozenForwarder
-            | Self::HealthCheck
-            | Self::NoListener
-            | Self::NoBackend
-            | Self::NoPod
-            | Self::EndingPod
-            | Self::NodeNotReady
-            | Self::NodeExcluded
-            | Self::DuplicateNode
-            | Self::Group => Fitness::Poor,
-            Self::Unsteady => Fitness::Unsteady,
-        }
+        self.meaning().fitness
     }
 
     /// Returns true if the node doesn't take the VIP, even if no other one does.
@@ -137,144 +335,79 @@ impl Obstacle {
 
     /// Returns true if an administrator wants the node to stay without the VIP.
     pub fn is_intended(self) -> bool {
-        matches!(
-            self,
-            Self::Stopping | Self::NoKeeper | Self::Witness | Self::Worker | Self::Cordoned
-        )
+        self.meaning().kind == Kind::Intended
     }
 
-    /// Returns true if the node may hold the VIP, but its clients then get no answer.
+    /// Returns true if clients would get no answer from the node.
     pub fn fails_clients(self) -> bool {
-        matches!(
-            self,
-            Self::FrozenForwarder
-                | Self::HealthCheck
-                | Self::NoListener
-                | Self::NoBackend
-                | Self::NoAddress
-                | Self::NoPod
-        )
+        self.meaning().kind == Kind::MachineFault || self.is_behind_vip()
     }
 
     /// Returns what an administrator should do about the obstacle. `None` if nothing is broken.
     pub fn advice(self) -> Option<&'static str> {
-        Some(match self {
-            Self::NotConfigured => "Give all nodes the same `vip`",
-            Self::NoInterface => {
-                "See `ip address`. If the network has changed, correct `vip`. If the interface was renamed, correct `interface`, and restart kube-vip"
-            }
-            Self::NoLink => "Check its cable, and `ip link`",
-            Self::FrozenKeeper | Self::FrozenForwarder => "If this lasts, restart kube-vip there",
-            Self::Foreign => "Remove it, or stop a second kube-vip",
-            Self::Refused => "Its log says why",
-            Self::GoProgram => "Replace or stop all Pods of that program",
-            Self::StrictCheck | Self::HealthCheck => {
-                "Start or repair the service that `healthCheck` tests on that node"
-            }
-            Self::NoListener => "kube-vip keeps trying",
-            Self::NoApiServer => "Start or repair the API server",
-            Self::AddressConflict | Self::DuplicateNode => "Give that machine another address",
-            Self::Full => "Add a node, or delete Services",
-            Self::NoAddress => "Check its DHCP client or its network settings, and `ip address`",
-            Self::NoRoute => "See `ip address` and `ip rule`",
-            Self::NoBackend => {
-                "Start a backend, or check the route, the firewall and the `healthCheck`"
-            }
-            Self::NoPod => "Start a Pod of the Service",
-            Self::Unsteady => "Check its cable or Wi-Fi, its power supply and its load",
-            Self::NodeNotReady => "See `kubectl describe node`",
-            Self::Stopping
-            | Self::NoKeeper
-            | Self::Witness
-            | Self::Worker
-            | Self::Cordoned
-            | Self::EndingPod
-            | Self::NodeExcluded
-            | Self::Group => return None,
-        })
+        self.meaning().advice
     }
 
     /// Returns true if the obstacle concerns what runs behind the VIP, and not the VIP itself.
     pub fn is_behind_vip(self) -> bool {
-        matches!(
-            self,
-            Self::StrictCheck
-                | Self::NoApiServer
-                | Self::FrozenForwarder
-                | Self::HealthCheck
-                | Self::NoListener
-                | Self::NoBackend
-                | Self::NoPod
-        )
+        self.meaning().kind == Kind::ServiceFault
     }
 
     /// Returns true if something is broken on this machine. The `unable` hook reports that.
     pub fn is_fault(self) -> bool {
-        use Obstacle::{Foreign, FrozenKeeper, NoLink, Refused};
-        self.is_behind_vip() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused)
+        self.meaning().kind == Kind::Isolation || self.fails_clients()
     }
 }
 
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Stopping => "it is stopping",
-            Self::NoKeeper => "it is a witness, or was started with --disable-vip",
-            Self::NotConfigured => "its configuration lacks the VIP",
-            Self::NoInterface => "it has no interface for the VIP",
-            Self::NoLink => "its interface has no link",
-            Self::FrozenKeeper => "its keeper process doesn't respond",
-            Self::FrozenForwarder => {
-                "its thread for load balancers and health checks doesn't respond"
-            }
-            Self::Foreign => "another program added the VIP there",
-            Self::Refused => "it couldn't add the VIP",
-            Self::GoProgram => "the Go program kube-vip still has a Lease for it",
-            Self::StrictCheck | Self::HealthCheck => "its health check fails",
-            Self::NoListener => "its load balancer has no port",
-            Self::NoBackend => "its load balancer reaches no backend",
-            Self::NoApiServer => "its API server refuses connections",
-            Self::Worker => "it has no API server",
-            Self::AddressConflict => "another machine uses the VIP",
-            Self::Full => "it has as many other VIPs as a node can have",
-            Self::NoAddress => {
-                "its interface has lost its address, and with it the route to the clients"
-            }
-            Self::NoRoute => "it has lost its node address, or its route to the other nodes",
-            Self::Witness => "it only votes",
-            Self::Cordoned => "it is cordoned",
-            Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
-            Self::NodeNotReady => "its Node isn't ready",
-            Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
-            Self::DuplicateNode => "another machine claims its node address",
-            Self::Unsteady => "it keeps dropping off the network, or stalling",
-            Self::Group => "it can't serve another VIP of the group",
-        })
-    }
-}
-
-/// An obstacle with the words of its source: the error of a check, or the name of an interface.
+/// An obstacle with the words of its source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
     /// The part that the program decides by.
     pub obstacle: Obstacle,
-    /// Only for people.
+    /// What has failed: an interface, a load balancer, or a kind of health check, such as `DNS`.
+    pub name: Option<String>,
+    /// The error, for people.
     pub detail: Option<String>,
 }
 
 impl From<Obstacle> for Cause {
     fn from(obstacle: Obstacle) -> Self {
-        Self { obstacle, detail: None }
+        Self { obstacle, name: None, detail: None }
     }
 }
 
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.obstacle, &self.detail) {
-            (Obstacle::NoLink, Some(name)) => write!(f, "{name} has no link"),
-            (Obstacle::NoInterface, Some(name)) => write!(f, "there is no interface {name}"),
-            (obstacle, Some(detail)) => write!(f, "{obstacle}: {detail}"),
-            (obstacle, None) => obstacle.fmt(f),
+impl Cause {
+    /// Returns the load balancer that has failed, if the cause concerns nothing else.
+    pub fn balancer(&self) -> Option<&str> {
+        let is_balancer = matches!(self.obstacle, Obstacle::NoListener | Obstacle::NoBackend);
+        self.name.as_deref().filter(|_| is_balancer)
+    }
+
+    /// States the cause without its detail, e.g. `the DNS check fails on pi2`.
+    pub fn summarize(&self, node: &str) -> String {
+        match (self.obstacle, &self.name) {
+            (Obstacle::NoLink, Some(name)) => format!("{name} has no link on {node}"),
+            (Obstacle::NoInterface, Some(name)) => {
+                format!("there is no interface {name} on {node}")
+            }
+            (Obstacle::HealthCheck | Obstacle::StrictCheck, Some(name)) => {
+                format!("the {name} check fails on {node}")
+            }
+            (Obstacle::NoListener, Some(name)) => {
+                format!("the load balancer {name} can't open its port on {node}")
+            }
+            (Obstacle::NoBackend, Some(name)) => {
+                format!("the load balancer {name} on {node} has no working backend")
+            }
+            (obstacle, _) => obstacle.meaning().fact.replace("NODE", node),
+        }
+    }
+
+    /// States the cause with its detail, e.g. `the DNS check fails on pi2: connection refused`.
+    pub fn describe(&self, node: &str) -> String {
+        match &self.detail {
+            Some(detail) => format!("{}: {detail}", self.summarize(node)),
+            None => self.summarize(node),
         }
     }
 }

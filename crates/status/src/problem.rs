@@ -1,6 +1,7 @@
 //! What can be wrong with a node, apart from the [`Obstacle`](crate::Obstacle)s for its VIPs.
 
-use crate::Severity;
+use crate::Severity::{self, Error, Note, Warning};
+use crate::explanation::Explanation;
 use kube_vip_common::disk_fault::DiskFault;
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_holds::NodeId;
@@ -8,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::{fmt, io};
 
-/// Something that an administrator should know about a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+/// Something that an administrator should know about this node. Other nodes only get its
+/// [`ReportedProblem`], so a release may add variants.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
     /// The node has no Raft log, and has met the named node with one.
     AwaitsLogOf(NodeId),
@@ -120,8 +121,7 @@ pub enum Problem {
 }
 
 /// A part of a node that its other parts can work without.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     /// The socket for commands such as `kube-vip status`.
     ControlSocket,
@@ -147,95 +147,224 @@ impl fmt::Display for Part {
     }
 }
 
+/// A [`Problem`] as it travels between nodes. Any version can show it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedProblem {
+    /// A fixed name for programs, such as `unwritableDisk`.
+    pub code: String,
+    /// Anything above a note makes the cluster degraded.
+    pub severity: Severity,
+    /// What the problem is about.
+    pub subject: Subject,
+    /// What is wrong, and what to do.
+    #[serde(rename = "explanation")]
+    pub text: Explanation,
+}
+
+/// What a problem is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Subject {
+    /// The reporting node can't take part in the cluster. The text names that node.
+    Exclusion,
+    /// The text is true whichever node reports it.
+    Cluster,
+    /// The text continues "on pi1, …", so that nodes with the same problem can share it.
+    #[serde(other)]
+    Machine,
+}
+
+impl ReportedProblem {
+    fn new(code: &str, severity: Severity, subject: Subject, fact: impl Into<String>) -> Self {
+        Self { code: code.to_owned(), severity, subject, text: Explanation::new(fact) }
+    }
+
+    fn with_detail(self, detail: String) -> Self {
+        Self { text: self.text.with_detail(detail), ..self }
+    }
+
+    fn with_advice(self, advice: impl Into<String>) -> Self {
+        Self { text: self.text.with_advice(advice), ..self }
+    }
+}
+
 impl Problem {
-    /// Returns true if the problem bars the node from all VIPs, even if it reaches all other nodes.
-    pub fn is_exclusion(&self) -> bool {
-        matches!(self, Self::AwaitsLogOf(_) | Self::RemovedBy(_) | Self::LeftBehindBy(_))
-    }
+    /// The code of [`Self::UnwritableDisk`].
+    pub const UNWRITABLE_DISK: &str = "unwritableDisk";
+    pub(crate) const AWAITS_LOG: &str = "awaitsLog";
+    pub(crate) const HAS_NO_VOTE: &str = "hasNoVote";
+    pub(crate) const LOST_ADDRESS: &str = "lostNodeAddress";
+    pub(crate) const NO_LEADER: &str = "noLeader";
+    pub(crate) const STILL_VOTES: &str = "stillVotes";
+    pub(crate) const UNAPPLIED_FILE: &str = "unappliedFile";
 
-    /// Returns how bad the problem is. Anything above a note makes the cluster degraded.
-    pub fn severity(&self) -> Severity {
-        match self {
-            Self::Late { .. } | Self::MemoryUnlocked | Self::NoFence { .. } => Severity::Note,
-            Self::AwaitsLogOf(_)
-            | Self::RemovedBy(_)
-            | Self::LeftBehindBy(_)
-            | Self::HasNoVote(_)
-            | Self::StillVotes(_)
-            | Self::TooFewVotersStay(_)
-            | Self::Hook { .. }
-            | Self::KeepsFailing
-            | Self::UnprovenInterface { .. }
-            | Self::NoShare { .. } => Severity::Warning,
-            Self::LostNodeAddress { .. }
-            | Self::UnwritableDisk(_)
-            | Self::NoLeader
-            | Self::UnappliedFile(_)
-            | Self::PartIsOff { .. }
-            | Self::SharedLease { .. }
-            | Self::SharedServicesLease { .. }
-            | Self::ClosedLease { .. }
-            | Self::NodeAddressClaimed { .. }
-            | Self::VipClaimed { .. } => Severity::Error,
-        }
-    }
-
-    /// Returns what is wrong with `node`, and what to do.
+    /// Returns what is wrong with `node`, and what to do, for the log of that node.
     pub fn describe(&self, node: &NodeId) -> String {
-        const INCOMPLETE: &str = "a change of `nodes` is incomplete";
+        self.report(node).text.to_string()
+    }
+
+    /// Returns what `node` tells its peers about the problem.
+    pub fn report(&self, node: &NodeId) -> ReportedProblem {
         const ALL_MUST_RUN: &str =
-            "That takes a few seconds once all nodes in the file run, with the same `nodes`";
+            "The change takes a few seconds once all nodes in the file run, with the same `nodes`";
 
         match self {
-            Self::AwaitsLogOf(other) => format!(
-                "{node} waits for the Raft log of {other}, and starts no new cluster. {other} must run, with the same `nodes`. If it is off for good or has lost its disk, or if this lasts, run `sudo kube-vip node recover`"
-            ),
-            Self::RemovedBy(other) => format!(
-                "{node} was removed or replaced: {other} has gone on without it. Uninstall kube-vip on {node}, or add it to `nodes` on the others again"
-            ),
-            Self::LeftBehindBy(other) => format!(
-                "{other} has gone on with other voters, so {node} takes no VIP until it has that Raft log. If this lasts, run `sudo kube-vip node recover` on {other}, or else on {node}. If {other} is off for good, restart kube-vip on {node}"
-            ),
-            Self::LostNodeAddress { address, is_listed: false } => format!(
-                "this machine has lost its node address, {address}. Restart its Pod of kube-vip, so that the other nodes find it again"
-            ),
-            Self::LostNodeAddress { address, is_listed: true } => format!(
-                "this machine has lost its node address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
-            ),
-            Self::HasNoVote(other) => format!("{INCOMPLETE}: {other} has no vote yet. {ALL_MUST_RUN}"),
-            Self::StillVotes(other) => format!("{INCOMPLETE}: {other} still has a vote. {ALL_MUST_RUN}"),
-            Self::TooFewVotersStay(leaving) => format!(
-                "{INCOMPLETE}: too few voters stay to take the vote from {}. Stop kube-vip there, and run `sudo kube-vip node recover` on {node}",
-                join_with(leaving, "and")
-            ),
-            Self::UnwritableDisk(fault) => format!("can't write to the state directory: {fault}"),
-            Self::NoLeader => "most nodes are connected, but it hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` there".to_owned(),
-            Self::UnappliedFile(file) => format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`"),
-            Self::PartIsOff { part, error } => format!("{part} is off: {error}"),
-            Self::SharedLease { lease, holder, vips } => format!(
-                "{holder} has the Lease {lease}, but its configuration lacks {}. If there are two installations, give each its own `leaseName` (`vip_leasename` in the Go program's manifest)",
-                join_first(vips, ", ")
-            ),
-            Self::SharedServicesLease { lease, holder } => format!(
-                "{holder} has the Lease {lease}, but another `loadBalancerClass`. If there are two installations, give each its own `servicesLeaseName` (`svc_leasename` in the Go program's manifest)"
-            ),
-            Self::ClosedLease { namespace, name } => format!(
-                "this node takes no VIP of a Service, because the nodes agreed to decide without a Lease. Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n {namespace} delete lease {name}`, and start it again"
-            ),
-            Self::NodeAddressClaimed { mac } => format!("another machine ({mac}) has the same address as {node}. Give that machine another one"),
-            Self::VipClaimed { vip, mac } => format!("another machine ({mac}) uses {vip}, too. Give that machine another address"),
-            Self::Late { ms } => format!("the daemon reacted up to {ms} ms late in the last minute, because the machine was busy or paused"),
-            Self::MemoryUnlocked => "kube-vip's memory isn't locked, so a slow disk can cause a failover. Give kube-vip the capability IPC_LOCK".to_owned(),
-            Self::NoFence { errno } => format!(
-                "the kernel can't disable a VIP if kube-vip crashes, because nf_tables doesn't work: {}",
-                io::Error::from_raw_os_error(*errno)
-            ),
-            Self::Hook { vip, hook, state } => format!("the hook `{hook}` of {vip} {state}"),
-            Self::KeepsFailing => "it keeps dropping off the network, or stalling, so it leaves the VIPs to a steady node if there is one. Check its cable or Wi-Fi, its power supply and its load".to_owned(),
-            Self::UnprovenInterface { named, routed } => format!(
-                "the interface of a VIP is {named}, but heartbeats leave by {routed}, which is in the same network. If {named} hangs, there is no failover. Remove `interface` if the file has it, and let the routes of IPv4 and IPv6 prefer the same interface"
-            ),
-            Self::NoShare { vip, reason } => format!("it only serves {vip} while it has it: {reason}"),
+            Self::AwaitsLogOf(other) => {
+                let text = format!("{node} is waiting for the Raft log of {other}");
+                let advice = format!(
+                    "{other} must run, with the same `nodes`. If it is off for good or has lost its disk, or if this lasts, run `sudo kube-vip node recover`"
+                );
+                ReportedProblem::new(Self::AWAITS_LOG, Warning, Subject::Exclusion, text)
+                    .with_advice(advice)
+            }
+            Self::RemovedBy(other) => {
+                let text = format!("{node} was removed or replaced");
+                let advice = format!(
+                    "{other} has gone on without it. Uninstall kube-vip on {node}, or add it to `nodes` on the others again"
+                );
+                ReportedProblem::new("removedBy", Warning, Subject::Exclusion, text)
+                    .with_advice(advice)
+            }
+            Self::LeftBehindBy(other) => {
+                let text = format!("{other} has gone on with other voters than {node}");
+                let advice = format!(
+                    "{node} takes no VIP until it has caught up. If this lasts, run `sudo kube-vip node recover` on {other}, or else on {node}. If {other} is off for good, restart kube-vip on {node}"
+                );
+                ReportedProblem::new("leftBehindBy", Warning, Subject::Exclusion, text)
+                    .with_advice(advice)
+            }
+            Self::LostNodeAddress { address, is_listed: false } => {
+                let text = format!("{node} has lost its node address {address}");
+                let advice = "Restart its Pod of kube-vip, so that the other nodes find it again";
+                ReportedProblem::new(Self::LOST_ADDRESS, Error, Subject::Exclusion, text)
+                    .with_advice(advice)
+            }
+            Self::LostNodeAddress { address, is_listed: true } => {
+                let text = format!("{node} has lost its node address {address}");
+                let advice = "Give the machine that address again, for example with a DHCP reservation. Or write the new address into `nodes` on every machine, restart kube-vip wherever the address has changed, and run `sudo kube-vip reload` on the others";
+                ReportedProblem::new(Self::LOST_ADDRESS, Error, Subject::Exclusion, text)
+                    .with_advice(advice)
+            }
+            Self::HasNoVote(other) => {
+                let text = format!("{other} is in `nodes`, but has no vote yet");
+                ReportedProblem::new(Self::HAS_NO_VOTE, Warning, Subject::Cluster, text)
+                    .with_advice(ALL_MUST_RUN)
+            }
+            Self::StillVotes(other) => {
+                let text = format!("{other} was removed from `nodes`, but still has a vote");
+                ReportedProblem::new(Self::STILL_VOTES, Warning, Subject::Cluster, text)
+                    .with_advice(ALL_MUST_RUN)
+            }
+            Self::TooFewVotersStay(leaving) => {
+                let text = format!(
+                    "too few nodes remain to vote on the removal of {}",
+                    join_with(leaving, "and")
+                );
+                let advice =
+                    format!("Stop kube-vip there, and run `sudo kube-vip node recover` on {node}");
+                ReportedProblem::new("tooFewVotersStay", Warning, Subject::Cluster, text)
+                    .with_advice(advice)
+            }
+            Self::UnwritableDisk(fault) => {
+                let text = "kube-vip can't write to the state directory";
+                ReportedProblem::new(Self::UNWRITABLE_DISK, Error, Subject::Machine, text)
+                    .with_detail(fault.to_string())
+            }
+            Self::NoLeader => {
+                let text =
+                    "Raft hasn't had a leader for a minute, although most nodes are connected";
+                let advice =
+                    "`handover` and `cordon` need one. Run `sudo kube-vip node recover` there";
+                ReportedProblem::new(Self::NO_LEADER, Error, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::UnappliedFile(file) => {
+                let text = format!("{file} has changes that aren't applied yet");
+                let advice = "Run `sudo kube-vip reload` there";
+                ReportedProblem::new(Self::UNAPPLIED_FILE, Warning, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::PartIsOff { part, error } => {
+                let text = format!("{part} is off");
+                ReportedProblem::new("partIsOff", Warning, Subject::Machine, text)
+                    .with_detail(error.clone())
+            }
+            Self::SharedLease { lease, holder, vips } => {
+                let text = format!(
+                    "{holder} has the Lease {lease}, but its configuration lacks {}",
+                    join_first(vips, ", ")
+                );
+                let advice = "If there are two installations, give each its own `leaseName` (`vip_leasename` in the Go program's manifest)";
+                ReportedProblem::new("sharedLease", Error, Subject::Cluster, text)
+                    .with_advice(advice)
+            }
+            Self::SharedServicesLease { lease, holder } => {
+                let text =
+                    format!("{holder} has the Lease {lease}, but another `loadBalancerClass`");
+                let advice = "If there are two installations, give each its own `servicesLeaseName` (`svc_leasename` in the Go program's manifest)";
+                ReportedProblem::new("sharedServicesLease", Error, Subject::Cluster, text)
+                    .with_advice(advice)
+            }
+            Self::ClosedLease { namespace, name } => {
+                let text = "kube-vip takes no VIP of a Service, because the other nodes decide without a Lease";
+                let advice = format!(
+                    "Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n {namespace} delete lease {name}`, and start kube-vip again"
+                );
+                ReportedProblem::new("closedLease", Error, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::NodeAddressClaimed { mac } => {
+                let text = format!("another machine ({mac}) has the same address as {node}");
+                let advice = "Give that machine another address";
+                ReportedProblem::new("nodeAddressClaimed", Error, Subject::Cluster, text)
+                    .with_advice(advice)
+            }
+            Self::VipClaimed { vip, mac } => {
+                let text = format!("another machine ({mac}) uses {vip}, too");
+                let advice = "Give that machine another address";
+                ReportedProblem::new("vipClaimed", Error, Subject::Cluster, text)
+                    .with_advice(advice)
+            }
+            Self::Late { ms } => {
+                let text = format!(
+                    "kube-vip reacted up to {ms} ms late in the last minute, because the machine was busy or paused"
+                );
+                ReportedProblem::new("late", Note, Subject::Machine, text)
+            }
+            Self::MemoryUnlocked => {
+                let text = "kube-vip's memory isn't locked, so a slow disk can cause a failover";
+                let advice = "Give kube-vip the capability IPC_LOCK";
+                ReportedProblem::new("memoryUnlocked", Note, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::NoFence { errno } => {
+                let text = "the kernel can't disable a VIP if kube-vip crashes, because nf_tables doesn't work";
+                ReportedProblem::new("noFence", Note, Subject::Machine, text)
+                    .with_detail(io::Error::from_raw_os_error(*errno).to_string())
+            }
+            Self::Hook { vip, hook, state } => {
+                let text = format!("the hook `{hook}` of {vip} {state}");
+                ReportedProblem::new("hook", Warning, Subject::Machine, text)
+            }
+            Self::KeepsFailing => {
+                let text = "the network keeps dropping out, or the machine keeps stalling";
+                let advice = "The VIPs go to a steady node if there is one. Check the cable or Wi-Fi, the power supply and the load";
+                ReportedProblem::new("keepsFailing", Warning, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::UnprovenInterface { named, routed } => {
+                let text = format!("a VIP uses {named}, but heartbeats leave by {routed}");
+                let advice = format!(
+                    "If {named} hangs, there is no failover. Remove `interface` if the file has it, and let the routes of IPv4 and IPv6 prefer the same interface"
+                );
+                ReportedProblem::new("unprovenInterface", Warning, Subject::Machine, text)
+                    .with_advice(advice)
+            }
+            Self::NoShare { vip, reason } => {
+                let text = format!("`spread` is off for {vip}");
+                ReportedProblem::new("noShare", Warning, Subject::Machine, text)
+                    .with_detail(reason.clone())
+            }
         }
     }
 }

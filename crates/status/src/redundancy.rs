@@ -5,15 +5,13 @@
 //! For each machine, it asks [`Bidder::choose`] who gets a VIP without it, and then the status
 //! whether clients would get an answer there.
 
-use crate::explanation::{join_few, list_vips};
-use crate::{MachineStatus, NodeStatus, VipState, VipStatus, pair};
+use crate::explanation::{Explanation, describe_outage, explain_missing, join_few};
+use crate::{Cause, MachineStatus, NodeStatus, Obstacle, VipState, VipStatus, pair};
 use kube_vip_common::text::join_with;
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-const NO_API_SERVER: &str = "it has the only API server. Without that, Services need three nodes";
 
 /// Returns the bids for a VIP that this node knows.
 pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
@@ -24,26 +22,57 @@ pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
 pub struct Redundancy {
     /// True if clients get an answer at each VIP, now and whichever machine fails.
     pub is_safe: bool,
-    /// The prediction in one sentence, with the reason and what to do.
+    /// The prediction, with its reason.
     pub text: String,
 }
 
-impl Redundancy {
-    /// Returns the text as a sentence about this cluster.
-    pub fn to_sentence(&self) -> String {
-        if self.is_safe {
-            format!("This cluster {}", self.text)
-        } else {
-            format!("WARNING: {}", self.text)
-        }
+/// What the failure of one machine would do.
+pub(crate) enum Prediction {
+    Safe,
+    AtRisk(Weakness),
+    /// Some clients get no answer already.
+    Outage,
+}
+
+/// Why the failure of one machine would be an outage.
+pub(crate) struct Weakness {
+    /// Has neither detail nor advice if another finding gives those.
+    pub reason: Explanation,
+    /// A sentence about what would happen.
+    pub risk: String,
+}
+
+impl Weakness {
+    /// `failing` names what would have to fail, for example "pi1 or pi2".
+    pub(crate) fn new(reason: Explanation, failing: &str, vips: &[IpAddr]) -> Self {
+        Self { reason, risk: format!("If {failing} fails, {} will go down", join_few(vips)) }
     }
 }
 
-/// Why clients of a VIP get no answer after the loss of a machine.
-#[derive(Clone, PartialEq)]
-enum Loss {
-    NoHolder(String),
-    NoAnswer(String),
+impl Prediction {
+    pub(crate) fn weakness(&self) -> Option<&Weakness> {
+        match self {
+            Self::AtRisk(weakness) => Some(weakness),
+            Self::Safe | Self::Outage => None,
+        }
+    }
+
+    pub(crate) fn to_redundancy(&self, status: &NodeStatus) -> Redundancy {
+        const SAFE: &str = "this cluster survives the loss of any one machine";
+
+        let text = match self {
+            // A Lease can only break the tie while an API server answers. This node can't predict
+            // that: an etcd on just these two machines stops when one fails, but the database may
+            // run elsewhere.
+            Self::Safe if status.is_lease_tiebreaker => {
+                format!("{SAFE}, if an API server still answers then")
+            }
+            Self::Safe => SAFE.to_owned(),
+            Self::AtRisk(Weakness { reason, risk }) => format!("{}. {risk}", reason.fact),
+            Self::Outage => describe_outage(status).unwrap_or_default(),
+        };
+        Redundancy { is_safe: matches!(self, Self::Safe), text }
+    }
 }
 
 /// A machine that is left after another one has failed.
@@ -55,7 +84,7 @@ struct Survivor<'a> {
 
 /// Predicts whether clients still get answers if any one machine fails. Returns `None` if this node
 /// is the only one or is cut off from its cluster, or if it doesn't know enough about the holders.
-pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
+pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Prediction> {
     let has_cluster =
         pair::partner(status).is_some() || (!status.voters.is_empty() && status.quorum);
     let is_only_node =
@@ -64,42 +93,32 @@ pub(crate) fn predict(status: &NodeStatus, bids: Bids) -> Option<Redundancy> {
         return None;
     }
 
-    let unserved = list_vips(status, &[VipState::NoHolder, VipState::Failing]);
-    if !unserved.is_empty() {
-        let text = format!("clients of {} get no answer", join_few(&unserved));
-        return Some(Redundancy { is_safe: false, text });
-    }
-    if status.vips.iter().any(|vip| vip.state == VipState::Unknown) {
-        return None;
+    match status.vips.iter().map(|vip| vip.state).min()? {
+        VipState::Served => {}
+        VipState::Unknown => return None,
+        VipState::NoHolder | VipState::Failing | VipState::PartlyServed => {
+            return Some(Prediction::Outage);
+        }
     }
 
-    let weakness = pair::explain_missing_vote(status)
+    let weakness = pair::find_weakness(status)
         .or_else(|| describe_first_loss(status, bids))
         .or_else(|| explain_changing_voters(status));
-    if let Some(text) = weakness {
-        return Some(Redundancy { is_safe: false, text });
-    }
-
-    // A Lease can only break the tie while an API server answers. This node can't predict that: an
-    // etcd on just these two machines stops when one fails, but the database may run elsewhere.
-    let condition =
-        if status.is_lease_tiebreaker { ", if an API server still answers then" } else { "" };
-    let text = format!("survives the loss of any one machine{condition}");
-    Some(Redundancy { is_safe: true, text })
+    Some(weakness.map_or(Prediction::Safe, Prediction::AtRisk))
 }
 
 /// Returns a warning if a running voter uses a different set of voters than this node.
 ///
 /// The prediction only considers this node's set. While the voters change, a failover needs a
 /// quorum of both the old and the new set.
-fn explain_changing_voters(status: &NodeStatus) -> Option<String> {
+fn explain_changing_voters(status: &NodeStatus) -> Option<Weakness> {
     for machine in running_machines(status).filter(|machine| has_vote(status, machine)) {
         let Some(votes) = machine.votes() else { continue };
         if votes.voter_sets.iter().any(|voters| voters.iter().ne(&status.voters)) {
-            return Some(format!(
-                "a failover is uncertain until {} has completed the change of the voters",
-                machine.id
-            ));
+            return Some(Weakness {
+                reason: Explanation::new(format!("{} is still changing its voters", machine.id)),
+                risk: "Until that is done, a failover is uncertain".to_owned(),
+            });
         }
     }
     None
@@ -107,7 +126,7 @@ fn explain_changing_voters(status: &NodeStatus) -> Option<String> {
 
 /// Simulates the failure of each machine in turn, and describes the first reason found why clients
 /// would get no answer. The sentence names all machines and VIPs to which that reason applies.
-fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<String> {
+fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<Weakness> {
     // Try the holders first, because only the first loss is described, and theirs matters most.
     let (holders, standbys): (Vec<_>, Vec<_>) = running_machines(status)
         .partition(|machine| status.vips.iter().any(|vip| machine.holds(vip)));
@@ -130,18 +149,15 @@ fn describe_first_loss(status: &NodeStatus, bids: Bids) -> Option<String> {
     let machines = status.machines().map(|machine| &machine.id);
     let machines = join_with(machines.filter(|id| critical_machines.contains(id)), "or");
     let vips = status.vips.iter().map(|vip| vip.address).filter(|vip| lost_vips.contains(vip));
-    let vips = join_few(&vips.collect::<Vec<_>>());
-
-    Some(match loss {
-        Loss::NoHolder(reason) => format!("if {machines} fails, nobody has {vips}: {reason}"),
-        Loss::NoAnswer(reason) => {
-            format!("if {machines} fails, clients of {vips} get no answer: {reason}")
-        }
-    })
+    Some(Weakness::new(loss, &machines, &vips.collect::<Vec<_>>()))
 }
 
 /// Returns each VIP whose clients would get no answer without the machine `failing`, and why.
-fn find_losses(status: &NodeStatus, failing: &MachineStatus, bids: Bids) -> Vec<(IpAddr, Loss)> {
+fn find_losses(
+    status: &NodeStatus,
+    failing: &MachineStatus,
+    bids: Bids,
+) -> Vec<(IpAddr, Explanation)> {
     let grant_survivors = find_survivors(status, failing);
     let lease_survivors = find_lease_survivors(status, failing);
 
@@ -165,18 +181,18 @@ fn find_loss(
     failing: &MachineStatus,
     survivors: &[Survivor],
     bids: Bids,
-) -> Option<Loss> {
+) -> Option<Explanation> {
     let Some(holder) = find_next_holder(vip, survivors, bids) else {
-        return Some(Loss::NoHolder(explain_no_successor(vip, survivors)));
+        return Some(explain_no_successor(vip, survivors));
     };
     if let Some(cause) = holder.fault(vip) {
-        return Some(Loss::NoAnswer(format!("it fails on {} ({})", holder.id, cause.obstacle)));
+        let fact = format!("{}, so it can't take over", cause.summarize(&holder.id));
+        return Some(Explanation::new(fact));
     }
 
     let name = &holder.find_balancer_that_needs(failing, vip)?.name;
-    Some(Loss::NoAnswer(format!(
-        "the load balancer {name} has no working backend on another machine"
-    )))
+    let fact = format!("all working backends of the load balancer {name} are on {}", failing.id);
+    Some(Explanation::new(fact))
 }
 
 /// Returns which of the `survivors` would keep or get a VIP.
@@ -241,36 +257,55 @@ fn plain_bid(vip: &VipStatus, machine: &MachineStatus) -> Bid {
 
 /// Returns why none of the `survivors` would get a VIP: either a survivor that could hold the VIP
 /// lacks votes, or each survivor has an obstacle.
-fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> String {
+fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> Explanation {
     let able = survivors.iter().find(|survivor| survivor.machine.can_hold(vip.address));
     if let Some(Survivor { machine, missing_voter: Some(voter) }) = able {
         return describe_missing_vote(machine, voter);
     }
-    list_obstacles(vip, survivors.iter().map(|survivor| survivor.machine))
+
+    let mut machines = survivors.iter().map(|survivor| survivor.machine);
+    let reason = Explanation::new(list_obstacles(vip, machines.clone()));
+    match machines.find(|machine| machine.obstacle(vip.address) == Some(Obstacle::Cordoned)) {
+        Some(cordoned) => reason.with_advice(advise_uncordon(&cordoned.id)),
+        None => reason,
+    }
 }
 
-/// Returns e.g. `pi2 can't have it (it is cordoned), nas can't have it (it only votes)`.
+pub(crate) fn advise_uncordon(node: &NodeId) -> String {
+    format!("To let {node} take over, run `sudo kube-vip uncordon {node}`")
+}
+
+/// Returns e.g. `pi2 is cordoned and nas is only a witness`.
 pub(crate) fn list_obstacles<'a>(
     vip: &VipStatus,
     machines: impl Iterator<Item = &'a MachineStatus>,
 ) -> String {
-    let mut reasons = Vec::new();
+    let mut intended = Vec::new();
+    let mut faults = BTreeMap::<_, Vec<_>>::new();
     for machine in machines {
-        if let Some(obstacle) = machine.obstacle(vip.address) {
-            reasons.push(format!("{} can't have it ({obstacle})", machine.id));
+        let Some(cause) = machine.cause(vip.address) else { continue };
+        if cause.obstacle.is_intended() {
+            intended.push(cause.summarize(&machine.id));
+        } else {
+            faults.entry((cause.obstacle, cause.name)).or_default().push(&machine.id);
         }
     }
 
-    if reasons.is_empty() { "no other node can have it".to_owned() } else { join_few(&reasons) }
+    let mut reasons = Vec::new();
+    for ((obstacle, name), nodes) in faults {
+        reasons.push(Cause { obstacle, name, detail: None }.summarize(&join_few(&nodes)));
+    }
+    reasons.extend(intended);
+    if reasons.is_empty() { "no other node can take over".to_owned() } else { join_few(&reasons) }
 }
 
 /// Returns the machines that could get a Lease without the machine `failing`, or why none could.
 fn find_lease_survivors<'a>(
     status: &'a NodeStatus,
     failing: &MachineStatus,
-) -> Result<Vec<Survivor<'a>>, Loss> {
+) -> Result<Vec<Survivor<'a>>, Explanation> {
     if has_only_api_server(status, failing) {
-        return Err(Loss::NoHolder(NO_API_SERVER.to_owned()));
+        return Err(explain_only_api_server(failing));
     }
 
     let left = running_machines(status).filter(|machine| machine.id != failing.id);
@@ -281,9 +316,9 @@ fn find_lease_survivors<'a>(
 fn find_survivors<'a>(
     status: &'a NodeStatus,
     failing: &MachineStatus,
-) -> Result<Vec<Survivor<'a>>, Loss> {
+) -> Result<Vec<Survivor<'a>>, Explanation> {
     if status.is_lease_tiebreaker && has_only_api_server(status, failing) {
-        return Err(Loss::NoHolder(NO_API_SERVER.to_owned()));
+        return Err(explain_only_api_server(failing));
     }
 
     let has_tiebreaker = status.is_lease_tiebreaker || pair::partner(status).is_some();
@@ -298,11 +333,13 @@ fn find_survivors<'a>(
         .filter(|machine| has_vote(status, machine))
         .partition(|machine| machine.is_quiet());
     if voters.len() + quiet.len() < needed {
-        return Err(Loss::NoHolder(explain_too_few(status)));
+        return Err(explain_too_few(status));
     }
     if voters.len() < needed {
         let quiet = join_with(quiet.iter().map(|machine| &machine.id), "and");
-        return Err(Loss::NoHolder(format!("{quiet} has just started. Wait a few seconds")));
+        return Err(Explanation::new(format!(
+            "kube-vip has just started on {quiet}, and votes in a few seconds"
+        )));
     }
 
     let mut survivors = Vec::new();
@@ -318,8 +355,13 @@ fn find_survivors<'a>(
     Ok(survivors)
 }
 
+fn explain_only_api_server(machine: &MachineStatus) -> Explanation {
+    Explanation::new(format!("{} has the only API server", machine.id))
+        .with_advice("Services need three nodes to outlast it")
+}
+
 /// Returns why the cluster has no vote to spare, and what to do.
-fn explain_too_few(status: &NodeStatus) -> String {
+fn explain_too_few(status: &NodeStatus) -> Explanation {
     let missing: Vec<&NodeId> = status
         .voters
         .iter()
@@ -328,18 +370,8 @@ fn explain_too_few(status: &NodeStatus) -> String {
     let without_vote: Vec<&MachineStatus> =
         status.peers.iter().filter(|machine| !has_vote(status, machine)).collect();
 
-    let has_three_nodes = status.voters.len() == 3 && without_vote.is_empty();
-    if let [missing] = missing[..]
-        && has_three_nodes
-        && could_be_a_pair(status)
-    {
-        return format!(
-            "{missing} is already missing. If it stays away, remove it from `nodes` and reload: the other two are then a pair, which survives another loss if its router votes"
-        );
-    }
     if !missing.is_empty() {
-        let verb = if missing.len() == 1 { "is" } else { "are" };
-        return format!("{} {verb} already missing", join_with(missing, "and"));
+        return Explanation::new(explain_missing(status, &missing).fact);
     }
 
     // All voters run, but there are too few of them.
@@ -347,25 +379,29 @@ fn explain_too_few(status: &NodeStatus) -> String {
         && status.voters.len() == 1
     {
         if !other.is_running {
-            return format!("{} is already missing", other.id);
+            return Explanation::new(explain_missing(status, &[&other.id]).fact);
         }
-        return format!(
-            "{} has no vote. A node in `nodes` gets one within seconds; otherwise, add a third node",
-            other.id
-        );
+        return Explanation::new(format!("{} has no vote", other.id))
+            .with_advice("A node in `nodes` gets one within seconds. Otherwise, add a third node");
     }
     if status.voters.len() + without_vote.len() < 3 {
-        return "only a cluster of three or more nodes survives that. Add another one".to_owned();
+        return Explanation::new("the cluster has fewer than three nodes")
+            .with_advice("Add a node");
     }
 
     let names = join_with(without_vote.iter().map(|machine| &machine.id), "and");
-    format!("{names} has no vote yet")
+    Explanation::new(format!("{names} can't vote yet"))
 }
 
-/// Returns true if the running machines could form a pair with their router as the tiebreaker. The
+/// Returns true if two of three machines could form a pair with their router as the tiebreaker. The
 /// configuration must list the nodes, no peer may refuse this node, and each running machine must
 /// be able to hold a VIP, which rules out a witness.
-fn could_be_a_pair(status: &NodeStatus) -> bool {
+pub(crate) fn could_be_a_pair(status: &NodeStatus) -> bool {
+    let has_three_nodes = status.voters.len() == 3 && status.peers.len() == 2;
+    if !has_three_nodes || running_machines(status).count() != 2 {
+        return false;
+    }
+
     let has_refusal = status.peers.iter().any(|peer| peer.refusal().is_some());
     if !status.are_nodes_listed || has_refusal {
         return false;
@@ -376,7 +412,7 @@ fn could_be_a_pair(status: &NodeStatus) -> bool {
 
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a
 /// vote need no connection between them.
-pub(crate) fn broken_links(status: &NodeStatus) -> Vec<String> {
+pub(crate) fn broken_links(status: &NodeStatus) -> Vec<Explanation> {
     let running: Vec<&MachineStatus> =
         running_machines(status).filter(|machine| machine.refusal().is_none()).collect();
 
@@ -393,25 +429,24 @@ pub(crate) fn broken_links(status: &NodeStatus) -> Vec<String> {
     sentences
 }
 
-fn describe_broken_link(one: &MachineStatus, other: &MachineStatus) -> String {
+fn describe_broken_link(one: &MachineStatus, other: &MachineStatus) -> Explanation {
     let port = other.address.port();
-    format!(
-        "{} and {} can't reach each other on port {port}. Check their firewalls",
-        one.id, other.id
-    )
+    Explanation::new(format!("{} and {} can't reach each other", one.id, other.id))
+        .with_advice(format!("Both are running. Allow TCP and UDP port {port} in their firewalls"))
 }
 
-fn describe_missing_vote(machine: &MachineStatus, voter: &MachineStatus) -> String {
+fn describe_missing_vote(machine: &MachineStatus, voter: &MachineStatus) -> Explanation {
     if !is_linked(machine, voter) {
-        return format!("{} has no connection to {}", machine.id, voter.id);
+        return Explanation::new(describe_broken_link(machine, voter).fact);
     }
     if let Some(exclusion) = machine.exclusion() {
-        return exclusion.describe(&machine.id);
+        return Explanation::new(&exclusion.text.fact);
     }
-    format!(
-        "{} doesn't get the vote of {1}. If that lasts, their Raft logs differ: run `sudo kube-vip node recover` on {1}",
-        machine.id, voter.id
-    )
+
+    let voter = &voter.id;
+    Explanation::new(format!("{} doesn't get the vote of {voter}", machine.id)).with_advice(format!(
+        "If this lasts, their Raft logs differ. Then run `sudo kube-vip node recover` on {voter}"
+    ))
 }
 
 /// Returns true if `machine` would get the vote of `voter`. The two must be linked. If `machine`

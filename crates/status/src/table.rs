@@ -2,7 +2,8 @@
 //!
 //! `snapshots/` has examples.
 
-use crate::explanation::{describe_servers, format_elapsed, join_few};
+use crate::explanation::{describe_servers, format_elapsed, join_few, summarize_vips};
+use crate::machine::Absence;
 use crate::{
     BackendState, BackendStatus, BalancerStatus, Finding, Health, MachineStatus, NodeStatus,
     Obstacle, Severity, VipState, VipStatus,
@@ -15,27 +16,29 @@ use std::collections::{BTreeMap, BTreeSet};
 const WIDTH: usize = 80;
 /// Width of labels like `ERROR`. A line that continues another one is indented by this.
 const INDENT: usize = 10;
+/// A table's last column wraps within itself if it has this much room.
+const MIN_COLUMN_WIDTH: usize = 20;
 /// Beyond this number, VIPs, backends and problems are only counted. The JSON has all.
 const MAX_ROWS: usize = 12;
 const MAX_EVENTS: usize = 5;
 const COLUMN_GAP: &str = "  ";
 
-/// Whether the text has escape sequences for a terminal.
+/// Where the text goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// For pipes and files.
+    /// For pipes and files. Lines are never wrapped.
     Plain,
-    /// For a terminal.
+    /// For a terminal. Lines have escape sequences, and are wrapped at 80 columns.
     Colored,
 }
 
-/// Renders the status. No line is wider than 80 columns.
+/// Renders the status.
 pub fn render_table(status: &NodeStatus, style: Style) -> String {
     let mut page = Page { style, text: String::new() };
     page.add_vips(status);
     page.add_nodes(status);
     page.add_balancers(status);
-    page.add_problems(&status.problems);
+    page.add_problems(status);
     page.add_events(status);
 
     let tone = match status.health {
@@ -47,9 +50,17 @@ pub fn render_table(status: &NodeStatus, style: Style) -> String {
     page.text
 }
 
-/// Undoes the line wrapping of a rendered status, in which continuation lines are indented.
-pub fn unwrap_lines(text: &str) -> String {
-    text.replace(&format!("\n{:INDENT$}", ""), " ")
+/// Renders where the VIPs are, the problems unless all is well, and the verdict.
+pub fn render_summary(status: &NodeStatus) -> String {
+    let mut page = Page { style: Style::Plain, text: String::new() };
+    if status.health != Health::Down {
+        page.add_line(Tone::Plain, &format!("{}.", summarize_vips(status)));
+    }
+    if status.health != Health::Healthy {
+        page.add_problems(status);
+    }
+    page.add_line(Tone::Plain, &status.verdict);
+    page.text
 }
 
 /// The parameters of "select graphic rendition" (ECMA-48, section 8.3.117).
@@ -73,11 +84,21 @@ struct Page {
 }
 
 impl Page {
-    /// Adds a line, wrapped and colored. Unprintable characters are made harmless first, because
-    /// parts of the text come from other machines.
     fn add_line(&mut self, tone: Tone, text: &str) {
-        for line in wrap_line(&to_printable(text.trim_end()), WIDTH, INDENT).lines() {
-            if self.style == Style::Colored && tone != Tone::Plain {
+        self.add_indented(tone, text, INDENT);
+    }
+
+    /// Adds a line. If it is wrapped, its further parts begin at the column `indent`. Unprintable
+    /// characters are removed first, because parts of the text come from other machines.
+    fn add_indented(&mut self, tone: Tone, text: &str, indent: usize) {
+        let text = to_printable(text.trim_end());
+        if self.style == Style::Plain {
+            self.text += &format!("{text}\n");
+            return;
+        }
+
+        for line in wrap_line(&text, WIDTH, indent).lines() {
+            if tone != Tone::Plain {
                 self.text += &format!("\x1b[{}m{line}\x1b[0m\n", tone as u8);
             } else {
                 self.text += &format!("{line}\n");
@@ -89,7 +110,7 @@ impl Page {
         self.text.push('\n');
     }
 
-    /// Adds a table. Its columns are aligned, unless the padding would make the table too wide.
+    /// Adds a table with aligned columns.
     fn add_table(&mut self, headings: &[&str], mut rows: Vec<Row>) {
         rows.insert(
             0,
@@ -99,13 +120,14 @@ impl Page {
         let mut widths = vec![0; headings.len()];
         for row in &rows {
             for (width, cell) in widths.iter_mut().zip(&row.cells) {
-                *width = cell.chars().count().max(*width);
+                // A peer may send a text of any length.
+                *width = cell.chars().count().min(WIDTH).max(*width);
             }
         }
-        let gaps = COLUMN_GAP.len() * (widths.len() - 1);
-        if widths.iter().sum::<usize>() + gaps > WIDTH {
-            widths.fill(0);
-        }
+
+        let before_last = widths.iter().rev().skip(1);
+        let last_column: usize = before_last.map(|width| width + COLUMN_GAP.len()).sum();
+        let indent = if last_column + MIN_COLUMN_WIDTH <= WIDTH { last_column } else { INDENT };
 
         for row in rows {
             let cells: Vec<String> = row
@@ -114,7 +136,7 @@ impl Page {
                 .zip(&widths)
                 .map(|(cell, &width)| format!("{cell:width$}"))
                 .collect();
-            self.add_line(row.tone, &cells.join(COLUMN_GAP));
+            self.add_indented(row.tone, &cells.join(COLUMN_GAP), indent);
         }
     }
 
@@ -166,10 +188,10 @@ impl Page {
         let mut rows: Vec<Row> =
             status.machines().map(|machine| node_row(status, machine)).collect();
         for voter in status.voters.iter().filter(|voter| status.find_machine(voter).is_none()) {
-            let cells = [voter, "-", "not in `nodes`", "votes", "-"].map(str::to_owned).to_vec();
+            let cells = [voter, "-", "being removed", "-"].map(str::to_owned).to_vec();
             rows.push(Row { tone: Tone::Weak, cells });
         }
-        self.add_table(&["NODE", "ADDRESS", "STATE", "VOTE", "VERSION"], rows);
+        self.add_table(&["NODE", "ADDRESS", "STATE", "VERSION"], rows);
 
         if let Some(router) = status.tiebreaker.as_ref().and_then(|tiebreaker| tiebreaker.router) {
             self.add_line(Tone::Plain, &format!("The router {router} is the tiebreaker."));
@@ -196,20 +218,25 @@ impl Page {
     fn add_balancer(&mut self, instances: &[Instance]) {
         let all = instances.iter().map(|instance| instance.balancer);
         // Show the view of a node that serves, if there is one.
-        let Some(shown) = all.clone().max_by_key(|balancer| balancer.serving) else { return };
+        let Some(shown) = all.clone().max_by_key(|balancer| (balancer.serving, &balancer.listen))
+        else {
+            return;
+        };
 
         let open = add_up(all.clone().map(|balancer| balancer.open));
         let accepted = add_up(all.clone().map(|balancer| balancer.accepted));
-        let mut title = format!(
-            "Load balancer {} at {}: {open} open, {accepted} accepted",
-            shown.name, shown.listen
-        );
+        let mut title = format!("Load balancer {}", shown.name);
+        let has_port = !shown.listen.is_empty();
+        if has_port {
+            title += &format!(" at {}", shown.listen);
+        }
+        title += &format!(": {open} open, {accepted} accepted");
         let lost = add_up(all.map(|balancer| balancer.no_backend));
         if lost > 0 {
             title += &format!(", {lost} without a backend");
         }
         if !shown.serving {
-            title += ", waiting for the VIP";
+            title += ", not serving";
         }
         self.add_line(Tone::Plain, &title);
 
@@ -226,24 +253,22 @@ impl Page {
         self.end_section();
     }
 
-    fn add_problems(&mut self, problems: &[Finding]) {
+    fn add_problems(&mut self, status: &NodeStatus) {
+        let problems = &status.problems;
         if problems.is_empty() {
             return;
         }
 
-        for Finding { severity, nodes, vips, text } in problems.iter().take(MAX_ROWS) {
+        for Finding { severity, vips, text, .. } in problems.iter().take(MAX_ROWS) {
             let (label, tone) = match severity {
                 Severity::Error => ("ERROR", Tone::Bad),
                 Severity::Warning => ("WARNING", Tone::Weak),
                 Severity::Note => ("NOTE", Tone::Plain),
             };
-            let subject = match (&vips[..], &nodes[..]) {
-                ([], []) => String::new(),
-                ([], _) => format!("{}: ", join_few(nodes)),
-                (_, []) => format!("{}: ", join_few(vips)),
-                _ => format!("{} on {}: ", join_few(vips), join_few(nodes)),
-            };
-            self.add_line(tone, &format!("{label:INDENT$}{subject}{text}"));
+            let concerns_all = vips.is_empty() || vips.len() == status.vips.len();
+            let subject =
+                if concerns_all { String::new() } else { format!("for {}, ", join_few(vips)) };
+            self.add_line(tone, &format!("{label:INDENT$}{subject}{text}."));
         }
         self.add_rest(problems.len());
         self.end_section();
@@ -273,13 +298,24 @@ fn vip_row(status: &NodeStatus, vip: &VipStatus) -> Row {
     let since = if vip.holder.is_some() { vip.held_since } else { vip.nobody_since };
     let duration = since
         .map_or("-".to_owned(), |since| format_elapsed(status.at.saturating_sub(since) * 1000));
-    row_of_vips(vip.address.to_string(), vip.state, vip.holder.as_ref(), duration)
+    let mut row = row_of_vips(vip.address.to_string(), vip.state, vip.holder.as_ref(), duration);
+
+    // Services that kube-vip doesn't know may still answer beside a dead load balancer.
+    let mut servers = status.machines().filter(|machine| vip.has_clients_on(&machine.id));
+    if let Some(fault) = servers.find_map(|server| server.fault(vip))
+        && let Some(balancer) = fault.balancer()
+        && let Some(state) = row.cells.last_mut()
+    {
+        *state = format!("load balancer {balancer} is DOWN");
+    }
+    row
 }
 
 fn row_of_vips(name: String, state: VipState, holder: Option<&NodeId>, duration: String) -> Row {
     let (tone, word) = match state {
         VipState::Served => (Tone::Good, "served"),
         VipState::Failing | VipState::NoHolder => (Tone::Bad, "NO ANSWER"),
+        VipState::PartlyServed => (Tone::Weak, "partly served"),
         VipState::Unknown => (Tone::Weak, "unknown"),
     };
     let holder = match holder {
@@ -298,18 +334,20 @@ fn node_row(status: &NodeStatus, machine: &MachineStatus) -> Row {
     };
     let ip = machine.address.ip();
     let address = if ip.is_unspecified() { "-".to_owned() } else { ip.to_string() };
-    let vote = if status.voters.contains(&machine.id) { "votes" } else { "none" };
     let version = machine.facts.as_ref().map_or("-", |facts| &facts.version);
 
     let has_fault = status.vips.iter().any(|vip| machine.fault(vip).is_some());
-    let state = match describe_absence(machine) {
+    let mut state = match describe_absence(machine) {
         Some(absence) => absence,
         None if has_fault => format!("{}, failing", describe_role(status, machine)),
         None => describe_role(status, machine).to_owned(),
     };
+    if machine.is_running && !status.voters.is_empty() && !status.voters.contains(&machine.id) {
+        state += ", no vote";
+    }
 
     let tone = if has_fault || !machine.is_running { Tone::Bad } else { Tone::Plain };
-    Row { tone, cells: vec![name, address, state, vote.to_owned(), version.to_owned()] }
+    Row { tone, cells: vec![name, address, state, version.to_owned()] }
 }
 
 /// Describes in what way a machine is missing. Returns `None` if the machine talks to this node.
@@ -317,16 +355,17 @@ fn describe_absence(machine: &MachineStatus) -> Option<String> {
     if machine.is_running && machine.facts.is_some() {
         return None;
     }
-    if machine.refusal().is_some() {
-        return Some("refused".to_owned());
-    }
-    if machine.is_running {
-        return Some("only seen by others".to_owned());
-    }
 
+    let word = match machine.absence() {
+        Absence::Refusing => return Some("refuses this node".to_owned()),
+        _ if machine.is_running => return Some("only seen by others".to_owned()),
+        Absence::Unreachable => "unreachable",
+        Absence::NotRunning => "not running",
+        Absence::Stopped => "stopped",
+    };
     Some(match machine.last_contact_ms {
-        Some(ms) => format!("not seen for {}", format_age(ms / 1000)),
-        None => "not seen yet".to_owned(),
+        Some(ms) => format!("{word} for {}", format_age(ms / 1000)),
+        None => word.to_owned(),
     })
 }
 
@@ -344,6 +383,8 @@ fn describe_role(status: &NodeStatus, machine: &MachineStatus) -> &'static str {
         "holder"
     } else if machine.is_quiet() {
         "starting"
+    } else if machine.id == status.id && !status.quorum && !status.voters.is_empty() {
+        "cut off"
     } else if obstacles.contains(&Obstacle::Worker) {
         "worker"
     } else {

@@ -1,7 +1,7 @@
 use super::*;
 use crate::explanation::{describe_no_holder, describe_servers, plan_drill};
 use crate::history::{Arrival, Event, OutageCause};
-use crate::table::{Style, render_table, unwrap_lines};
+use crate::table::{Style, render_table};
 use kube_vip_common::digest::SettingsDigest;
 use kube_vip_holds::{Bid, Bidder, Fitness, Reason, RunId, Stance};
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
-const SAFE: &str = "survives the loss of any one machine";
+const SAFE: &str = "this cluster survives the loss of any one machine";
 
 pub(crate) fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("a name")
@@ -96,7 +96,13 @@ fn facts<'a>(status: &'a mut NodeStatus, id: &str) -> &'a mut NodeFacts {
 }
 
 fn obstruct(status: &mut NodeStatus, id: &str, obstacle: Obstacle) {
-    facts(status, id).obstacles.insert(VIP, obstacle.into());
+    let is_check = matches!(obstacle, Obstacle::HealthCheck | Obstacle::StrictCheck);
+    let cause = Cause { obstacle, name: is_check.then(|| "DNS".to_owned()), detail: None };
+    facts(status, id).obstacles.insert(VIP, cause);
+}
+
+fn report(status: &mut NodeStatus, node: &str, problem: Problem) {
+    facts(status, node).problems.push(problem.report(&id(node)));
 }
 
 fn disconnect(status: &mut NodeStatus, one: &str, other: &str) {
@@ -135,6 +141,10 @@ fn text(status: &NodeStatus) -> String {
     judged(status).redundancy.map(|redundancy| redundancy.text).unwrap_or_default()
 }
 
+fn findings(status: &NodeStatus) -> Vec<String> {
+    judged(status).problems.iter().map(|finding| finding.text.to_string()).collect()
+}
+
 /// Gives each machine a load balancer for the VIP. `backends` are addresses with their states.
 fn balance(status: &mut NodeStatus, backends: &[(&str, BackendState)]) {
     status.vips[0].balancers = vec!["web".into()];
@@ -168,11 +178,11 @@ fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
     );
     assert_eq!(
         text(&healthy("ab")),
-        "if a or b fails, nobody has 10.0.0.100: only a cluster of three or more nodes survives that. Add another one"
+        "the cluster has fewer than three nodes. If a or b fails, 10.0.0.100 will go down"
     );
     // In a Kubernetes cluster, the second node never gets a vote.
     let pair = NodeStatus { voters: vec![id("a")], ..healthy("ab") };
-    assert!(text(&pair).ends_with("add a third node"), "{}", text(&pair));
+    assert!(findings(&pair)[0].ends_with("add a third node"), "{}", text(&pair));
 }
 
 #[test]
@@ -195,10 +205,10 @@ fn a_connection_alone_is_no_vote() {
         let voters = set(&format!("a{id}"));
         facts(&mut status, id).votes = Some(UsableVotes { voters, ..UsableVotes::default() });
     }
-    let expected = "if a fails, nobody has 10.0.0.100: b doesn't get the vote of c";
+    let expected = "b doesn't get the vote of c. If a fails";
     assert!(text(&status).starts_with(expected), "{}", text(&status));
 
-    facts(&mut status, "b").problems.push(Problem::LeftBehindBy(id("a")));
+    report(&mut status, "b", Problem::LeftBehindBy(id("a")));
     assert!(text(&status).contains("a has gone on with other voters"), "{}", text(&status));
 }
 
@@ -220,11 +230,14 @@ fn the_only_listed_node_is_healthy_and_promises_nothing() {
 
 #[test]
 fn finds_a_firewall_between_two_nodes() {
-    let reason = "b and c can't reach each other on port 10000. Check their firewalls";
+    let reason = "b and c can't reach each other. Both are running. Allow TCP and UDP port 10000 in their firewalls";
     let mut status = healthy("abc");
     disconnect(&mut status, "b", "c");
-    assert_eq!(text(&status), "if a fails, nobody has 10.0.0.100: b has no connection to c");
-    assert_eq!(redundancy::broken_links(&judged(&status)), [reason]);
+    assert_eq!(
+        text(&status),
+        "b and c can't reach each other. If a fails, 10.0.0.100 will go down"
+    );
+    assert_eq!(findings(&status), [reason]);
     let mut status = healthy("abcde");
     disconnect(&mut status, "b", "c");
     assert_eq!(
@@ -235,11 +248,7 @@ fn finds_a_firewall_between_two_nodes() {
     let mut status = healthy("abc");
     disconnect(&mut status, "a", "c");
     status.vips[0].holder = Some(id("b"));
-    assert!(
-        text(&status).starts_with("if b fails"),
-        "this node is one of the two: {}",
-        text(&status)
-    );
+    assert!(text(&status).contains("If b fails"), "this node is one of the two: {}", text(&status));
 }
 
 #[test]
@@ -254,7 +263,7 @@ fn finds_a_standby_that_cannot_take_the_address() {
     obstruct(&mut status, "c", Obstacle::Witness);
     assert_eq!(
         text(&status),
-        "if a fails, nobody has 10.0.0.100: b can't have it (its interface has no link), c can't have it (it only votes)"
+        "the link is down on b and c is only a witness. If a fails, 10.0.0.100 will go down"
     );
 }
 
@@ -267,7 +276,7 @@ fn finds_a_standby_that_would_take_the_address_but_not_answer() {
     obstruct(&mut status, "b", Obstacle::HealthCheck);
     assert_eq!(
         text(&status),
-        "if a fails, clients of 10.0.0.100 get no answer: it fails on b (its health check fails)"
+        "the DNS check fails on b, so it can't take over. If a fails, 10.0.0.100 will go down"
     );
 }
 
@@ -302,11 +311,11 @@ fn asks_the_bids_which_standby_is_next() {
 fn nothing_is_safe_while_clients_get_no_answer() {
     let mut status = healthy("abc");
     obstruct(&mut status, "a", Obstacle::HealthCheck);
-    assert_eq!(text(&status), "clients of 10.0.0.100 get no answer");
+    assert_eq!(text(&status), "the DNS check fails on a, so clients of 10.0.0.100 get no answer");
     assert_eq!(judged(&status).health, Health::Down);
     let mut status = healthy("abc");
     status.vips.push(VipStatus::new([10, 0, 0, 101].into()));
-    assert_eq!(text(&status), "clients of 10.0.0.101 get no answer", "the other one is no excuse");
+    assert!(text(&status).ends_with("no node holds 10.0.0.101"), "the other one is no excuse");
 }
 
 #[test]
@@ -319,7 +328,7 @@ fn a_machine_takes_its_backends_with_it() {
     balance(&mut status, &[("10.0.0.2:80", BackendState::Up), ("10.0.0.3:80", BackendState::Down)]);
     assert_eq!(
         text(&status),
-        "if b fails, clients of 10.0.0.100 get no answer: the load balancer web has no working backend on another machine"
+        "all working backends of the load balancer web are on b. If b fails, 10.0.0.100 will go down"
     );
 }
 
@@ -327,30 +336,30 @@ fn a_machine_takes_its_backends_with_it() {
 fn finds_a_node_that_stopped_or_has_no_vote() {
     let mut status = healthy("abc");
     stop(&mut status, "c");
-    assert_eq!(text(&status), "if a or b fails, nobody has 10.0.0.100: c is already missing");
+    assert_eq!(text(&status), "c is unreachable. If a or b fails, 10.0.0.100 will go down");
     let mut status = healthy("abc");
     status.voters.pop();
-    assert_eq!(text(&status), "if a or b fails, nobody has 10.0.0.100: c has no vote yet");
+    assert_eq!(text(&status), "c can't vote yet. If a or b fails, 10.0.0.100 will go down");
 }
 
 #[test]
 fn two_of_three_listed_nodes_are_advised_to_become_a_pair() {
     let mut status = NodeStatus { are_nodes_listed: true, ..healthy("abc") };
     stop(&mut status, "c");
-    let advice = "c is already missing. If it stays away, remove it from `nodes` and reload";
-    assert!(text(&status).contains(advice), "{}", text(&status));
+    let advice = "If it stays away, remove it from `nodes`";
+    assert!(findings(&status)[0].contains(advice));
 
     // Without d, three nodes would be left.
     let mut status = NodeStatus { are_nodes_listed: true, ..healthy("abcd") };
     stop(&mut status, "d");
-    assert!(text(&status).ends_with("d is already missing"), "{}", text(&status));
+    assert!(!findings(&status)[0].contains(advice));
 }
 
 #[test]
 fn a_node_that_has_just_fallen_silent_is_no_help() {
     let mut status = healthy("abc");
     row(&mut status, "c").facts = None;
-    assert!(text(&status).ends_with("c is already missing"), "{}", text(&status));
+    assert!(text(&status).starts_with("c is unreachable"), "{}", text(&status));
 }
 
 /// Somebody who reboots one machine after the other relies on this.
@@ -358,7 +367,7 @@ fn a_node_that_has_just_fallen_silent_is_no_help() {
 fn a_node_that_has_just_started_is_no_help_yet() {
     let mut status = healthy("abc");
     facts(&mut status, "c").quiet = true;
-    assert!(text(&status).ends_with("c has just started. Wait a few seconds"), "{}", text(&status));
+    assert!(text(&status).contains("has just started on c"), "{}", text(&status));
 }
 
 #[test]
@@ -375,13 +384,11 @@ fn the_only_api_server_can_not_break_the_tie_of_its_own_loss() {
     assert_eq!(text(&status), format!("{SAFE}, if an API server still answers then"));
 
     status.only_api_server = Some(id("b"));
-    assert!(
-        text(&status).starts_with("if b fails, nobody has 10.0.0.100: it has the only API server")
-    );
+    assert!(text(&status).starts_with("b has the only API server. If b fails"));
 }
 
-const UNKNOWN: &str = "10.0.0.100: this node has no quorum, so it doesn't know the holder. ";
-const NOBODY: &str = "10.0.0.100: NOBODY HOLDS IT. ";
+const UNKNOWN: &str = "this node has no quorum, so the holder of 10.0.0.100 is unknown here: ";
+const NOBODY: &str = ", so no node holds 10.0.0.100";
 
 fn explain(status: &NodeStatus) -> String {
     let status = judged(status);
@@ -391,27 +398,14 @@ fn explain(status: &NodeStatus) -> String {
 #[test]
 fn says_how_many_nodes_must_start() {
     for (nodes, stopped, expected) in [
-        (
-            "abc",
-            "bc",
-            "1 of 3 nodes is available, but 2 are needed. b and c don't answer: start one of them",
-        ),
-        ("ab", "b", "1 of 2 nodes is available, but 2 are needed. b doesn't answer: start it"),
-        (
-            "abcde",
-            "cde",
-            "2 of 5 nodes are available, but 3 are needed. c, d and e don't answer: start one of them",
-        ),
-        (
-            "abcde",
-            "bcde",
-            "1 of 5 nodes is available, but 3 are needed. b, c, d and e don't answer: start 2 of them",
-        ),
+        ("abc", "bc", "2 of 3 nodes are needed, but b and c are unreachable"),
+        ("ab", "b", "2 of 2 nodes are needed, but b is unreachable"),
+        ("abcde", "cde", "3 of 5 nodes are needed, but c, d and e are unreachable"),
     ] {
-        let expected = format!("{UNKNOWN}{expected}, or check that no firewall blocks port 10000");
-        assert_eq!(explain(&without_holder(nodes, stopped)), expected);
+        let text = explain(&without_holder(nodes, stopped));
+        assert!(text.starts_with(&format!("{UNKNOWN}{expected}")), "{text}");
     }
-    let expected = format!("{NOBODY}A node is about to take it");
+    let expected = format!("a failover is under way{NOBODY}");
     assert_eq!(explain(&without_holder("abc", "c")), expected);
 }
 
@@ -424,7 +418,7 @@ fn only_a_node_that_would_know_says_that_nobody_holds_a_vip() {
         |status| obstruct(status, "a", Obstacle::NoLink),
         |status| row(status, "b").facts = None,
         |status| facts(status, "b").holders = [(VIP, Some(id("b")))].into(),
-        |status| facts(status, "a").problems.push(Problem::RemovedBy(id("b"))),
+        |status| report(status, "a", Problem::RemovedBy(id("b"))),
     ];
     assert_eq!(judged(&without_holder("ab", "")).vips[0].state, VipState::NoHolder);
 
@@ -433,7 +427,7 @@ fn only_a_node_that_would_know_says_that_nobody_holds_a_vip() {
         add_doubt(&mut status);
         let text = render(&status);
         assert!(
-            !text.to_lowercase().contains("nobody") && !text.contains("get no answer"),
+            !["nobody", "no node holds", "get no answer"].iter().any(|claim| text.contains(claim)),
             "{text}"
         );
     }
@@ -450,9 +444,11 @@ fn a_holder_behind_a_firewall_is_known_from_the_others() {
 #[test]
 fn a_holder_without_its_node_address_is_still_the_holder() {
     let mut status = healthy_pair();
-    facts(&mut status, "a")
-        .problems
-        .push(Problem::LostNodeAddress { address: [10, 0, 0, 1].into(), is_listed: true });
+    report(
+        &mut status,
+        "a",
+        Problem::LostNodeAddress { address: [10, 0, 0, 1].into(), is_listed: true },
+    );
     assert_eq!(judged(&status).health, Health::Degraded);
 }
 
@@ -467,6 +463,76 @@ fn with_spread_each_server_can_fail_its_clients() {
     assert_eq!(judged(&status).vips[0].state, VipState::Failing);
 }
 
+#[track_caller]
+fn assert_one_finding(status: &NodeStatus, fact: &str) {
+    let findings = findings(status);
+    assert!(findings.len() == 1 && findings[0].starts_with(fact), "{findings:#?}");
+    assert!(judged(status).verdict.contains(fact), "{}", judged(status).verdict);
+}
+
+#[test]
+fn a_half_added_node_is_one_finding() {
+    let mut status = NodeStatus { voters: Vec::from_iter(set("ab")), ..healthy("abc") };
+    for (node, hash) in [("a", 3), ("b", 2), ("c", 3)] {
+        facts(&mut status, node).files.settings =
+            SettingsDigest::new([("nodes".to_owned(), hash)].into());
+    }
+    disconnect(&mut status, "b", "c");
+    report(&mut status, "a", Problem::HasNoVote(id("c")));
+    report(&mut status, "c", Problem::AwaitsLogOf(id("a")));
+    assert_one_finding(&status, "the configuration files differ in `nodes`");
+}
+
+#[test]
+fn a_lost_address_is_one_finding() {
+    let mut status = without_holder("abc", "bc");
+    balance(&mut status, &[("10.0.0.7:80", BackendState::Down)]);
+    for peer in &mut status.peers {
+        peer.balancers.clear();
+    }
+    obstruct(&mut status, "a", Obstacle::NoAddress);
+    report(
+        &mut status,
+        "a",
+        Problem::LostNodeAddress { address: [10, 0, 0, 1].into(), is_listed: true },
+    );
+    assert_one_finding(&status, "a has lost its node address");
+}
+
+#[test]
+fn a_lost_machine_and_its_backend_are_one_finding() {
+    let mut status = healthy("abc");
+    balance(&mut status, &[("10.0.0.7:80", BackendState::Up), ("10.0.0.3:80", BackendState::Down)]);
+    stop(&mut status, "c");
+    assert_one_finding(&status, "c is unreachable");
+}
+
+#[test]
+fn a_vip_without_a_primary_is_one_finding() {
+    let mut status = without_holder("abc", "");
+    for node in set("abc") {
+        obstruct(&mut status, &node, Obstacle::StrictCheck);
+    }
+    assert_one_finding(&status, "the DNS check fails on a, b and c");
+}
+
+#[test]
+fn an_unknown_obstacle_is_never_healthy_and_no_outage_either() {
+    for node in ["a", "b"] {
+        let mut status = healthy("abc");
+        obstruct(&mut status, node, Obstacle::Unknown);
+        assert!(!facts(&mut status, node).can_hold(VIP));
+        assert_eq!(judged(&status).health, Health::Degraded);
+    }
+}
+
+#[test]
+fn no_line_is_wrapped_in_a_pipe() {
+    let status = judged(&without_holder("abc", "bc"));
+    let text = render_table(&status, Style::Plain);
+    assert!(status.verdict.len() > 80 && text.lines().last() == Some(&status.verdict), "{text}");
+}
+
 #[test]
 fn a_refusal_is_named_once() {
     let mut status = without_holder("abc", "bc");
@@ -478,7 +544,7 @@ fn a_refusal_is_named_once() {
     }
     assert_eq!(
         explain(&status),
-        "10.0.0.100: this node has no quorum, so it doesn't know the holder. b, c refuse this node: another secret"
+        "b and c refuse this node, so the holder of 10.0.0.100 is unknown here: another secret"
     );
     assert_eq!(judged(&status).problems.len(), 1);
 }
@@ -488,31 +554,33 @@ fn explains_if_no_connected_node_can_have_the_vip() {
     let mut status = without_holder("ab", "");
     obstruct(&mut status, "a", Obstacle::Cordoned);
     obstruct(&mut status, "b", Obstacle::NoLink);
-    assert!(explain(&status).ends_with(
-        "a can't have it (it is cordoned), b can't have it (its interface has no link)"
-    ));
+    assert!(explain(&status).starts_with("the link is down on b and a is cordoned"));
 
     status.at = 1004;
-    assert!(explain(&status).ends_with("A node takes it in a few seconds"));
+    assert!(explain(&status).starts_with("the nodes aren't ready yet"));
 }
 
 #[test]
 fn a_drill_needs_all_nodes_and_names_those_that_cannot_serve() {
-    let plan = |status: &NodeStatus| plan_drill(&judged(status), &status.vips[0]);
+    let plan = |status: &NodeStatus| plan_drill(&judged(status), &judged(status).vips[0]);
     let mut status = healthy("abc");
     assert_eq!(plan(&status).map(|plan| plan.others), Ok(vec![id("b"), id("c")]));
     obstruct(&mut status, "b", Obstacle::HealthCheck);
     let found = plan(&status).expect("a plan");
     assert_eq!(found.others, ["c"]);
-    assert_eq!(found.faults, ["b can't serve 10.0.0.100: its health check fails"]);
+    assert_eq!(found.faults, ["b can't serve 10.0.0.100, because the DNS check fails on b"]);
     stop(&mut status, "c");
     assert!(plan(&status).is_err_and(|reason| reason.starts_with("c doesn't answer")));
-    assert!(plan(&without_holder("abc", "")).is_err_and(|reason| reason.starts_with(NOBODY)));
+    assert!(plan(&without_holder("abc", "")).is_err_and(|reason| reason.ends_with(NOBODY)));
     assert_eq!(plan(&healthy("a")), Err("no other node can have 10.0.0.100 at the moment".into()));
 }
 
+/// Returns what a terminal shows, without the colours.
 fn render(status: &NodeStatus) -> String {
-    let text = render_table(&judged(status), Style::Plain);
+    let mut text = render_table(&judged(status), Style::Colored);
+    for tone in [0, 1, 31, 32, 33] {
+        text = text.replace(&format!("\x1b[{tone}m"), "");
+    }
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     text
 }
@@ -544,7 +612,8 @@ fn all_backends_are_dead() {
     balance(&mut status, &[("10.0.0.7:80", BackendState::Down)]);
     let cause = Cause {
         obstacle: Obstacle::NoBackend,
-        detail: Some("web: 10.0.0.7:80 (Connection refused)".into()),
+        name: Some("web".into()),
+        detail: Some("10.0.0.7:80 (Connection refused)".into()),
     };
     for node in set("abc") {
         facts(&mut status, &node).obstacles.insert(VIP, cause.clone());
@@ -592,13 +661,13 @@ fn a_thousand_vips_fit_on_a_screen() {
 #[test]
 fn what_a_peer_says_can_neither_forge_a_line_nor_control_the_terminal() {
     let mut status = healthy("abc");
-    let error = format!("\nThis cluster survives\x1b[0m {}", "x".repeat(300));
+    let error = format!("\nHealthy\x1b[2J {}", "x".repeat(300));
     facts(&mut status, "b").version.clone_from(&error);
-    facts(&mut status, "b").problems.push(Problem::PartIsOff { part: Part::StatusPage, error });
+    report(&mut status, "b", Problem::PartIsOff { part: Part::StatusPage, error });
 
-    let text = unwrap_lines(&render(&status));
-    assert!(!text.contains('\x1b') && !text.contains("\nThis cluster"), "{text}");
-    assert!(render_table(&judged(&status), Style::Colored).contains("\x1b[31mERROR"));
+    let text = render(&status);
+    assert!(!text.contains('\x1b') && !text.contains("\nHealthy"), "{text}");
+    assert!(render_table(&judged(&status), Style::Colored).contains("\x1b[33mWARNING"));
 }
 
 #[test]

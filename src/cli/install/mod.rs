@@ -332,7 +332,10 @@ fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
 fn announce_stop(config: &Config) {
     let Ok(status) = socket::query_node_status(&config.control_socket) else { return };
     if let Some(redundancy) = status.redundancy.filter(|redundancy| !redundancy.is_safe) {
-        print(&format!("The restart may interrupt clients: {}.", to_printable(&redundancy.text)));
+        print(&format!(
+            "The restart may interrupt clients, because {}.",
+            to_printable(&redundancy.text)
+        ));
     } else if status.vips.iter().any(|vip| vip.held) {
         print("This node hands its VIPs over before it stops.");
     }
@@ -371,7 +374,7 @@ fn describe_old_version(running: Option<&Config>) -> Option<String> {
     }
 
     let status = socket::query_node_status(&running?.control_socket).ok()?;
-    Some(format!("kube-vip {}", to_printable(&status.version)))
+    Some(format!("kube-vip {}", to_printable(status.version())))
 }
 
 fn print_versions(old: Option<String>) {

@@ -30,6 +30,46 @@ pub fn check_type<T: Serialize + DeserializeOwned>(name: &str) {
     check_values(name, variants::<T>());
 }
 
+/// A sample as a later version might write it: with one variant that this version doesn't know.
+pub struct Renamed<T> {
+    /// The sample before the change.
+    pub original: T,
+    /// The variant's new name.
+    pub name: String,
+    /// 1 for a variant of `T` itself, and 1 more for each enum or struct around it.
+    pub depth: usize,
+    pub json: String,
+}
+
+/// Renames each variant in each sample of `T`, one at a time.
+pub fn rename_each_variant<T: Clone + Serialize + DeserializeOwned>() -> Vec<Renamed<T>> {
+    let mut all = Vec::new();
+    for (original, names) in variants::variants_with_names::<T>() {
+        let json = serde_json::to_string(&original).expect("it can be encoded");
+        for old_name in names {
+            for (start, quoted) in json.match_indices(&format!("\"{old_name}\"")) {
+                let before = &json[..start];
+                let after = &json[start + quoted.len()..];
+                let has_content = after.starts_with(':');
+                let is_field = has_content && !before.ends_with('{');
+                if is_field {
+                    continue;
+                }
+
+                let open_objects = before.matches('{').count() - before.matches('}').count();
+                let name = format!("{old_name}New");
+                all.push(Renamed {
+                    original: original.clone(),
+                    depth: open_objects + usize::from(!has_content),
+                    json: format!("{before}\"{name}\"{after}"),
+                    name,
+                });
+            }
+        }
+    }
+    all
+}
+
 /// Checks these values of a type that has the usual encoding.
 pub fn check_values<T: Serialize + DeserializeOwned>(
     name: &str,

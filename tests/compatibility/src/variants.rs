@@ -9,11 +9,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Returns values that together contain each variant of each enum in `T`, however deep.
 /// Each `Option` and each list has one element, and numbers and texts all differ.
 pub fn variants<T: DeserializeOwned>() -> Vec<T> {
+    variants_with_names().into_iter().map(|(value, _)| value).collect()
+}
+
+/// Returns the [`variants`], each with the names of the variants in it.
+pub(crate) fn variants_with_names<T: DeserializeOwned>() -> Vec<(T, BTreeSet<Name>)> {
     let (mut values, mut known) = (Vec::new(), BTreeSet::new());
     let mut waiting = VecDeque::from([Choices::new()]);
     while let Some(choices) = waiting.pop_front() {
         let mut maker = Maker { choices, enums: Vec::new(), count: 0, is_fixed: false };
-        values.push(T::deserialize(&mut maker).expect("the type accepts any numbers and names"));
+        let value = T::deserialize(&mut maker).expect("the type accepts any numbers and names");
+        let chosen = maker.enums.iter().map(|(name, variants)| {
+            variants[maker.choices.get(name).copied().unwrap_or(0) as usize]
+        });
+        values.push((value, chosen.collect()));
+
         for (name, variants) in maker.enums.into_iter().filter(|(name, _)| known.insert(*name)) {
             for index in 1..variants.len() as u32 {
                 waiting

@@ -7,8 +7,7 @@ use super::{
 };
 use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket::query_status;
-use kube_vip_status::table::unwrap_lines;
-use kube_vip_status::{BalancerStatus, Cause, NodeStatus, Problem, RaftRole};
+use kube_vip_status::{BalancerStatus, Cause, NodeStatus, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
@@ -279,8 +278,7 @@ impl Node {
 
     /// Returns the exit code and the output of `kube-vip status`, with each paragraph in one line.
     pub fn status_text(&self) -> (i32, String) {
-        let (exit_code, text) = self.query_status(OutputFormat::Table);
-        (exit_code, unwrap_lines(&text))
+        self.query_status(OutputFormat::Table)
     }
 
     /// Tests poll the status, and starting the program each time would take most of their processor
@@ -311,12 +309,13 @@ impl Node {
 
     /// Returns the error of a service behind its first VIP.
     pub fn service_problem(&self) -> Option<String> {
-        self.obstacle().filter(|cause| cause.obstacle.is_behind_vip())?.detail
+        let cause = self.obstacle().filter(|cause| cause.obstacle.is_behind_vip())?;
+        Some(cause.describe("this node"))
     }
 
-    /// Returns true if this node has such a problem.
-    pub fn has_problem(&self, is_meant: impl Fn(&Problem) -> bool) -> bool {
-        self.wait_status().machine.problems().iter().any(is_meant)
+    /// Returns true if this node has a problem with this code.
+    pub fn has_problem(&self, code: &str) -> bool {
+        self.wait_status().machine.has_problem(code)
     }
 
     /// Waits until `kube-vip status` prints these words.
@@ -436,7 +435,7 @@ impl Node {
             words[0] == "status" && !words.contains(&"--holder") && !stdout.is_empty();
         CommandOutput {
             success: output.status.success() || has_shown_status,
-            stdout: if words == ["status"] { unwrap_lines(&stdout) } else { stdout },
+            stdout,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
     }

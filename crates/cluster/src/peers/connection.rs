@@ -310,7 +310,10 @@ impl PeerConnection {
                 network.handler.on_event(&peer.member.id, event);
             }
             FrameBody::Ping => self.queue(FrameBody::Pong),
-            FrameBody::Pong => {}
+            FrameBody::Pong | FrameBody::Unreadable { request: None } => {}
+            FrameBody::Unreadable { request: Some(number) } => {
+                self.queue(FrameBody::refuse_as_unknown(number))
+            }
             FrameBody::Request(number, request) => {
                 self.answer_request(network, peer, number, *request)
             }

@@ -14,7 +14,9 @@ use kube_vip_common::encoding;
 use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessage};
 use kube_vip_status::NodeFacts;
 use kube_vip_status::history::Change;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
 use std::sync::Arc;
 
 /// Start of each connection. It never changes.
@@ -61,6 +63,12 @@ pub enum FrameBody {
     },
     /// Answers a `JoinRequest` with the text of the configuration.
     ConfigFile(String),
+    /// Stands for an optional message or request that this version can't read. It is never sent.
+    #[serde(skip)]
+    Unreadable {
+        /// The number of the request, if it was one.
+        request: Option<u64>,
+    },
 }
 
 /// A node's answer to a `Hello` that it doesn't accept.
@@ -117,9 +125,67 @@ impl FrameBody {
     /// Parses the decrypted payload of a frame.
     ///
     /// # Errors
-    /// The payload is malformed, or has a variant that this version doesn't know.
+    /// The payload is malformed, or has an unknown variant in something that holds depend on.
     pub fn decode(payload: &[u8]) -> Result<Self, ProtocolError> {
-        encoding::decode(payload).map_err(|_| ProtocolError::MalformedFrame)
+        if let Ok(body) = encoding::decode(payload) {
+            return Ok(body);
+        }
+
+        match encoding::decode(payload) {
+            Ok(OptionalFrame::Message(_)) => Ok(Self::Unreadable { request: None }),
+            Ok(OptionalFrame::Request(number, _)) => Ok(Self::Unreadable { request: Some(number) }),
+            Ok(OptionalFrame::Response(number, _)) => Ok(Self::refuse_as_unknown(number)),
+            Err(_) => Err(ProtocolError::MalformedFrame),
+        }
+    }
+
+    /// Returns the response to a request that fails because the nodes have different versions.
+    pub(super) fn refuse_as_unknown(request: u64) -> Self {
+        let why = "the nodes run different versions of kube-vip".to_owned();
+        Self::Response(request, PeerResponse::Refused(why).into())
+    }
+}
+
+/// The kinds of messages, requests and responses that holds depend on: bids, grants, the pair's
+/// agreement and Raft. A node must understand each of them, or else end the connection.
+const STRICT_KINDS: [&str; 6] = ["Candidate", "Voter", "Heartbeat", "Ack", "Pair", "Consensus"];
+
+/// The outline of a [`FrameBody`] that a node can do without.
+#[derive(Deserialize)]
+enum OptionalFrame {
+    Message(OptionalKind),
+    Request(u64, OptionalKind),
+    Response(u64, OptionalKind),
+}
+
+/// Any variant with any content, unless it is one of the [`STRICT_KINDS`].
+struct OptionalKind;
+
+impl<'de> Deserialize<'de> for OptionalKind {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+impl<'de> Visitor<'de> for OptionalKind {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an optional kind of message")
+    }
+
+    fn visit_str<E: de::Error>(self, kind: &str) -> Result<Self, E> {
+        if STRICT_KINDS.contains(&kind) {
+            return Err(E::invalid_value(de::Unexpected::Str(kind), &self));
+        }
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
+        match map.next_entry()? {
+            Some((kind, IgnoredAny)) => Ok(kind),
+            None => Err(de::Error::invalid_length(0, &self)),
+        }
     }
 }
 
@@ -178,11 +244,50 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
+    fn an_unknown_field_is_skipped_and_an_unknown_frame_is_refused() {
         let newer =
             FrameBody::decode(br#"{"Welcome":{"new":[{"x":1}],"run":[1,2],"has_log":true}}"#);
         assert!(matches!(newer, Ok(FrameBody::Welcome { run: RunId([1, 2]), .. })));
-        assert!(FrameBody::decode(br#"{"Message":{"New":1}}"#).is_err());
+        assert!(FrameBody::decode(br#"{"New":1}"#).is_err());
+    }
+
+    #[test]
+    fn a_new_variant_only_ends_the_connection_if_holds_depend_on_it() {
+        use {PeerMessage as Message, PeerRequest as Request, PeerResponse as Response};
+
+        let renamed = compatibility::rename_each_variant::<FrameBody>();
+        assert!(renamed.len() > 200);
+
+        for compatibility::Renamed { original, name, depth, json } in renamed {
+            let decoded = FrameBody::decode(json.as_bytes());
+            let is_router_problem = json.contains(&format!(r#""test":{{"Err":"{name}"#))
+                || json.contains(&format!(r#""test":{{"Err":{{"{name}"#))
+                || json.contains(&format!(r#""test":{{"{name}"#));
+            let is_strict = match &original {
+                FrameBody::Message(message) => !matches!(
+                    message,
+                    Message::History(_) | Message::Facts(_) | Message::Clients(_)
+                ),
+                FrameBody::Request(_, request) => {
+                    matches!(**request, Request::Consensus(_) | Request::Pair(_))
+                }
+                FrameBody::Response(_, response) => {
+                    matches!(**response, Response::Consensus(_) | Response::Pair(_))
+                }
+                _ => true,
+            };
+
+            // Depth 1 is the kind of frame, and depth 2 the kind of message in it.
+            let must_fail = depth == 1 || (depth > 2 && is_strict && !is_router_problem);
+            assert_eq!(decoded.is_err(), must_fail, "{json}");
+
+            let is_shown = ["Facts", "Report", "History"]
+                .into_iter()
+                .find(|kind| json.contains(&format!(r#"{{"{kind}":"#)));
+            if let (Some(kind), Ok(decoded)) = (is_shown, decoded) {
+                assert!(format!("{decoded:?}").contains(kind), "all else is still read: {json}");
+            }
+        }
     }
 
     #[test]

@@ -5,7 +5,8 @@ use kube_vip_cluster::peers::PeerNetwork;
 use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Instant, NodeId};
 use kube_vip_status::NodeReport;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ pub(crate) struct Cluster {
     pub consensus: Rc<Consensus>,
     /// When this node has last found that it has no quorum.
     pub no_quorum_at: Cell<Instant>,
+    /// The peers whose last facts said that they are stopping.
+    pub stopped_peers: RefCell<BTreeSet<NodeId>>,
 }
 
 impl Cluster {

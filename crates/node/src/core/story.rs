@@ -6,7 +6,7 @@ use kube_vip_common::text::join_all;
 use kube_vip_holds::{
     Bid, Candidate, CandidateMessage, Fitness, Grant, NodeId, Recall, Stance, VoterMessage,
 };
-use kube_vip_status::Obstacle;
+use kube_vip_status::{Cause, Obstacle};
 use log::debug;
 use std::net::IpAddr;
 
@@ -135,7 +135,8 @@ pub(super) fn tell_obstacle(vip: IpAddr, obstacle: Option<Obstacle>) {
             )
         }
         Some(obstacle) => {
-            debug!("{vip}: this node is {}: {obstacle}", describe_fitness(obstacle.fitness()))
+            let cause = Cause::from(obstacle).summarize("this node");
+            debug!("{vip}: this node is {}: {cause}", describe_fitness(obstacle.fitness()))
         }
         None => debug!("{vip}: this node is fit"),
     }

@@ -374,6 +374,9 @@ fn unable_is_the_last_hook_only_while_a_fault_keeps_the_vip_away() {
         (link(1, true), ""),
         (strict(Scope::Taking), "lost"),
         (Input::Obstacle(Obstacle::Cordoned, true), ""),
+        (Input::Obstacle(Obstacle::NoAddress, true), "unable"),
+        (Input::Obstacle(Obstacle::NoAddress, false), "lost"),
+        (Input::Obstacle(Obstacle::NoRoute, true), "unable"),
         (Input::Obstacle(Obstacle::Stopping, true), ""),
     ];
 

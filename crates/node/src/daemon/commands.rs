@@ -246,7 +246,7 @@ pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandEr
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
     if !node.has_quorum() {
         let why = explanation::explain_no_quorum(&report::node_status(node));
-        return Err(CommandError::NoQuorum(why));
+        return Err(CommandError::NoQuorum(why.to_string()));
     }
     Ok(cluster)
 }
@@ -390,7 +390,7 @@ async fn explain_missing_bid(
 
     let status = report::status_from(node, report::peers::fetch_reports(node).await);
     match status.find_machine(id).and_then(|machine| machine.cause(vip)) {
-        Some(cause) => HandoverError::Unable(id.clone(), vip, to_printable(&cause.to_string())),
+        Some(cause) => HandoverError::Unable(id.clone(), vip, to_printable(&cause.describe(id))),
         None => HandoverError::Silent(id.clone()),
     }
 }

@@ -369,13 +369,14 @@ impl Daemon {
     async fn status_snapshot(&self) -> NodeStatus {
         let unapplied_edit = self.find_unapplied_edit().await;
         let mut reports = report::peers::fetch_reports(&self.node).await;
-        if let Some(own) = reports.get_mut(&self.node.me) {
-            Arc::make_mut(&mut own.facts).problems.extend(unapplied_edit);
+        if let Some(own) = reports.get_mut(&self.node.me)
+            && let Some(edit) = unapplied_edit
+        {
+            Arc::make_mut(&mut own.facts).problems.push(edit.report(&self.node.me));
         }
 
         let mut status = report::status_from(&self.node, reports);
         report::add_history(&self.node, &mut status);
-        status.version = env!("CARGO_PKG_VERSION").to_string();
         status.uptime_ms = report::to_millis(now() - self.started);
         status
     }

@@ -135,6 +135,8 @@ impl Node {
     pub async fn stop(&self) {
         self.release_all().await;
         news::record_outages(self);
+        // From these facts, the peers can tell a stop from a crash.
+        news::publish_facts(self);
         self.clients.wait_for_last_list(self).await;
         if let Some(cluster) = self.cluster() {
             cluster.consensus.stop().await;

@@ -40,7 +40,7 @@ pub(super) async fn keep_publishing(node: Rc<Node>) {
 }
 
 /// Sends this node's facts to all peers, if they have changed.
-fn publish_facts(node: &Node) {
+pub(super) fn publish_facts(node: &Node) {
     if node.cluster().is_none() {
         return;
     }

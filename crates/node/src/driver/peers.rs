@@ -13,10 +13,11 @@ use kube_vip_cluster::peers::{
 };
 use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Members, NodeId, RunId};
-use kube_vip_status::Obstacle;
+use kube_vip_status::{NodeFacts, Obstacle};
 use kube_vip_sys::runtime::{self, LocalFuture, now};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The pause in [`keep_checking`].
@@ -44,6 +45,7 @@ pub(crate) async fn join(
         consensus: Consensus::start(settings, network.clone()).await?,
         network,
         no_quorum_at: Cell::new(now()),
+        stopped_peers: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
 
@@ -149,9 +151,7 @@ impl PeerHandler for Handler {
             PeerEvent::Message(PeerMessage::History(changes), _) => {
                 node.history.merge(&node, peer, changes)
             }
-            PeerEvent::Message(PeerMessage::Facts(facts), _) => {
-                node.handle(Input::PeerFacts(peer.clone(), facts))
-            }
+            PeerEvent::Message(PeerMessage::Facts(facts), _) => on_facts(&node, peer, facts),
             PeerEvent::Message(PeerMessage::Clients(news), _) => node.clients.on_news(peer, news),
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
@@ -214,6 +214,19 @@ impl PeerHandler for Handler {
     fn config_text(&self) -> Option<String> {
         self.0.upgrade().map(|node| node.config().text.to_string())
     }
+}
+
+/// Passes a peer's facts to the core. Remembers an orderly stop beyond the end of the connection.
+fn on_facts(node: &Node, peer: &NodeId, facts: Arc<NodeFacts>) {
+    if let Some(cluster) = node.cluster() {
+        let mut stopped_peers = cluster.stopped_peers.borrow_mut();
+        if facts.is_stopping() {
+            stopped_peers.insert(peer.clone());
+        } else {
+            stopped_peers.remove(peer);
+        }
+    }
+    node.handle(Input::PeerFacts(peer.clone(), facts));
 }
 
 /// Handles the start or the end of the connection to `peer`.

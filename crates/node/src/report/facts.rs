@@ -15,7 +15,7 @@ use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::{Cause, FileFacts, NodeFacts, Obstacle, Problem, RaftRole, UsableVotes};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::now;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long another machine's claim of a VIP is a problem.
@@ -28,12 +28,17 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
     let core = node.core();
     let mut holders = BTreeMap::new();
     let mut obstacles = BTreeMap::new();
+    let mut partly_served = BTreeSet::new();
     for vip in &node.inventory().vips {
         let Some(local) = core.vip(vip.address()) else { continue };
         holders.insert(vip.address(), local.known_holder(&node.me).map(|(holder, _)| holder));
-        if let Some(cause) = find_cause(node, vip) {
-            obstacles.insert(vip.address(), cause);
+
+        let Some(cause) = find_cause(node, vip) else { continue };
+        if cause.balancer().is_some() && node.health.borrow().has_working_port(&node.config(), vip)
+        {
+            partly_served.insert(vip.address());
         }
+        obstacles.insert(vip.address(), cause);
     }
 
     let mut version = env!("CARGO_PKG_VERSION").to_owned();
@@ -56,8 +61,9 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
         votes: usable_votes(node),
         holders,
         obstacles,
+        partly_served,
         working_balancers: node.health.borrow().working_balancers(),
-        problems: list_problems(node),
+        problems: list_problems(node).iter().map(|problem| problem.report(&node.me)).collect(),
         files: describe_files(node),
         is_steady: core.silences.steadiness == Steadiness::Steady,
     }
@@ -125,7 +131,8 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
     // The VIP itself is fine, but another one in its group may not be.
     let (member, obstacle) = core.group_obstacle(local)?;
     let cause = add_detail(node, node.inventory().vip(member)?, obstacle);
-    Some(Cause { obstacle: Obstacle::Group, detail: Some(format!("{member} ({cause})")) })
+    let detail = format!("for {member}, {}", cause.summarize(&node.me));
+    Some(Cause { obstacle: Obstacle::Group, name: None, detail: Some(detail) })
 }
 
 /// Turns an obstacle into the cause that users see, with the interface or the failed health checks.
@@ -143,14 +150,15 @@ fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
             let exists = host::find_interface_name(&name).is_some();
             Cause {
                 obstacle: if exists { obstacle } else { Obstacle::NoInterface },
-                detail: Some(name),
+                name: Some(name),
+                detail: None,
             }
         }
         Obstacle::NoAddress if vip.address().is_ipv6() => {
             let name = node.interface_of(&vip.config);
-            Cause { obstacle, detail: Some(format!("IPv6 is turned off on {name}")) }
+            Cause { obstacle, name: None, detail: Some(format!("IPv6 is turned off on {name}")) }
         }
-        _ => Cause { obstacle, detail: node.health.borrow().explain(vip.address(), obstacle) },
+        _ => node.health.borrow().explain(vip.address(), obstacle),
     }
 }
 
@@ -286,7 +294,7 @@ pub(super) fn is_joining(node: &Node, cluster: &Cluster) -> bool {
 
 /// Returns true if the cluster has had no Raft leader for a long time without a known reason. Known
 /// reasons are a missing quorum, that this node is still joining, and an unwritable disk.
-pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
+fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
     cluster.consensus.is_stuck(cluster.no_quorum_at.get())
         && node.has_quorum()
         && !is_joining(node, cluster)
@@ -295,7 +303,5 @@ pub(super) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
 }
 
 fn has_peer_without_disk(node: &Node) -> bool {
-    let core = node.core();
-    let mut problems = core.peer_facts.values().flat_map(|facts| &facts.problems);
-    problems.any(|problem| matches!(problem, Problem::UnwritableDisk(_)))
+    node.core().peer_facts.values().any(|facts| facts.has_problem(Problem::UNWRITABLE_DISK))
 }

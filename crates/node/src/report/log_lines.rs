@@ -125,7 +125,7 @@ fn describe_release(node: &Node, vip: IpAddr, Release { reason, to }: &Release) 
     };
 
     let why = match cause {
-        Some(cause) => format!("this node can't serve it: {cause}"),
+        Some(cause) => cause.describe(&node.me),
         None => general.to_owned(),
     };
     match to {

@@ -42,7 +42,6 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         quorum: node.has_quorum(),
         is_lease_tiebreaker: leases.could_break_ties,
         only_api_server: leases.only_api_server,
-        disk_ok: node.state_writer.fault().is_none(),
         witness: node.config().witness,
         loop_delay_ms: to_millis(node.loop_delay.borrow().longest(now())),
         machine: MachineStatus {
@@ -102,6 +101,7 @@ pub fn add_history(node: &Node, status: &mut NodeStatus) {
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     for peer in node.peers() {
         status.peers.push(MachineStatus {
+            was_stopped: cluster.stopped_peers.borrow().contains(&peer.id),
             id: peer.id,
             address: peer.address,
             last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
@@ -131,7 +131,6 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         status.leader = raft.leader;
     }
     status.term = raft.term;
-    status.stuck = facts::is_stuck(node, cluster);
     status.voters = Vec::from_iter(members.voters());
     status.tiebreaker = node.pair.status(node);
     status.are_nodes_listed = node.inventory().voters == Voters::Listed;

@@ -127,7 +127,8 @@ pub(crate) async fn list_outdated_peers(node: &Node) -> Vec<String> {
         .iter()
         .map(|(node, report)| NodeFiles { node, files: &report.facts.files })
         .collect();
-    let mut lines = describe_differences(&files, wall_time().as_secs());
+    let differences = describe_differences(&files, wall_time().as_secs());
+    let mut lines: Vec<String> = differences.iter().map(ToString::to_string).collect();
 
     for peer in node.config().remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
         lines.push(format!(
