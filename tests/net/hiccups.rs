@@ -9,7 +9,7 @@ use lab::{
 };
 use nix::sys::signal::Signal;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn start_cluster() -> Cluster {
     Cluster::start_with(&Lab::new(), 3, false, |config| config.lease = SHORT_LEASE.into())
@@ -77,9 +77,13 @@ fn timed_a_holder_resumes_although_its_keeper_wakes_up_late() {
 fn wait_silence(node: &Node, silence: Silence) -> u64 {
     let reported = || node.wait_status().vips[0].silent_ms.get(&silence).copied();
     let ms = wait_for("the silence is counted", secs(20), reported);
-    let words = format!(" on {} ({})", node.id(), OutageCause::Silence(silence));
-    node.wait_for_log(&words, secs(5));
-    node.wait_status_says(&words);
+    let entry = wait_for("it is in the history", secs(5), || {
+        node.wait_status().history.into_iter().rfind(|entry| {
+            matches!(entry.change.event, Event::Outage { cause: OutageCause::Silence(why), .. } if why == silence)
+        })
+    });
+    node.wait_for_log(&entry.text, secs(5));
+    node.wait_status_says(&entry.change.summarize_cause());
 
     let cause = silence.label();
     let series = format!("silent_seconds_total{{vip=\"{VIP4}\",cause=\"{cause}\"}}");
@@ -112,12 +116,15 @@ fn timed_each_silence_without_a_move_is_reported() {
     wait_silence(node, Silence::Removed);
 
     node.host.detach();
+    let detached_at = Instant::now();
     wait_until("it gives up the address", secs(10), || !node.has_vip());
+    let cut_off_ms = detached_at.elapsed().as_millis() as u32;
     node.host.attach();
     wait_silence(node, Silence::NoQuorum);
+    let outage = node.wait_status().history.pop().expect("the outage");
+    assert!(outage.change.event.outage_ms() >= Some(cut_off_ms), "{cut_off_ms} ms: {outage:?}");
 }
 
-/// Further outages are only saved after 10 s.
 #[test]
 #[needs(Namespaces)]
 fn timed_a_move_after_an_outage_is_saved_at_once() {

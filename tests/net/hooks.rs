@@ -71,11 +71,7 @@ fn hooks_run_in_order_in_every_move() {
 
     let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log")).expect("its log");
     for pair in order.windows(2) {
-        let text = format!(
-            "{VIP4}: handover from n{0} to n{1} (handover): ordered with a command on n{0}; ",
-            pair[0] + 1,
-            pair[1] + 1
-        );
+        let text = format!("{VIP4}: handover from n{} to n{}, downtime ", pair[0] + 1, pair[1] + 1);
         assert!(moves.contains(&text), "{text}: {moves}");
     }
 

@@ -82,8 +82,10 @@ fn wait_router(cluster: &Cluster, address: Ipv4Addr) -> usize {
 #[needs(Namespaces)]
 fn the_addresses_of_a_router_move_together() {
     let cluster = start_routers(&Lab::new());
-    let is_known =
-        |node: &Node| node.wait_status().vips.iter().all(|address| !address.moves.is_empty());
+    let is_known = |node: &Node| {
+        let status = node.wait_status();
+        status.vips.iter().all(|vip| status.last_move(vip.address).is_some())
+    };
     wait_until("every node knows the first places", MOVE, || cluster.nodes.iter().all(is_known));
     let first = wait_router(&cluster, INSIDE);
     assert_eq!(wait_router(&cluster, OUTSIDE), first);
@@ -131,8 +133,10 @@ fn the_addresses_of_a_router_move_together() {
     });
     wait_until("the history has the reason of both", MOVE, || {
         let status = left.wait_status();
-        let mut moves = status.vips[..2].iter().map(|address| address.moves.last());
-        moves.all(|last| last.is_some_and(|last| ["unable", "unhealthy"].contains(&&*last.reason)))
+        let mut moves = status.vips[..2].iter().map(|vip| status.last_move(vip.address));
+        moves.all(|last| {
+            last.is_some_and(|last| matches!(last.code.as_deref(), Some("unable" | "unhealthy")))
+        })
     });
 }
 
@@ -196,8 +200,10 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
     let cluster = start(&Lab::new(), false);
     let watches = ALL.map(|address| ArpWatch::start(&cluster.client, address));
     // Until then, a node may take the first holder for a foreign machine.
-    let knows_moves =
-        |node: &Node| node.wait_status().vips.iter().all(|address| !address.moves.is_empty());
+    let knows_moves = |node: &Node| {
+        let status = node.wait_status();
+        status.vips.iter().all(|vip| status.last_move(vip.address).is_some())
+    };
     wait_until("every node knows the first places", MOVE, || cluster.nodes.iter().all(knows_moves));
     let before = wait_holders(&cluster);
     let CommandOutput { success: ok, stderr: error, .. } =

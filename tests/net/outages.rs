@@ -6,7 +6,7 @@ use lab::{
 };
 use nix::sys::signal::Signal;
 use std::io::Read;
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,9 @@ fn a_vip_follows_the_backends_while_nobody_asks_for_the_status() {
 
     old.host.sh(&format!("ip {BLOCK_BACKEND}"));
     wait_until("it has moved", PATIENCE, || !old.has_vip());
-    old.wait_status_says("could not serve it any more (its load balancer reaches no backend");
+    wait_until("the history has the cause", PATIENCE, || {
+        old.wait_status().last_move(cluster.vip).is_some_and(|last| last.text.contains("backend"))
+    });
 }
 
 #[test]
@@ -52,13 +54,14 @@ fn a_time_without_any_backend_is_one_problem_and_then_in_the_history() {
         let mut history = nodes[0].wait_status().history.into_iter();
         history.find(|entry| matches!(entry.change.event, Event::Outage { .. }))
     });
-    assert!(outage.text.contains("reaches no backend"), "{outage:?}");
-    assert!(outage.change.event.outage_ms() <= Some(before.elapsed().as_millis() as u32));
+    assert!(outage.text.contains("backend"), "{outage:?}");
+    let since_last_pass = before.elapsed() + Duration::from_millis(250);
+    assert!(outage.change.event.outage_ms() <= Some(since_last_pass.as_millis() as u32));
 }
 
 #[test]
 #[needs(Namespaces)]
-fn a_time_without_any_backend_counts_from_the_first_failed_check() {
+fn a_time_without_any_backend_counts_from_the_last_passed_check() {
     let lab = Lab::new();
     let host = lab.host("n1");
     let backend = Backend::start(&lab.host("web"), 8080, Kind::Name).address();
@@ -110,6 +113,70 @@ fn without_checks_an_outage_ends_with_the_last_refused_client_of_its_own_balance
             && outage.change.event.outage_ms() < Some(longest.as_millis() as u32),
         "{outage:?}"
     );
+}
+
+#[test]
+#[needs(Namespaces)]
+fn timed_a_time_without_a_primary_is_one_event_at_its_end_and_the_hook_gets_the_same() {
+    let told = format!("{}/told", lab::LAB_DIR);
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.push("healthCheck: {tcp: 5432, strict: true, interval: 200ms}".into());
+        config.extra.push(format!("hooks: {{gained: [sh, -c, 'echo $KUBE_VIP_TEXT >> {told}']}}"));
+    });
+    let promote =
+        |node: &Node| node.host.enter(|| TcpListener::bind("0.0.0.0:5432")).expect("a free port");
+    let history = || cluster.nodes[2].wait_status().history;
+    let mut primary = promote(&cluster.nodes[0]);
+    cluster.wait_settled();
+
+    // First the same node returns, and then another one takes over.
+    for next in &cluster.nodes[..2] {
+        let count = history().len();
+        drop(primary);
+        let stopped_at = Instant::now();
+        wait_until("the VIP is released", PATIENCE, || cluster.holders().is_empty());
+        never_within("the outage seems over", secs(1), || history().get(count).cloned());
+
+        let down_ms = stopped_at.elapsed().as_millis() as u32;
+        primary = promote(next);
+        let entry = wait_for("it is in the history", PATIENCE, || history().get(count).cloned());
+        assert!(entry.text.contains("refused"), "{entry:?}");
+        assert!(entry.change.event.outage_ms() >= Some(down_ms), "{down_ms} ms: {entry:?}");
+        wait_until("the hook tells the same", PATIENCE, || {
+            std::fs::read_to_string(&told).is_ok_and(|text| text.contains(&entry.text))
+        });
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_crash_loop_is_one_event_that_spares_the_logs_and_the_disks() {
+    const CRASHES: u32 = 12;
+
+    let check = "healthCheck: {tcp: 5432, strict: true, interval: 100ms, rise: 1, fall: 1}";
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.extra.push(check.into()));
+    let primary = &cluster.nodes[0];
+    let start = || primary.host.enter(|| TcpListener::bind("0.0.0.0:5432")).expect("a free port");
+    let count_on = |node: &Node| Some(node.wait_status().history.pop()?.change.repeats?.count);
+    let mut service = start();
+    cluster.wait_settled();
+
+    for _ in 0..CRASHES {
+        drop(service);
+        wait_until("the VIP is released", PATIENCE, || !primary.held());
+        service = start();
+        wait_until("the VIP is back", PATIENCE, || primary.held());
+    }
+
+    // Nothing accepts the connections of the checks, so the listener wouldn't pass them for long.
+    drop(service);
+    for node in &cluster.nodes {
+        wait_until("all know the count", secs(60), || count_on(node) >= Some(CRASHES));
+        assert_eq!(node.log().matches(" outages on n1").count(), 1);
+        let file = std::fs::read_to_string(node.state_dir().join("history")).expect("a file");
+        assert!(!file.contains("repeats"), "{file}");
+    }
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Any node can report where a VIP is, also if no node has it, and why.
 
-use kube_vip_status::{MoveStatus, NodeStatus};
+use kube_vip_status::{ChangeStatus, NodeStatus};
 
+use lab::net::VIP4;
 use lab::node::kube_vip;
 use lab::{Cluster, CommandOutput, Lab, Node, NodeConfig, Prober, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
@@ -88,11 +89,12 @@ fn start_with_short_lease() -> Cluster {
 
 /// Waits until these nodes all report the same newest move and how long the address was
 /// unreachable. Returns that move.
-fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
+fn agreed_move(nodes: &[&Node], to: &Node) -> ChangeStatus {
     wait_for("all tell the same of the move, with its outage", LONG, || {
-        let mut all = nodes.iter().map(|node| node.status()?.vips[0].moves.pop());
-        let first =
-            all.next()?.filter(|newest| newest.to == to.id() && newest.outage_ms.is_some())?;
+        let mut all = nodes.iter().map(|node| node.status()?.last_move(VIP4.into()).cloned());
+        let first = all.next()?.filter(|newest| {
+            newest.change.node == to.id() && newest.change.event.outage_ms().is_some()
+        })?;
         all.all(|newest| newest.as_ref() == Some(&first)).then_some(first)
     })
 }
@@ -110,8 +112,9 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     assert!(done, "{why}");
     let second = cluster.wait_settled();
     let moved = agreed_move(&all, all[second]);
-    assert_eq!(moved.reason, "handover");
-    let (ms, seen) = (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis());
+    assert_eq!(moved.code.as_deref(), Some("handover"));
+    let (ms, seen) =
+        (moved.change.event.outage_ms().unwrap_or_default(), pings.longest_outage().as_millis());
     assert!(u128::from(ms) <= seen + 50, "{ms} ms are told, and {seen} ms were seen");
 
     pings.wait_answer(LONG);
@@ -123,11 +126,13 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     let third = cluster.wait_holder_other_than(second);
     pings.wait_answer(LONG);
     let moved = agreed_move(&others, all[third]);
-    assert_eq!(moved.reason, "lease-expired");
+    assert_eq!(moved.code.as_deref(), Some("lease-expired"));
     // The others measure the outage by the heartbeats that they received, at least every
     // second one.
-    let (ms, seen) =
-        (moved.outage_ms.unwrap_or_default(), pings.longest_outage().as_millis() as u32);
+    let (ms, seen) = (
+        moved.change.event.outage_ms().unwrap_or_default(),
+        pings.longest_outage().as_millis() as u32,
+    );
     println!("{ms} ms are told, and {seen} ms were seen");
     assert!(
         (seen.saturating_sub(200)..seen + 600).contains(&ms),
@@ -137,15 +142,12 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     others[0].kill_both();
     others[0].restart();
     all[second].host.plug();
-    let words = format!("; no answer for {ms} ms");
     for node in all {
-        wait_until("it tells the same", LONG, || {
-            output_of(node, &["status"])
-                .1
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" ")
-                .contains(&words)
+        wait_until("it tells the same, and that the cable was the cause", LONG, || {
+            let last = node.status().and_then(|status| status.last_move(VIP4.into()).cloned());
+            last.is_some_and(|last| {
+                last.change.event.outage_ms() == Some(ms) && last.text.contains("link")
+            })
         });
     }
 }
@@ -161,7 +163,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
         cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[first].id()).collect();
     let first_id = cluster.nodes[first].id();
     let moved = agreed_move(&others, &cluster.nodes[second]);
-    assert_eq!(moved.reason, "stopped");
+    assert_eq!(moved.code.as_deref(), Some("stopped"));
     assert!(cluster.nodes[second].log().contains(&format!("on eth0: {first_id} was stopped")));
 
     let is_saved = |node: &&Node| {
@@ -174,10 +176,10 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
     }
     cluster.nodes.iter().for_each(Node::restart);
     let last = wait_for("the outage is in the history", LONG, || {
-        let mut s = cluster.nodes[cluster.settled()?].status()?;
-        s.vips[0].moves.pop().filter(|last| *last != moved)
+        let s = cluster.nodes[cluster.settled()?].status()?;
+        s.last_move(VIP4.into()).cloned().filter(|last| *last != moved)
     });
-    assert_eq!((&*last.reason, last.outage_ms), ("restart", None));
+    assert_eq!((last.code.as_deref(), last.change.event.outage_ms()), (Some("restart"), None));
 }
 
 #[test]
@@ -231,7 +233,7 @@ fn timed_an_unplugged_cable_is_reported_at_once_with_the_time_since() {
 
     let third = cluster.wait_holder_other_than(second);
     let others: Vec<&Node> = cluster.nodes.iter().filter(|other| other.id() != node.id()).collect();
-    let outage = agreed_move(&others, &cluster.nodes[third]).outage_ms;
+    let outage = agreed_move(&others, &cluster.nodes[third]).change.event.outage_ms();
     // Without the fence, the others wait until the address has expired.
     let longest = if lab::fence::has_nf_tables() { 5000 } else { 15_000 };
     assert!(outage < Some(longest), "{outage:?} ms are told");
@@ -383,12 +385,18 @@ fn check_warns_that_firewalld_lets_spread_ports_pass() {
 
 #[test]
 #[needs(Namespaces)]
-fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
+fn history_names_a_failed_service_and_counts_from_its_last_passed_check() {
     let (cluster, mut services) = start_with_service();
     services.remove(0);
     let moved = agreed_move(&Vec::from_iter(&cluster.nodes), &cluster.nodes[1]);
-    assert!(moved.reason == "unhealthy" && moved.why.contains("tcp: "), "{moved:?}");
-    assert!(moved.outage_ms > Some(1000), "three more checks have failed: {moved:?}");
+    assert!(
+        moved.code.as_deref() == Some("unhealthy") && moved.text.contains("refused"),
+        "{moved:?}"
+    );
+    assert!(
+        moved.change.event.outage_ms() > Some(1000),
+        "three more checks have failed: {moved:?}"
+    );
 }
 
 #[test]

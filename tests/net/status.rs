@@ -194,7 +194,7 @@ fn the_log_shows_what_happened_without_repetition() {
     let holder = &cluster.nodes[cluster.wait_settled()];
     holder.wait_for_log(&format!("now holding {VIP4}"), secs(10));
     for node in &cluster.nodes {
-        node.wait_for_log(&format!("{VIP4}: on {} (first-holder)", holder.id()), secs(10));
+        node.wait_for_log(&format!("{VIP4}: taken by {}: first start", holder.id()), secs(10));
     }
 
     never_within("a line is repeated", secs(3), || {

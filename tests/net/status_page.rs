@@ -257,7 +257,7 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
 
     let _standby_service = listen(&second.host);
     first.kill_both();
-    expect_page(&browser, &["on pi2 for", "pi1 was lost", "Unreachable"]);
+    expect_page(&browser, &["on pi2 for", "failover from pi1 to pi2", "Unreachable"]);
     second.kill_both();
     expect_page(&browser, &["holder unknown", "isn't running on pi1 and pi2"]);
     watched.stop(nix::sys::signal::Signal::SIGKILL);

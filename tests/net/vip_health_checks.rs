@@ -206,7 +206,7 @@ fn a_service_may_listen_only_on_the_shared_address() {
     let first = cluster.wait_settled();
     services.remove(first);
     let second = cluster.wait_holder_other_than(first);
-    let line = format!("{VIP4}: failover from n{} to n{} (unhealthy)", first + 1, second + 1);
+    let line = format!("{VIP4}: failover from n{} to n{}, downtime up to", first + 1, second + 1);
     cluster.nodes.iter().for_each(|node| _ = node.wait_for_log(&line, MOVE));
     assert_ne!(exit_code(&cluster.nodes[second]), 0);
 }

@@ -112,7 +112,9 @@ fn a_file_that_could_not_be_written_follows_when_the_card_works_and_no_other_one
     wait_until("the VIP has moved", secs(60), || {
         !worn.has_vip() || other.run_command(&["handover", "--to", other.id()]).success
     });
-    wait_until("it knows of the move", secs(20), || worn.wait_status().vips[0].moves.len() > 1);
+    wait_until("it knows of the move", secs(20), || {
+        worn.wait_status().history.iter().filter(|entry| entry.code.is_some()).count() > 1
+    });
     worn.wait_status_says("the disk is read-only");
 
     set_read_only(&card, false);

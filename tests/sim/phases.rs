@@ -170,7 +170,7 @@ impl World {
         }
         for vip in 0..self.check.tracks.len() {
             let Some((event, to, away)) = self.check.tracks[vip].moved.take() else { continue };
-            let (away, newest) = (away / MS, told[0].vips[vip].moves.last());
+            let (away, newest) = (away / MS, told[0].last_move(told[0].vips[vip].address));
             // An address also answers while its service has failed already.
             let lingers = matches!(
                 event,
@@ -184,8 +184,8 @@ impl World {
                 ms + late + beats >= away * 9 / 10 && ms <= (longest[to] + early + beats) * 10 / 9
             };
             let outage = newest
-                .filter(|newest| newest.to == id(to).as_str())
-                .and_then(|newest| newest.outage_ms);
+                .filter(|newest| newest.change.node == id(to).as_str())
+                .and_then(|newest| newest.change.event.outage_ms());
             // If the outage couldn't be stored, the history doesn't contain it.
             self.count(if outage.is_some() { "outages told" } else { "outages not told" });
             if !outage.is_none_or(|ms| fits(ms.into())) {

@@ -16,7 +16,7 @@ pub struct HealthSummary {
     pub failing: FailingChecks,
     /// The state of each load balancer's backends, by its name.
     pub pools: BTreeMap<String, PoolState>,
-    /// For load balancers with health checks, by name: the time of the first failed check of the
+    /// For load balancers with health checks, by name: the time of the last passed check of the
     /// backend that was the last to go down.
     pub failing_since: BTreeMap<String, Instant>,
     /// For load balancers without health checks, by name: until when the last failure is known to

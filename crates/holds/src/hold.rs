@@ -80,4 +80,7 @@ pub struct Departure {
     /// How long ago the holder last had the VIP. This may be too small by one lease, and by the
     /// delay of two messages.
     pub ago: Duration,
+    /// The last proof that the VIP was served is older than `ago` by this time.
+    #[serde(default)]
+    pub unproven: Duration,
 }

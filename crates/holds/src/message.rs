@@ -102,6 +102,10 @@ pub struct Heartbeat {
     pub can_acquire: bool,
     /// The candidate has no VIP.
     pub is_standby: bool,
+    /// While the answers of a quorum are overdue: `sent_at` of the last heartbeat that got them.
+    /// The candidate may not have heard its clients since then either. Only for the history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deaf_since: Option<Instant>,
 }
 
 /// The datagram that acknowledges a [`Heartbeat`].

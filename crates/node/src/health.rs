@@ -37,8 +37,8 @@ impl Health {
                 continue;
             }
 
-            // If health checks have just taken the last backend out, clients have had no answer since
-            // the first of those checks. Any other cause, such as a reload, begins now.
+            // If health checks have just taken the last backend out, the outage counts from the last
+            // check that passed. Any other cause, such as a reload, begins now.
             let failing_since = summary.failing_since.get(name);
             let has_just_failed = failing_since != self.summary.failing_since.get(name);
             let start = if has_just_failed { failing_since } else { None };

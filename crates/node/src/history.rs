@@ -1,15 +1,18 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
 use crate::context::Context;
-use crate::core::vip::{Hold, PreviousHolder, VipInput};
+use crate::core::vip::{Hold, LocalVip, PreviousHolder, VipInput};
 use crate::core::{Input, Placement};
 use crate::inventory::Origin;
 use crate::{settings, stored};
 use kube_vip_cluster::peers::{PeerMessage, Route};
+use kube_vip_common::log_once::LogOnce;
 use kube_vip_common::text::to_printable;
-use kube_vip_holds::{Instant, NodeId, Reason};
+use kube_vip_holds::{Instant, NodeId, Reason, usable_part};
+use kube_vip_status::Cause;
 use kube_vip_status::history::{
-    Arrival, Change, Event, History, OutageCause, STEADY_HOLD_TIME, Silence, collect, to_outage_ms,
+    Arrival, Change, EndedHold, Event, History, OutageCause, STEADY_HOLD_TIME, Silence, collect,
+    to_outage_ms,
 };
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
@@ -26,6 +29,12 @@ const FILE_NAME: &str = "history";
 
 /// How long the entry for a move waits for the last holder's explanation. That node may be cut off.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// If the last holder takes longer to answer, its figure only gives a bound.
+const PROMPT_ANSWER: Duration = Duration::from_millis(100);
+/// How long TCP may take to deliver what it has queued during a hiccup.
+const RETRANSMISSION_TIME: Duration = Duration::from_secs(2);
+/// For how long after a move the last holder's reports still explain it.
+const EXPLAINING_TIME: Duration = Duration::from_secs(10);
 
 /// How long events are collected, so that VIPs that move together are one change. Thousands of Services
 /// take longer than the VIPs of the file.
@@ -36,14 +45,34 @@ fn collecting_time(origin: Origin) -> Duration {
     }
 }
 
-/// The pause after an outage was written to the file. A backend that flaps must not wear out an SD card.
-const SAVE_PAUSE: Duration = Duration::from_secs(10);
+/// A repeated outage is logged and saved only this often. A crash loop must not wear out an SD card.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
+/// How many repeated outages are remembered for [`REPEAT_INTERVAL`].
+const MAX_LOGGED_REPEATS: usize = 64;
+/// Up to this count, the peers hear of each repeat at once.
+const MAX_PROMPT_REPEATS: u32 = 10;
+/// For how long later repeats are collected before the peers hear of them.
+const REPEAT_SEND_DELAY: Duration = Duration::from_secs(20);
 
 /// A failover that a node learns of later than this is no warning any more.
 const NEWS_TIME: Duration = Duration::from_secs(60);
 
 /// The history of a peer arrives within this time after it has connected.
 const SHARING_TIME: Duration = Duration::from_secs(2);
+
+/// How the last hold of a VIP on this node has ended.
+pub(crate) struct LastHold {
+    /// The time of the last proof that the VIP was served.
+    pub proven_at: Instant,
+    pub cause: Option<Cause>,
+}
+
+/// The event with which a VIP has come to this node, for the hook `gained`.
+struct ArrivalNote {
+    event: Event,
+    /// The cause and the downtime may still change.
+    is_pending: bool,
+}
 
 pub(crate) struct SharedHistory {
     pub recorded: RefCell<History>,
@@ -55,8 +84,15 @@ pub(crate) struct SharedHistory {
     /// When a peer has last connected.
     connected_at: Cell<Instant>,
     must_save: Notify,
-    /// Ends a [`SAVE_PAUSE`] early.
-    end_pause: Notify,
+    /// Some news can't wait for [`REPEAT_INTERVAL`].
+    must_save_now: Notify,
+    must_send_repeats: Notify,
+    /// Knows each repeated outage by its [`Change::first_order`].
+    repeat_log: LogOnce<u64>,
+    /// For the VIPs that have left this node, until they return.
+    last_holds: RefCell<BTreeMap<IpAddr, LastHold>>,
+    /// For the VIPs with hooks.
+    arrivals: RefCell<BTreeMap<IpAddr, ArrivalNote>>,
 }
 
 impl SharedHistory {
@@ -70,7 +106,11 @@ impl SharedHistory {
             started_at: now(),
             connected_at: Cell::new(now()),
             must_save: Notify::default(),
-            end_pause: Notify::default(),
+            must_save_now: Notify::default(),
+            must_send_repeats: Notify::default(),
+            repeat_log: LogOnce::new(REPEAT_INTERVAL, MAX_LOGGED_REPEATS),
+            last_holds: RefCell::default(),
+            arrivals: RefCell::default(),
         }
     }
 
@@ -78,21 +118,28 @@ impl SharedHistory {
     pub(crate) async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
         loop {
             self.must_save.wait().await;
-            // This write covers all news so far, so none of it has to end the next pause.
-            poll_once(self.end_pause.wait()).await;
-            self.save(&node);
+            let _ = runtime::timeout(REPEAT_INTERVAL, self.must_save_now.wait()).await;
 
-            let was_outage = self
-                .recorded
-                .borrow()
-                .changes()
-                .last()
-                .is_some_and(|last| matches!(last.event, Event::Outage { .. }));
-            // Pause after saving an outage. A backend that fails over and over would otherwise
-            // cause enough writes to wear out an SD card.
-            if was_outage {
-                let _ = runtime::timeout(SAVE_PAUSE, self.end_pause.wait()).await;
-            }
+            // This write covers all news so far.
+            poll_once(self.must_save.wait()).await;
+            self.save(&node);
+        }
+    }
+
+    /// Sends the repeats that [`Self::pass_on`] has held back.
+    pub(crate) async fn keep_sending_repeats(self: Rc<Self>, node: Rc<Context>) {
+        let mut sent = Vec::new();
+        loop {
+            self.must_send_repeats.wait().await;
+            runtime::sleep(REPEAT_SEND_DELAY).await;
+            poll_once(self.must_send_repeats.wait()).await;
+
+            let mut repeats = self.recorded.borrow().changes().to_vec();
+            repeats.retain(|change| is_held_back(&node, change));
+            let news: Vec<Change> =
+                repeats.iter().filter(|change| !sent.contains(*change)).cloned().collect();
+            send_to_peers(&node, &node.me, &news);
+            sent = repeats;
         }
     }
 
@@ -106,12 +153,19 @@ impl SharedHistory {
 
     /// Returns how a VIP has come to this node.
     pub(crate) fn describe_arrival(&self, node: &Context, vip: IpAddr, hold: &Hold) -> Arrival {
+        let last_holder = self.recorded.borrow().last_holder(vip).cloned();
         // If the hold names no previous holder, take the last holder from the history. The reason
         // for the move and the length of the outage are unknown then.
-        let Some(PreviousHolder { node: from, reason, left_at }) = hold.previous.clone() else {
-            let from = self.recorded.borrow().last_holder(vip).cloned();
-            return Arrival { from, ..Arrival::default() };
+        let Some(PreviousHolder { node: from, reason, left_at, proven_at }) = hold.previous.clone()
+        else {
+            return Arrival { from: last_holder, ..Arrival::default() };
         };
+
+        // While this node was frozen or cut off, its voter may have missed a whole hold.
+        let was_away = from == node.me && matches!(reason, Reason::Lost | Reason::NoQuorum);
+        if was_away && last_holder.as_ref().is_some_and(|last| *last != node.me) {
+            return Arrival { from: last_holder, reason: Some(Reason::Lost), ..Arrival::default() };
+        }
 
         // Look for a handover command that has sent the VIP to this process. The Raft log stores
         // handovers under the anchor, which is the first VIP of a group.
@@ -123,7 +177,15 @@ impl SharedHistory {
 
         // The outage lasts until this node has added the VIP, or until now if that is still to
         // come.
-        let outage = hold.added_at.unwrap_or_else(now) - left_at;
+        let outage = hold.added_at.unwrap_or_else(now) - proven_at;
+
+        // Only the last holder knows when its fault began. And if this node has just been stalled or
+        // cut off, the news of a release may have waited for any time.
+        let has_stalled = node.loop_delay.borrow().stalled_at + PROMPT_ANSWER > left_at;
+        let was_cut_off = node.core().silences.was_silent_after(left_at - RETRANSMISSION_TIME);
+        let is_news_late = has_stalled || was_cut_off;
+        let is_outage_known = if reason.is_failure() { !is_fault(reason) } else { !is_news_late };
+
         // A normal failover takes one lease. If this node only got its quorum more than two leases
         // after the previous holder left, blame the outage on the missing quorum.
         let failover_end = left_at + settings::longest_lease(&node.inventory()) * 2;
@@ -135,7 +197,8 @@ impl SharedHistory {
             cause: None,
             lacked_quorum: node.core().quorum_since > failover_end,
             was_steady: left_at - moved_at >= STEADY_HOLD_TIME,
-            outage_ms: Some(to_outage_ms(outage)),
+            outage_ms: is_outage_known.then(|| to_outage_ms(outage)),
+            is_upper_bound: reason.is_failure() || proven_at < left_at,
         }
     }
 
@@ -149,34 +212,70 @@ impl SharedHistory {
         hold: &Hold,
         silence: Option<(Duration, Silence)>,
     ) {
-        let has_moved = hold.previous.as_ref().is_some_and(|previous| previous.node != node.me);
-        if !has_moved && let Some((time, why)) = silence {
-            // A node of a pair that returns with only the router's vote can't know whether its partner
-            // has served the VIP meanwhile. It only knows how long the outage was at most.
-            let was_cut_off = why == Silence::NoQuorum && !node.has_quorum();
-            let is_leased = node.core().vip(vip).is_some_and(|local| local.is_leased());
-            if was_cut_off && !is_leased && time > node.config().lease {
-                self.record_return(node, vip, time);
-            } else {
-                self.record_silence(node, vip, time, why);
-            }
-            return;
-        }
-
+        let last_hold = self.last_holds.borrow_mut().remove(&vip);
         let arrival = self.describe_arrival(node, vip, hold);
-        self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
+        let has_moved = arrival.from.as_ref().is_some_and(|from| *from != node.me);
+        let event = match (silence, last_hold) {
+            (Some((time, why)), Some(last_hold)) if !has_moved => {
+                note_return(node, vip, last_hold, time, why)
+            }
+            _ => Event::Moved { vips: vec![vip], arrival },
+        };
+
+        if node.core().vip(vip).is_some_and(|local| local.settings.has_hooks) {
+            let note = ArrivalNote { event: event.clone(), is_pending: true };
+            self.arrivals.borrow_mut().insert(vip, note);
+        }
+        self.record_soon(node, vip, event);
     }
 
-    /// Records that this node has a VIP again, after it was cut off for the time `absence`.
-    fn record_return(self: &Rc<Self>, node: &Rc<Context>, vip: IpAddr, absence: Duration) {
-        let arrival = Arrival {
-            from: Some(node.me.clone()),
-            reason: Some(Reason::Lost),
-            lacked_quorum: true,
-            outage_ms: Some(to_outage_ms(absence)),
-            ..Arrival::default()
-        };
-        self.record_soon(node, vip, Event::Moved { vips: vec![vip], arrival });
+    /// Returns the event with which a VIP that has hooks has come to this node.
+    pub(crate) fn arrival_event(&self, vip: IpAddr) -> Option<Event> {
+        self.arrivals.borrow().get(&vip).map(|note| note.event.clone())
+    }
+
+    /// Returns true while [`Self::arrival_event`] may still change.
+    pub(crate) fn is_arrival_pending(&self, vip: IpAddr) -> bool {
+        self.arrivals.borrow().get(&vip).is_some_and(|note| note.is_pending)
+    }
+
+    /// Keeps later hooks from reporting the VIP's arrival as news.
+    pub(crate) fn forget_arrival(&self, vip: IpAddr) {
+        self.arrivals.borrow_mut().remove(&vip);
+    }
+
+    /// Gives the hooks that wait for `event` its final cause and downtime.
+    fn complete_arrivals(&self, event: &Event) {
+        let mut arrivals = self.arrivals.borrow_mut();
+        for vip in event.vips() {
+            let Some(note) = arrivals.get_mut(vip).filter(|note| note.is_pending) else { continue };
+            match (&mut note.event, event) {
+                (Event::Moved { arrival, .. }, Event::Moved { arrival: recorded, .. }) => {
+                    arrival.clone_from(recorded)
+                }
+                (Event::Outage { outage_ms, .. }, Event::Outage { outage_ms: recorded, .. }) => {
+                    *outage_ms = *recorded
+                }
+                _ => continue,
+            }
+            note.is_pending = false;
+        }
+    }
+
+    /// Remembers how a hold has ended, for the entry of the VIP's next holder.
+    pub(crate) fn record_departure(&self, vip: IpAddr, last_hold: LastHold) {
+        self.last_holds.borrow_mut().insert(vip, last_hold);
+    }
+
+    /// Returns what the VIP's next holder needs to know, unless that node has had time to ask.
+    pub(crate) fn describe_ended_hold(&self, local: &LocalVip) -> Option<EndedHold> {
+        if local.holder.node.is_some() && now() > local.holder.since + EXPLAINING_TIME {
+            return None;
+        }
+
+        let last_holds = self.last_holds.borrow();
+        let LastHold { proven_at, cause } = last_holds.get(&local.settings.address)?;
+        Some(EndedHold { unserved_ms: to_outage_ms(now() - *proven_at), cause: cause.clone() })
     }
 
     /// Logs, counts and records that a VIP hasn't answered for `silent_for`, a period that ends
@@ -188,21 +287,9 @@ impl SharedHistory {
         silent_for: Duration,
         why: Silence,
     ) {
-        // Change the reason from `NoQuorum` to `Stall` if this node's event loop was stalled during
-        // the silence or shortly before it. A stalled node reads the voters' answers too late, and
-        // loses its quorum although the voters are fine.
-        let silent_since = now() - silent_for;
-        let stalls_count_from = silent_since - settings::hold_margin(&node.inventory());
-        let has_stalled =
-            why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > stalls_count_from;
-        let why = if has_stalled { Silence::Stall } else { why };
-        node.handle_vip(vip, VipInput::Silent(silent_for, why));
-
-        let outage = Event::Outage {
-            vips: vec![vip],
-            cause: OutageCause::Silence(why),
-            outage_ms: to_outage_ms(silent_for),
-        };
+        let cause = OutageCause::Silence(count_silence(node, vip, silent_for, why));
+        let outage_ms = to_outage_ms(silent_for + unproven_time(node, vip, why));
+        let outage = Event::Outage { vips: vec![vip], cause, outage_ms, balancer: None };
         self.record_soon(node, vip, outage);
     }
 
@@ -227,9 +314,12 @@ impl SharedHistory {
             if let Event::Moved { vips, arrival } = &mut event {
                 // If the previous holder doesn't answer in time, the move is recorded without a
                 // cause.
-                let _ = runtime::timeout(CAUSE_TIMEOUT, add_cause(&node, vips, arrival)).await;
+                let _ =
+                    runtime::timeout(CAUSE_TIMEOUT, ask_last_holder(&node, vips, arrival)).await;
             }
+            self.complete_arrivals(&event);
             self.record(&node, event);
+            node.notify_change();
         }
     }
 
@@ -242,7 +332,32 @@ impl SharedHistory {
     /// Adds the changes that a peer has sent.
     pub(crate) fn merge(&self, node: &Context, from: &NodeId, changes: Vec<Change>) {
         let news = self.recorded.borrow_mut().merge(changes);
+        let explained = news.iter().filter_map(|change| self.add_own_cause(node, change)).collect();
         self.pass_on(node, from, news);
+
+        let explained = self.recorded.borrow_mut().merge(explained);
+        self.pass_on(node, &node.me, explained);
+    }
+
+    /// Returns a new version of the failover that has ended this node's last hold, if only this
+    /// node knows the cause. To the others, a pulled cable looks like a power cut.
+    fn add_own_cause(&self, node: &Context, change: &Change) -> Option<Change> {
+        let vip = *change.event.vips().first()?;
+        let cause = self.last_holds.borrow().get(&vip)?.cause.clone()?;
+
+        let history = self.recorded.borrow();
+        let (last_own_move, arrival) = history.moves(vip).rfind(|(change, arrival)| {
+            change.node == node.me || arrival.from.as_ref() == Some(&node.me)
+        })?;
+        let has_ended_last_hold = last_own_move == change && change.node != node.me;
+        let lacks_cause = arrival.cause.is_none() && arrival.reason.is_some_and(Reason::is_failure);
+        if !has_ended_last_hold || !lacks_cause {
+            return None;
+        }
+
+        let arrival = Arrival { cause: Some(cause), ..arrival.clone() };
+        let event = Event::Moved { vips: change.event.vips().to_vec(), arrival };
+        Some(Change { event, ..change.clone() })
     }
 
     /// Sends the whole history to a peer that has just connected.
@@ -258,17 +373,18 @@ impl SharedHistory {
             return;
         }
 
-        for peer in node.peers().iter().filter(|peer| peer.id != *from) {
-            node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
+        if news.iter().all(|change| is_held_back(node, change)) {
+            self.must_send_repeats.notify();
+        } else {
+            send_to_peers(node, from, &news);
         }
         for change in &news {
             self.log_change(change);
             self.note_move(node, change);
         }
 
-        // Only outages may wait. A move often follows one, and says who had the VIP last.
-        if news.iter().any(|change| !matches!(change.event, Event::Outage { .. })) {
-            self.end_pause.notify();
+        if news.iter().any(|change| change.repeats.is_none()) {
+            self.must_save_now.notify();
         }
         self.must_save.notify();
         self.update_placements(node);
@@ -292,6 +408,10 @@ impl SharedHistory {
         let history = self.recorded.borrow();
         let newest = history.changes().iter().rfind(|other| other.event.vips().contains(vip));
         if newest != Some(change) {
+            return;
+        }
+
+        if change.repeats.is_some() && !self.repeat_log.should_log(now(), change.first_order()) {
             return;
         }
 
@@ -340,35 +460,123 @@ impl SharedHistory {
 
         node.handle(Input::Placements(placements));
     }
+
+    /// Frees the memory for VIPs that are no longer configured.
+    pub(crate) fn forget_removed_vips(&self, node: &Context) {
+        let core = node.core();
+        self.last_holds.borrow_mut().retain(|vip, _| core.vip(*vip).is_some());
+        self.arrivals.borrow_mut().retain(|vip, _| core.vip(*vip).is_some());
+    }
 }
 
-/// If the VIPs have moved because of a fault, asks the previous holder for that fault, and adds it
-/// to `arrival`. Also extends the outage back to the start of the fault, such as the first failed
-/// health check, because clients have had no answers since then.
-async fn add_cause(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
-    // Return unless the reason can stem from a fault of the previous holder. `NoQuorum` can: a
-    // holder whose link is down often loses its quorum before it reacts to the link itself.
-    if !matches!(arrival.reason, Some(Reason::Unable | Reason::Fitter | Reason::NoQuorum)) {
+fn send_to_peers(node: &Context, except: &NodeId, news: &[Change]) {
+    for peer in node.peers().iter().filter(|peer| peer.id != *except) {
+        node.send(&peer.id, PeerMessage::History(news.to_vec()), Route::Connection);
+    }
+}
+
+/// Returns true for an outage of this node that has repeated too often to send each version.
+fn is_held_back(node: &Context, change: &Change) -> bool {
+    change.node == node.me
+        && change.repeats.is_some_and(|repeats| repeats.count > MAX_PROMPT_REPEATS)
+}
+
+/// Returns true if a holder gives its VIP up because of a fault that it has found itself.
+pub(crate) fn is_fault(reason: Reason) -> bool {
+    matches!(reason, Reason::Unable | Reason::Fitter)
+}
+
+/// Returns for how long clients may have had no answer before the VIP fell silent. If the deadline
+/// has passed, the last proof is the renewal that has set the deadline.
+pub(crate) fn unproven_time(node: &Context, vip: IpAddr, why: Silence) -> Duration {
+    if !matches!(why, Silence::NoQuorum | Silence::Stall) {
+        return Duration::ZERO;
+    }
+
+    let is_leased = node.core().vip(vip).is_some_and(LocalVip::is_leased);
+    usable_part(if is_leased {
+        node.config().kubernetes_lease
+    } else {
+        node.inventory().shortest_lease
+    })
+}
+
+/// Counts a silence that ends now, and returns its real cause.
+fn count_silence(node: &Context, vip: IpAddr, silent_for: Duration, why: Silence) -> Silence {
+    // Change the reason from `NoQuorum` to `Stall` if this node's event loop was stalled during
+    // the silence or shortly before it. A stalled node reads the voters' answers too late, and
+    // loses its quorum although the voters are fine.
+    let silent_since = now() - silent_for;
+    let stalls_count_from = silent_since - settings::hold_margin(&node.inventory());
+    let has_stalled =
+        why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > stalls_count_from;
+    let why = if has_stalled { Silence::Stall } else { why };
+
+    node.handle_vip(vip, VipInput::Silent(silent_for, why));
+    why
+}
+
+/// Counts the silence of a VIP that is back on this node, and returns the event for it.
+fn note_return(
+    node: &Context,
+    vip: IpAddr,
+    last_hold: LastHold,
+    silent_for: Duration,
+    why: Silence,
+) -> Event {
+    let outage_ms = to_outage_ms(now() - last_hold.proven_at);
+
+    // A node of a pair that returns with only the router's vote can't know whether its partner
+    // has served the VIP meanwhile. So this counts as a move.
+    let was_cut_off = why == Silence::NoQuorum && !node.has_quorum();
+    let is_leased = node.core().vip(vip).is_some_and(LocalVip::is_leased);
+    if was_cut_off && !is_leased && silent_for > node.config().lease {
+        let arrival = Arrival {
+            from: Some(node.me.clone()),
+            reason: Some(Reason::Lost),
+            lacked_quorum: true,
+            outage_ms: Some(outage_ms),
+            is_upper_bound: true,
+            ..Arrival::default()
+        };
+        return Event::Moved { vips: vec![vip], arrival };
+    }
+
+    let why = count_silence(node, vip, silent_for, why);
+    let cause = match last_hold.cause {
+        Some(cause) if why == Silence::Released => OutageCause::Failure(cause),
+        _ => OutageCause::Silence(why),
+    };
+    Event::Outage { vips: vec![vip], cause, outage_ms, balancer: None }
+}
+
+/// Asks the previous holder why the VIPs have left it, and when it has last served them. Adds both
+/// to `arrival`.
+async fn ask_last_holder(node: &Context, vips: &[IpAddr], arrival: &mut Arrival) {
+    if matches!(arrival.reason, None | Some(Reason::Lost)) {
+        return;
+    }
+    let Some(from) = &arrival.from else { return };
+    let Some(cluster) = node.cluster() else { return };
+    if !node.peers().iter().any(|peer| peer.id == *from && peer.is_present) {
         return;
     }
 
-    let Some(from) = &arrival.from else { return };
-    let Some(cluster) = node.cluster() else { return };
+    let with_time = |vip: &IpAddr| Some((*vip, node.core().vip(*vip)?.hold.added_at?));
+    let added: BTreeMap<IpAddr, Instant> = vips.iter().filter_map(with_time).collect();
+    let asked_at = now();
     let Some(report) = cluster.ask_for_report(from).await else { return };
 
     // If the VIPs have different causes, take the one that comes first in the order of `Obstacle`.
-    let causes = vips.iter().filter_map(|vip| report.facts.obstacles.get(vip));
+    let causes = vips.iter().filter_map(|vip| report.ended_holds.get(vip)?.cause.as_ref());
     arrival.cause = causes.min_by_key(|cause| cause.obstacle).cloned();
 
-    for vip in vips {
-        let Some(failing_ms) = report.failing_ms.get(vip) else { continue };
-        let Some(added_at) = node.core().vip(*vip).and_then(|local| local.hold.added_at) else {
-            continue;
-        };
-
-        // `failing_ms` counts until now, but the clients' outage ended when this node added the
-        // VIP. Subtract the time since then.
-        let outage = Duration::from_millis(*failing_ms).saturating_sub(now() - added_at);
-        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(outage)));
+    // The report was written between the question and the answer. A bound assumes the worst.
+    arrival.is_upper_bound |= now() - asked_at > PROMPT_ANSWER;
+    let written_at = if arrival.is_upper_bound { asked_at } else { now() };
+    for (vip, added_at) in added {
+        let Some(ended) = report.ended_holds.get(&vip) else { continue };
+        let proven_at = written_at - Duration::from_millis(ended.unserved_ms.into());
+        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(added_at - proven_at)));
     }
 }

@@ -34,7 +34,8 @@ impl Outages {
 
                 let outage_ms = to_outage_ms(health.end_of(&earlier, now) - earlier.since);
                 let cause = OutageCause::Failure(earlier.cause);
-                collect(&mut ended, Event::Outage { vips: vec![vip], cause, outage_ms });
+                let balancer = earlier.balancer;
+                collect(&mut ended, Event::Outage { vips: vec![vip], cause, outage_ms, balancer });
             }
         }
 
@@ -42,9 +43,13 @@ impl Outages {
         ended
     }
 
-    /// Drops the VIP's current outages without recording them. The next holder includes them in its
-    /// history entry for the move.
-    pub(crate) fn forget(&mut self, vip: IpAddr) {
-        self.0.remove(&vip);
+    pub(crate) fn current(&self, vip: IpAddr) -> Option<Vec<Failure>> {
+        self.0.get(&vip).cloned()
+    }
+
+    /// Removes the VIP's current outages without recording them. They last until the VIP has a
+    /// holder again, which records them.
+    pub(crate) fn take(&mut self, vip: IpAddr) -> Vec<Failure> {
+        self.0.remove(&vip).unwrap_or_default()
     }
 }

@@ -549,15 +549,6 @@ pub fn format_elapsed(ms: u64) -> String {
     }
 }
 
-/// Formats the length of an outage, e.g. `243 ms` or `3 h 2 min`.
-pub fn format_outage(ms: u64) -> String {
-    match ms {
-        0 => "less than 1 ms".to_owned(),
-        1..10_000 => format!("{ms} ms"),
-        _ => format_elapsed(ms),
-    }
-}
-
 /// What to check if the holder can't reach a node that wants to serve.
 pub const UNREACHABLE_SERVER: &str = "it is down, or not in the same layer-2 network, or a switch or \
     hypervisor doesn't let it send packets from the VIP";

@@ -120,8 +120,9 @@ pub struct NodeReport {
     pub drain: Option<DrainStatus>,
     /// For how long the node has had each VIP that it holds.
     pub held_secs: BTreeMap<IpAddr, u64>,
-    /// For each VIP that has failed during the node's last hold: how long ago the failure began.
-    pub failing_ms: BTreeMap<IpAddr, u64>,
+    /// The VIPs that have left the node, until their next holder has had time to ask.
+    #[serde(default)]
+    pub ended_holds: BTreeMap<IpAddr, crate::history::EndedHold>,
 }
 
 /// The connections that a node finishes before it stops.

@@ -2,17 +2,25 @@
 //!
 //! The node that causes a change records it, and the nodes pass on what is new to them. So this
 //! needs neither a leader nor a disk. No hold depends on it.
+//!
+//! Downtime has one rule: it lasts from the last proof that the VIP was served to the VIP's next
+//! announcement, or to the next proof if the VIP has stayed.
 
 use crate::Cause;
-use crate::explanation::format_outage;
+use crate::explanation::format_elapsed;
 use kube_vip_holds::{NodeId, Reason};
-use serde::{Deserialize, Serialize};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// Maximum number of changes in the history.
 const MAX_CHANGES: usize = 200;
+/// Maximum number of outages, and of outdated planned changes. The rest is left to failovers.
+const MAX_MINOR_CHANGES: usize = 50;
 /// Maximum number of VIPs in all changes together.
 const MAX_VIPS: usize = 8192;
 /// A node that has had a VIP for this long works again: its earlier failures no longer count.
@@ -22,12 +30,16 @@ pub const STEADY_HOLD_TIME: Duration = Duration::from_secs(3600);
 const ABSURD_ORDER: u64 = u64::MAX / 2;
 /// A planned move that leaves clients without an answer for longer has failed.
 const MAX_HANDOVER_MS: u32 = 5000;
+/// An outage repeats one with the same cause that has ended at most this long ago.
+const REPEAT_WINDOW_SECS: u64 = 3600;
+/// A longer outage always gets its own entry. Kubernetes restarts a crashing Pod every 5 minutes.
+const MAX_REPEAT_MS: u32 = 600_000;
 
 /// The last changes, the newest one at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History(Vec<Change>);
+pub struct History(#[serde(deserialize_with = "skip_unreadable")] Vec<Change>);
 
-/// An entry of the [`History`]. `order` and `node` identify it.
+/// An entry of the [`History`]. [`Change::first_order`] and `node` identify it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// Sorts the changes: ms since 1970, but later than all that its node knew. Clocks can be wrong.
@@ -38,7 +50,45 @@ pub struct Change {
     pub at: u64,
     /// What has happened on `node`.
     pub event: Event,
+    /// Set if an outage has happened several times. The other fields describe the last time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeats: Option<Repeats>,
 }
+
+/// All outages for which one [`Change`] stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Repeats {
+    /// The number of outages, including the first one.
+    pub count: u32,
+    /// The [`Change::order`] of the first outage.
+    pub first_order: u64,
+    /// When the first outage began, in seconds since 1970.
+    pub since: u64,
+    /// The sum of the outages' lengths.
+    pub total_ms: u32,
+}
+
+/// What the last holder of a VIP tells the next one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EndedHold {
+    /// The age of the last proof that the VIP was served.
+    pub unserved_ms: u32,
+    /// The fault that has ended the hold.
+    pub cause: Option<Cause>,
+}
+
+/// The kinds of changes that share the room in the history and in `status`, most important first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ChangeKind {
+    Failover,
+    Outage,
+    Planned,
+}
+
+/// [`Cause::describe`] or [`Cause::summarize`].
+type CauseWording = fn(&Cause, &str) -> String;
 
 /// What has happened on the node of a [`Change`]. Lists of VIPs are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,14 +101,17 @@ pub enum Event {
         /// From where and why the VIPs have come.
         arrival: Arrival,
     },
-    /// Clients have got no answer until now, although no other node has had their VIPs.
+    /// Clients have got no answer from the node, and no other node has had their VIPs meanwhile.
     Outage {
-        /// The VIPs that answer again.
+        /// The VIPs that were down.
         vips: Vec<IpAddr>,
         /// Why clients got no answer.
         cause: OutageCause,
         /// The longest outage of any of the `vips`.
         outage_ms: u32,
+        /// Set if only the clients of this load balancer were affected.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        balancer: Option<String>,
     },
     /// A command has cordoned or uncordoned `node`.
     CordonSet {
@@ -89,6 +142,9 @@ pub struct Arrival {
     pub was_steady: bool,
     /// For how many ms clients got no answer. `None` if that isn't known.
     pub outage_ms: Option<u32>,
+    /// The real outage may have been shorter than `outage_ms`.
+    #[serde(default)]
+    pub is_upper_bound: bool,
 }
 
 /// Why clients got no answer without a move.
@@ -130,17 +186,71 @@ impl Silence {
     }
 }
 
-impl fmt::Display for OutageCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Failure(cause) => return f.write_str(&cause.describe("the holder")),
-            Self::Silence(Silence::Stall) => "kube-vip or its machine was paused or overloaded",
-            Self::Silence(Silence::NoQuorum) => "no quorum of the nodes answered in time",
-            Self::Silence(Silence::NoLink) => "its interface had no link",
-            Self::Silence(Silence::Removed) => "another program removed the VIP",
-            Self::Silence(Silence::Released) => "it released the VIP, and no other node took it",
-        })
+impl OutageCause {
+    /// Returns true if both causes differ at most in their details, such as the last error.
+    fn is_like(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Failure(one), Self::Failure(other)) => one.obstacle == other.obstacle,
+            _ => self == other,
+        }
     }
+
+    fn explain(&self, node: &NodeId, wording: CauseWording) -> String {
+        match self {
+            Self::Failure(cause) => wording(cause, node),
+            Self::Silence(Silence::Stall) => format!("{node} was paused or overloaded"),
+            Self::Silence(Silence::NoQuorum) => format!("{node} had no quorum"),
+            Self::Silence(Silence::NoLink) => format!("{node} lost its link"),
+            Self::Silence(Silence::Removed) => "another program removed the VIP".to_owned(),
+            Self::Silence(Silence::Released) => "no other node took over".to_owned(),
+        }
+    }
+}
+
+/// Reads a list, and leaves out the entries that this release doesn't understand.
+///
+/// # Errors
+/// The value isn't a list.
+pub fn skip_unreadable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    list: D,
+) -> Result<Vec<T>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Entry<T> {
+        Known(T),
+        Unknown(IgnoredAny),
+    }
+
+    // Only a format like JSON shows where an unknown entry ends.
+    if !list.is_human_readable() {
+        return Vec::deserialize(list);
+    }
+
+    let entries = Vec::<Entry<T>>::deserialize(list)?;
+    let known = entries.into_iter().filter_map(|entry| match entry {
+        Entry::Known(entry) => Some(entry),
+        Entry::Unknown(_) => None,
+    });
+    Ok(known.collect())
+}
+
+/// Chooses up to `max` of the sorted `changes`, and returns the newest first. The kinds take turns,
+/// so that neither a drill nor a crash loop hides a failover.
+pub(crate) fn select<'a>(
+    changes: impl DoubleEndedIterator<Item = &'a Change>,
+    max: usize,
+) -> Vec<&'a Change> {
+    let mut counts = BTreeMap::<ChangeKind, usize>::new();
+    let mut by_turn = BTreeMap::new();
+    for change in changes.rev() {
+        let turn = counts.entry(change.kind()).or_default();
+        by_turn.insert((*turn, change.kind()), change);
+        *turn += 1;
+    }
+
+    let mut chosen: Vec<&Change> = by_turn.into_values().take(max).collect();
+    chosen.sort_by_key(|change| Reverse(change.order));
+    chosen
 }
 
 impl History {
@@ -149,7 +259,8 @@ impl History {
         &self.0
     }
 
-    /// Adds what has just happened on `node`, and returns it for the other nodes.
+    /// Adds what has just happened on `node`, and returns it for the other nodes. A repeated outage
+    /// replaces the entry of the last one.
     pub fn record(&mut self, node: NodeId, event: Event, wall_time: Duration) -> Vec<Change> {
         // Drop changes whose order no clock can have given. A faulty peer could otherwise leave no
         // higher number for the new change.
@@ -159,39 +270,82 @@ impl History {
         // behind the clocks of other nodes.
         let after_newest = self.0.last().map_or(0, |last| last.order.saturating_add(1));
         let order = after_newest.max(wall_time.as_millis() as u64);
-        self.merge(vec![Change { order, node, at: wall_time.as_secs(), event }])
+        let mut change = Change { order, node, at: wall_time.as_secs(), event, repeats: None };
+
+        if let Some(earlier) = self.0.iter().rfind(|earlier| change.is_repeat_of(earlier)) {
+            let mut repeats = earlier.tally();
+            repeats.count = repeats.count.saturating_add(1);
+            repeats.total_ms = repeats.total_ms.saturating_add(change.tally().total_ms);
+            change.repeats = Some(repeats);
+        }
+        self.merge(vec![change])
     }
 
-    /// Adds the changes of another node, and returns those that were new.
+    /// Adds the changes of another node, and returns those that were new, or newer versions.
     pub fn merge(&mut self, changes: Vec<Change>) -> Vec<Change> {
         let mut added = Vec::new();
         for change in changes.into_iter().take(MAX_CHANGES) {
-            let fits = change.event.vips().len() <= MAX_VIPS;
-            if fits && let Err(place) = self.binary_search(&change) {
-                self.0.insert(place, change.clone());
+            if change.event.vips().len() <= MAX_VIPS && self.insert(&change) {
                 added.push(change);
             }
         }
 
+        self.limit_minor_changes();
         while self.is_too_large() {
             self.0.remove(0);
         }
 
         // Don't return changes that were dropped again right away. They would count as new each
         // time they arrive, and the nodes would pass them on for ever.
-        added.retain(|change| self.binary_search(change).is_ok());
+        added.retain(|change| self.0.contains(change));
         added
+    }
+
+    /// Adds a change, in place of an older version. Returns false if the change is no news.
+    fn insert(&mut self, change: &Change) -> bool {
+        if let Some(index) = self.0.iter().position(|known| known.is_version_of(change)) {
+            if !change.supersedes(&self.0[index]) {
+                return false;
+            }
+            self.0.remove(index);
+        }
+
+        let key = (change.order, &change.node);
+        let place = self.0.partition_point(|known| (known.order, &known.node) < key);
+        self.0.insert(place, change.clone());
+        true
+    }
+
+    /// Drops the oldest outages and planned changes beyond [`MAX_MINOR_CHANGES`], but none that
+    /// [`Self::last_holder`] or [`Self::failures`] need.
+    fn limit_minor_changes(&mut self) {
+        let mut counts = BTreeMap::<ChangeKind, usize>::new();
+        let mut moved_later = BTreeSet::new();
+        let mut surplus = Vec::new();
+        for (index, change) in self.0.iter().enumerate().rev() {
+            if let Event::Moved { vips, arrival } = &change.event {
+                let is_last_move = moved_later.insert(vips);
+                if is_last_move || arrival.was_steady || arrival.is_failure() {
+                    continue;
+                }
+            }
+
+            let count = counts.entry(change.kind()).or_default();
+            *count += 1;
+            if *count > MAX_MINOR_CHANGES {
+                surplus.push(index);
+            }
+        }
+
+        // The highest index comes first, so the others stay valid.
+        for index in surplus {
+            self.0.remove(index);
+        }
     }
 
     fn is_too_large(&self) -> bool {
         let vip_count: usize = self.0.iter().map(|change| change.event.vips().len()).sum();
         self.0.len() > MAX_CHANGES || vip_count > MAX_VIPS
-    }
-
-    /// Returns where a change is, or else where it belongs, like [`slice::binary_search`].
-    fn binary_search(&self, change: &Change) -> Result<usize, usize> {
-        let key = (change.order, &change.node);
-        self.0.binary_search_by_key(&key, |known| (known.order, &known.node))
     }
 
     /// Returns the moves of a VIP, the newest one at the end.
@@ -245,6 +399,19 @@ pub fn to_outage_ms(length: Duration) -> u32 {
     u32::try_from(length.as_millis()).unwrap_or(u32::MAX)
 }
 
+/// Formats a downtime, e.g. `7 ms` or `up to 4.3 s`. Rounds up, so that a bound stays true.
+fn format_downtime(ms: u32, is_upper_bound: bool) -> String {
+    let ms = u64::from(ms);
+    let length = match ms {
+        0..=100 => format!("{} ms", ms.max(1)),
+        101..=9900 => format!("{:.1} s", ms.div_ceil(100) as f64 / 10.0),
+        9901..=120_000 => format!("{} s", ms.div_ceil(1000)),
+        120_001..=7_200_000 => format!("{} min", ms.div_ceil(60_000)),
+        _ => format!("{:.1} h", ms.div_ceil(360_000) as f64 / 10.0),
+    };
+    if is_upper_bound { format!("up to {length}") } else { length }
+}
+
 impl Event {
     /// Returns the VIPs that the event concerns, sorted. A cordon has none.
     pub fn vips(&self) -> &[IpAddr] {
@@ -263,6 +430,26 @@ impl Event {
         }
     }
 
+    /// Returns true if the real outage may have been shorter than [`Self::outage_ms`].
+    pub fn is_upper_bound(&self) -> bool {
+        match self {
+            Self::Moved { arrival, .. } => arrival.is_upper_bound,
+            Self::Outage { cause: OutageCause::Silence(why), .. } => {
+                matches!(why, Silence::Stall | Silence::NoQuorum)
+            }
+            Self::Outage { cause: OutageCause::Failure(_), .. } => true,
+            Self::CordonSet { .. } => false,
+        }
+    }
+
+    /// Returns how the VIPs have come to the node, if the event is a move.
+    pub fn arrival(&self) -> Option<&Arrival> {
+        match self {
+            Self::Moved { arrival, .. } => Some(arrival),
+            Self::Outage { .. } | Self::CordonSet { .. } => None,
+        }
+    }
+
     /// Merges `other` into this event if both are moves, or both are outages, with equal causes.
     /// This event then has the VIPs of both, and the longer outage. Returns true if it has merged.
     fn absorb(&mut self, other: &Self) -> bool {
@@ -274,7 +461,7 @@ impl Event {
                 vips
             }
             (
-                Self::Outage { vips, cause, outage_ms },
+                Self::Outage { vips, cause, outage_ms, .. },
                 Self::Outage { cause: other_cause, outage_ms: other_ms, .. },
             ) if cause == other_cause => {
                 *outage_ms = (*outage_ms).max(*other_ms);
@@ -291,25 +478,41 @@ impl Event {
         true
     }
 
-    /// Returns the sentence about this event on `node`. `status`, the log and hooks all use it.
+    /// Returns the sentence about this event on `node`, for the page, the log and hooks.
     pub fn describe(&self, node: &NodeId) -> String {
-        let vips = match self.vips() {
-            [] => String::new(),
+        let what = match self {
+            Self::Moved { arrival, .. } => arrival.describe_move(node),
+            Self::Outage { .. } => format!("outage on {node}"),
+            Self::CordonSet { .. } => return self.explain(node, Cause::describe),
+        };
+        let downtime =
+            self.describe_downtime().map(|time| format!(", downtime {time}")).unwrap_or_default();
+        format!("{}: {what}{downtime}: {}", self.name_vips(), self.explain(node, Cause::describe))
+    }
+
+    pub(crate) fn name_vips(&self) -> String {
+        match self.vips() {
+            [] => "-".to_owned(),
             [only] => only.to_string(),
             [first, others @ ..] => format!("{first} and {} more", others.len()),
-        };
+        }
+    }
+
+    /// Returns `None` if no client can have missed an answer.
+    fn describe_downtime(&self) -> Option<String> {
+        if let Some(ms) = self.outage_ms() {
+            return Some(format_downtime(ms, self.is_upper_bound()));
+        }
+        let had_holder = self.arrival()?.from.is_some();
+        had_holder.then(|| "unknown".to_owned())
+    }
+
+    fn explain(&self, node: &NodeId, wording: CauseWording) -> String {
         match self {
-            Self::Moved { arrival, .. } => format!("{vips}: {}", arrival.describe_move(node)),
-            Self::Outage { cause, outage_ms, .. } => {
-                format!(
-                    "{vips}: back after no answer for {} on {node} ({cause})",
-                    format_outage((*outage_ms).into())
-                )
-            }
-            Self::CordonSet { node: other, is_cordoned } => {
-                let done = if *is_cordoned { "cordoned" } else { "uncordoned" };
-                format!("{other} was {done} with a command on {node}")
-            }
+            Self::Moved { arrival, .. } => arrival.explain(node, wording),
+            Self::Outage { cause, .. } => cause.explain(node, wording),
+            Self::CordonSet { node, is_cordoned: true } => format!("{node} was cordoned"),
+            Self::CordonSet { node, is_cordoned: false } => format!("{node} was uncordoned"),
         }
     }
 }
@@ -317,17 +520,118 @@ impl Event {
 impl Change {
     /// Returns false if the change was planned.
     pub fn is_failure(&self) -> bool {
+        self.kind() != ChangeKind::Planned
+    }
+
+    fn kind(&self) -> ChangeKind {
         match &self.event {
-            Event::Moved { arrival, .. } => arrival.is_failure(),
-            Event::Outage { .. } => true,
-            Event::CordonSet { .. } => false,
+            Event::Moved { arrival, .. } if arrival.is_failure() => ChangeKind::Failover,
+            Event::Outage { .. } => ChangeKind::Outage,
+            Event::Moved { .. } | Event::CordonSet { .. } => ChangeKind::Planned,
         }
+    }
+
+    /// Returns the `order` that the change had before any repeat.
+    pub fn first_order(&self) -> u64 {
+        self.repeats.map_or(self.order, |repeats| repeats.first_order)
+    }
+
+    /// Returns true if an outage has happened at least three times, and the next one isn't overdue
+    /// at the time `now`, in seconds since 1970.
+    pub fn keeps_recurring(&self, now: u64) -> bool {
+        const MIN_COUNT: u32 = 3;
+        const MIN_CALM_SECS: u64 = 60;
+
+        let Repeats { count, since, .. } = self.tally();
+        if count < MIN_COUNT {
+            return false;
+        }
+        let period = self.at.saturating_sub(since) / u64::from(count - 1);
+        now.abs_diff(self.at) <= period.saturating_mul(2).clamp(MIN_CALM_SECS, REPEAT_WINDOW_SECS)
+    }
+
+    /// Returns `repeats`, or the same figures for a single event.
+    fn tally(&self) -> Repeats {
+        let total_ms = self.event.outage_ms().unwrap_or(0);
+        let since = self.at.saturating_sub(total_ms.div_ceil(1000).into());
+        self.repeats.unwrap_or(Repeats { count: 1, first_order: self.order, since, total_ms })
+    }
+
+    fn is_repeat_of(&self, earlier: &Self) -> bool {
+        let Event::Outage { vips, cause, balancer, outage_ms } = &self.event else { return false };
+        let Event::Outage { cause: old_cause, balancer: old_balancer, outage_ms: old_ms, .. } =
+            &earlier.event
+        else {
+            return false;
+        };
+
+        let is_same_place =
+            self.node == earlier.node && vips == earlier.event.vips() && balancer == old_balancer;
+        let are_short = *outage_ms.max(old_ms) <= MAX_REPEAT_MS;
+        let is_soon = self.at.abs_diff(earlier.at) <= REPEAT_WINDOW_SECS;
+        is_same_place && cause.is_like(old_cause) && are_short && is_soon
+    }
+
+    fn is_version_of(&self, other: &Self) -> bool {
+        self.first_order() == other.first_order() && self.node == other.node
+    }
+
+    /// An outage gets a new version with each repeat, and a move when its cause becomes known.
+    fn supersedes(&self, known: &Self) -> bool {
+        let has_cause =
+            |change: &Self| change.event.arrival().is_some_and(|arrival| arrival.cause.is_some());
+        (self.order, has_cause(self)) > (known.order, has_cause(known))
+    }
+
+    /// Returns the column MOVE, e.g. `pi1 → pi2`.
+    pub(crate) fn describe_route(&self) -> String {
+        let to = &self.node;
+        match self.event.arrival().map(|arrival| &arrival.from) {
+            Some(None) => format!("→ {to}"),
+            Some(Some(from)) if from != to => format!("{from} → {to}"),
+            _ => "-".to_owned(),
+        }
+    }
+
+    /// Returns the column DOWNTIME. For a repeated outage, that is the sum.
+    pub(crate) fn describe_downtime(&self) -> String {
+        match self.repeats {
+            Some(repeats) => format_downtime(repeats.total_ms, self.event.is_upper_bound()),
+            None => self.event.describe_downtime().unwrap_or_else(|| "-".to_owned()),
+        }
+    }
+
+    /// Returns the column CAUSE, which has the count of a repeated outage.
+    pub fn summarize_cause(&self) -> String {
+        let cause = self.event.explain(&self.node, Cause::summarize);
+        match self.repeats {
+            Some(Repeats { count, .. }) => {
+                format!("{cause} ({count} times in {})", self.describe_span())
+            }
+            None => cause,
+        }
+    }
+
+    fn describe_span(&self) -> String {
+        let secs = self.at.saturating_sub(self.tally().since).max(1);
+        format_elapsed(secs.saturating_mul(1000))
     }
 }
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.event.describe(&self.node))
+        let Self { node, event, .. } = self;
+        let Some(Repeats { count, .. }) = self.repeats else {
+            return f.write_str(&event.describe(node));
+        };
+        write!(
+            f,
+            "{}: {count} outages on {node} in {}, total downtime {}: {}",
+            event.name_vips(),
+            self.describe_span(),
+            self.describe_downtime(),
+            event.explain(node, Cause::describe)
+        )
     }
 }
 
@@ -352,12 +656,6 @@ impl Arrival {
         was_unplanned || was_slow || self.lacked_quorum
     }
 
-    /// Returns true if the real outage may have been shorter than `outage_ms`. When a holder is
-    /// lost, the outage counts from its last message, but it may have served clients after that.
-    pub fn is_upper_bound(&self) -> bool {
-        self.reason == Some(Reason::Lost) && self.outage_ms.is_some()
-    }
-
     /// Returns true if both arrivals differ at most in the length of the outage.
     fn is_like(&self, other: &Self) -> bool {
         // Compare with a copy of `other` whose outage is made equal to this arrival's.
@@ -365,59 +663,45 @@ impl Arrival {
     }
 
     fn describe_move(&self, to: &NodeId) -> String {
-        let code = self.code();
-        let Some(from) = &self.from else { return format!("on {to} ({code})") };
-
-        let what = match self.reason {
-            None => format!("on {to}"),
-            Some(_) if from == to => format!("back on {to}"),
-            Some(_) if self.is_failure() => format!("failover from {from} to {to}"),
-            Some(_) => format!("handover from {from} to {to}"),
-        };
-        let outage =
-            self.outage_ms.map_or("an unknown time".to_owned(), |ms| format_outage(ms.into()));
-        let bound = if self.is_upper_bound() { " at most" } else { "" };
-        format!("{what} ({code}): {}; no answer for {outage}{bound}", self.describe(to))
+        match &self.from {
+            None => format!("taken by {to}"),
+            Some(from) if from == to => format!("outage on {to}"),
+            Some(from) if self.is_failure() => format!("failover from {from} to {to}"),
+            Some(from) => format!("handover from {from} to {to}"),
+        }
     }
 
     /// Says why the VIP has come to the node `to`.
     pub fn describe(&self, to: &NodeId) -> String {
-        let Some(from) = &self.from else { return "first holder".to_owned() };
-        let Some(reason) = self.reason else {
-            return format!("{from} had it last, and then the nodes were off or had no quorum");
-        };
+        self.explain(to, Cause::describe)
+    }
 
-        let cause = self
-            .cause
-            .as_ref()
-            .map(|cause| format!(" ({})", cause.describe(from)))
-            .unwrap_or_default();
-        match (reason, &self.ordered_by) {
-            (Reason::Handover | Reason::Together, Some(by)) => {
-                format!("ordered with a command on {by}")
+    fn explain(&self, to: &NodeId, wording: CauseWording) -> String {
+        let Some(from) = &self.from else { return "first start".to_owned() };
+        let Some(reason) = self.reason else {
+            return "the nodes were off or had no quorum".to_owned();
+        };
+        if let Some(cause) = &self.cause {
+            return wording(cause, from);
+        }
+
+        match reason {
+            Reason::Together if self.ordered_by.is_none() => "moved with its group".to_owned(),
+            Reason::Handover | Reason::Together => "manual handover".to_owned(),
+            Reason::NoQuorum => format!("{from} had no quorum"),
+            Reason::Stopped if from == to => format!("{from} was restarted"),
+            Reason::Stopped if self.lacked_quorum => {
+                format!("{from} was stopped, and there was no quorum")
             }
-            (Reason::Handover, None) => "ordered with a command".to_owned(),
-            (Reason::NoQuorum, _) => format!("{from} had no quorum"),
-            (Reason::Stopped, _) if self.lacked_quorum && from != to => {
-                format!("{from} was stopped, and the others had no quorum")
+            Reason::Stopped => format!("{from} was stopped"),
+            Reason::Lost if self.lacked_quorum => {
+                format!("{from} was unreachable, and there was no quorum")
             }
-            (Reason::Lost, _) if self.lacked_quorum => {
-                format!("there was no quorum, and {from} was off or cut off")
-            }
-            (Reason::Stopped, _) if from == to => "it was restarted".to_owned(),
-            (Reason::Stopped, _) => format!("{from} was stopped"),
-            (Reason::Lost, _) if from == to => "it was lost, and is back".to_owned(),
-            (Reason::Lost, _) => {
-                format!("{from} was lost (power, network, a crash or a long pause)")
-            }
-            (Reason::Unable, _) if from == to => "it can serve it again".to_owned(),
-            (Reason::Unable | Reason::Fitter, _) => {
-                format!("{from} could not serve it any more{cause}")
-            }
-            (Reason::Removed, _) => format!("it was removed from the configuration of {from}"),
-            (Reason::Cordoned, _) => format!("{from} was cordoned"),
-            (Reason::Together, None) => "the other VIPs of its group are there".to_owned(),
-            (Reason::Preferred, _) => "preferred node".to_owned(),
+            Reason::Lost => format!("{from} went offline"),
+            Reason::Unable | Reason::Fitter => format!("{from} couldn't serve the VIP"),
+            Reason::Removed => format!("removed from the configuration of {from}"),
+            Reason::Cordoned => format!("{from} was cordoned"),
+            Reason::Preferred => format!("{to} is preferred"),
         }
     }
 }
@@ -425,6 +709,8 @@ impl Arrival {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Obstacle;
+    use kube_vip_common::encoding;
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
@@ -436,6 +722,62 @@ mod tests {
             Event::Moved { vips: vec![VIP], arrival },
             Duration::from_secs(secs),
         )
+    }
+
+    fn failed(history: &mut History, secs: u64, balancer: &str) -> Vec<Change> {
+        let cause = Cause { obstacle: Obstacle::NoBackend, detail: Some(format!("error {secs}")) };
+        let outage = Event::Outage {
+            vips: vec![VIP],
+            cause: OutageCause::Failure(cause),
+            outage_ms: 1000,
+            balancer: Some(balancer.to_owned()),
+        };
+        history.record(1.into(), outage, Duration::from_secs(secs))
+    }
+
+    #[test]
+    fn slow_crash_loops_that_alternate_are_one_entry_each() {
+        let mut history = History::default();
+        let first = failed(&mut history, 0, "web");
+        let mut peer = history.clone();
+        for turn in 1..100 {
+            peer.merge(failed(&mut history, turn * 300, ["web", "mail"][turn as usize % 2]));
+        }
+        assert_eq!(peer.merge(first), []);
+        assert_eq!(peer, history);
+
+        let [web, mail] = history.changes() else { panic!("{history:?}") };
+        assert_eq!((web.tally().count, &*mail.describe_downtime()), (50, "up to 50 s"));
+        assert!(mail.keeps_recurring(mail.at + 600) && !mail.keeps_recurring(mail.at + 1800));
+    }
+
+    #[test]
+    fn drills_and_outages_do_not_push_a_failover_out() {
+        let mut history = History::default();
+        let failover = moved(&mut history, 1, 1, Reason::Lost, 2).remove(0);
+        for day in 1..300 {
+            moved(&mut history, day * 86_400, 2, Reason::Handover, 1);
+            failed(&mut history, day * 86_400, "web");
+        }
+        let shown = select(history.changes().iter(), 5);
+        assert_eq!((shown.first().copied(), shown[4]), (history.changes().last(), &failover));
+    }
+
+    #[test]
+    fn an_unknown_entry_is_skipped() {
+        let mut history = History::default();
+        failed(&mut history, 1, "web");
+        let known = moved(&mut history, 2, 1, Reason::Lost, 2);
+        let json = String::from_utf8(encoding::encode(&history).unwrap()).unwrap();
+        let newer = json.replace("\"outage\"", "\"eclipse\"");
+        assert_eq!(encoding::decode::<History>(newer.as_bytes()).unwrap().changes(), known);
+    }
+
+    #[test]
+    fn downtime_is_rounded_up() {
+        let texts =
+            [0, 7, 232, 4216, 9950, 121_000, 9_000_000].map(|ms| format_downtime(ms, false));
+        assert_eq!(texts, ["1 ms", "7 ms", "0.3 s", "4.3 s", "10 s", "3 min", "2.5 h"]);
     }
 
     #[test]

@@ -72,6 +72,7 @@ pub struct NodeStatus {
     /// All VIPs that this node knows, whoever holds them.
     pub vips: Vec<VipStatus>,
     /// The last moves and outages, the newest at the end.
+    #[serde(deserialize_with = "history::skip_unreadable")]
     pub history: Vec<ChangeStatus>,
     /// True after `kube-vip cordon`: the node votes, but doesn't hold VIPs.
     pub cordoned: bool,
@@ -194,8 +195,6 @@ pub struct VipStatus {
     pub nobody_since: Option<u64>,
     /// The names of the load balancers that serve the VIP's clients.
     pub balancers: Vec<String>,
-    /// The VIP's last moves, the newest at the end.
-    pub moves: Vec<MoveStatus>,
     /// Only set if a node that `prefer` names has failed repeatedly.
     pub return_delay: Option<ReturnDelay>,
     /// The first VIP of its group, if that is another one. Both are always on the same node.
@@ -237,7 +236,6 @@ impl VipStatus {
             held_since: None,
             nobody_since: None,
             balancers: Vec::new(),
-            moves: Vec::new(),
             return_delay: None,
             moves_with: None,
             wanted_on: None,
@@ -338,24 +336,6 @@ impl ServerStatus {
     }
 }
 
-/// A move of a VIP to another node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MoveStatus {
-    /// Seconds since 1970, on the clock of the node that recorded it.
-    pub at: u64,
-    /// The previous holder. `None` if there was none.
-    pub from: Option<NodeId>,
-    /// The new holder.
-    pub to: NodeId,
-    /// A fixed code, such as `lease-expired`.
-    pub reason: String,
-    /// The `reason` in words for people.
-    pub why: String,
-    /// How long nobody had the VIP, in ms. `None` if the new holder didn't know.
-    pub outage_ms: Option<u32>,
-}
-
 /// An entry of the history, with its sentence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -367,11 +347,27 @@ pub struct ChangeStatus {
     pub text: String,
     /// False if the change was planned.
     pub is_failure: bool,
+    /// For a move: the fixed name of its reason, such as `lease-expired`.
+    pub code: Option<String>,
+}
+
+impl NodeStatus {
+    /// Returns the newest move of a VIP.
+    pub fn last_move(&self, vip: IpAddr) -> Option<&ChangeStatus> {
+        self.history
+            .iter()
+            .rfind(|entry| entry.code.is_some() && entry.change.event.vips().contains(&vip))
+    }
 }
 
 impl From<&Change> for ChangeStatus {
     fn from(change: &Change) -> Self {
-        Self { change: change.clone(), text: change.to_string(), is_failure: change.is_failure() }
+        Self {
+            change: change.clone(),
+            text: change.to_string(),
+            is_failure: change.is_failure(),
+            code: change.event.arrival().map(|arrival| arrival.code().to_owned()),
+        }
     }
 }
 

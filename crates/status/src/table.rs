@@ -279,11 +279,19 @@ impl Page {
             return;
         }
 
-        self.add_line(Tone::Heading, &format!("{:INDENT$}EVENT", "AGO"));
-        for entry in status.history.iter().rev().take(MAX_EVENTS) {
-            let ago = format_age(status.at.saturating_sub(entry.change.at));
-            self.add_line(Tone::Plain, &format!("{ago:INDENT$}{}", entry.text));
+        let changes = status.history.iter().map(|entry| &entry.change);
+        let mut rows = Vec::new();
+        for change in crate::history::select(changes, MAX_EVENTS) {
+            let cells = vec![
+                format!("{} ago", format_age(status.at.saturating_sub(change.at))),
+                change.event.name_vips(),
+                change.describe_route(),
+                change.describe_downtime(),
+                change.summarize_cause(),
+            ];
+            rows.push(Row { tone: Tone::Plain, cells });
         }
+        self.add_table(&["WHEN", "VIP", "MOVE", "DOWNTIME", "CAUSE"], rows);
         self.end_section();
     }
 }

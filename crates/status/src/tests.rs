@@ -125,15 +125,17 @@ fn stop(status: &mut NodeStatus, id: &str) {
 }
 
 fn entry(at: u64, event: Event) -> ChangeStatus {
-    ChangeStatus::from(&Change { order: at, node: id("a"), at, event })
+    ChangeStatus::from(&Change { order: at, node: id("a"), at, event, repeats: None })
 }
 
 pub(crate) fn outage(at: u64, cause: OutageCause, outage_ms: u32) -> ChangeStatus {
-    entry(at, Event::Outage { vips: vec![VIP], cause, outage_ms })
+    entry(at, Event::Outage { vips: vec![VIP], cause, outage_ms, balancer: None })
 }
 
 fn move_from_b(at: u64, reason: Option<Reason>, outage_ms: Option<u32>) -> ChangeStatus {
-    let arrival = Arrival { from: Some(id("b")), reason, outage_ms, ..Arrival::default() };
+    let is_upper_bound = reason.is_some_and(Reason::is_failure);
+    let arrival =
+        Arrival { from: Some(id("b")), reason, outage_ms, is_upper_bound, ..Arrival::default() };
     entry(at, Event::Moved { vips: vec![VIP], arrival })
 }
 

@@ -599,7 +599,7 @@ impl Cluster {
     fn is_calm(&self, view: &NodeStatus, holder: &str) -> bool {
         let vip = &view.vips[0];
         let knows_holder = vip.holder.as_deref() == Some(holder);
-        let knows_move = vip.moves.last().is_some_and(|last| last.to == holder);
+        let knows_move = view.last_move(vip.address).is_some_and(|last| last.change.node == holder);
 
         let votes =
             view.leader.is_some() && !matches!(view.raft_role, RaftRole::Quiet | RaftRole::Joining);

@@ -41,7 +41,7 @@ pub enum HealthFinding<'a> {
     Down {
         /// For example `status 503`.
         reason: &'a str,
-        /// When the first of the checks in a row has failed.
+        /// When a check has last passed. If none has, when the first one failed.
         since: Instant,
         /// The server answers at the node's address, so the check would pass on a standby.
         is_only_at_vip: bool,
@@ -145,6 +145,7 @@ struct HealthCheckTask {
     down_reason: Option<String>,
     /// When the first of the last checks in a row has failed.
     failing_since: Option<Instant>,
+    passed_at: Option<Instant>,
 }
 
 impl HealthChecker {
@@ -224,6 +225,7 @@ impl HealthCheckTask {
             extra_rise,
             down_reason: None,
             failing_since: None,
+            passed_at: None,
         }
     }
 
@@ -302,6 +304,7 @@ impl HealthCheckTask {
 
         let Some(reason) = failure else {
             self.failing_since = None;
+            self.passed_at = Some(now());
             if self.counter.is_up() == Some(true) {
                 self.down_reason = None;
                 (context.report)(&self.subject, HealthFinding::Up);
@@ -309,7 +312,8 @@ impl HealthCheckTask {
             return;
         };
 
-        let since = *self.failing_since.get_or_insert_with(now);
+        let first_failed_at = *self.failing_since.get_or_insert_with(now);
+        let since = self.passed_at.unwrap_or(first_failed_at);
         let is_down = self.counter.is_up() == Some(false);
         let is_reported = self.down_reason.as_deref() == Some(reason);
         if is_down && !is_reported {

@@ -13,7 +13,7 @@ use kube_vip_common::connections::ConnectionNews;
 use kube_vip_common::encoding;
 use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessage};
 use kube_vip_status::NodeFacts;
-use kube_vip_status::history::Change;
+use kube_vip_status::history::{Change, skip_unreadable};
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
@@ -99,7 +99,7 @@ pub enum PeerMessage {
     /// A voter's answer to a heartbeat.
     Ack(Ack),
     /// Moves and outages that the receiver may not know yet.
-    History(Vec<Change>),
+    History(#[serde(deserialize_with = "skip_unreadable")] Vec<Change>),
     /// Sent on each new connection, and after each change.
     Facts(Arc<NodeFacts>),
     /// The clients that the sender serves: all on each new connection, and then the changes.

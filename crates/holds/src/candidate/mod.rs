@@ -880,6 +880,7 @@ impl Candidate {
         let own_is_enough = self.view.urgency != Urgency::Expired && self.could_take_alone();
         // This node is a standby if it has no VIP (and so no deadline), and no hold to resume.
         let is_standby = self.fence.deadline().is_none() && self.may_resume_until <= now;
+        let deaf_since = self.quorum_acked_at().filter(|acked_at| *acked_at <= overdue);
 
         for (voter, link) in &mut self.links {
             // Skip links without an open session. Grants can't be returned over such a link, so
@@ -896,6 +897,7 @@ impl Candidate {
                 members_version: self.members.version.clone(),
                 can_acquire: can_acquire || (own_is_enough && *voter == self.node),
                 is_standby,
+                deaf_since,
             };
             let is_unanswered = link.acked_at < link.sent_at;
             let is_repeat = is_unanswered && link.acked_at <= overdue;
@@ -908,7 +910,7 @@ impl Candidate {
         }
 
         // Send heartbeats more often while the acknowledgements of a quorum are overdue.
-        let is_late = self.quorum_acked_at().is_some_and(|acked_at| acked_at <= overdue);
+        let is_late = deaf_since.is_some();
         self.pace = if is_late { Pace::Repeating } else { Pace::Regular };
         self.last_heartbeat = now;
     }

@@ -273,6 +273,7 @@ impl Vip {
             node: me.clone(),
             reason: Reason::NoQuorum,
             ago: now - lapse.since,
+            unproven: Duration::ZERO,
         });
         known.chain(own).min_by_key(|departure| departure.ago)
     }

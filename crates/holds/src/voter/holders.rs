@@ -6,6 +6,7 @@ use super::MAX_VIPS;
 use crate::{Bidder, Departure, Instant, NodeId, Reason, RunId, Stance};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Holders {
@@ -20,6 +21,8 @@ struct Tenure {
     /// Why the hold ends. [`Reason::Lost`] unless the holder has said otherwise.
     reason: Reason,
     ended_at: Option<Instant>,
+    /// See [`Departure::unproven`].
+    unproven: Duration,
 }
 
 impl Tenure {
@@ -41,7 +44,12 @@ impl Holders {
     pub(crate) fn departure(&self, vip: IpAddr, now: Instant) -> Option<Departure> {
         let tenure = self.tenures.get(&vip)?;
         let ended_at = tenure.ended_at?;
-        Some(Departure { node: tenure.node.clone(), reason: tenure.reason, ago: now - ended_at })
+        Some(Departure {
+            node: tenure.node.clone(),
+            reason: tenure.reason,
+            ago: now - ended_at,
+            unproven: tenure.unproven,
+        })
     }
 
     /// Returns true if the last hold has ended because the holder lost its session or its quorum.
@@ -57,6 +65,7 @@ impl Holders {
         vip: IpAddr,
         bidders: &[Bidder],
         heard_at: impl Fn(RunId) -> Instant,
+        proven_at: impl Fn(RunId) -> Instant,
         now: Instant,
     ) {
         let claimants = bidders.iter().filter(|bidder| self.accepts_claim(vip, bidder));
@@ -72,6 +81,7 @@ impl Holders {
             run: holder.run,
             reason: Reason::Lost,
             ended_at: None,
+            unproven: Duration::ZERO,
         };
         if let Stance::Leaving(reason) = holder.bid.stance {
             tenure.reason = reason;
@@ -79,6 +89,7 @@ impl Holders {
             // the VIP, even if the removal takes longer.
             if reason == Reason::NoQuorum {
                 tenure.ended_at = Some(now);
+                tenure.unproven = now - proven_at(holder.run);
             }
         }
         self.tenures.insert(vip, tenure);
@@ -111,11 +122,19 @@ impl Holders {
     }
 
     /// Ends the holds of a process, and returns their VIPs.
-    pub(crate) fn end_run(&mut self, run: RunId, last_seen: Instant) -> Vec<IpAddr> {
+    pub(crate) fn end_run(
+        &mut self,
+        run: RunId,
+        last_seen: Instant,
+        proven_at: Instant,
+    ) -> Vec<IpAddr> {
         let mut vips = Vec::new();
         for (vip, tenure) in &mut self.tenures {
             if tenure.run == run && !tenure.has_ended() {
                 tenure.ended_at = Some(last_seen);
+                if tenure.reason.is_failure() {
+                    tenure.unproven = last_seen - proven_at;
+                }
                 vips.push(*vip);
             }
         }

@@ -457,7 +457,9 @@ impl Voter {
     /// recorded as having ended at `last_seen`. If the process is still connected, it gets a new
     /// session.
     fn end_session(&mut self, run: RunId, last_seen: Instant, now: Instant) {
-        let Some(Session { node, mut bids, .. }) = self.sessions.remove(&run) else { return };
+        let Some(Session { node, mut bids, proven_at, .. }) = self.sessions.remove(&run) else {
+            return;
+        };
         self.changed.extend(bids.keys());
 
         for (vip, granted) in &self.grants {
@@ -467,7 +469,7 @@ impl Voter {
         }
         self.grants.retain(|_, granted| granted.to != run);
 
-        let lost_vips = self.holders.end_run(run, last_seen);
+        let lost_vips = self.holders.end_run(run, last_seen, proven_at);
         for vip in lost_vips {
             self.outputs.push_back(VoterOutput::Holder(vip, None));
         }
@@ -584,7 +586,9 @@ impl Voter {
         let before = self.holders.holder(vip).cloned();
 
         let bidders = list_bidders(&self.sessions, vip);
-        self.holders.update(vip, &bidders, |run| self.sessions[&run].heard_at, now);
+        let heard_at = |run| self.sessions[&run].heard_at;
+        let proven_at = |run| self.sessions[&run].proven_at;
+        self.holders.update(vip, &bidders, heard_at, proven_at, now);
 
         let holder = self.holders.holder(vip);
         if holder != before.as_ref() {

@@ -1,7 +1,7 @@
 //! What a voter knows about one process of a candidate.
 
 use super::MAX_VIPS;
-use crate::{Bid, Heartbeat, Instant, MAX_LEASE, NodeId, SessionId};
+use crate::{Bid, Heartbeat, Instant, MAX_LEASE, NodeId, SessionId, time_to_outlast};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,6 +19,10 @@ pub(super) struct Session {
     /// When a heartbeat last renewed the session, or else when that was opened. A deaf holder goes on
     /// sending heartbeats long after its VIPs have fallen silent.
     pub heard_at: Instant,
+    /// When the newest heartbeat was sent at the latest, on this voter's clock.
+    sent_by: Instant,
+    /// When the candidate is last known to have reached the network, in both directions.
+    pub proven_at: Instant,
     pub bids: BTreeMap<IpAddr, Bid>,
     /// VIPs to recall for this candidate once its next heartbeat shows that it is alive.
     pub pending_moves: BTreeSet<IpAddr>,
@@ -41,6 +45,8 @@ impl Session {
             can_acquire: false,
             newest_heartbeat: Instant::LONG_AGO,
             heard_at: now,
+            sent_by: now,
+            proven_at: now,
             bids: BTreeMap::new(),
             pending_moves: BTreeSet::new(),
         }
@@ -62,6 +68,12 @@ impl Session {
 
     /// Records a heartbeat, and lets the session last for at least `lease` from now.
     pub(crate) fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) {
+        // A heartbeat may have waited in the network, or while this voter was frozen.
+        let interval = (heartbeat.sent_at - self.newest_heartbeat).min(MAX_LEASE);
+        let is_first = self.validity.is_none();
+        self.sent_by =
+            if is_first { now } else { now.min(self.sent_by + time_to_outlast(interval)) };
+
         // Never shorten the session: the candidate relies on the earlier acknowledgements.
         let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
         self.validity = self.validity.max(Some(validity));
@@ -70,6 +82,10 @@ impl Session {
         self.newest_heartbeat = heartbeat.sent_at;
         if !lease.is_zero() {
             self.heard_at = now;
+
+            // A candidate that still holds a VIP after a whole lease hears its tiebreaker.
+            let deaf_for = heartbeat.sent_at - heartbeat.deaf_since.unwrap_or(heartbeat.sent_at);
+            self.proven_at = self.sent_by - deaf_for.min(time_to_outlast(lease));
         }
     }
 
@@ -108,6 +124,7 @@ mod tests {
             members_version: None,
             can_acquire: false,
             is_standby: true,
+            deaf_since: None,
         };
 
         session.renew(&heartbeat, lease, start);

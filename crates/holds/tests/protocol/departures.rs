@@ -176,3 +176,19 @@ fn a_voter_knows_the_holder_again_after_its_session_has_expired() {
         assert_eq!(process.voter.holder(FIRST), expected.as_ref());
     }
 }
+
+#[test]
+fn the_heartbeats_of_a_deaf_holder_do_not_prove_that_it_serves() {
+    let mut world = scene((3, 3));
+    let deaf_since = world.now;
+    for voter in 1..3 {
+        world.paths[voter][0].drops_datagrams = true;
+        world.paths[voter][0].stalls_streams = true;
+    }
+    world.run_for(2 * SECOND);
+
+    let acquired = world.acquired.last().expect("there was a holder");
+    let departure = acquired.previous.as_ref().expect("the VIP has moved");
+    let downtime = micros(departure.ago + departure.unproven);
+    assert!(downtime + 5 * MS >= acquired.at - deaf_since, "too short: {acquired:?}");
+}

@@ -99,7 +99,12 @@ impl Forger {
     }
 
     fn grant(&mut self) -> Grant {
-        let previous = Departure { node: self.node(), reason: self.reason(), ago: self.duration() };
+        let previous = Departure {
+            node: self.node(),
+            reason: self.reason(),
+            ago: self.duration(),
+            unproven: self.duration(),
+        };
         Grant { vip: self.vip(), previous: Some(previous) }
     }
 
@@ -144,6 +149,7 @@ impl Forger {
             members_version: self.members().version,
             can_acquire: self.random.percent(80),
             is_standby: self.random.percent(50),
+            deaf_since: self.random.percent(50).then(|| self.instant()),
         }
     }
 
@@ -306,6 +312,7 @@ impl Target {
             members_version: None,
             can_acquire: true,
             is_standby: true,
+            deaf_since: None,
         };
         self.handle(VoterInput::Heartbeat(name(0), heartbeat));
     }

@@ -138,6 +138,8 @@ pub(crate) struct LastHolder {
     pub reason: Reason,
     /// When the node's hold ends at the latest.
     pub until: Instant,
+    /// When the node is last known to have had the VIPs.
+    pub proven_at: Instant,
 }
 
 /// One Lease, as this node sees it.
@@ -522,16 +524,18 @@ impl LeaseClaim {
             VipNote::Present => Reason::Stopped,
         };
 
+        // The record was written at some time since the previous answer.
+        let proven_at = self.answered_at?;
         if let Some(holder) = &new.holder {
             // `Lost` is recorded in advance. The reason is only read if this node later takes the
             // Lease without a release, and in that case the holder has stopped renewing.
             let node = node_of(holder)?;
-            return Some(LastHolder { node, reason: Reason::Lost, until: now + wait });
+            return Some(LastHolder { node, reason: Reason::Lost, until: now + wait, proven_at });
         }
 
         // `new` is a release, which names no holder. The previous record names the releasing node.
         let node = node_of(self.holder()?)?;
-        Some(LastHolder { node, reason: release_reason, until: now })
+        Some(LastHolder { node, reason: release_reason, until: now, proven_at })
     }
 }
 

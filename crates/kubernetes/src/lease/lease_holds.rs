@@ -400,7 +400,7 @@ impl Vip {
         // This node is a candidate if it removed the VIP after the last write of another process.
         let this_node = match self.last_removal {
             Some(Removal { at, reason }) if at > claim.other_wrote_at => {
-                Some(LastHolder { node: me.clone(), reason, until: at })
+                Some(LastHolder { node: me.clone(), reason, until: at, proven_at: at })
             }
             _ => None,
         };
@@ -411,6 +411,7 @@ impl Vip {
 
         let last =
             [this_node, other_node].into_iter().flatten().max_by_key(|holder| holder.until)?;
-        Some(Departure { node: last.node, reason: last.reason, ago: now - last.until })
+        let unproven = last.until.min(now) - last.proven_at;
+        Some(Departure { node: last.node, reason: last.reason, ago: now - last.until, unproven })
     }
 }

@@ -143,9 +143,10 @@ fn the_lease_is_released_after_the_last_address_and_says_why() {
         pair.turn(A);
     }
     let ago = Duration::ZERO;
-    let left = Some(Departure { node: node_a(), reason: Reason::Handover, ago });
+    let left = Some(Departure { node: node_a(), reason: Reason::Handover, ago, unproven: ago });
     let events = pair.next_events(B);
-    let without_time = |last: Option<Departure>| last.map(|last| Departure { ago, ..last });
+    let without_time =
+        |last: Option<Departure>| last.map(|last| Departure { ago, unproven: ago, ..last });
     assert_eq!(
         Vec::from_iter(departures(events).into_iter().map(without_time)),
         [left.clone(), left]
@@ -172,6 +173,7 @@ fn a_silent_holder_has_had_the_addresses_until_its_lease_ends() {
     let lost = departures(pair.next_events(B)).remove(0).expect("a last holder");
     assert_eq!((lost.node, lost.reason), (node_a(), Reason::Lost));
     assert!(lost.ago < Duration::from_secs(1));
+    assert!(lost.unproven > Duration::from_secs(3), "downtime counts from the last renewal");
 }
 
 #[test]
@@ -252,6 +254,11 @@ fn a_node_that_found_an_address_in_use_is_not_its_last_holder() {
 fn a_node_is_its_own_last_holder_only_if_the_address_was_added() {
     let (mut pair, _) = Pair::start();
     pair.tell(A, &[HoldInput::Added(FIRST), HoldInput::Removed(FIRST), HoldInput::Removed(SECOND)]);
-    let own = Departure { node: node_a(), reason: Reason::Unable, ago: Duration::ZERO };
+    let own = Departure {
+        node: node_a(),
+        reason: Reason::Unable,
+        ago: Duration::ZERO,
+        unproven: Duration::ZERO,
+    };
     assert_eq!(departures(pair.turn(A)), [Some(own), None]);
 }

@@ -73,6 +73,10 @@ impl Silences {
         self.recent.push_back(since..now);
     }
 
+    pub(crate) fn was_silent_after(&self, time: Instant) -> bool {
+        self.recent.back().is_some_and(|last| last.end > time)
+    }
+
     /// Forgets old silences, and updates [`Self::steadiness`].
     pub(crate) fn judge(
         &mut self,

@@ -57,6 +57,9 @@ const FORWARDER_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A forwarder that is silent for so long is frozen. A saturated one answers within milliseconds.
 const FORWARDER_TIMEOUT: Duration = Duration::from_secs(4);
 const FORWARDER_WAIT_STEPS: u32 = 8;
+/// How long the forwarder may have been frozen when that is noticed. Pings can be late.
+pub(crate) const FORWARDER_DETECTION_TIME: Duration =
+    FORWARDER_TIMEOUT.saturating_add(FORWARDER_PING_INTERVAL.saturating_mul(2));
 
 /// One signal may arrive twice within this time: directly, and through the keeper.
 const SIGNAL_REPEAT_TIME: Duration = Duration::from_millis(500);

@@ -4,15 +4,20 @@ use crate::Node;
 use crate::core::vip::{Hold, Hook, VipInput};
 use crate::hooks::{Call, HookAction, HookInput};
 use futures_channel::oneshot;
+use kube_vip_common::text::to_printable;
 use kube_vip_config::VipConfig;
 use kube_vip_holds::NodeId;
 use kube_vip_preflight::expected_interface;
 use kube_vip_status::Obstacle;
-use kube_vip_status::history::{Arrival, Event};
+use kube_vip_status::history::Arrival;
 use kube_vip_sys::programs::KillRequest;
 use kube_vip_sys::runtime::{self, now};
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::time::Duration;
+
+/// How long `gained` waits for the history's entry about the move. That usually takes 20 ms.
+const ENTRY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Node {
     /// Applies the hook settings of a new configuration. The core must know `vips` already.
@@ -35,6 +40,9 @@ impl Node {
         let arrival = self.history.describe_arrival(self, vip, hold);
         let Some(config) = self.hooks.borrow().config(vip).cloned() else { return };
 
+        if hook == Hook::Gained && hold.added_at.is_none() {
+            self.history.forget_arrival(vip);
+        }
         let variables = list_variables(self, &config, hook, hold, &arrival);
         self.tell_hooks(vip, HookInput::Call { hook, hold: hold.id, variables });
     }
@@ -74,8 +82,15 @@ impl Node {
     }
 
     /// Runs the program of a hook, and reports the result to the VIP's queue of hooks.
-    async fn run_hook_program(self: Rc<Self>, vip: IpAddr, call: Call, kill: KillRequest) {
+    async fn run_hook_program(self: Rc<Self>, vip: IpAddr, mut call: Call, kill: KillRequest) {
         let name = format!("hook `{}` ({})", call.hook.key(), call.program.command[0]);
+        if call.hook == Hook::Gained {
+            let is_killed = || !self.hook_programs.borrow().contains_key(&vip);
+            let is_ready = || !self.history.is_arrival_pending(vip) || is_killed();
+            // If the last holder doesn't answer in time, the program gets what is known so far.
+            let _ = runtime::timeout(ENTRY_TIMEOUT, self.wait_until(is_ready)).await;
+            call.program.variables.extend(list_history_variables(&self, vip));
+        }
 
         let result = (self.parts.run_program)(call.program, kill).await;
         self.tell_hooks(vip, HookInput::Ended { name, result });
@@ -99,6 +114,10 @@ fn describe_move<'a>(
 ) -> Move<'a> {
     let me = Some(&node.me);
     match hook {
+        // Nothing has moved: `gained` also runs to say that this node is the holder.
+        Hook::Gained if hold.added_at.is_none() => {
+            Move { from: None, to: me, reason: Some("holder") }
+        }
         Hook::Gaining | Hook::Gained => {
             Move { from: arrival.from.as_ref(), to: me, reason: Some(arrival.code()) }
         }
@@ -134,7 +153,7 @@ fn list_variables(
         interface = expected_interface(vip);
     }
 
-    let mut variables = vec![
+    let variables = [
         ("address", vip.address.to_string()),
         ("interface", interface),
         ("node", node.me.to_string()),
@@ -143,14 +162,19 @@ fn list_variables(
         ("to", to.map_or(String::new(), NodeId::to_string)),
         ("reason", reason.unwrap_or("").to_owned()),
     ];
-    if hook == Hook::Gained {
-        if let Some(outage) = arrival.outage_ms {
-            variables.push(("outage_ms", outage.to_string()));
-        }
-        // `text` describes the move in a sentence, which the program can send as a notification.
-        let moved = Event::Moved { vips: vec![vip.address], arrival: arrival.clone() };
-        variables.push(("text", moved.describe(&node.me)));
-    }
-
     variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Returns the variables with which `gained` can send a notification.
+fn list_history_variables(node: &Node, vip: IpAddr) -> Vec<(String, String)> {
+    let Some(event) = node.history.arrival_event(vip) else {
+        return vec![("text".to_owned(), format!("{vip} is on {}", node.me))];
+    };
+
+    // The cause comes from another machine.
+    let mut variables = vec![("text".to_owned(), to_printable(&event.describe(&node.me)))];
+    if let Some(outage) = event.outage_ms() {
+        variables.push(("outage_ms".to_owned(), outage.to_string()));
+    }
+    variables
 }

@@ -75,6 +75,7 @@ impl Node {
         runtime::spawn(news::keep_publishing(node.clone()));
         runtime::spawn(node.clone().listen_to_keeper());
         runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
+        runtime::spawn(node.history.clone().keep_sending_repeats(node.context.clone()));
         runtime::spawn(stored::keep_checking(node.context.clone()));
         runtime::spawn(node.clone().create_lease_file());
         node.mark_secret();
@@ -261,6 +262,7 @@ impl Node {
 
         let vips = inventory.vips.iter().map(|vip| settings::vip_settings(&config, vip));
         self.handle(Input::Vips(vips.collect()));
+        self.history.forget_removed_vips(self);
         self.configure_hooks(&config.vips);
     }
 
@@ -378,6 +380,9 @@ impl Node {
                     runtime::spawn(async move { balancer.check_vips_now().await });
                 }
                 self.history.record_arrival(&self.context, vip, &hold, silence)
+            }
+            Action::RecordDeparture(reason, silence) => {
+                news::record_departure(self, vip, reason, silence)
             }
             Action::RecordSilence(time, why) => {
                 self.history.record_silence(&self.context, vip, time, why)

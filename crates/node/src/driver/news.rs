@@ -2,14 +2,17 @@
 
 use crate::Node;
 use crate::context::sleep_roughly;
+use crate::history::{LastHold, is_fault, unproven_time};
 use crate::report::facts;
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_holds::Reason;
 use kube_vip_keeper::HoldSource;
 use kube_vip_status::Obstacle;
+use kube_vip_status::history::Silence;
 use kube_vip_sys::runtime::{self, now};
 use smol::future::FutureExt;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,21 +94,17 @@ pub(super) fn record_outages(node: &Node) {
     for vip in &node.inventory().vips {
         let core = node.core();
         let Some(local) = core.vip(vip.address()) else { continue };
-        let failures = facts::list_failures_of_hold(node, vip);
-        let Some(failure) = failures.first() else { continue };
 
-        let has_moved_to_fitter_node = local
-            .hold
-            .release
-            .as_ref()
-            .is_some_and(|release| release.reason == Reason::Fitter && release.to.is_some());
-        // When a VIP moves to a fitter node, the new holder records the outage as part of the move.
-        // Forget the outage here, so that it isn't recorded twice. The exception is a missing Pod
-        // or address: this node can't tell the new holder when such a failure began.
-        let can_report_start =
-            !matches!(failure.cause.obstacle, Obstacle::NoPod | Obstacle::NoAddress);
-        if has_moved_to_fitter_node && can_report_start {
-            outages.forget(vip.address());
+        // An outage doesn't end when its fault drives the VIP away. Keep it for `record_departure`.
+        if local.hold.release.as_ref().is_some_and(|release| is_fault(release.reason)) {
+            if let Some(failures) = outages.current(vip.address()) {
+                failing.insert(vip.address(), failures);
+            }
+            continue;
+        }
+
+        let failures = facts::list_failures_of_hold(node, vip);
+        if failures.is_empty() {
             continue;
         }
 
@@ -121,4 +120,33 @@ pub(super) fn record_outages(node: &Node) {
     for event in ended {
         node.history.record(node, event);
     }
+}
+
+/// Tells the history why a VIP has just left this node, and when it was last served here.
+pub(super) fn record_departure(node: &Node, ip: IpAddr, reason: Reason, silence: Silence) {
+    let inventory = node.inventory();
+    let Some(vip) = inventory.vip(ip) else { return };
+    let silent_since = node.core().vip(ip).and_then(|local| local.silent_since);
+    let left_at = silent_since.map_or_else(now, |(since, _)| since);
+    let mut last = LastHold { proven_at: left_at - unproven_time(node, ip, silence), cause: None };
+
+    if is_fault(reason) {
+        last.cause = facts::find_cause(node, vip);
+        let obstacle = last.cause.as_ref().map(|cause| cause.obstacle);
+
+        let mut failures = node.outages.borrow_mut().take(ip);
+        failures.extend(facts::list_failures_of_hold(node, vip));
+        for failure in failures {
+            // A load balancer may have been dead for days, without being why the VIP leaves.
+            if failure.balancer.is_none() || obstacle == Some(Obstacle::NoBackend) {
+                last.proven_at = last.proven_at.min(failure.since);
+            }
+        }
+    }
+
+    // A holder without a link often loses its quorum before it reacts to the link itself.
+    if silence == Silence::NoLink && reason.is_failure() {
+        last.cause = Some(facts::add_detail(node, vip, Obstacle::NoLink));
+    }
+    node.history.record_departure(ip, last);
 }

@@ -136,7 +136,7 @@ pub(crate) fn find_cause(node: &Node, vip: &Vip) -> Option<Cause> {
 }
 
 /// Turns an obstacle into the cause that users see, with the interface or the failed health checks.
-fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
+pub(crate) fn add_detail(node: &Node, vip: &Vip, obstacle: Obstacle) -> Cause {
     match obstacle {
         // A witness has no keeper on purpose, so show its role instead.
         Obstacle::NoKeeper if node.config().witness => Obstacle::Witness.into(),
@@ -171,10 +171,15 @@ fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
     if let Some(obstacle) = obstacles.find(|obstacle| {
         matches!(obstacle, Obstacle::NoAddress | Obstacle::NoPod | Obstacle::FrozenForwarder)
     }) {
-        // An obstacle has no start time, so the failure is dated to now.
+        // An obstacle has no start time, so go back by the time that it takes to appear.
+        let delay = match obstacle {
+            Obstacle::NoAddress => local.settings.patience,
+            Obstacle::FrozenForwarder => crate::daemon::FORWARDER_DETECTION_TIME,
+            _ => Duration::ZERO,
+        };
         return vec![Failure {
             cause: add_detail(node, vip, obstacle),
-            since: now(),
+            since: now() - delay,
             balancer: None,
         }];
     }

@@ -2,6 +2,7 @@
 
 use crate::Node;
 use crate::core::event::LogEvent;
+use crate::history::is_fault;
 use crate::report::facts;
 use kube_vip_holds::{Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
@@ -48,7 +49,10 @@ impl LogEvent {
             }
             Self::Releasing(ref release) => {
                 let why = describe_release(node, vip, release);
-                format!("releasing {name} ({}): {why}", release.reason.code())
+                match &release.to {
+                    Some(to) => format!("releasing {name} to {to}: {why}"),
+                    None => format!("releasing {name}: {why}"),
+                }
             }
             Self::HeldBy(ref holder) => format!("{vip} is on {holder}"),
             Self::Held { took } => {
@@ -106,32 +110,27 @@ fn format_millis(duration: Duration) -> String {
 }
 
 /// Says why this node gives up a VIP. A specific fault of this node is preferred to the general
-/// text for the `reason`. In the texts, "it" is the VIP, and "that node" is the next holder, `to`.
-fn describe_release(node: &Node, vip: IpAddr, Release { reason, to }: &Release) -> String {
-    let cause = match (reason, node.inventory().vip(vip)) {
-        (Reason::Unable | Reason::Fitter, Some(known)) => facts::find_cause(node, known),
-        _ => None,
-    };
-    let general = match reason {
-        Reason::Lost | Reason::NoQuorum => "no quorum of the members acknowledged in time",
+/// text for the reason.
+fn describe_release(node: &Node, vip: IpAddr, release: &Release) -> String {
+    if is_fault(release.reason)
+        && let Some(known) = node.inventory().vip(vip)
+        && let Some(cause) = facts::find_cause(node, known)
+    {
+        return cause.describe(&node.me);
+    }
+
+    let text = match release.reason {
+        Reason::Lost | Reason::NoQuorum => "this node has no quorum",
         Reason::Stopped => "this node is stopping",
-        Reason::Unable => "this node can't have it now",
-        Reason::Removed => "it was removed from the configuration",
+        Reason::Unable => "this node can't serve the VIP",
+        Reason::Removed => "removed from the configuration",
         Reason::Cordoned => "this node is cordoned",
-        Reason::Fitter => "that node can serve it better",
-        Reason::Together => "the other VIPs of its group are there",
-        Reason::Handover => "ordered with a command",
+        Reason::Fitter => "that node is healthier",
+        Reason::Together => "moving with its group",
+        Reason::Handover => "manual handover",
         Reason::Preferred => "that node is preferred",
     };
-
-    let why = match cause {
-        Some(cause) => cause.describe(&node.me),
-        None => general.to_owned(),
-    };
-    match to {
-        Some(to) => format!("it moves to {to}: {why}"),
-        None => why,
-    }
+    text.to_owned()
 }
 
 /// Returns the VIP as log lines show it: `10.0.0.100/32 on eth0`.

@@ -14,7 +14,7 @@ use crate::inventory::{Vip, Voters};
 use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::{
-    ChangeStatus, MachineStatus, MoveStatus, NodeStatus, RaftRole, ReturnDelay, VipStatus, judge,
+    ChangeStatus, MachineStatus, NodeStatus, RaftRole, ReturnDelay, VipStatus, judge,
 };
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::now;
@@ -78,23 +78,10 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
     status
 }
 
-/// Adds the history, and the last moves of each VIP.
+/// Adds the history.
 pub fn add_history(node: &Node, status: &mut NodeStatus) {
     let history = node.history.recorded.borrow();
     status.history = history.changes().iter().map(ChangeStatus::from).collect();
-
-    for vip in &mut status.vips {
-        for (change, arrival) in history.moves(vip.address) {
-            vip.moves.push(MoveStatus {
-                at: change.at,
-                from: arrival.from.clone(),
-                to: change.node.clone(),
-                reason: arrival.code().to_owned(),
-                why: arrival.describe(&change.node),
-                outage_ms: arrival.outage_ms,
-            });
-        }
-    }
 }
 
 /// Adds the peers and the state of Raft to the status.

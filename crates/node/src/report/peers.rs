@@ -1,6 +1,6 @@
 //! Reports, which a node only writes when somebody asks. They are shown, and change nothing.
 
-use super::{facts, to_millis};
+use super::facts;
 use crate::Node;
 use kube_vip_holds::NodeId;
 use kube_vip_status::findings::{NodeFiles, describe_differences};
@@ -68,14 +68,8 @@ fn build_report(node: &Node, balancers: Vec<BalancerStatus>) -> NodeReport {
             report.held_secs.insert(vip.address(), (now() - since).as_secs());
         }
 
-        let failing_since =
-            facts::list_failures_of_hold(node, vip).into_iter().next().map(|failure| failure.since);
-        // A lost link takes precedence over other failures. If the last hold ended without a link,
-        // report that loss even if the link is back: the next holder needs it to measure the
-        // outage.
-        let link_lost_at = local.hold.ended_without_link_since.or(local.link_lost_at);
-        if let Some(since) = link_lost_at.or(failing_since) {
-            report.failing_ms.insert(vip.address(), to_millis(now() - since));
+        if let Some(ended) = node.history.describe_ended_hold(local) {
+            report.ended_holds.insert(vip.address(), ended);
         }
     }
     report

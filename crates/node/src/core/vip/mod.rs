@@ -171,6 +171,8 @@ pub(crate) enum Action {
     /// Tell the history that the VIP is on its interface. With the time since its last hold here,
     /// unless another node is known to have had it.
     RecordArrival(Box<Hold>, Option<(Duration, Silence)>),
+    /// Tell the history that the VIP has left its interface.
+    RecordDeparture(Reason, Silence),
     /// The VIP was silent for this time during its hold.
     RecordSilence(Duration, Silence),
     Log(LogEvent),
@@ -183,8 +185,6 @@ pub(crate) struct Hold {
     pub previous: Option<PreviousHolder>,
     pub added_at: Option<Instant>,
     pub release: Option<Release>,
-    /// If the hold ended without a link: since when its clients had got no answer.
-    pub ended_without_link_since: Option<Instant>,
 }
 
 impl Hold {
@@ -199,6 +199,8 @@ pub(crate) struct PreviousHolder {
     pub node: NodeId,
     pub reason: Reason,
     pub left_at: Instant,
+    /// The time of the last proof that the node served the VIP.
+    pub proven_at: Instant,
 }
 
 /// Which other node has the VIP, as far as this one knows.
@@ -393,12 +395,15 @@ impl LocalVip {
         }
     }
 
-    /// Runs the hook for the VIP's current state: `gained` on the holder, or `lost` with an empty
-    /// hold on a standby. Does nothing during a move, which ends with one of these hooks anyway.
+    /// Runs the hook for the VIP's current state: `gained` on the holder, or `lost` on a standby.
+    /// The hook gets an empty hold, because nothing has moved. Does nothing during a move, which
+    /// ends with one of these hooks anyway.
     pub(crate) fn repeat_hook(&mut self) {
         let action = match self.stage {
             Stage::Idle | Stage::Probing => Action::RunHook(Hook::Lost, Box::default()),
-            Stage::Held => Action::RunHook(Hook::Gained, self.hold.clone().into()),
+            Stage::Held => {
+                Action::RunHook(Hook::Gained, Hold { id: self.hold.id, ..Hold::default() }.into())
+            }
             _ => return,
         };
         self.actions.push(action);
@@ -425,10 +430,11 @@ impl LocalVip {
         longest_lease: Duration,
         now: Instant,
     ) {
-        let previous = departure.map(|Departure { node, reason, ago }| PreviousHolder {
+        let previous = departure.map(|Departure { node, reason, ago, unproven }| PreviousHolder {
             node,
             reason,
             left_at: now - ago,
+            proven_at: now - ago - unproven,
         });
         // A holder that has vanished may have kept the VIP for up to a lease after `left_at`.
         let was_just_held = previous
@@ -499,12 +505,13 @@ impl LocalVip {
 
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
-        self.run_hook(Hook::Gained);
 
         // If the VIP returns without another node having held it, tell the history for how long and
         // why the VIP didn't answer.
         let silence = self.silent_since.take().map(|(since, why)| (now - since, why));
         self.actions.push(Action::RecordArrival(self.hold.clone().into(), silence));
+        // The hook comes second, because it is told what the history records.
+        self.run_hook(Hook::Gained);
     }
 
     // The way out. The hold continues until the VIP is gone.
@@ -603,11 +610,10 @@ impl LocalVip {
     fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
         // If this node hasn't ordered the removal, fill in a reason for it. The keeper removes a
         // VIP by itself when the deadline passes, or when it can't keep the VIP.
-        if self.hold.release.is_none() {
-            let reason =
-                if why == RemovalReason::Deadline { Reason::NoQuorum } else { Reason::Unable };
-            self.hold.release = Some(Release { reason, to: None });
-        }
+        let unordered =
+            if why == RemovalReason::Deadline { Reason::NoQuorum } else { Reason::Unable };
+        let reason =
+            self.hold.release.get_or_insert(Release { reason: unordered, to: None }).reason;
 
         if let Some(added_at) = self.hold.added_at {
             let held_for = now - added_at;
@@ -615,9 +621,11 @@ impl LocalVip {
 
             // Record when the outage began: when the link was lost, or else when the removal
             // started.
-            self.hold.ended_without_link_since = self.link_lost_at;
             let last_answered_at = self.link_lost_at.unwrap_or(now - took);
-            self.silent_since = Some((last_answered_at, self.explain_silence(why)));
+            let silence = self.explain_silence(why);
+            self.silent_since = Some((last_answered_at, silence));
+            self.actions.push(Action::RecordDeparture(reason, silence));
+
             // If no other node has the VIP, `holder.since` says since when nobody has had it.
             if self.holder.node.is_none() {
                 self.holder.since = now;
@@ -756,8 +764,10 @@ impl LocalVip {
             KeeperReport::Restored { took } => {
                 // The VIP was deleted, and the keeper has added it again. Repeat `gained`, so that
                 // the hook can restore the routes that the kernel deleted with the VIP.
-                self.run_hook(Hook::Gained);
                 self.actions.push(Action::RecordSilence(took, Silence::Removed));
+                if self.settings.has_hooks {
+                    self.repeat_hook();
+                }
             }
             KeeperReport::KernelError { task, errno } => {
                 self.actions.push(Action::Log(LogEvent::KeeperError { task, errno }))
@@ -790,10 +800,10 @@ impl LocalVip {
         }
 
         self.actions.push(Action::Log(LogEvent::NewInterface { old }));
-        if self.stage == Stage::Held {
+        if self.stage == Stage::Held && self.settings.has_hooks {
             // Repeat `gained`, so that the hook can restore its routes. The kernel deleted them
             // when the VIP left the old interface.
-            self.run_hook(Hook::Gained);
+            self.repeat_hook();
         }
     }
 

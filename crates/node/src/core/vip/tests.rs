@@ -29,7 +29,8 @@ fn acquire(hold: u64) -> VipInput {
 /// The last holder has left this many ms ago.
 fn take_over(hold: u64, ms: u64) -> VipInput {
     let ago = Duration::from_millis(ms);
-    let departure = Some(Departure { node: 2.into(), reason: Reason::Lost, ago });
+    let departure =
+        Some(Departure { node: 2.into(), reason: Reason::Lost, ago, unproven: Duration::ZERO });
     VipInput::Acquire { id: HoldId(hold), departure, longest_lease: Duration::ZERO }
 }
 
@@ -71,7 +72,10 @@ fn describe(action: Action) -> Option<String> {
         Action::Source(_, HoldInput::Removed(_)) => "is gone".into(),
         Action::Source(_, offer) => format!("{offer:?}"),
         Action::Log(LogEvent::Conflict(_)) => "warn".into(),
-        Action::Log(_) | Action::RecordArrival(..) | Action::RecordSilence(..) => return None,
+        Action::Log(_)
+        | Action::RecordArrival(..)
+        | Action::RecordDeparture(..)
+        | Action::RecordSilence(..) => return None,
     })
 }
 
@@ -246,7 +250,7 @@ fn without_a_link_nothing_waits_and_connections_stay_open() {
     // The next holder can only ask for the start of the outage when the link is back.
     let lost_at = vip.link_lost_at.expect("it has no link");
     vip.handle(link(true), lost_at + Duration::from_secs(1));
-    assert_eq!(vip.hold.ended_without_link_since, Some(lost_at));
+    assert_eq!(vip.silent_since, Some((lost_at, Silence::NoLink)));
 }
 
 #[test]
@@ -350,4 +354,12 @@ fn only_a_holder_bears_a_missing_link_or_address_and_only_for_a_lease() {
         holder.expect([(5500, Timeout, "")]);
         assert!(holder.obstacles.contains_key(&obstacle));
     }
+}
+
+#[test]
+fn a_repeated_hook_is_told_of_no_move() {
+    let mut vip = LocalVip::holding(PLAIN);
+    vip.handle(VipInput::RepeatHook, at(9));
+    let empty = Hold { id: vip.hold.id, ..Hold::default() };
+    assert_eq!(vip.actions, [Action::RunHook(Hook::Gained, empty.into())]);
 }
