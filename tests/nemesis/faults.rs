@@ -116,10 +116,6 @@ fn wait_out(world: &World, length: Length, id: &str) {
 
 /// Tells the judge what a step that has just ended excuses.
 fn record_trouble(world: &World, Step { length, fault, .. }: &Step, id: &str, from: Duration) {
-    if matches!(fault, Fault::Freeze(_) | Fault::Starve(_)) {
-        world.state().pauses.push(from..world.now());
-    }
-
     // On a busy machine, the command that ends a hiccup may come late. Then it was a real fault.
     let has_overrun = world.now() - from > world.plan.lease * 3 / 5;
     let is_ended_by_command = matches!(fault, Fault::Silent | Fault::Cable | Fault::Isolate(_));

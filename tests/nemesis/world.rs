@@ -59,7 +59,6 @@ pub struct State {
     pub record: Record,
     /// This round has several faults at a time, so their own bounds don't apply.
     pub do_faults_overlap: bool,
-    pub pauses: Vec<history::Pause>,
     pub history: history::Completeness,
     /// When and where all tables of nftables were deleted.
     pub firewall_flushes: Vec<(Duration, Host)>,
@@ -536,8 +535,7 @@ impl World {
                     .map(|trouble| trouble.from..trouble.until.unwrap_or(Duration::MAX))
                     .collect();
                 let state = self.state();
-                let finding =
-                    history::compare(ip, entries, &periods, &blind, &state.pauses, state.history);
+                let finding = history::compare(ip, entries, &periods, &blind, state.history);
                 drop(state);
                 self.report(finding);
             }
