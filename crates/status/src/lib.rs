@@ -354,9 +354,9 @@ pub struct ChangeStatus {
 impl NodeStatus {
     /// Returns the newest move of a VIP.
     pub fn last_move(&self, vip: IpAddr) -> Option<&ChangeStatus> {
-        self.history
-            .iter()
-            .rfind(|entry| entry.code.is_some() && entry.change.event.vips().contains(&vip))
+        self.history.iter().rfind(|entry| {
+            entry.change.event.arrival().is_some() && entry.change.event.vips().contains(&vip)
+        })
     }
 }
 
