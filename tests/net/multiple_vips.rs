@@ -125,7 +125,7 @@ fn the_addresses_of_a_router_move_together() {
     let lost = &cluster.nodes[next];
     let left = &cluster.nodes[wait_router(&cluster, INSIDE)];
     lost.wait_for_log("of the group: for 192.0.2.100, eth1 has no link", MOVE);
-    let why = &format!("on {}: eth1 has no link", lost.id());
+    let why = &format!("eth1 has no link on {}", lost.id());
     let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
     wait_until("the others know why, and where the VIPs are", MOVE, || {
         let CommandOutput { success: is_ok, stdout: text, .. } = left.run_command(&["status"]);

@@ -168,6 +168,7 @@ fn a_crash_loop_is_one_event_that_spares_the_logs_and_the_disks() {
         service = start();
         wait_until("the VIP is back", PATIENCE, || primary.held());
     }
+    primary.wait_status_says("Degraded: on n1, a backend or a checked service keeps failing");
 
     // Nothing accepts the connections of the checks, so the listener wouldn't pass them for long.
     drop(service);

@@ -255,7 +255,7 @@ fn flaps_move_nothing(count: usize) {
         assert_echoes(&connection);
     }
     home.assert_never_moved();
-    home.nodes[0].wait_status_says("on n1 (its interface had no link)");
+    home.nodes[0].wait_status_says("n1 lost its link");
     home.watch.assert_one_holder();
 }
 

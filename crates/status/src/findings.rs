@@ -265,7 +265,7 @@ impl List<'_> {
         }
     }
 
-    /// Returns true if a change of `nodes` only waits for something that has its own finding.
+    /// Returns true if a problem only follows from something that has its own finding.
     fn is_symptom(&self, problem: &ReportedProblem) -> bool {
         let peers = &self.status.peers;
         let do_nodes_disagree = self.differing_keys.contains("nodes")
@@ -274,6 +274,9 @@ impl List<'_> {
             peers.iter().any(|peer| !peer.is_running && !self.status.voters.contains(&peer.id));
 
         match problem.code.as_str() {
+            Problem::RECURRING_OUTAGE => {
+                self.status.vips.iter().any(|vip| vip.state != VipState::Served)
+            }
             Problem::HAS_NO_VOTE => do_nodes_disagree || is_newcomer_missing,
             Problem::STILL_VOTES | Problem::AWAITS_LOG => do_nodes_disagree,
             _ => false,

@@ -87,7 +87,7 @@ enum ChangeKind {
     Planned,
 }
 
-/// [`Cause::describe`] or [`Cause::summarize`].
+/// [`Cause::recall_in_detail`] or [`Cause::recall`].
 type CauseWording = fn(&Cause, &str) -> String;
 
 /// What has happened on the node of a [`Change`]. Lists of VIPs are sorted.
@@ -483,11 +483,15 @@ impl Event {
         let what = match self {
             Self::Moved { arrival, .. } => arrival.describe_move(node),
             Self::Outage { .. } => format!("outage on {node}"),
-            Self::CordonSet { .. } => return self.explain(node, Cause::describe),
+            Self::CordonSet { .. } => return self.explain(node, Cause::recall_in_detail),
         };
         let downtime =
             self.describe_downtime().map(|time| format!(", downtime {time}")).unwrap_or_default();
-        format!("{}: {what}{downtime}: {}", self.name_vips(), self.explain(node, Cause::describe))
+        format!(
+            "{}: {what}{downtime}: {}",
+            self.name_vips(),
+            self.explain(node, Cause::recall_in_detail)
+        )
     }
 
     pub(crate) fn name_vips(&self) -> String {
@@ -536,18 +540,15 @@ impl Change {
         self.repeats.map_or(self.order, |repeats| repeats.first_order)
     }
 
-    /// Returns true if an outage has happened at least three times, and the next one isn't overdue
-    /// at the time `now`, in seconds since 1970.
+    /// Returns true if what runs behind a VIP is in a crash loop at the time `now`, in seconds since
+    /// 1970 on the clock of `node`.
     pub fn keeps_recurring(&self, now: u64) -> bool {
-        const MIN_COUNT: u32 = 3;
-        const MIN_CALM_SECS: u64 = 60;
+        const MIN_COUNT: u32 = 5;
+        const CALM_SECS: u64 = 30;
 
-        let Repeats { count, since, .. } = self.tally();
-        if count < MIN_COUNT {
-            return false;
-        }
-        let period = self.at.saturating_sub(since) / u64::from(count - 1);
-        now.abs_diff(self.at) <= period.saturating_mul(2).clamp(MIN_CALM_SECS, REPEAT_WINDOW_SECS)
+        let is_behind_vip =
+            matches!(self.event, Event::Outage { cause: OutageCause::Failure(_), .. });
+        is_behind_vip && self.tally().count >= MIN_COUNT && now.abs_diff(self.at) <= CALM_SECS
     }
 
     /// Returns `repeats`, or the same figures for a single event.
@@ -603,7 +604,7 @@ impl Change {
 
     /// Returns the column CAUSE, which has the count of a repeated outage.
     pub fn summarize_cause(&self) -> String {
-        let cause = self.event.explain(&self.node, Cause::summarize);
+        let cause = self.event.explain(&self.node, Cause::recall);
         match self.repeats {
             Some(Repeats { count, .. }) => {
                 format!("{cause} ({count} times in {})", self.describe_span())
@@ -630,7 +631,7 @@ impl fmt::Display for Change {
             event.name_vips(),
             self.describe_span(),
             self.describe_downtime(),
-            event.explain(node, Cause::describe)
+            event.explain(node, Cause::recall_in_detail)
         )
     }
 }
@@ -673,7 +674,7 @@ impl Arrival {
 
     /// Says why the VIP has come to the node `to`.
     pub fn describe(&self, to: &NodeId) -> String {
-        self.explain(to, Cause::describe)
+        self.explain(to, Cause::recall_in_detail)
     }
 
     fn explain(&self, to: &NodeId, wording: CauseWording) -> String {
@@ -725,7 +726,11 @@ mod tests {
     }
 
     fn failed(history: &mut History, secs: u64, balancer: &str) -> Vec<Change> {
-        let cause = Cause { obstacle: Obstacle::NoBackend, detail: Some(format!("error {secs}")) };
+        let cause = Cause {
+            obstacle: Obstacle::NoBackend,
+            name: None,
+            detail: Some(format!("error {secs}")),
+        };
         let outage = Event::Outage {
             vips: vec![VIP],
             cause: OutageCause::Failure(cause),
@@ -748,7 +753,7 @@ mod tests {
 
         let [web, mail] = history.changes() else { panic!("{history:?}") };
         assert_eq!((web.tally().count, &*mail.describe_downtime()), (50, "up to 50 s"));
-        assert!(mail.keeps_recurring(mail.at + 600) && !mail.keeps_recurring(mail.at + 1800));
+        assert!(mail.keeps_recurring(mail.at + 10) && !mail.keeps_recurring(mail.at + 60));
     }
 
     #[test]

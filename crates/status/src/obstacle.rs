@@ -405,9 +405,33 @@ impl Cause {
 
     /// States the cause with its detail, e.g. `the DNS check fails on pi2: connection refused`.
     pub fn describe(&self, node: &str) -> String {
+        self.add_detail(self.summarize(node))
+    }
+
+    /// Like [`Self::summarize`], for an event that is over: `DNS check failed on pi2`.
+    pub(crate) fn recall(&self, node: &str) -> String {
+        match (self.obstacle, &self.name) {
+            (Obstacle::NoLink, Some(name)) => format!("{name} lost its link on {node}"),
+            (Obstacle::HealthCheck | Obstacle::StrictCheck, Some(name)) => {
+                format!("{name} check failed on {node}")
+            }
+            (Obstacle::NoListener, Some(name)) => format!("{name} couldn't listen on {node}"),
+            (Obstacle::NoBackend, Some(name)) => format!("{name} on {node} had no backend"),
+            (Obstacle::NoPod | Obstacle::EndingPod, _) => format!("the Pod on {node} ended"),
+            (Obstacle::Unsteady, _) => format!("{node} kept dropping out"),
+            _ => self.summarize(node),
+        }
+    }
+
+    /// Like [`Self::describe`], for an event that is over.
+    pub(crate) fn recall_in_detail(&self, node: &str) -> String {
+        self.add_detail(self.recall(node))
+    }
+
+    fn add_detail(&self, fact: String) -> String {
         match &self.detail {
-            Some(detail) => format!("{}: {detail}", self.summarize(node)),
-            None => self.summarize(node),
+            Some(detail) => format!("{fact}: {detail}"),
+            None => fact,
         }
     }
 }

@@ -109,6 +109,8 @@ pub enum Problem {
         /// Why the node has no share, for people.
         reason: String,
     },
+    /// What runs behind a VIP of the node is in a crash loop.
+    RecurringOutage,
     /// The node's recent silences add up to two leases.
     KeepsFailing,
     /// A VIP has one interface, but heartbeats reach its network by another one.
@@ -195,6 +197,7 @@ impl Problem {
     pub(crate) const HAS_NO_VOTE: &str = "hasNoVote";
     pub(crate) const LOST_ADDRESS: &str = "lostNodeAddress";
     pub(crate) const NO_LEADER: &str = "noLeader";
+    pub(crate) const RECURRING_OUTAGE: &str = "recurringOutage";
     pub(crate) const STILL_VOTES: &str = "stillVotes";
     pub(crate) const UNAPPLIED_FILE: &str = "unappliedFile";
 
@@ -345,6 +348,12 @@ impl Problem {
             Self::Hook { vip, hook, state } => {
                 let text = format!("the hook `{hook}` of {vip} {state}");
                 ReportedProblem::new("hook", Warning, Subject::Machine, text)
+            }
+            Self::RecurringOutage => {
+                let text = "a backend or a checked service keeps failing and recovering";
+                let advice = "The events say which. Look for a crash loop in its log";
+                ReportedProblem::new(Self::RECURRING_OUTAGE, Warning, Subject::Machine, text)
+                    .with_advice(advice)
             }
             Self::KeepsFailing => {
                 let text = "the network keeps dropping out, or the machine keeps stalling";

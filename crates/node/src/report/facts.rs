@@ -13,6 +13,7 @@ use kube_vip_common::secret;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::{Cause, FileFacts, NodeFacts, Obstacle, Problem, RaftRole, UsableVotes};
+use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::now;
 use std::collections::{BTreeMap, BTreeSet};
@@ -222,6 +223,9 @@ fn list_problems(node: &Node) -> Vec<Problem> {
     if matches!(core.silences.steadiness, Steadiness::Failing | Steadiness::GivingWay) {
         problems.push(Problem::KeepsFailing);
     }
+    if has_recurring_outage(node) {
+        problems.push(Problem::RecurringOutage);
+    }
     let checked_at = now();
     let delay = node.loop_delay.borrow().longest(checked_at);
     if LoopDelay::is_risky(delay, settings::hold_margin(&inventory)) {
@@ -245,6 +249,12 @@ fn list_problems(node: &Node) -> Vec<Problem> {
 
     problems.truncate(MAX_PROBLEMS);
     problems
+}
+
+fn has_recurring_outage(node: &Node) -> bool {
+    let date = wall_time().as_secs();
+    let history = node.history.recorded.borrow();
+    history.changes().iter().any(|change| change.keeps_recurring(date) && change.node == node.me)
 }
 
 /// Returns a problem if another host has recently claimed a VIP that this node holds.
