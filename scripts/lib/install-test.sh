@@ -100,6 +100,63 @@ by_one_binary() {
     ok 'after uninstall --purge, both machines are as they were'
 }
 
+# The steps of "Rename the nodes" in docs/operations.md.
+renamed() {
+    new_machines named1 named2
+    program=./kube-vip directory=/tmp/old init_and_join
+    each on sed -i s/named/dns/ "$config"
+    is_refused named2 'kube-vip reload' 'To rename nodes'
+    is_refused named2 'kube-vip install' 'To rename nodes'
+
+    each with_sudo 'systemctl stop kube-vip'
+    each with_sudo 'rm -r /var/lib/kube-vip'
+    each install_again
+    status_says named1 'dns1 (here)' || fail 'the node has its old name'
+    settled 'new names are refused while the nodes run, and work as advised'
+}
+
+# A wrong port stops the role at the first machine, with and without a health check.
+by_ansible() {
+    local check release=$box_home/release
+    new_machines role1 role2
+    install -D "$BOX_SHARED/kube-vip" "$release/kube-vip-$(uname -m)"
+    (cd "$release" && sha256sum kube-vip-* >SHA256SUMS)
+    python3 -m http.server --bind 192.168.0.1 --directory "$release" 8090 &>/dev/null &
+    wait_for 'the backend listens' 60 curl -sf -o /dev/null http://192.168.0.1:8090/
+
+    for check in 'healthCheck: tcp,' ''; do
+        roll_out "$check" 8090 || fail "$(<"$box_home/log")"
+        settled 'the Ansible role'
+        move_to role1
+
+        ! roll_out "$check" 8091 || fail 'the role has rolled out a wrong port'
+        grep -q 'could serve before' "$box_home/log" || fail "$(<"$box_home/log")"
+        ! on role2 grep -rq :8091 /etc/kube-vip || fail 'the role has gone on to the second machine'
+        wait_for 'clients are served again' 10 curl -sf -m 2 -o /dev/null "http://$vip/"
+        settled "the role stops at a wrong port, and goes back (${check:-no health check})"
+    done
+}
+
+# roll_out KEYS PORT: runs the role for a load balancer with these keys, and this port of its backend.
+roll_out() {
+    cat >"$box_home/playbook.yaml" <<END
+- hosts: all
+  become: true
+  serial: 1
+  roles:
+  - role: $here/configs/ansible/kube-vip
+    kube_vip_url: http://192.168.0.1:8090
+    kube_vip_secret: "$(printf 'a%063d' 7)"
+    kube_vip_config:
+      vip: $vip
+      nodes: ["role1:192.168.0.11", "role2:192.168.0.12"]
+      loadBalancers: [{listen: "vip:80", $1 backends: ["192.168.0.1:$2"]}]
+END
+    LC_ALL=C.UTF-8 ANSIBLE_HOME=$box_home/ansible ANSIBLE_PIPELINING=1 ANSIBLE_SSH_ARGS=${SSH#ssh } \
+        ansible-playbook -i 192.168.0.11,192.168.0.12 -u pi -e ansible_become_password=raspberry \
+        "$box_home/playbook.yaml" &>"$box_home/log" </dev/null
+}
+
 # write_single NAME FILE [LINES]: writes the configuration of a single node.
 write_single() { write "$1" "$2" "nodes: [one]"$'\n'"vip: $vip"$'\n'"${3:-}"; }
 
@@ -203,7 +260,7 @@ from_keepalived() {
     typed old1 './kube-vip check -c config.yaml'
     each typed 'systemctl disable --now keepalived'
     typed old1 './kube-vip install -c config.yaml'
-    on old1 cat /etc/kube-vip/secret | typed old2 './kube-vip join 192.168.0.11'
+    { on old1 cat /etc/kube-vip/secret && echo yes; } | typed old2 './kube-vip join 192.168.0.11'
     wait_for 'the hooks have run' 20 roles_are_true
 
     number=$(holders)

@@ -15,12 +15,13 @@ vip=192.168.0.100 config=/etc/kube-vip/config.yaml
 nodes=(pi1 pi2 pi3)
 day=(installed confined reconfigured forwarded replaced upgraded stopped like_pis networks_restarted drained all_rebooted
     secret_replaced programs_as_root service_moved advice_followed removed as_pair without_ipv6
-    by_one_binary install_refused install_interrupted from_keepalived all_typed)
+    by_one_binary renamed by_ansible install_refused install_interrupted from_keepalived all_typed)
 
 main() {
     local home=$here/target/booted release parts=("${day[@]}")
     ((EUID == 0)) || die 'it needs root'
-    need unshare=util-linux ip=iproute2 ping=iputils-ping curl=curl ssh=openssh-client python3=python3 strip=binutils
+    need unshare=util-linux ip=iproute2 ping=iputils-ping curl=curl ssh=openssh-client python3=python3 strip=binutils script=bsdutils \
+        ansible-playbook=ansible-core
     export box_group=kube-vip-booted-$$ BOX_SHARED=$home/shared
     unshare --mount mount -t cgroup2 cgroup2 /mnt || die 'control groups (version 2) are necessary'
     for release in bookworm trixie; do
@@ -113,7 +114,7 @@ block() { awk -v RS='```[a-z]*\n' -v word="$2" 'NR % 2 == 0 && index($0, word) {
 write() { on "$1" install -Dm644 /dev/stdin "$2" <<<"$3"; }
 append() { on "$1" tee -a "$config" <<<"$2" >/dev/null; }
 
-reload() { typed "$1" 'kube-vip reload'; }
+reload() { with_sudo "$1" 'kube-vip reload'; }
 
 # edit SCRIPT: changes the configuration of each node with sed, and reloads it.
 edit() {
@@ -131,11 +132,13 @@ boot() {
         pi3) box pi3 13 "$home/bookworm" ;;
         new) box new 14 "$home/bookworm" NetworkManager ;;
         [a-e]) box "$name" "1$(tr abcde 12312 <<<"$name")" "$home/bookworm" ;;
+        role2) box role2 12 "$home/bookworm" ;; # Debian 12's Ansible can't use the Python of Debian 13
         *1) box "$name" 11 "$home/bookworm" ;;
         *2) box "$name" 12 "$home/trixie" ;;
         esac
     done
     for name; do wait_for "$name has booted" 60 box_is_up "$name"; done
+    for name; do add_user "$name"; done
 }
 
 # install_package NAME [now|next]: the file gets the name that docs/installation.md shows, whatever its version.
@@ -145,30 +148,33 @@ install_package() {
     echo y | directory=/tmp typed "$1" "apt install ./$file"
 }
 
-# Creates the user pi, who may use sudo and log in by ssh.
-add_ssh_user() {
-    on "$1" sh -c 'id pi || useradd -m pi; echo "pi ALL=(ALL) NOPASSWD: ALL" >/etc/sudoers.d/pi' &>/dev/null
+# Creates the user pi, who may log in by ssh. As on Raspberry Pi OS, sudo asks for a password.
+add_user() {
+    on "$1" sh -c 'id pi || useradd -m pi; echo pi:raspberry | chpasswd; echo "pi ALL=(ALL) ALL" >/etc/sudoers.d/pi' &>/dev/null
     write "$1" /home/pi/.ssh/authorized_keys "$(<"$box_home/key.pub")"
+    ! as_user "$1" pi sudo -n true 2>/dev/null || fail 'sudo asks for no password'
 }
 
-# Lets root on pi1 log in on all nodes.
-allow_ssh_from_pi1() {
-    each add_ssh_user
-    on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
+# with_sudo NAME COMMAND [INPUT]: like `typed`, but the user pi puts sudo before the command, and gives the password.
+with_sudo() {
+    echo "$2" >>"$box_home/commands"
+    printf '%s\n' raspberry "${@:3}" | as_user "$1" pi sh -c "sudo -kS $2" >"$box_home/typed.$1" 2>&1 ||
+        fail "$1: sudo $2: $(tail -n 20 "$box_home/typed.$1")"
 }
 
-# copy_and_reload FILE: copies a file from pi1 to the other nodes, and reloads them.
-copy_and_reload() {
-    local address
-    for address in $(on pi1 grep -owE '192\.168\.0\.1[2-4]' "$config"); do
-        typed pi1 "cat $1 | ssh pi@$address 'sudo tee $1 >/dev/null && sudo kube-vip reload'"
-    done
+# fetch_change [ANSWER]: brings the configuration of the first node to the others.
+fetch_change() {
+    local name
+    for name in "${nodes[@]:1}"; do with_sudo "$name" 'kube-vip join 192.168.0.11' "$@"; done
 }
 
-# install_by_ssh NAME NUMBER
+# install_by_ssh NAME NUMBER: runs scripts/install in a terminal, and gives sudo the password when it asks.
 install_by_ssh() {
-    add_ssh_user "$1"
-    "$here/scripts/install" --binary "$BOX_SHARED/kube-vip" "pi@192.168.0.$2" &>"$box_home/log" </dev/null || fail "$(<"$box_home/log")"
+    rm -f "$box_home/log"
+    script -qfec "'$here/scripts/install' --binary '$BOX_SHARED/kube-vip' pi@192.168.0.$2" "$box_home/log" >/dev/null < <(
+        wait_for 'sudo asks for the password' 60 grep -qs 'password for pi' "$box_home/log"
+        echo raspberry
+    ) || fail "$(<"$box_home/log")"
 }
 
 # Types `init` on the first node and `join` on the others, then presses Enter on the first.
@@ -206,7 +212,7 @@ keeper() { show "$1" MainPID; }
 daemon() { on "$1" cat "/proc/$(keeper "$1")/task/$(keeper "$1")/children" | tr -d ' '; }
 status_says() { [[ $(on "$1" kube-vip status 2>&1 | tr -s ' \n' ' ') == *"$2"* ]]; }
 check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
-install_again() { typed "$1" 'kube-vip install'; }
+install_again() { with_sudo "$1" 'kube-vip install'; }
 has_printed() { grep -qF -- "$2" "$box_home/typed.$1" || fail "$1 hasn't printed '$2', but: $(<"$box_home/typed.$1")"; }
 as_user() { on "$1" setpriv --reuid "$2" --regid "$2" --init-groups "${@:3}"; }
 not() { ! "$@"; }
@@ -280,8 +286,9 @@ reconfigured() {
     append pi1 'drainTimeout: 40s'
     typed pi1 'systemctl reload kube-vip'
     status_says pi2 'files differ in `drainTimeout`' || fail "status doesn't name the other file"
-    allow_ssh_from_pi1
-    copy_and_reload "$config"
+    status_says pi2 'run `sudo kube-vip join 192.168.0.11` on pi2 and pi3' || fail "status doesn't say how to get the file"
+    fetch_change
+    has_printed pi2 '+ drainTimeout: 40s'
     as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can change the configuration'
     settled 'a change on one machine is reported, and copied to the others'
     debugged
@@ -463,37 +470,38 @@ all_rebooted() {
 
 # The steps of "Rotate the secret" in docs/operations.md.
 secret_replaced() {
-    local secret=/etc/kube-vip/secret old_secret
+    local secret=/etc/kube-vip/secret old_secret new_secret
     old_secret=$(on pi1 cat "$secret")
-    allow_ssh_from_pi1
 
-    typed pi1 "kube-vip sample secret | sudo tee -a $secret >/dev/null"
-    reload pi1
+    typed pi1 'kube-vip sample secret'
+    new_secret=$(grep -xE '[0-9a-f]{64}' "$box_home/typed.pi1")
+    each with_sudo "tee -a $secret >/dev/null" "$new_secret"
+    each reload
     has_printed pi1 'the lists of secrets differ'
-    copy_and_reload "$secret"
     settled 'a second secret'
 
-    typed pi1 "sed -i '\$!d' $secret"
-    reload pi1
-    copy_and_reload "$secret"
+    each with_sudo "sed -i '\$!d' $secret"
+    each reload
     ! on pi2 grep -q "$old_secret" "$secret" || fail 'pi2 still has the old secret'
 
     # The commands for a first secret create files that the daemon can read.
     on pi2 rm "$secret"
     typed pi2 "kube-vip sample secret $secret"
     as_user pi2 kube-vip test -r "$secret" || fail "the daemon can't read a new secret"
-    typed pi1 "cat $secret | ssh pi@192.168.0.12 sudo install -g kube-vip -m 640 /dev/stdin $secret"
+    with_sudo pi2 'kube-vip join 192.168.0.11' "$new_secret"
 
     each on systemctl restart kube-vip
     settled 'a new secret'
 }
 
 programs_as_root() {
-    each append "$(block operations.md 'user: root')"
+    append pi1 "$(block operations.md 'user: root')"
     each write /usr/local/bin/add-routes $'#!/bin/sh\nid -u >/run/gained'
     each on chmod +x /usr/local/bin/add-routes
     check_says pi1 'sudo kube-vip install' || fail 'nothing about the missing permission'
-    each install_again
+    install_again pi1
+    is_refused pi2 'kube-vip join 192.168.0.11 </dev/null' 'would run as root'
+    fetch_change yes
     grep -q 'run as root: .*add-routes' "$box_home/typed.pi1" || fail "install doesn't show the program"
     move_to pi1
     move_to pi2

@@ -207,7 +207,7 @@ pub(crate) struct CheckArgs {
     pub here: bool,
 }
 
-/// make this binary the running systemd service. It only changes what differs, so it is also the upgrade and the way back. A node that has to restart hands its VIPs over first
+/// make this binary the running systemd service. It only changes what differs, so it is also the upgrade and the way back. A node that has to restart hands its VIPs over first. Exit code 2 if the node could serve before, and can't now
 #[derive(FromArgs, Debug, Default, PartialEq)]
 #[argh(subcommand, name = "install")]
 pub(crate) struct InstallArgs {
@@ -375,7 +375,7 @@ pub(crate) struct CleanupArgs {
     pub config: PathBuf,
 }
 
-/// apply this machine's changed configuration to this node, without closing connections
+/// apply this machine's changed configuration to this node, without closing connections. Then run `join` on the other nodes
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "reload")]
 pub(crate) struct ReloadArgs {
@@ -390,8 +390,7 @@ command_with_keys! {
     InitArgs {}
 }
 
-/// set up another machine. It gets the configuration from the first machine, where `init` is waiting,
-/// or from any running node
+/// fetch the configuration from another machine, where `init` is waiting or a node runs. This sets up a new machine, and it brings a change to a node that runs already
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "join")]
 pub(crate) struct JoinArgs {
@@ -401,7 +400,7 @@ pub(crate) struct JoinArgs {
     /// address of that machine
     #[argh(positional)]
     pub node: String,
-    /// file with the secret. Default: type the secret
+    /// file with the secret. Default: this machine's secret, or else ask for it
     #[argh(positional)]
     pub secret: Option<PathBuf>,
 }

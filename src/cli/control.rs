@@ -5,9 +5,10 @@ use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
 use super::files::list_directory;
 use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
 use kube_vip_common::text::join_all;
-use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
+use kube_vip_config::{Config, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_control::protocol::{ControlCommand, ControlRequest, OutputFormat, Reply};
 use kube_vip_control::socket::{self, ControlError};
+use kube_vip_node::error::NodeChangeError;
 use kube_vip_preflight as preflight;
 use kube_vip_sys::host;
 use std::collections::BTreeSet;
@@ -204,13 +205,32 @@ pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
         eprintln!("{warning}");
     }
 
+    refuse_new_names(&config)?;
     let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
-    match socket::send_command(&config.control_socket, command) {
-        Ok(answer) => Ok(print(&answer)),
-        Err(reason) if !config.control_socket.exists() => {
-            Err(format!("{reason}. If you changed this node's id in the file, restart kube-vip")
-                .into())
+    Ok(print(&socket::send_command(&config.control_socket, command)?))
+}
+
+/// Refuses a configuration that renames the node that runs on this machine, or a running peer.
+///
+/// The node can't refuse its own new name, because its socket is named after the old one.
+pub(super) fn refuse_new_names(config: &Config) -> Result<(), NodeChangeError> {
+    for socket in list_sockets_of_this_network() {
+        let Ok(status) = socket::query_node_status(&socket) else { continue };
+        if status.peers.is_empty() || !status.are_nodes_listed {
+            continue;
         }
-        Err(reason) => Err(reason.into()),
+
+        for machine in status.machines().filter(|machine| machine.is_running) {
+            let mut nodes = config.remotes.iter().chain([&config.local]);
+            if let Some(listed) = nodes.find(|node| node.address == machine.address)
+                && listed.id != machine.id
+            {
+                return Err(NodeChangeError::Renamed {
+                    old: machine.id.clone(),
+                    new: listed.id.clone(),
+                });
+            }
+        }
     }
+    Ok(())
 }

@@ -45,7 +45,7 @@ Or write the configuration yourself, the same for all machines:
 
 Commands:
   init       set up the first machine
-  join       set up another machine; with --witness, one that only votes
+  join       set up another machine, or bring it a changed configuration
   install    make this binary the running service; also upgrades
   uninstall  remove the service; with --purge, also its configuration
   start      run this node in the foreground

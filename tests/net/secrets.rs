@@ -120,7 +120,7 @@ fn record_join(client: &Host, holder: &Node) -> Recording {
     let secret = read_secrets(Some(Path::new(SECRET_FILE))).expect("the lab has one").all.remove(0);
     let (file, frames) = client.enter(move || {
         let (socket, id) = (PacketSocket::open(), NodeId::new("new").expect("a name"));
-        let text = joining::request_config_file(address, secret, id, false, || ());
+        let text = joining::request_config_file(address, secret, id, false, || Ok(()));
         let mut buffer = vec![0; 1 << 16];
         let next = || {
             socket.receive(&mut buffer, Instant::now() + lab::ms(100)).map(|n| buffer[..n].to_vec())
@@ -508,4 +508,97 @@ fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
     for words in ["a host answers for", "is not in the network", "is a virtual IP"] {
         assert!(said.contains(words), "{said}");
     }
+}
+
+/// Runs a command with the machine's own files. Returns its exit code, and all that it prints.
+fn type_on(host: &Host, words: &[&str]) -> (i32, String) {
+    let out = host.run(&with_own_etc(host, words));
+    let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+    (out.status.code().unwrap_or(-1), text)
+}
+
+#[track_caller]
+fn expect_output(host: &Host, words: &[&str], code: i32, text: &str) {
+    let output = type_on(host, words);
+    assert!(output.0 == code && output.1.contains(text), "{words:?}: {output:?}");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
+    let lab = Lab::new();
+    let [first, second] = ["pi1", "pi2"].map(|name| lab.host(name));
+    let file_of = |host: &Host| etc_of(host).join("kube-vip/config.yaml");
+    let read = |host: &Host| std::fs::read_to_string(file_of(host)).expect("its file");
+    let start = |host: &Host| host.spawn(host.name(), &with_own_etc(host, &["start"]));
+    let address = first.ip4().to_string();
+    let join = ["join", &address];
+
+    // After `init` on both machines, each has its own secret.
+    let nodes = format!("pi1:{address},pi2:{}", second.ip4());
+    for host in [&first, &second] {
+        expect_output(host, &["init", "--vip", "10.99.0.100", "--nodes", &nodes], 0, "secret");
+    }
+    let first_node = start(&first);
+    first_node.wait_for_log("can't connect to pi2", secs(20));
+    let secret = std::fs::read_to_string(etc_of(&first).join("kube-vip/secret"));
+    set_typed_input(&second, secret.expect("its secret").trim());
+    expect_output(&second, &join, 0, "has another secret");
+    let second_node = start(&second);
+    second_node.wait_for_log("first start", secs(60));
+
+    let plain = read(&first);
+    let change = |line: &str| {
+        std::fs::write(file_of(&first), format!("{plain}{line}\n")).expect("writable");
+        expect_output(
+            &first,
+            &["reload"],
+            0,
+            &format!("run `sudo kube-vip join {address}` on pi2"),
+        );
+    };
+    // Files are dated to the second.
+    let age_second_file = || {
+        lab::sh(&format!("touch -d yesterday {}", file_of(&second).display()));
+        expect_output(&second, &["reload"], 0, "nothing has changed");
+    };
+
+    let _other_program = lab::Backend::start(&second, 8080, lab::Kind::Name);
+    age_second_file();
+    change("statusPage: 8080");
+    expect_output(&second, &join, 1, "+ statusPage: 8080");
+    assert_eq!(read(&second), plain);
+
+    change("hooks: {gained: /bin/true}");
+    set_typed_input(&second, "");
+    expect_output(&second, &join, 1, "run as root: [\"/bin/true\"]");
+    assert_eq!(read(&second), plain);
+    set_typed_input(&second, "yes");
+    expect_output(&second, &join, 0, "was applied: hooks");
+
+    age_second_file();
+    change("healthCheck: {tcp: 81, interval: 1s}");
+    expect_output(&second, &join, 2, "could serve before, but now the TCP check fails");
+
+    for name in ["pi1", "pi2"] {
+        std::fs::write(file_of(&first), plain.replace(name, "dns")).expect("writable");
+        expect_output(&first, &["reload"], 1, &format!("renames {name} to dns"));
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn init_notices_a_taken_port_and_an_address_from_dhcp() {
+    let host = Lab::new().host("pi1");
+    let address = host.ip4();
+    host.sh(&format!("ip address change {address}/24 dev eth0 valid_lft 900 preferred_lft 900"));
+    let _webmin = lab::Backend::start(&host, RAFT_PORT, lab::Kind::Name);
+
+    expect_output(&host, &["init", "--vip", "10.99.0.100"], 1, &format!("{address}:10001,"));
+    assert!(!etc_of(&host).join("kube-vip").exists());
+
+    let nodes = format!("pi1:{address}:10001,pi2:10.99.0.77:10001");
+    let (code, text) = type_on(&host, &["init", "--vip", "10.99.0.100", "--nodes", &nodes]);
+    assert!(code == 0 && text.contains(&format!("join {address}:10001")), "{text}");
+    assert!(text.contains("from DHCP. Make a reservation"), "{text}");
 }

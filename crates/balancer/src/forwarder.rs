@@ -169,6 +169,10 @@ impl Forwarder {
         }
     }
 
+    pub(super) fn has_undecided_checks(&self) -> bool {
+        self.health_checker.has_undecided_checks() || self.vip_monitor.has_undecided_checks()
+    }
+
     /// Borrows the engine. Don't keep the borrow across an `await`: the event loop needs it too.
     pub fn engine(&self) -> RefMut<'_, ForwardingEngine> {
         self.engine.borrow_mut()

@@ -122,6 +122,11 @@ impl ForwarderHandle {
         self.call(async |forwarder| forwarder.engine().counters()).await.unwrap_or_default()
     }
 
+    /// Returns true while a health check has neither passed yet, nor taken its server out.
+    pub async fn has_undecided_checks(&self) -> bool {
+        self.call(async |forwarder| forwarder.has_undecided_checks()).await.unwrap_or(false)
+    }
+
     /// Waits until the summary differs from `known`, and returns it.
     pub async fn watch_health(&self, known: HealthSummary) -> HealthSummary {
         let changed = self.call(async move |forwarder| forwarder.wait_for_change(&known).await);

@@ -112,6 +112,10 @@ impl VipMonitor {
         self.changed.notify(usize::MAX);
     }
 
+    pub(crate) fn has_undecided_checks(&self) -> bool {
+        self.checker.has_undecided_checks()
+    }
+
     pub(crate) fn check_now(&self) {
         self.checker.check_now();
     }

@@ -12,8 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The TCP and UDP port on which nodes talk to each other, unless the file names another one.
-pub const DEFAULT_NODE_PORT: u16 = 10000;
+pub use kube_vip_common::ip_network::DEFAULT_NODE_PORT;
 pub(crate) const DNS_PORT: u16 = 53;
 /// Directory of the control sockets. Created if it is missing.
 pub const RUNTIME_DIR: &str = "/run/kube-vip";

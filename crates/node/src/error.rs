@@ -241,6 +241,17 @@ pub enum NodeChangeError {
     /// The file has a new address for a node that is connected at this one.
     #[error("{0} still runs at {1}: stop it before its address changes")]
     Running(NodeId, SocketAddr),
+    /// The file has another name for a node that runs.
+    #[error(
+        "the file renames {old} to {new}, which the running nodes would take for its removal. Restore the name before kube-vip restarts. To rename nodes, first stop kube-vip on all of them. Then give each the new file, run `sudo rm -r {}` there, and start kube-vip again. The VIPs are down meanwhile",
+        kube_vip_config::STATE_ROOT
+    )]
+    Renamed {
+        /// The name under which the node runs.
+        old: NodeId,
+        /// The name in the file.
+        new: NodeId,
+    },
     /// The file lacks a node that holds this VIP, or has a share of its clients.
     #[error("{0} serves {1}: run `sudo kube-vip cordon {0}` before you remove it")]
     Serving(NodeId, IpAddr),

@@ -273,7 +273,7 @@ pub(crate) fn explain_exclusion(status: &NodeStatus) -> Option<Explanation> {
     }
 
     if is_joining && status.peers.iter().any(|peer| peer.is_reachable) {
-        let advice = "It gets one when all running nodes have it in `nodes`. Copy the file there, and run `sudo kube-vip reload`";
+        let advice = "It gets one when all running nodes have it in `nodes`. `sudo kube-vip status` on one of them shows which files differ";
         return Some(Explanation::new("this node has no vote yet").with_advice(advice));
     }
     None

@@ -7,12 +7,14 @@ use crate::{
     BackendStatus, Cause, FileFacts, MachineStatus, NodeStatus, Obstacle, Problem, ReportedProblem,
     Subject, VipState, VipStatus,
 };
+use kube_vip_common::ip_network::format_node_address;
+use kube_vip_common::secret;
 use kube_vip_common::text::join_with;
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Maximum number of findings, however many a peer reports.
 const MAX_FINDINGS: usize = 200;
@@ -83,7 +85,11 @@ pub(crate) fn has_root_cause(status: &NodeStatus) -> bool {
 
 fn list_files(status: &NodeStatus) -> Vec<NodeFiles<'_>> {
     let files = status.machines().filter_map(|machine| {
-        Some(NodeFiles { node: &machine.id, files: &machine.facts.as_ref()?.files })
+        Some(NodeFiles {
+            node: &machine.id,
+            address: machine.address,
+            files: &machine.facts.as_ref()?.files,
+        })
     });
     files.collect()
 }
@@ -451,6 +457,8 @@ impl SharedObstacle {
 pub struct NodeFiles<'a> {
     /// The node that runs with the `files`.
     pub node: &'a NodeId,
+    /// Where the node listens for other nodes.
+    pub address: SocketAddr,
     /// What the node reports about its configuration and its secrets.
     pub files: &'a FileFacts,
 }
@@ -475,17 +483,40 @@ fn describe_different_files(nodes: &[NodeFiles], now: u64) -> Option<Explanation
     let first = settings.next()?;
     let keys: BTreeSet<&str> = settings.flat_map(|other| first.differences(other)).collect();
 
-    // Advise copying only if no file has `localPeer`, a key that ties the file to one machine.
-    let can_copy = nodes.iter().all(|node| node.files.is_shared);
-    let advice = if can_copy { "Copy the right file to" } else { "Make the same change on" };
-
     let keys = join_with(keys.iter().map(|key| format!("`{key}`")), "and");
     let text = Explanation {
         fact: format!("the configuration files differ in {keys}"),
         detail: Some(describe_camps(&camps)),
         advice: describe_newest(nodes, |files| files.changed_at.file, now),
     };
-    Some(text.with_advice(format!("{advice} the others, and run `sudo kube-vip reload` there")))
+    Some(text.with_advice(advise_same_file(&camps)?))
+}
+
+/// Says how the other nodes get the newest file.
+fn advise_same_file(camps: &[Vec<NodeFiles>]) -> Option<String> {
+    const RELOAD: &str = "and run `sudo kube-vip reload` there";
+
+    // `localPeer` ties a file to one machine.
+    if !camps.iter().flatten().all(|node| node.files.is_shared) {
+        return Some(format!("Make the same change on the others, {RELOAD}"));
+    }
+
+    let source = camps.iter().flatten().max_by_key(|node| node.files.changed_at.file)?;
+    let other_camps = camps.iter().filter(|camp| camp.iter().all(|node| node.node != source.node));
+    let others = join_few(&other_camps.flatten().map(|node| node.node).collect::<Vec<_>>());
+
+    // A node only gives its file to a machine that knows its secret.
+    let has_secret =
+        source.files.secrets_fingerprint.is_some_and(|secrets| secrets != secret::fingerprint(&[]));
+    if !has_secret {
+        return Some(format!("To use the file of {}, copy it to {others}, {RELOAD}", source.node));
+    }
+
+    let address = format_node_address(source.address);
+    Some(format!(
+        "To use the file of {}, run `sudo kube-vip join {address}` on {others}",
+        source.node
+    ))
 }
 
 fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<Explanation> {
@@ -501,7 +532,7 @@ fn describe_different_secrets(nodes: &[NodeFiles], now: u64) -> Option<Explanati
         advice: describe_newest(nodes, |files| files.changed_at.secrets, now),
     };
     Some(text.with_advice(
-        "Before you remove a secret, copy the right list to the others, and run `sudo kube-vip reload` there",
+        "Before you remove a secret, give all nodes the same lines in their secret files, and run `sudo kube-vip reload` there",
     ))
 }
 

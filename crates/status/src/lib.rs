@@ -82,6 +82,8 @@ pub struct NodeStatus {
     pub loop_delay_ms: u64,
     /// Milliseconds since the daemon started.
     pub uptime_ms: u64,
+    /// True while a health check that a start or a reload has brought has no verdict yet.
+    pub is_checking: bool,
     /// This machine, as the others see it too.
     pub machine: MachineStatus,
     /// The other machines, sorted by name.

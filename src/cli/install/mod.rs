@@ -8,6 +8,7 @@
 //! them the unit can start, and the next `install` does the rest.
 
 mod checks; // whether the unit would start
+mod outcome; // whether the node can still serve
 mod staged; // files that are written first, and put in place later
 mod systemd; // questions and commands for systemd
 mod uninstall;
@@ -20,14 +21,16 @@ pub(super) use uninstall::run as uninstall;
 pub(super) use units::lacks_permission;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
+use super::control::refuse_new_names;
 use super::files::share_with_unit;
 use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
-use kube_vip_config::{self as config, CheckedFile, Config};
+use kube_vip_config::{self as config, CheckedFile, Config, ResolvedConfig};
 use kube_vip_control::protocol::{ControlCommand, ControlRequest, Reply};
 use kube_vip_control::socket::{self, ControlError};
 use kube_vip_preflight as preflight;
+use kube_vip_status::NodeStatus;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
 use nix::libc::{S_IRGRP, S_IROTH};
@@ -70,22 +73,27 @@ pub(super) fn run(args: &InstallArgs) -> Outcome {
 
 /// Installs this binary and the configuration `file` as the systemd service. Then reloads the
 /// running node if that is enough, and otherwise starts or restarts the service.
-fn install(file: &CheckedFile) -> Outcome {
+///
+/// Returns [`ProgramExit::NoAnswer`] if that has worked, but has left the node unable to serve.
+pub(super) fn install(file: &CheckedFile) -> Outcome {
+    refuse_new_names(&preflight::resolve_here(file)?.config)?;
     let config = checks::check_would_start(file)?;
     let lock = Lock::take()?;
 
+    let before = socket::query_node_status(&config.control_socket).ok();
     let was_running = systemd::is_running();
     let old_version = describe_old_version(was_running.then_some(&config));
     // `None` unless the configuration is about to be replaced by a different one.
     let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
     let has_new_units = write_files(Some(&config))?;
 
+    let has_new_binary = !systemd::runs_this_binary();
     let needs_restart =
-        has_new_units || lock.was_abandoned || !systemd::runs_this_binary() || !can_reload(&config);
+        has_new_units || lock.was_abandoned || has_new_binary || !can_reload(&config);
     if needs_restart {
         if let Err(failure) = restart(&config, was_running) {
             if old_text.is_some() {
-                print(&format!("The previous configuration is in {OLD_CONFIG_PATH}."));
+                print(&format!("To go back, {}.", describe_way_back()));
             }
             // The lock file stays, so that the next `install` restarts the unit again.
             return Err(failure);
@@ -101,7 +109,61 @@ fn install(file: &CheckedFile) -> Outcome {
         print(&format!("{} is installed and runs already.", version()));
     }
 
-    wait::print_summary(&config.control_socket)
+    let mut way_back = match old_text {
+        Some(_) => describe_way_back(),
+        None => {
+            format!("undo any change in {DEFAULT_CONFIG_PATH}, and run `sudo kube-vip install`")
+        }
+    };
+    if has_new_binary {
+        way_back += ", if necessary with the previous binary";
+    }
+    report_outcome(before.as_ref(), &config, &way_back)
+}
+
+fn describe_way_back() -> String {
+    format!("run `sudo kube-vip install -c {OLD_CONFIG_PATH}`")
+}
+
+/// Prints the state of the cluster. Fails if this node could serve `before`, and can't now.
+fn report_outcome(before: Option<&NodeStatus>, config: &Config, way_back: &str) -> Outcome {
+    outcome::wait_for_checks(config);
+    let fault = before.and_then(|before| outcome::find_new_fault(before, config));
+    let Some(fault) = fault else { return wait::print_summary(&config.control_socket) };
+
+    eprintln!(
+        "kube-vip: this node could serve before, but now {}.\nDon't make this change on the other nodes. To go back, {way_back}.",
+        to_printable(&fault)
+    );
+    Ok(ProgramExit::NoAnswer)
+}
+
+/// Without systemd: replaces the configuration, and reloads the node if it runs.
+pub(super) fn replace_config(resolved: ResolvedConfig) -> Outcome {
+    let config = resolved.config.clone();
+    refuse_new_names(&config)?;
+    let before = socket::query_node_status(&config.control_socket).ok();
+    if before.is_none() {
+        preflight::check_machine(resolved, None)?;
+    }
+
+    let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
+    if let Some(old_text) = &old_text {
+        StagedFile::write(OLD_CONFIG_PATH, old_text, 0o600)?.put_in_place()?;
+        StagedFile::write_like_old(DEFAULT_CONFIG_PATH, config.text.as_bytes())?.put_in_place()?;
+    }
+
+    if before.is_none() {
+        return Ok(print(&format!("Start kube-vip with: {}", start_command())));
+    }
+    if !can_reload(&config) {
+        return Ok(print("Restart kube-vip to apply the file."));
+    }
+    reload(&config, old_text.as_deref())?;
+
+    let way_back =
+        format!("run `sudo cp {OLD_CONFIG_PATH} {DEFAULT_CONFIG_PATH} && sudo kube-vip reload`");
+    report_outcome(before.as_ref(), &config, &way_back)
 }
 
 /// Installs the binary and the units. systemd doesn't start them before there is a configuration.
@@ -313,16 +375,15 @@ fn can_reload(config: &Config) -> bool {
 /// Tells the running node to read the new configuration file. If the node refuses the change as
 /// harmful, the file gets its `old_text` back, so that no later restart forces the change.
 fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
-    let command = ControlCommand::Reload { fingerprint: None };
+    let command =
+        ControlCommand::Reload { fingerprint: Some(config::text_fingerprint(&config.text)) };
     let result = socket::send_command(&config.control_socket, command);
 
     if let Err(ControlError::Refused(_)) = &result
         && let Some(old_text) = old_text
     {
         print("Putting the previous configuration back.");
-        let old = StagedFile::write(DEFAULT_CONFIG_PATH, old_text, 0o600)?;
-        share_files(config, Some(&old))?;
-        old.put_in_place()?;
+        StagedFile::write_like_old(DEFAULT_CONFIG_PATH, old_text)?.put_in_place()?;
     }
     print(&result?);
     Ok(())

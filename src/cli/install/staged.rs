@@ -6,7 +6,7 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_sys::file::create_parent;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 /// A complete file under a temporary name. Dropping it removes that file.
@@ -26,6 +26,15 @@ impl StagedFile {
     pub(super) fn write(path: &'static str, bytes: &[u8], mode: u32) -> Result<Self, OsError> {
         let staged = Self { path: Path::new(path), temporary: temporary_path(path) };
         staged.fill(bytes, mode).map_err(|e| OsError::for_file("write", staged.path, e))?;
+        Ok(staged)
+    }
+
+    /// Writes the next content of an existing file, with that file's mode and group.
+    pub(super) fn write_like_old(path: &'static str, bytes: &[u8]) -> Result<Self, OsError> {
+        let old = fs::metadata(path).map_err(|e| OsError::for_file("read", path.as_ref(), e))?;
+        let staged = Self::write(path, bytes, old.mode())?;
+        lchown(&staged.temporary, None, Some(old.gid()))
+            .map_err(|e| OsError::for_file("write", staged.path, e))?;
         Ok(staged)
     }
 

@@ -1,6 +1,9 @@
 //! `init`: sets up the first machine, and gives its configuration to those that join.
 
-use super::{ask, check_possible, find_secret, install_and_start, install_secret, start_node};
+use super::{
+    ask, check_node_port, check_possible, install_and_start, install_secret, note_dynamic_address,
+    read_stored_secrets, start_node,
+};
 use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs, sets_key};
 use crate::cli::check::FIREWALLD_DIRECTORY;
 use crate::cli::files::list_directory;
@@ -8,7 +11,7 @@ use crate::cli::install::own_command;
 use crate::cli::{Failure, Outcome, ProgramExit, print, usage_error};
 use kube_vip_cluster::peers::joining::{JoinListener, JoiningNode};
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
-use kube_vip_common::ip_network::is_ipv6_link_local;
+use kube_vip_common::ip_network::{format_node_address, is_ipv6_link_local};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{
@@ -21,7 +24,7 @@ use kube_vip_preflight::{describe_conflict, list_default_routers, locate_router,
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
-use std::net::{IpAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -84,6 +87,14 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     }
 
     check_possible()?;
+    check_node_port((node_address, DEFAULT_NODE_PORT).into(), |free| {
+        format!(
+            "repeat this command with `--nodes {}:{free},NAME:ADDRESS:{}`, with the name and the address of each other machine",
+            host::node_name(),
+            free.port()
+        )
+    })?;
+    note_dynamic_address(node_address);
     set_up_with_joining_nodes(overrides, node_address)
 }
 
@@ -96,6 +107,12 @@ fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
     };
     let config = check_new_file(&text)?;
     check_possible()?;
+    if config.has_cluster() {
+        check_node_port(config.local.address, |free| {
+            format!("write `{}:{free}` in --nodes", config.local.id)
+        })?;
+        note_dynamic_address(config.local.address.ip());
+    }
 
     let secret = install_own_secret()?;
     let exit = install_and_start(&text)?;
@@ -103,7 +120,7 @@ fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
         return Ok(exit);
     }
     print("The VIP comes as soon as more than half of the machines run.");
-    Ok(print_invitation(config.local.address.ip(), &secret))
+    Ok(print_invitation(config.local.address, &secret))
 }
 
 /// Checks that this machine could have all VIPs, and returns its node address. That is its address
@@ -120,7 +137,8 @@ fn choose_node_address(vips: &[FlaggedVip]) -> Result<IpAddr, Failure> {
         };
         if let Some(reason) = describe_conflict(interface, vip.address, &[]) {
             return Err(format!(
-                "{reason}. If your other machines already share this VIP, run `kube-vip join 192.168.0.11` here, with the node address of one of them"
+                "{reason}. If your other machines already share this VIP, run `sudo {} join ADDRESS` here, with the node address of one of them",
+                own_command()
             ).into());
         }
 
@@ -241,7 +259,7 @@ fn explain_no_network(vip: IpAddr) -> String {
 
 /// Returns the secret of this machine. Creates one if it has none.
 fn install_own_secret() -> Result<ClusterSecret, Failure> {
-    let secret = match find_secret()? {
+    let secret = match read_stored_secrets(None)?.into_iter().next() {
         Some(secret) => secret,
         None => ClusterSecret::random()?,
     };
@@ -249,7 +267,8 @@ fn install_own_secret() -> Result<ClusterSecret, Failure> {
     Ok(secret)
 }
 
-fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
+fn print_invitation(address: SocketAddr, secret: &ClusterSecret) -> ProgramExit {
+    let address = format_node_address(address);
     let command = own_command();
     print(&format!(
         "Run this on each other machine:\n  sudo {command} join {address}\nOr this, on a machine that only votes and never gets the VIP, such as a NAS:\n  {command} join --witness {address}\n\
@@ -268,7 +287,7 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
     tcp::limit_packet_size(&listener);
     let join_listener = JoinListener { listener, secret: secret.clone() };
 
-    print_invitation(node_address, &secret);
+    print_invitation((node_address, DEFAULT_NODE_PORT).into(), &secret);
     print("When all machines are there, press Enter.");
     let joining_nodes = wait_for_joining_nodes(&join_listener, node_address)?;
     drop(join_listener); // kube-vip itself needs the port.
@@ -283,7 +302,8 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
         let id = node.id.clone();
         if let Err(e) = node.send_config_file(&text) {
             failures.push(format!(
-                "lost the connection to {id}: {e}. Run `sudo kube-vip join {node_address}` there"
+                "lost the connection to {id}: {e}. Run `sudo {} join {node_address}` there",
+                own_command()
             ));
         }
     }
@@ -368,8 +388,10 @@ impl Callers {
         for (node, &has_left) in nodes.into_iter().zip(has_left) {
             if has_left {
                 print(&format!(
-                    "{} ({}) has left. To include it, run `sudo kube-vip join {node_address}` there again.",
-                    node.id, node.address
+                    "{} ({}) has left. To include it, run `sudo {} join {node_address}` there again.",
+                    node.id,
+                    node.address,
+                    own_command()
                 ));
             } else {
                 self.joined.push(node);
@@ -408,7 +430,8 @@ impl Callers {
             }
             1 => format!("Rejected {from}: {reason}"),
             RUNNING_NODE_ATTEMPTS => format!(
-                "kube-vip already runs on {from}, and this machine was part of its cluster. To return to it, press Ctrl-C and run `sudo kube-vip join {from}` here."
+                "kube-vip already runs on {from}, and this machine was part of its cluster. To return to it, press Ctrl-C and run `sudo {} join {from}` here.",
+                own_command()
             ),
             _ => return,
         };

@@ -1,12 +1,18 @@
-//! `join`: sets up another machine, with the configuration of one that waits or runs.
+//! `join`: sets up another machine, with the configuration of one that waits or runs. On a machine
+//! that is set up already, it fetches and applies a changed configuration.
 
-use super::{check_possible, find_secret, install_and_start, install_secret};
+use super::{
+    check_node_port, check_possible, install_and_start, install_secret, note_dynamic_address,
+    read_stored_secrets, review,
+};
 use crate::cli::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs};
 use crate::cli::{Failure, Outcome, install, print, start};
 use kube_vip_cluster::peers::joining;
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
-use kube_vip_common::secret::{self, ClusterSecret};
-use kube_vip_config::{self as config, DEFAULT_NODE_PORT, KeyOverride};
+use kube_vip_common::ip_network::format_node_address;
+use kube_vip_common::os_error::OsError;
+use kube_vip_common::secret::{self, ClusterSecret, DEFAULT_SECRET_PATH};
+use kube_vip_config::{self as config, CheckedFile, Config, DEFAULT_NODE_PORT, KeyOverride};
 use kube_vip_holds::NodeId;
 use kube_vip_preflight as preflight;
 use kube_vip_sys::host;
@@ -18,17 +24,13 @@ use std::path::Path;
 /// The names of the files of a witness that runs without the unit, in its user's state directory.
 const WITNESS_CONFIG: &str = "config.yaml";
 const WITNESS_SECRET: &str = "secret";
+/// Keeps the secret that this machine had before it joined nodes with another one.
+const OLD_SECRET_PATH: &str = "/etc/kube-vip/secret.old";
 
 /// What a machine needs to become a node of the cluster.
 struct ClusterFiles {
     config_text: String,
     secret: ClusterSecret,
-}
-
-/// The secret with which this machine tries to join.
-struct GivenSecret {
-    secret: ClusterSecret,
-    was_typed: bool,
 }
 
 /// `join`: gets the configuration from a running node or from `init`, and starts kube-vip.
@@ -38,12 +40,69 @@ pub(crate) fn run_join(args: &JoinArgs) -> Outcome {
     }
 
     check_possible()?;
-    let files = fetch_files(args, args.secret.as_deref())?;
+    let path = Path::new(DEFAULT_CONFIG_PATH);
+    if path.exists() {
+        preflight::check_file_owner(path)?;
+    }
+    let old = preflight::load(path, &preflight::environment()).ok().map(|old| old.config);
+    let files = fetch_files(args, args.secret.as_deref(), old.as_ref())?;
+    let checked = config::check_text(path, &files.config_text, &preflight::environment())?;
+    let new = preflight::resolve_here(&checked)?.config;
 
-    // The secret comes first, because installing it fails if this machine has another one.
-    install_secret(&files.secret)?;
-    put_old_config_aside(&files.config_text)?;
+    check_node_port(new.local.address, |free| {
+        format!(
+            "give {} the address {free} in `nodes` on the other nodes, run `sudo kube-vip reload` there, and join again",
+            new.local.id
+        )
+    })?;
+    if old.is_none() {
+        note_dynamic_address(new.local.address.ip());
+    }
+    if let Ok(old_text) = std::fs::read_to_string(path) {
+        review::print_changes(&old_text, &files.config_text);
+    }
+    review::confirm_privileges(old.as_ref(), &new)?;
+
+    if path.exists() {
+        return update(&checked, &files.secret, old.as_ref());
+    }
+    replace_secret(&files.secret)?;
     install_and_start(&files.config_text)
+}
+
+/// Applies a fetched file to a machine that has one. If the file is refused, the old one stays,
+/// together with the old secret.
+fn update(file: &CheckedFile, secret: &ClusterSecret, old: Option<&Config>) -> Outcome {
+    let resolved = preflight::resolve_here(file)?;
+    let is_known = read_stored_secrets(old)?.contains(secret);
+    let has_replaced_secret = if is_known { false } else { replace_secret(secret)? };
+
+    let outcome = if install::can_install() {
+        install::install(file)
+    } else {
+        install::replace_config(resolved)
+    };
+    if outcome.is_err() && has_replaced_secret {
+        rename(OLD_SECRET_PATH, DEFAULT_SECRET_PATH)?;
+    }
+    outcome
+}
+
+/// Makes `secret` the secret of this machine. Returns true if another one was put aside.
+fn replace_secret(secret: &ClusterSecret) -> Result<bool, Failure> {
+    let stored = std::fs::read_to_string(DEFAULT_SECRET_PATH);
+    let has_another = stored.is_ok_and(|text| !text.contains(&secret.to_hex()));
+    if has_another {
+        rename(DEFAULT_SECRET_PATH, OLD_SECRET_PATH)?;
+    }
+
+    install_secret(secret)?;
+    Ok(has_another)
+}
+
+fn rename(from: &str, to: &str) -> Result<(), OsError> {
+    print(&format!("+ rename {from} to {to}"));
+    std::fs::rename(from, to).map_err(|e| OsError::for_file("rename", from.as_ref(), e))
 }
 
 /// Runs a witness in the foreground, with its files in the user's own directory.
@@ -72,7 +131,7 @@ fn update_witness_files(args: &JoinArgs, directory: &Path) -> Result<(), Failure
         None if saved_secret.exists() && machine_has_no_secret() => Some(saved_secret.as_path()),
         None => None,
     };
-    let files = fetch_files(args, secret_file)?;
+    let files = fetch_files(args, secret_file, None)?;
 
     write_witness_file(directory, WITNESS_SECRET, &files.secret.to_hex())
         .and_then(|()| write_witness_file(directory, WITNESS_CONFIG, &files.config_text))
@@ -91,19 +150,39 @@ fn write_witness_file(directory: &Path, name: &str, text: &str) -> io::Result<()
     Ok(())
 }
 
-/// Gets the configuration from the node in `args`, and checks that it fits this machine.
-fn fetch_files(args: &JoinArgs, secret_file: Option<&Path>) -> Result<ClusterFiles, Failure> {
+/// Gets the configuration from the node in `args`, and checks that it fits this machine. `old` is
+/// the configuration that this machine has so far.
+fn fetch_files(
+    args: &JoinArgs,
+    secret_file: Option<&Path>,
+    old: Option<&Config>,
+) -> Result<ClusterFiles, Failure> {
     let node = parse_node_address(&args.node).ok_or(
         "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.11`",
     )?;
     let id = NodeId::new(&host::node_name())
         .map_err(|reason| format!("can't use the name of this machine: it {reason}"))?;
-    let given = read_secret(secret_file, node.ip())?;
-    let own_entry = suggest_own_entry(&id, node.ip(), args.witness);
+    if old.is_some_and(|old| old.local.address == node) {
+        return Err("that is this machine. Name the node that has the right configuration, or apply this machine's file with `sudo kube-vip reload`".into());
+    }
 
-    let config_text = request_config(node, &given, id, args.witness)?;
-    check_fits_here(&config_text, node, &own_entry)?;
-    Ok(ClusterFiles { config_text, secret: given.secret })
+    let known = match secret_file {
+        Some(file) => read_secret_file(file)?,
+        None => read_stored_secrets(old)?,
+    };
+    let mut files = try_secrets(node, &known, &id, args.witness)?;
+    if files.is_none() && secret_file.is_none() {
+        if !known.is_empty() {
+            eprintln!("{} has another secret than this machine.", node.ip());
+        }
+        files = try_secrets(node, &ask_for_secret(node.ip())?, &id, args.witness)?;
+    }
+
+    let files = files.ok_or_else(|| {
+        format!("can't join {node}: the secret is wrong. {}", secret_hint(node.ip()))
+    })?;
+    check_fits_here(&files.config_text, node, &suggest_own_entry(&id, node.ip(), args.witness))?;
+    Ok(files)
 }
 
 /// Parses an IP address, with or without a port.
@@ -124,30 +203,46 @@ fn suggest_own_entry(id: &NodeId, other_node: IpAddr, is_witness: bool) -> Strin
     format!("{{id: {id}, address: {node_address}{role}}}")
 }
 
-/// Returns the text of `node`'s configuration. If `init` runs there, the text only comes when the
-/// user presses Enter on that machine.
-fn request_config(
+/// Asks `node` for its configuration. Returns `None` if it accepts none of the `secrets`.
+///
+/// If `init` runs there, the answer only comes when the user presses Enter on that machine.
+fn try_secrets(
     node: SocketAddr,
-    given: &GivenSecret,
-    id: NodeId,
+    secrets: &[ClusterSecret],
+    id: &NodeId,
     is_witness: bool,
-) -> Result<String, Failure> {
-    let result = joining::request_config_file(node, given.secret.clone(), id, is_witness, || {
-        print(&format!(
-            "The secret is correct. When all machines are there, press Enter on {}.",
-            node.ip()
-        ));
-    });
+) -> Result<Option<ClusterFiles>, Failure> {
+    for secret in secrets {
+        let on_waiting = || prepare_for_init(node, id).map_err(io::Error::other);
+        let result =
+            joining::request_config_file(node, secret.clone(), id.clone(), is_witness, on_waiting);
 
-    let reason = match result {
-        Ok(text) => return Ok(text),
-        Err(ConnectionError::Protocol(ProtocolError::DifferentSecret)) if given.was_typed => {
-            format!("the secret is wrong. {}", secret_hint(node.ip()))
-        }
-        Err(ConnectionError::Io(e)) => explain_join_error(node, &e),
-        Err(other) => other.to_string(),
-    };
-    Err(format!("can't join {node}: {reason}").into())
+        let reason = match result {
+            Ok(config_text) => {
+                return Ok(Some(ClusterFiles { config_text, secret: secret.clone() }));
+            }
+            Err(ConnectionError::Protocol(ProtocolError::DifferentSecret)) => continue,
+            Err(ConnectionError::Io(e)) => explain_join_error(node, &e),
+            Err(other) => other.to_string(),
+        };
+        return Err(format!("can't join {node}: {reason}").into());
+    }
+    Ok(None)
+}
+
+/// Checks that this machine has the port that a waiting `init` would give it, and says how to go on.
+fn prepare_for_init(node: SocketAddr, id: &NodeId) -> Result<(), String> {
+    let first = format_node_address(node);
+    if let Some(own_address) = host::source_address_for(node.ip()) {
+        check_node_port((own_address, DEFAULT_NODE_PORT).into(), |free| {
+            format!(
+                "press Ctrl-C on {first}, and repeat `init` there with `--nodes NAME:{first},{id}:{free}`, with a name for that machine. Then join again"
+            )
+        })?;
+    }
+
+    print(&format!("The secret is correct. When all machines are there, press Enter on {first}."));
+    Ok(())
 }
 
 /// Checks that this machine can use the configuration of `node` as it is.
@@ -191,28 +286,22 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
 /// Explains where to find the secret, for users who mistyped it.
 fn secret_hint(node: IpAddr) -> String {
     format!(
-        "Type the one that `kube-vip init` printed on {node}. It is also in {} there. If that cluster has no secret, use `kube-vip install -c FILE` instead",
-        secret::DEFAULT_SECRET_PATH
+        "Type the one that `kube-vip init` printed on {node}. It is also in {} there. If that cluster has no secret, use `sudo kube-vip install -c FILE` instead",
+        DEFAULT_SECRET_PATH
     )
 }
 
-/// Reads the secret from a file, from this machine's configuration, or from standard input.
+fn read_secret_file(file: &Path) -> Result<Vec<ClusterSecret>, Failure> {
+    let text = std::fs::read_to_string(file).map_err(|e| OsError::for_file("read", file, e))?;
+    Ok(secret::parse_secrets(&text, "the secret")?)
+}
+
+/// Reads the secret from standard input.
 ///
 /// The secret can't be an argument of the command, because other users can see arguments, and the shell
 /// saves them.
-fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<GivenSecret, Failure> {
-    if let Some(file) = file {
-        let text = std::fs::read_to_string(file)
-            .map_err(|e| format!("can't read {}: {e}", file.display()))?;
-        let secrets = secret::parse_secrets(&text, "the secret")?;
-        return Ok(GivenSecret { secret: secrets[0].clone(), was_typed: false });
-    }
-
-    if let Some(secret) = find_secret()? {
-        return Ok(GivenSecret { secret, was_typed: false });
-    }
-
-    let prompt = format!("The secret (it is in {} on {node}): ", secret::DEFAULT_SECRET_PATH);
+fn ask_for_secret(node: IpAddr) -> Result<Vec<ClusterSecret>, Failure> {
+    let prompt = format!("The secret (it is in {} on {node}): ", DEFAULT_SECRET_PATH);
     let text = read_hidden_line(&prompt).map_err(|e| format!("can't read the secret: {e}"))?;
     let secrets = secret::parse_secrets(&text, "the secret").map_err(|_| {
         format!(
@@ -220,7 +309,7 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<GivenSecret, Failure
             secret_hint(node)
         )
     })?;
-    Ok(GivenSecret { secret: secrets[0].clone(), was_typed: true })
+    Ok(secrets)
 }
 
 /// Reads a line of standard input. A terminal shows the prompt, but not what is typed.
@@ -241,17 +330,4 @@ fn read_hidden_line(prompt: &str) -> io::Result<String> {
     let result = stdin.read_line(&mut line);
     termios::tcsetattr(&stdin, SetArg::TCSANOW, &usual)?;
     result.map(|_| line)
-}
-
-/// Renames this machine's configuration if it differs from the one that the nodes use. That happens
-/// if this machine was part of the cluster before, e.g. with another address.
-fn put_old_config_aside(new_text: &str) -> Result<(), Failure> {
-    let old_text = std::fs::read_to_string(DEFAULT_CONFIG_PATH);
-    if old_text.is_ok_and(|old| old.trim() != new_text.trim()) {
-        let kept = format!("{DEFAULT_CONFIG_PATH}.old");
-        std::fs::rename(DEFAULT_CONFIG_PATH, &kept)
-            .map_err(|e| format!("can't rename {DEFAULT_CONFIG_PATH}: {e}"))?;
-        print(&format!("This machine had another configuration. It is in {kept} now."));
-    }
-    Ok(())
 }

@@ -3,17 +3,21 @@
 
 mod init;
 mod join;
+mod review;
 
 pub(super) use init::run_init;
 pub(super) use join::run_join;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
 use super::install::{self, CONFIG_DIRECTORY, start_command};
-use super::{Failure, Outcome, files, print};
+use super::{Failure, Outcome, control, files, print};
 use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_config::Config;
+use kube_vip_keeper::kernel::route::Route;
 use kube_vip_preflight as preflight;
 use kube_vip_sys::host;
 use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 /// Returns the line that the user types, without spaces around it. Empty at the end of the input.
@@ -24,14 +28,14 @@ pub(super) fn ask(question: &str) -> String {
     answer.trim().to_owned()
 }
 
-/// Returns the secret of this machine, if it has one. Fails if another user could have written the
-/// secret's file.
-fn find_secret() -> Result<Option<ClusterSecret>, Failure> {
-    let file = Path::new(secret::DEFAULT_SECRET_PATH);
+/// Returns the secrets that this machine has. Fails if another user could have written their file.
+fn read_stored_secrets(config: Option<&Config>) -> Result<Vec<ClusterSecret>, Failure> {
+    let named = config.and_then(|config| config.secret_file.as_deref());
+    let file = named.unwrap_or(Path::new(secret::DEFAULT_SECRET_PATH));
     if file.exists() {
         preflight::check_file_owner(file)?;
     }
-    Ok(secret::read_secrets(None)?.all.into_iter().next())
+    Ok(secret::read_secrets(named)?.all)
 }
 
 /// Returns an error if this machine can't be set up. Called first, before anybody has to wait.
@@ -43,6 +47,42 @@ fn check_possible() -> Result<(), Failure> {
         install::check_possible()?;
     }
     Ok(())
+}
+
+/// Checks that no other program has the port for other nodes. `advise` says how to use a free one.
+fn check_node_port(
+    address: SocketAddr,
+    advise: impl FnOnce(SocketAddr) -> String,
+) -> Result<(), String> {
+    let is_own_port = || !control::list_sockets_of_this_network().is_empty();
+    if !is_port_taken(address) || is_own_port() {
+        return Ok(());
+    }
+
+    let port = address.port();
+    let mut higher = (port..=u16::MAX).map(|port| SocketAddr::new(address.ip(), port));
+    let free = higher.find(|address| !is_port_taken(*address)).unwrap_or(address);
+    Err(format!(
+        "kube-vip needs port {port} on this machine, but another program uses it. `sudo ss -tulnp 'sport = :{port}'` shows which. To use another port, {}",
+        advise(free)
+    ))
+}
+
+fn is_port_taken(address: SocketAddr) -> bool {
+    let errors = [TcpListener::bind(address).err(), UdpSocket::bind(address).err()];
+    errors.iter().flatten().any(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+/// Tells the user if the node address expires, as those from DHCP do.
+fn note_dynamic_address(node_address: IpAddr) {
+    let addresses = Route::open().and_then(|mut route| route.all_addresses()).unwrap_or_default();
+    let own = addresses.iter().find(|address| address.network.addr() == node_address);
+    if own.is_some_and(|address| !address.is_permanent()) {
+        let source = if node_address.is_ipv4() { "DHCP" } else { "DHCP or SLAAC" };
+        print(&format!(
+            "This machine has {node_address} from {source}. Make a reservation for it in your router, or make it static: kube-vip can't start if the address changes, as it may after a power cut."
+        ));
+    }
 }
 
 /// Creates a file that only its owner and the systemd unit can read. An existing file is never

@@ -23,16 +23,27 @@
   ansible.builtin.copy: {content: "{{ kube_vip_secret }}\n", dest: /etc/kube-vip/secret, owner: root, mode: "0640"}
   no_log: true
 
-- name: Write the configuration
+- name: Write the configuration beside the one in use
   ansible.builtin.copy:
     content: "{{ kube_vip_config | to_nice_yaml }}"
-    dest: /etc/kube-vip/config.yaml
+    dest: /etc/kube-vip/config.yaml.new
     owner: root
     mode: "0640"
     validate: /usr/local/bin/kube-vip check -c %s
 
 - name: Install, upgrade or reload the service, on one machine after the other
-  ansible.builtin.command: /usr/local/bin/kube-vip install
   throttle: 1
-  register: kube_vip_install
-  changed_when: "'nothing has changed' not in kube_vip_install.stdout"
+  block:
+    - name: Install, and wait for the first health checks
+      ansible.builtin.command: /usr/local/bin/kube-vip install -c /etc/kube-vip/config.yaml.new
+      register: kube_vip_install
+      changed_when: "'nothing has changed' not in kube_vip_install.stdout"
+  rescue:
+    # Otherwise the next run would pass this machine, and break another one.
+    - name: Go back to the previous configuration
+      ansible.builtin.command: /usr/local/bin/kube-vip install -c /etc/kube-vip/config.yaml.old
+      when: "'write /etc/kube-vip/config.yaml.old' in kube_vip_install.stdout"
+      changed_when: true
+
+    - name: Stop the rollout
+      ansible.builtin.fail: {msg: "{{ kube_vip_install.stderr }}"}

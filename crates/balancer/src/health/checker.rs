@@ -63,6 +63,8 @@ pub struct HealthChecker {
 
 /// What all checks share.
 struct CheckerContext {
+    /// Each check has a clone of this until it has first passed, or has taken its server out.
+    undecided: Rc<()>,
     spawner: TaskSpawner,
     report: FindingCallback,
     check_slots: Semaphore,
@@ -153,6 +155,7 @@ impl HealthChecker {
     pub fn new(spawner: TaskSpawner, report: FindingCallback) -> Self {
         let check_slots = Semaphore::new(MAX_PARALLEL_CHECKS);
         let context = CheckerContext {
+            undecided: Rc::default(),
             spawner,
             report,
             check_slots,
@@ -196,7 +199,13 @@ impl HealthChecker {
     fn start_check(&self, request: RequestedCheck, max_delay: Duration) -> Option<Task<()>> {
         let task = HealthCheckTask::new(request);
         let delay = max_delay.min(task.timing().interval).mul_f64(fastrand::f64());
-        self.context.spawner.spawn(task.run(self.context.clone(), now() + delay))
+        let undecided = self.context.undecided.clone();
+        self.context.spawner.spawn(task.run(self.context.clone(), undecided, now() + delay))
+    }
+
+    /// Returns true while a check has neither passed yet, nor taken its server out.
+    pub(crate) fn has_undecided_checks(&self) -> bool {
+        Rc::strong_count(&self.context.undecided) > 1
     }
 
     /// Runs the next round of all checks now.
@@ -242,7 +251,8 @@ impl HealthCheckTask {
     ///
     /// Intervals begin when a check starts. A check that is late or slow delays the next one, so
     /// that checks never overlap.
-    async fn run(mut self, context: Rc<CheckerContext>, first_start: Instant) {
+    async fn run(mut self, context: Rc<CheckerContext>, undecided: Rc<()>, first_start: Instant) {
+        let mut undecided = Some(undecided);
         let mut next_start = first_start;
         loop {
             // Ignore requests to hurry while the server is in doubt and needs extra passes. These
@@ -260,6 +270,10 @@ impl HealthCheckTask {
             let outcome = or(self.run_probes(), self.report_slow_response(&context)).await;
             drop(slot);
             self.record_outcome(&outcome, &context);
+
+            if self.passed_at.is_some() || self.down_reason.is_some() {
+                drop(undecided.take());
+            }
         }
     }
 

@@ -61,13 +61,13 @@ fn try_handshake(node: SocketAddr, secrets: &[ClusterSecret]) -> Result<(), Conn
 /// answer takes that long.
 ///
 /// # Errors
-/// The node can't be reached, has another secret, or closes the connection.
+/// The node can't be reached, has another secret, or closes the connection. Or `on_waiting` fails.
 pub fn request_config_file(
     node: SocketAddr,
     secret: ClusterSecret,
     me: NodeId,
     witness: bool,
-    on_waiting: impl FnOnce(),
+    on_waiting: impl FnOnce() -> io::Result<()>,
 ) -> Result<String, ConnectionError> {
     let request = FrameBody::JoinRequest { id: me, witness };
     let stream = connect(node, JOIN_TIMEOUT)?;
@@ -78,7 +78,7 @@ pub fn request_config_file(
     channel.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
     let first_byte = channel.stream.peek(&mut [0]);
     if first_byte.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-        on_waiting();
+        on_waiting()?;
     }
 
     channel.stream.set_read_timeout(None)?;

@@ -88,7 +88,7 @@ impl HostAddress {
     }
 
     /// Returns true if programs go on using it as their source until somebody removes it.
-    pub(crate) const fn is_permanent(&self) -> bool {
+    pub const fn is_permanent(&self) -> bool {
         self.preferred_seconds == INFINITE_LIFETIME
     }
 

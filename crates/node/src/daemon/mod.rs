@@ -57,6 +57,8 @@ const FORWARDER_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A forwarder that is silent for so long is frozen. A saturated one answers within milliseconds.
 const FORWARDER_TIMEOUT: Duration = Duration::from_secs(4);
 const FORWARDER_WAIT_STEPS: u32 = 8;
+/// How long `status` waits for the forwarder to say whether its checks have verdicts.
+const CHECKING_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the forwarder may have been frozen when that is noticed. Pings can be late.
 pub(crate) const FORWARDER_DETECTION_TIME: Duration =
     FORWARDER_TIMEOUT.saturating_add(FORWARDER_PING_INTERVAL.saturating_mul(2));
@@ -370,6 +372,10 @@ impl Daemon {
 
     /// Returns the complete status, with new reports of all machines.
     async fn status_snapshot(&self) -> NodeStatus {
+        // Ask this first, so that the facts are newer than the answer.
+        let is_checking = runtime::timeout(CHECKING_TIMEOUT, self.balancer.has_undecided_checks());
+        let is_checking = is_checking.await.unwrap_or(true);
+
         let unapplied_edit = self.find_unapplied_edit().await;
         let mut reports = report::peers::fetch_reports(&self.node).await;
         if let Some(own) = reports.get_mut(&self.node.me)
@@ -380,6 +386,7 @@ impl Daemon {
 
         let mut status = report::status_from(&self.node, reports);
         report::add_history(&self.node, &mut status);
+        status.is_checking = is_checking;
         status.uptime_ms = report::to_millis(now() - self.started);
         status
     }

@@ -21,6 +21,14 @@ impl Daemon {
         // A connected peer (one without a `problem`) must keep its address, and may only be removed
         // if it serves no VIP.
         for peer in self.node.peers().iter().filter(|peer| peer.problem.is_none()) {
+            let same_machine = new.remotes.iter().find(|node| node.address == peer.address);
+            if let Some(renamed) = same_machine.filter(|node| node.id != peer.id) {
+                return Err(NodeChangeError::Renamed {
+                    old: peer.id.clone(),
+                    new: renamed.id.clone(),
+                });
+            }
+
             if let Some(listed) = new.remotes.iter().find(|node| node.id == peer.id) {
                 if listed.address != peer.address {
                     return Err(NodeChangeError::Running(peer.id.clone(), peer.address));

@@ -2,6 +2,7 @@
 
 use super::facts;
 use crate::Node;
+use kube_vip_common::ip_network::format_node_address;
 use kube_vip_holds::NodeId;
 use kube_vip_status::findings::{NodeFiles, describe_differences};
 use kube_vip_status::{BackendState, BalancerStatus, NodeReport};
@@ -117,17 +118,23 @@ async fn read_balancers(node: &Node) -> Vec<BalancerStatus> {
 /// After a reload: returns what is left to do on the other nodes.
 pub(crate) async fn list_outdated_peers(node: &Node) -> Vec<String> {
     let reports = fetch_reports(node).await;
-    let files: Vec<NodeFiles> = reports
-        .iter()
-        .map(|(node, report)| NodeFiles { node, files: &report.facts.files })
-        .collect();
+    let config = node.config();
+    let mut files = Vec::new();
+    for (id, report) in &reports {
+        let mut listed = config.remotes.iter().chain([&config.local]);
+        if let Some(listed) = listed.find(|listed| listed.id == *id) {
+            files.push(NodeFiles { node: id, address: listed.address, files: &report.facts.files });
+        }
+    }
+
     let differences = describe_differences(&files, wall_time().as_secs());
     let mut lines: Vec<String> = differences.iter().map(ToString::to_string).collect();
 
-    for peer in node.config().remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
+    for peer in config.remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
         lines.push(format!(
-            "{} doesn't answer. If it is new, run `kube-vip join` there. Otherwise, it needs this file and the same secret",
-            peer.id
+            "{} doesn't answer. To give it this file, run `sudo kube-vip join {}` there",
+            peer.id,
+            format_node_address(config.local.address)
         ));
     }
     lines
