@@ -92,7 +92,7 @@ fn one_file_for_all_nodes_finds_the_local_one_by_its_address() {
     assert_eq!(
         load(text, &["127.0.0.1", "10.0.0.4"]),
         Err(
-            "f:3: nodes: none of these nodes has an address of this machine. Unless it still waits for DHCP, correct its entry or add one (its addresses: 127.0.0.1, 10.0.0.4)"
+            "f:3: nodes: none of this machine's addresses (127.0.0.1, 10.0.0.4) is listed. Unless it is still waiting for DHCP, correct its entry or add one"
                 .into()
         )
     );

@@ -109,7 +109,7 @@ fn without_checks_an_outage_ends_with_the_last_refused_client_of_its_own_balance
     visit(80);
     let outage = wait_for("it is in the history", PATIENCE, find_outage);
     assert!(
-        outage.text.contains("shop")
+        outage.text.contains("or more: shop")
             && outage.change.event.outage_ms() < Some(longest.as_millis() as u32),
         "{outage:?}"
     );
@@ -176,8 +176,34 @@ fn a_crash_loop_is_one_event_that_spares_the_logs_and_the_disks() {
         wait_until("all know the count", secs(60), || count_on(node) >= Some(CRASHES));
         assert_eq!(node.log().matches(" outages on n1").count(), 1);
         let file = std::fs::read_to_string(node.state_dir().join("history")).expect("a file");
-        assert!(!file.contains("repeats"), "{file}");
+        assert!(!file.contains(&format!("\"count\":{CRASHES}")), "{file}");
     }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn the_loss_of_a_holder_that_was_already_failing_has_no_figure() {
+    let check = "healthCheck: {tcp: 5432, interval: 200ms}";
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.extra.push(check.into()));
+    let old = cluster.wait_settled();
+    for node in &cluster.nodes {
+        node.wait_status_says("Down: the TCP check fails on n1, n2 and n3");
+    }
+
+    cluster.nodes[old].host.unplug();
+    let new = &cluster.nodes[cluster.wait_holder_other_than(old)];
+    new.wait_for_log("downtime unknown", PATIENCE);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_standby_whose_strict_http_check_gets_no_answer_is_no_replica() {
+    let check = "healthCheck: {http: 'http://localhost:8008/', interval: 200ms, strict: true}";
+    let cluster =
+        Cluster::start_with(&Lab::new(), 3, false, |config| config.extra.push(check.into()));
+    let _primary = Backend::start(&cluster.nodes[0].host, 8008, Kind::Web);
+    cluster.nodes[0].wait_status_says("Degraded: the HTTP check fails on n2 and n3");
 }
 
 #[test]

@@ -65,6 +65,8 @@ struct VipCheck {
     failure: Option<CheckResult>,
     /// The last failure wouldn't show in a standby's check.
     fails_only_at_vip: bool,
+    /// The last failure was an answer, such as that of a replica.
+    has_declined: bool,
     in_doubt: bool,
     /// How often in a row the health check has failed at the VIP only.
     holder_failures: u32,
@@ -162,6 +164,7 @@ impl VipCheck {
             strict: false,
             failure,
             fails_only_at_vip: false,
+            has_declined: false,
             in_doubt: false,
             holder_failures: 0,
             retry_at: None,
@@ -196,7 +199,8 @@ impl VipCheck {
         match finding {
             HealthFinding::InDoubt(in_doubt) => self.in_doubt = in_doubt,
             HealthFinding::Up => self.record_pass(),
-            HealthFinding::Down { reason, since, is_only_at_vip, .. } => {
+            HealthFinding::Down { reason, since, is_only_at_vip, has_declined } => {
+                self.has_declined = has_declined;
                 self.record_failure(reason, since, is_only_at_vip)
             }
         }
@@ -251,7 +255,15 @@ impl VipCheck {
             None if self.in_doubt => CheckResult::InDoubt,
             None => return None,
         };
-        let obstacle = if self.strict { Obstacle::StrictCheck } else { Obstacle::HealthCheck };
+
+        // Only HTTP tells a replica from a dead server.
+        let is_dead =
+            self.key == "http" && matches!(result, CheckResult::Fails { .. }) && !self.has_declined;
+        let obstacle = match (self.strict, is_dead) {
+            (false, _) => Obstacle::HealthCheck,
+            (true, false) => Obstacle::StrictCheck,
+            (true, true) => Obstacle::DeadReplica,
+        };
         Some(FailingCheck { vip: self.vip, obstacle, name: self.name(), result })
     }
 }

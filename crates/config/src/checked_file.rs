@@ -314,7 +314,7 @@ impl CheckedFile {
             [index] => return Ok(Some(index)),
             [] => {
                 format!(
-                    "none of these nodes has an address of this machine. Unless it still waits for DHCP, correct its entry or add one (its addresses: {})",
+                    "none of this machine's addresses ({}) is listed. Unless it is still waiting for DHCP, correct its entry or add one",
                     join_first(node_addresses, ", ")
                 )
             }

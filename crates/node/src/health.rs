@@ -195,13 +195,10 @@ impl Health {
         })
     }
 
-    /// Returns when a failure has ended, which is normally `now`. But a load balancer without
-    /// health checks only notices a recovery with its next client, maybe hours later. Its failure
-    /// counts only for as long as the backends are known to have refused clients.
-    pub(crate) fn end_of(&self, failure: &Failure, now: Instant) -> Instant {
-        match failure.balancer.as_ref().and_then(|name| self.summary.refused_until.get(name)) {
-            Some(&end) if end > failure.since => end.min(now),
-            _ => now,
-        }
+    /// For a load balancer without health checks: returns until when its backends are known to have
+    /// refused clients. It only notices a recovery with its next client, maybe hours later.
+    pub(crate) fn last_refusal(&self, failure: &Failure) -> Option<Instant> {
+        let end = *self.summary.refused_until.get(failure.balancer.as_ref()?)?;
+        (end > failure.since).then_some(end)
     }
 }

@@ -9,11 +9,11 @@ use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_common::text::to_printable;
 use kube_vip_holds::{Instant, NodeId, Reason, usable_part};
-use kube_vip_status::Cause;
 use kube_vip_status::history::{
     Arrival, Change, EndedHold, Event, History, OutageCause, STEADY_HOLD_TIME, Silence, collect,
     to_outage_ms,
 };
+use kube_vip_status::{Cause, Obstacle};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
 use kube_vip_sys::state_writer::StateWriter;
@@ -45,7 +45,7 @@ fn collecting_time(origin: Origin) -> Duration {
     }
 }
 
-/// A repeated outage is logged and saved only this often. A crash loop must not wear out an SD card.
+/// A repeated outage is logged this often, and saved hardly more often. A crash loop must not wear out an SD card.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 /// How many repeated outages are remembered for [`REPEAT_INTERVAL`].
 const MAX_LOGGED_REPEATS: usize = 64;
@@ -184,7 +184,11 @@ impl SharedHistory {
         let has_stalled = node.loop_delay.borrow().stalled_at + PROMPT_ANSWER > left_at;
         let was_cut_off = node.core().silences.was_silent_after(left_at - RETRANSMISSION_TIME);
         let is_news_late = has_stalled || was_cut_off;
-        let is_outage_known = if reason.is_failure() { !is_fault(reason) } else { !is_news_late };
+        let is_outage_known = if reason.is_failure() {
+            !is_fault(reason) && !was_failing(node, &from, vip)
+        } else {
+            !is_news_late
+        };
 
         // A normal failover takes one lease. If this node only got its quorum more than two leases
         // after the previous holder left, blame the outage on the missing quorum.
@@ -289,7 +293,13 @@ impl SharedHistory {
     ) {
         let cause = OutageCause::Silence(count_silence(node, vip, silent_for, why));
         let outage_ms = to_outage_ms(silent_for + unproven_time(node, vip, why));
-        let outage = Event::Outage { vips: vec![vip], cause, outage_ms, balancer: None };
+        let outage = Event::Outage {
+            vips: vec![vip],
+            is_lower_bound: false,
+            cause,
+            outage_ms,
+            balancer: None,
+        };
         self.record_soon(node, vip, outage);
     }
 
@@ -383,7 +393,10 @@ impl SharedHistory {
             self.note_move(node, change);
         }
 
-        if news.iter().any(|change| change.repeats.is_none()) {
+        // The more often an outage repeats, the more seldom it is saved.
+        let is_due =
+            |change: &Change| change.repeats.is_none_or(|repeats| repeats.count.is_power_of_two());
+        if news.iter().any(is_due) {
             self.must_save_now.notify();
         }
         self.must_save.notify();
@@ -469,6 +482,14 @@ impl SharedHistory {
     }
 }
 
+/// Returns true if the last facts of `peer` said that clients of the VIP got no answer there.
+fn was_failing(node: &Context, peer: &NodeId, vip: IpAddr) -> bool {
+    let Some(cluster) = node.cluster() else { return false };
+    let last_facts = cluster.last_facts.borrow();
+    let Some(facts) = last_facts.get(peer) else { return false };
+    facts.obstacle(vip).is_some_and(Obstacle::is_behind_vip) && !facts.partly_served.contains(&vip)
+}
+
 fn send_to_peers(node: &Context, except: &NodeId, news: &[Change]) {
     for peer in node.peers().iter().filter(|peer| peer.id != *except) {
         node.send(&peer.id, PeerMessage::History(news.to_vec()), Route::Connection);
@@ -547,7 +568,7 @@ fn note_return(
         Some(cause) if why == Silence::Released => OutageCause::Failure(cause),
         _ => OutageCause::Silence(why),
     };
-    Event::Outage { vips: vec![vip], cause, outage_ms, balancer: None }
+    Event::Outage { vips: vec![vip], is_lower_bound: false, cause, outage_ms, balancer: None }
 }
 
 /// Asks the previous holder why the VIPs have left it, and when it has last served them. Adds both

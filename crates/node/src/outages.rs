@@ -32,10 +32,7 @@ impl Outages {
                     continue;
                 }
 
-                let outage_ms = to_outage_ms(health.end_of(&earlier, now) - earlier.since);
-                let cause = OutageCause::Failure(earlier.cause);
-                let balancer = earlier.balancer;
-                collect(&mut ended, Event::Outage { vips: vec![vip], cause, outage_ms, balancer });
+                collect(&mut ended, to_event(vip, earlier, health, now));
             }
         }
 
@@ -51,5 +48,18 @@ impl Outages {
     /// holder again, which records them.
     pub(crate) fn take(&mut self, vip: IpAddr) -> Vec<Failure> {
         self.0.remove(&vip).unwrap_or_default()
+    }
+}
+
+/// Returns the event for a failure that ends `now` on this node.
+pub(crate) fn to_event(vip: IpAddr, failure: Failure, health: &Health, now: Instant) -> Event {
+    let last_refusal = health.last_refusal(&failure);
+    let end = last_refusal.map_or(now, |end| end.min(now));
+    Event::Outage {
+        vips: vec![vip],
+        outage_ms: to_outage_ms(end - failure.since),
+        is_lower_bound: last_refusal.is_some(),
+        cause: OutageCause::Failure(failure.cause),
+        balancer: failure.balancer,
     }
 }

@@ -91,7 +91,7 @@ pub(crate) fn describe_outage(status: &NodeStatus) -> Option<String> {
         VipState::Served => None,
         VipState::NoHolder => Some(explain_all_like(status, worst).fact),
         VipState::Unknown => Some(format!(
-            "{}. That is only this node's view: also run `kube-vip status` on another one",
+            "{}. Another node may be serving: run `sudo kube-vip status` there",
             explain_all_like(status, worst).fact
         )),
         VipState::Failing | VipState::PartlyServed => describe_failure(status, worst),
@@ -112,7 +112,7 @@ fn describe_failure(status: &NodeStatus, vip: &VipStatus) -> Option<String> {
     let fact = cause.summarize(&join_few(&nodes));
     if vip.state == VipState::PartlyServed {
         return Some(format!(
-            "{fact}, so its clients get no answer. {} still answers on other ports",
+            "{fact}, so its clients get no answer. That doesn't affect the other ports of {}",
             vip.address
         ));
     }
@@ -349,7 +349,7 @@ pub(crate) fn explain_missing(status: &NodeStatus, missing: &[&NodeId]) -> Expla
                 "Port {port} is closed on {names}. Start kube-vip there. `journalctl -eu kube-vip` shows why it has ended"
             ),
             Absence::Stopped => {
-                format!("Unless that is part of a reboot, start kube-vip on {names} again")
+                format!("If this isn't a reboot, start kube-vip on {names} again")
             }
         };
         text = text.with_advice(advice);
@@ -503,7 +503,7 @@ pub fn explain_no_quorum(status: &NodeStatus) -> Explanation {
         status.tiebreaker.as_ref().is_some_and(|tiebreaker| tiebreaker.router.is_some());
     let is_holder = status.vips.iter().any(|vip| vip.held);
     let detail = if has_router && !is_holder {
-        format!("{}, and the router doesn't vote for this node", missing.fact)
+        format!("{}, and this node hasn't won the router's vote", missing.fact)
     } else {
         format!("{needed} of {total} nodes are needed, but {}", missing.fact)
     };
@@ -520,7 +520,7 @@ pub fn explain_no_quorum(status: &NodeStatus) -> Explanation {
     }
     if status.are_nodes_listed {
         text = text.with_advice(
-            "If you are sure that the missing nodes are off, run `sudo kube-vip node recover`. That causes split brain if one still runs",
+            "If you are sure that the missing nodes are off, run `sudo kube-vip node recover`. If one still runs, two machines would then claim the VIPs",
         );
     }
     text

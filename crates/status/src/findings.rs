@@ -203,7 +203,12 @@ impl List<'_> {
     /// Adds the peers that refuse this node, or don't seem to run.
     fn add_missing_peers(&mut self) {
         let status = self.status;
-        if is_cut_off(status, &status.machine) {
+        // The interface without a link may not be the one to the peers.
+        let hears_peer = status.peers.iter().any(|peer| peer.is_reachable && peer.facts.is_some());
+        let is_holder = status.vips.iter().any(|vip| vip.held && !status.lacks_link(vip));
+        let has_network =
+            (hears_peer || is_holder) && !status.machine.has_problem(Problem::LOST_ADDRESS);
+        if is_cut_off(status, &status.machine) && !has_network {
             return;
         }
 
@@ -237,11 +242,11 @@ impl List<'_> {
     }
 
     fn add_differences(&mut self) {
-        // The reload comes first, and may well remove the differences.
-        if self.status.machine.has_problem(Problem::UNAPPLIED_FILE) {
-            return;
-        }
-        for text in describe_differences(&list_files(self.status), self.status.at) {
+        let nodes = list_files(self.status);
+        // A pending reload may well make the files equal.
+        let needs_reload = self.status.machine.has_problem(Problem::UNAPPLIED_FILE);
+        let files = describe_different_files(&nodes, self.status.at).filter(|_| !needs_reload);
+        for text in files.into_iter().chain(describe_different_secrets(&nodes, self.status.at)) {
             self.add(Severity::Warning, &[], text);
         }
     }

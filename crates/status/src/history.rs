@@ -23,6 +23,8 @@ const MAX_CHANGES: usize = 200;
 const MAX_MINOR_CHANGES: usize = 50;
 /// Maximum number of VIPs in all changes together.
 const MAX_VIPS: usize = 8192;
+/// Maximum length of the texts in one change.
+const MAX_TEXT_BYTES: usize = 16 << 10;
 /// A node that has had a VIP for this long works again: its earlier failures no longer count.
 pub const STEADY_HOLD_TIME: Duration = Duration::from_secs(3600);
 
@@ -109,6 +111,9 @@ pub enum Event {
         cause: OutageCause,
         /// The longest outage of any of the `vips`.
         outage_ms: u32,
+        /// Only refused clients have shown the outage, so it may have been much longer.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_lower_bound: bool,
         /// Set if only the clients of this load balancer were affected.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         balancer: Option<String>,
@@ -190,7 +195,9 @@ impl OutageCause {
     /// Returns true if both causes differ at most in their details, such as the last error.
     fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Failure(one), Self::Failure(other)) => one.obstacle == other.obstacle,
+            (Self::Failure(one), Self::Failure(other)) => {
+                one.obstacle == other.obstacle && one.name == other.name
+            }
             _ => self == other,
         }
     }
@@ -285,7 +292,7 @@ impl History {
     pub fn merge(&mut self, changes: Vec<Change>) -> Vec<Change> {
         let mut added = Vec::new();
         for change in changes.into_iter().take(MAX_CHANGES) {
-            if change.event.vips().len() <= MAX_VIPS && self.insert(&change) {
+            if change.event.has_usual_size() && self.insert(&change) {
                 added.push(change);
             }
         }
@@ -437,9 +444,25 @@ impl Event {
             Self::Outage { cause: OutageCause::Silence(why), .. } => {
                 matches!(why, Silence::Stall | Silence::NoQuorum)
             }
-            Self::Outage { cause: OutageCause::Failure(_), .. } => true,
+            Self::Outage { cause: OutageCause::Failure(_), is_lower_bound, .. } => !is_lower_bound,
             Self::CordonSet { .. } => false,
         }
+    }
+
+    /// Returns false for an event with which a peer would fill memory and disk.
+    fn has_usual_size(&self) -> bool {
+        let (cause, balancer) = match self {
+            Self::Moved { arrival, .. } => (arrival.cause.as_ref(), &None),
+            Self::Outage { cause: OutageCause::Failure(cause), balancer, .. } => {
+                (Some(cause), balancer)
+            }
+            Self::Outage { balancer, .. } => (None, balancer),
+            Self::CordonSet { .. } => (None, &None),
+        };
+        let texts =
+            cause.into_iter().flat_map(|cause| [&cause.name, &cause.detail]).chain([balancer]);
+        let text_bytes: usize = texts.flatten().map(String::len).sum();
+        self.vips().len() <= MAX_VIPS && text_bytes <= MAX_TEXT_BYTES
     }
 
     /// Returns how the VIPs have come to the node, if the event is a move.
@@ -502,10 +525,18 @@ impl Event {
         }
     }
 
+    fn format_downtime(&self, ms: u32) -> String {
+        let length = format_downtime(ms, self.is_upper_bound());
+        match self {
+            Self::Outage { is_lower_bound: true, .. } => format!("{length} or more"),
+            _ => length,
+        }
+    }
+
     /// Returns `None` if no client can have missed an answer.
     fn describe_downtime(&self) -> Option<String> {
         if let Some(ms) = self.outage_ms() {
-            return Some(format_downtime(ms, self.is_upper_bound()));
+            return Some(self.format_downtime(ms));
         }
         let had_holder = self.arrival()?.from.is_some();
         had_holder.then(|| "unknown".to_owned())
@@ -559,7 +590,9 @@ impl Change {
     }
 
     fn is_repeat_of(&self, earlier: &Self) -> bool {
-        let Event::Outage { vips, cause, balancer, outage_ms } = &self.event else { return false };
+        let Event::Outage { vips, cause, balancer, outage_ms, .. } = &self.event else {
+            return false;
+        };
         let Event::Outage { cause: old_cause, balancer: old_balancer, outage_ms: old_ms, .. } =
             &earlier.event
         else {
@@ -597,7 +630,7 @@ impl Change {
     /// Returns the column DOWNTIME. For a repeated outage, that is the sum.
     pub(crate) fn describe_downtime(&self) -> String {
         match self.repeats {
-            Some(repeats) => format_downtime(repeats.total_ms, self.event.is_upper_bound()),
+            Some(repeats) => self.event.format_downtime(repeats.total_ms),
             None => self.event.describe_downtime().unwrap_or_else(|| "-".to_owned()),
         }
     }
@@ -733,6 +766,7 @@ mod tests {
         };
         let outage = Event::Outage {
             vips: vec![VIP],
+            is_lower_bound: false,
             cause: OutageCause::Failure(cause),
             outage_ms: 1000,
             balancer: Some(balancer.to_owned()),

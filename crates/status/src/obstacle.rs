@@ -28,6 +28,8 @@ pub enum Obstacle {
     Refused,
     /// The Go program kube-vip may hold the VIP.
     GoProgram,
+    /// A `strict` HTTP check gets no answer that a working replica would give.
+    DeadReplica,
     /// A health check fails without which no node may have the VIP (`strict`).
     StrictCheck,
     /// This machine belongs to the control plane, and its API server refuses connections.
@@ -166,7 +168,7 @@ impl Obstacle {
                 fact: "a Lease of the Go program kube-vip blocks the VIP on NODE",
                 advice: Some("Replace or stop all Pods of that program"),
             },
-            Self::StrictCheck => Meaning {
+            Self::DeadReplica | Self::StrictCheck => Meaning {
                 code: "health-check",
                 fitness: Fitness::Unable,
                 kind: Kind::ServiceFault,
@@ -390,7 +392,7 @@ impl Cause {
             (Obstacle::NoInterface, Some(name)) => {
                 format!("there is no interface {name} on {node}")
             }
-            (Obstacle::HealthCheck | Obstacle::StrictCheck, Some(name)) => {
+            (Obstacle::HealthCheck | Obstacle::StrictCheck | Obstacle::DeadReplica, Some(name)) => {
                 format!("the {name} check fails on {node}")
             }
             (Obstacle::NoListener, Some(name)) => {
@@ -412,7 +414,7 @@ impl Cause {
     pub(crate) fn recall(&self, node: &str) -> String {
         match (self.obstacle, &self.name) {
             (Obstacle::NoLink, Some(name)) => format!("{name} lost its link on {node}"),
-            (Obstacle::HealthCheck | Obstacle::StrictCheck, Some(name)) => {
+            (Obstacle::HealthCheck | Obstacle::StrictCheck | Obstacle::DeadReplica, Some(name)) => {
                 format!("{name} check failed on {node}")
             }
             (Obstacle::NoListener, Some(name)) => format!("{name} couldn't listen on {node}"),

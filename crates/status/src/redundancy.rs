@@ -6,7 +6,7 @@
 //! whether clients would get an answer there.
 
 use crate::explanation::{Explanation, describe_outage, explain_missing, join_few};
-use crate::{Cause, MachineStatus, NodeStatus, Obstacle, VipState, VipStatus, pair};
+use crate::{BackendStatus, Cause, MachineStatus, NodeStatus, Obstacle, VipState, VipStatus, pair};
 use kube_vip_common::text::join_with;
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
@@ -192,7 +192,11 @@ fn find_loss(
 
     let name = &holder.find_balancer_that_needs(failing, vip)?.name;
     let fact = format!("all working backends of the load balancer {name} are on {}", failing.id);
-    Some(Explanation::new(fact))
+    let mut backends = holder.balancers.iter().flat_map(|balancer| &balancer.backends);
+    if backends.any(BackendStatus::is_failing) {
+        return Some(Explanation::new(fact));
+    }
+    Some(Explanation::new(fact).with_advice("Add a backend on another machine"))
 }
 
 /// Returns which of the `survivors` would keep or get a VIP.
@@ -265,8 +269,12 @@ fn explain_no_successor(vip: &VipStatus, survivors: &[Survivor]) -> Explanation 
 
     let mut machines = survivors.iter().map(|survivor| survivor.machine);
     let reason = Explanation::new(list_obstacles(vip, machines.clone()));
+    let is_by_design = machines.clone().all(|machine| {
+        matches!(machine.obstacle(vip.address), Some(Obstacle::Witness | Obstacle::NoKeeper))
+    });
     match machines.find(|machine| machine.obstacle(vip.address) == Some(Obstacle::Cordoned)) {
         Some(cordoned) => reason.with_advice(advise_uncordon(&cordoned.id)),
+        None if is_by_design => reason.with_advice("Add a node that can hold VIPs"),
         None => reason,
     }
 }

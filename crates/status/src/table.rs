@@ -165,7 +165,7 @@ impl Page {
         for ((state, holder), count) in counts {
             rows.push(row_of_vips(format!("{count} more"), state, holder, String::new()));
         }
-        self.add_table(&["VIP", "HOLDER", "FOR", "STATE"], rows);
+        self.add_table(&["VIP", "HOLDER", "HELD FOR", "STATE"], rows);
 
         for vip in shown {
             if let Some(first) = vip.moves_with {
@@ -303,20 +303,37 @@ struct Instance<'a> {
 }
 
 fn vip_row(status: &NodeStatus, vip: &VipStatus) -> Row {
-    let since = if vip.holder.is_some() { vip.held_since } else { vip.nobody_since };
-    let duration = since
+    let duration = vip
+        .held_since
+        .filter(|_| vip.holder.is_some())
         .map_or("-".to_owned(), |since| format_elapsed(status.at.saturating_sub(since) * 1000));
     let mut row = row_of_vips(vip.address.to_string(), vip.state, vip.holder.as_ref(), duration);
 
-    // Services that kube-vip doesn't know may still answer beside a dead load balancer.
-    let mut servers = status.machines().filter(|machine| vip.has_clients_on(&machine.id));
-    if let Some(fault) = servers.find_map(|server| server.fault(vip))
-        && let Some(balancer) = fault.balancer()
+    if let Some(text) = refine_state(status, vip)
         && let Some(state) = row.cells.last_mut()
     {
-        *state = format!("load balancer {balancer} is DOWN");
+        *state = text;
+        if row.tone == Tone::Good {
+            row.tone = Tone::Weak;
+        }
     }
     row
+}
+
+/// Returns other words for a VIP's state, if the usual ones would claim too much.
+fn refine_state(status: &NodeStatus, vip: &VipStatus) -> Option<String> {
+    const UNCHECKED: &str = "held, service unknown";
+
+    for server in status.machines().filter(|machine| vip.has_clients_on(&machine.id)) {
+        if server.facts.is_none() || server.obstacle(vip.address) == Some(Obstacle::Unknown) {
+            return Some(UNCHECKED.to_owned());
+        }
+        // Services that kube-vip doesn't know may still answer beside a dead load balancer.
+        if let Some(fault) = server.fault(vip) {
+            return Some(format!("load balancer {} is DOWN", fault.balancer()?));
+        }
+    }
+    None
 }
 
 fn row_of_vips(name: String, state: VipState, holder: Option<&NodeId>, duration: String) -> Row {

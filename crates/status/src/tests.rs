@@ -129,7 +129,10 @@ fn entry(at: u64, event: Event) -> ChangeStatus {
 }
 
 pub(crate) fn outage(at: u64, cause: OutageCause, outage_ms: u32) -> ChangeStatus {
-    entry(at, Event::Outage { vips: vec![VIP], cause, outage_ms, balancer: None })
+    entry(
+        at,
+        Event::Outage { vips: vec![VIP], is_lower_bound: false, cause, outage_ms, balancer: None },
+    )
 }
 
 fn move_from_b(at: u64, reason: Option<Reason>, outage_ms: Option<u32>) -> ChangeStatus {

@@ -92,8 +92,14 @@ pub(super) fn is_negative_answer(kind: &HealthCheckKind, response: &[u8]) -> boo
     match kind {
         HealthCheckKind::Text { .. } => !response.is_empty(),
         HealthCheckKind::Http { .. } => {
-            let any_status = 0..=u16::MAX;
-            judge_http_response(response, true, any_status, &[]) == Some(PASSED)
+            // Replicas answer with 503 (Patroni, Galera), 429 (Vault) or a redirect. A wrong path or
+            // a crashed application gives one of these.
+            const BROKEN: [u16; 4] = [404, 500, 502, 504];
+
+            let has_status =
+                |range| judge_http_response(response, true, range, &[]) == Some(PASSED);
+            has_status(0..=u16::MAX)
+                && !BROKEN.into_iter().any(|status| has_status(status..=status))
         }
         // These can't tell a server with another role from a broken one.
         HealthCheckKind::Tcp

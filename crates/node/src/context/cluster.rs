@@ -4,10 +4,11 @@ use kube_vip_cluster::consensus::{Consensus, ConsensusTransport};
 use kube_vip_cluster::peers::PeerNetwork;
 use kube_vip_cluster::requests::{PeerRequest, PeerResponse};
 use kube_vip_holds::{Instant, NodeId};
-use kube_vip_status::NodeReport;
+use kube_vip_status::{NodeFacts, NodeReport};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest wait for a peer's report. The usual request timeout grows with the lease, and could
@@ -19,8 +20,8 @@ pub(crate) struct Cluster {
     pub consensus: Rc<Consensus>,
     /// When this node has last found that it has no quorum.
     pub no_quorum_at: Cell<Instant>,
-    /// The peers whose last facts said that they are stopping.
-    pub stopped_peers: RefCell<BTreeSet<NodeId>>,
+    /// What each peer has last said about itself, even if its connection has ended since.
+    pub last_facts: RefCell<BTreeMap<NodeId, Arc<NodeFacts>>>,
 }
 
 impl Cluster {

@@ -1,9 +1,10 @@
 //! Tells the peers and the history what has changed on this node, whether or not anybody looks.
 
-use crate::Node;
 use crate::context::sleep_roughly;
+use crate::health::Failure;
 use crate::history::{LastHold, is_fault, unproven_time};
 use crate::report::facts;
+use crate::{Node, outages};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_holds::Reason;
 use kube_vip_keeper::HoldSource;
@@ -134,13 +135,18 @@ pub(super) fn record_departure(node: &Node, ip: IpAddr, reason: Reason, silence:
         last.cause = facts::find_cause(node, vip);
         let obstacle = last.cause.as_ref().map(|cause| cause.obstacle);
 
-        let mut failures = node.outages.borrow_mut().take(ip);
-        failures.extend(facts::list_failures_of_hold(node, vip));
-        for failure in failures {
-            // A load balancer may have been dead for days, without being why the VIP leaves.
-            if failure.balancer.is_none() || obstacle == Some(Obstacle::NoBackend) {
-                last.proven_at = last.proven_at.min(failure.since);
-            }
+        // A load balancer may have been dead for days, without being why the VIP leaves.
+        let is_why_it_leaves =
+            |failure: &Failure| failure.balancer.is_none() || obstacle == Some(Obstacle::NoBackend);
+        let known = node.outages.borrow_mut().take(ip);
+        let current = facts::list_failures_of_hold(node, vip);
+        for failure in known.iter().chain(&current).filter(|failure| is_why_it_leaves(failure)) {
+            last.proven_at = last.proven_at.min(failure.since);
+        }
+
+        for failure in known.into_iter().filter(|failure| !is_why_it_leaves(failure)) {
+            let event = outages::to_event(ip, failure, &node.health.borrow(), now());
+            node.history.record(node, event);
         }
     }
 

@@ -45,7 +45,7 @@ pub(crate) async fn join(
         consensus: Consensus::start(settings, network.clone()).await?,
         network,
         no_quorum_at: Cell::new(now()),
-        stopped_peers: RefCell::default(),
+        last_facts: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
 
@@ -72,6 +72,8 @@ pub(crate) fn configure_network(node: &Node, cluster: &Cluster) {
         }
     }
 
+    let is_member = |id: &NodeId| settings.members.iter().any(|member| member.id == *id);
+    cluster.last_facts.borrow_mut().retain(|id, _| is_member(id));
     cluster.network.configure(settings);
 }
 
@@ -216,15 +218,10 @@ impl PeerHandler for Handler {
     }
 }
 
-/// Passes a peer's facts to the core. Remembers an orderly stop beyond the end of the connection.
+/// Passes a peer's facts to the core, and remembers them beyond the end of the connection.
 fn on_facts(node: &Node, peer: &NodeId, facts: Arc<NodeFacts>) {
     if let Some(cluster) = node.cluster() {
-        let mut stopped_peers = cluster.stopped_peers.borrow_mut();
-        if facts.is_stopping() {
-            stopped_peers.insert(peer.clone());
-        } else {
-            stopped_peers.remove(peer);
-        }
+        cluster.last_facts.borrow_mut().insert(peer.clone(), facts.clone());
     }
     node.handle(Input::PeerFacts(peer.clone(), facts));
 }

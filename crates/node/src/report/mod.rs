@@ -88,7 +88,11 @@ pub fn add_history(node: &Node, status: &mut NodeStatus) {
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     for peer in node.peers() {
         status.peers.push(MachineStatus {
-            was_stopped: cluster.stopped_peers.borrow().contains(&peer.id),
+            was_stopped: cluster
+                .last_facts
+                .borrow()
+                .get(&peer.id)
+                .is_some_and(|facts| facts.is_stopping()),
             id: peer.id,
             address: peer.address,
             last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
