@@ -171,10 +171,13 @@ fetch_change() {
 # install_by_ssh NAME NUMBER: runs scripts/install in a terminal, and gives sudo the password when it asks.
 install_by_ssh() {
     rm -f "$box_home/log"
-    script -qfec "'$here/scripts/install' --binary '$BOX_SHARED/kube-vip' pi@192.168.0.$2" "$box_home/log" >/dev/null < <(
-        wait_for 'sudo asks for the password' 60 grep -qs 'password for pi' "$box_home/log"
-        echo raspberry
-    ) || fail "$(<"$box_home/log")"
+    type_password | script -qfec "'$here/scripts/install' --binary '$BOX_SHARED/kube-vip' pi@192.168.0.$2" "$box_home/log" >/dev/null ||
+        fail "$(<"$box_home/log")"
+}
+
+type_password() {
+    wait_for 'sudo asks for the password' 60 grep -qs 'password for pi' "$box_home/log"
+    echo raspberry
 }
 
 # Types `init` on the first node and `join` on the others, then presses Enter on the first.
