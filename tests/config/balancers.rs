@@ -98,7 +98,7 @@ fn a_health_check_may_be_one_word() {
         kind: HealthCheckKind::Tcp,
         port: None,
         interval: ms(2000),
-        timeout: ms(1000),
+        timeout: ms(2000),
         rise: 2,
         fall: 3,
         ..Default::default()
@@ -119,6 +119,12 @@ fn a_health_check_may_be_one_word() {
 
 fn checks(value: &str) -> Vec<HealthCheck> {
     sound(&format!("healthCheck: {value}")).health_checks
+}
+
+#[test]
+fn a_check_may_take_one_interval_but_at_least_a_second() {
+    assert_eq!(checks("{tcp: true, interval: 5s}")[0].timeout, ms(5000));
+    assert_eq!(checks("{tcp: true, interval: 100ms}")[0].timeout, ms(1000));
 }
 
 #[test]

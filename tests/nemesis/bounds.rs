@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// How long a client may wait because of one fault, and how long `status` may overlook a waiting client.
 pub const USUAL_BOUND: Duration = secs(10);
-/// A VIP leaves a node without backends "after about 15 s", says docs/load-balancing.md.
+/// A VIP leaves a node without backends "after about 17 s", says docs/load-balancing.md.
 pub const BACKEND_BOUND: Duration = secs(20);
 
 /// A part of a run, which lasts until the next one begins.

@@ -338,8 +338,8 @@ impl ForwardingEngine {
         self.close_lost_clients(listener_index);
     }
 
-    /// Decides anew whether a listener's normal backends or its backups serve, if only one of these
-    /// tiers may, and disconnects the clients of the other tier. With `closeWhenDown`, also
+    /// Decides anew whether a listener's normal backends or a backup serve, if only one of these
+    /// tiers may, and disconnects the clients of all others. With `closeWhenDown`, also
     /// disconnects the clients of backends that fail their checks or are no longer configured.
     pub(super) fn close_lost_clients(&mut self, listener_index: usize) {
         let BalancerListener { config, state, pool, .. } = &mut self.listeners[listener_index];

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// [`probe_vips_once`] starts no further health check after this time.
 const TOTAL_PROBE_TIME: Duration = Duration::from_secs(5);
 /// [`probe_vips_once`] waits no longer than this for one health check.
-const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs each health check of the VIPs once, and returns the problems.
 ///

@@ -14,8 +14,8 @@
 //! removed from the configuration keeps its slot until its last connection has ended.
 //!
 //! Backends marked as `backup` are in a second tier. They get connections only while no other
-//! backend can take any. With UDP or `closeWhenDown`, only one tier has clients at a time: see
-//! [`BackendPool::choose_tier`].
+//! backend can take any, and then only the first one that works. With UDP or `closeWhenDown`, either
+//! the normal backends or one backup have clients: see [`BackendPool::choose_tier`].
 
 mod backend;
 mod merge;
@@ -169,6 +169,8 @@ pub(crate) struct BackendPool {
     is_udp: bool,
     /// The only tier that may have clients. `None` if both may.
     serving_tier: Option<Tier>,
+    /// The only backup that may have clients while `serving_tier` names the backups.
+    serving_backup: Option<SocketAddr>,
     /// Reused by each choice, to save allocations.
     candidates: Vec<BackendCandidate>,
     /// The state of a backend may have changed. Whoever reports the change resets this flag.
@@ -185,7 +187,11 @@ impl BackendPool {
             if required_tier.is_some_and(|tier| tier != group.tier) {
                 continue;
             }
-            let Some(slot) = self.pick_from_group(group, request) else { continue };
+            let picked = match group.tier {
+                Tier::Normal => self.pick_from_group(group, request),
+                Tier::Backup => self.pick_backup(group, request),
+            };
+            let Some(slot) = picked else { continue };
 
             request.tried.insert(usize::from(slot));
             let backoff_end = self.backoff_end(request.now);
@@ -226,8 +232,8 @@ impl BackendPool {
         now + if self.is_udp { backend::UDP_BACKOFF } else { backend::CONNECT_BACKOFF }
     }
 
-    /// Decides whether the normal backends or the backups serve, if only one tier may. Returns true
-    /// if the tier has changed. The caller must then end the clients of all backends that
+    /// Decides whether the normal backends or a backup serve, if only one tier may. Returns true
+    /// if the choice has changed. The caller must then end the clients of all backends that
     /// [stand by].
     ///
     /// [stand by]: Self::is_standing_by
@@ -239,7 +245,29 @@ impl BackendPool {
 
         let new = self.best_tier(old, now);
         self.serving_tier = Some(new);
-        new != old
+
+        let old_backup = self.serving_backup;
+        self.serving_backup = match new {
+            Tier::Normal => None,
+            Tier::Backup => self.best_backup(now).or(old_backup),
+        };
+        new != old || self.serving_backup != old_backup
+    }
+
+    /// Returns the backup that should serve from now on: the first one that works. It takes the
+    /// clients from another working backup only if a health check shows that it is back.
+    fn best_backup(&self, now: Instant) -> Option<SocketAddr> {
+        let backups = || self.backends_of(Tier::Backup);
+        let is_current = |backend: &PoolBackend| Some(backend.address) == self.serving_backup;
+        let current = backups().find(|backend| is_current(backend));
+        let needs_proof =
+            current.is_some_and(|backend| self.works(backend, now) && backend.open_connections > 0);
+
+        let best = backups().filter(|backend| self.works(backend, now)).find(|backend| {
+            let is_proven = self.has_checks && !backend.is_down();
+            !needs_proof || is_proven || is_current(backend)
+        });
+        best.or(current).or_else(|| backups().next()).map(|backend| backend.address)
     }
 
     /// Returns the tier that should serve from now on.
@@ -262,11 +290,14 @@ impl BackendPool {
         }
     }
 
-    /// Returns true if the tier has a backend that passes its health checks and, with UDP, isn't
-    /// backing off after a failure. With TCP, failed connects are ignored: a single one could
-    /// otherwise change the serving tier, which resets all clients.
     fn tier_works(&self, tier: Tier, now: Instant) -> bool {
-        self.backends_of(tier).any(|backend| !self.is_udp || !backend.is_backing_off(now))
+        self.backends_of(tier).any(|backend| self.works(backend, now))
+    }
+
+    /// Returns true unless this backend of a tier is backing off after a failure with UDP. With TCP,
+    /// failed connects are ignored: a single one could otherwise reset all clients.
+    fn works(&self, backend: &PoolBackend, now: Instant) -> bool {
+        !self.is_udp || !backend.is_backing_off(now)
     }
 
     /// Returns true if the backups have clients, and no health check shows that a normal backend
@@ -278,9 +309,14 @@ impl BackendPool {
             && self.backends_of(Tier::Backup).any(|backend| backend.open_connections > 0)
     }
 
-    /// Returns true if the backend must not have clients, because the other tier serves.
+    /// Returns true if the backend must not have clients, because the other tier or another
+    /// backup serves.
     pub(crate) fn is_standing_by(&self, backend: &PoolBackend) -> bool {
-        self.serving_tier.is_some_and(|tier| tier != Tier::of(backend))
+        match self.serving_tier {
+            None => false,
+            Some(Tier::Normal) => backend.backup,
+            Some(Tier::Backup) => !backend.backup || self.serving_backup != Some(backend.address),
+        }
     }
 
     /// Returns true if new clients should wait: no normal backend can get connections, and at least
@@ -296,7 +332,8 @@ impl BackendPool {
     }
 
     /// Returns true if a new connection should wait, because all backends that could take it have
-    /// reached their `maxConnections`. A backup can't take it while a normal backend works.
+    /// reached their `maxConnections`. A backup can't take it while a normal backend or an earlier
+    /// backup works.
     pub(crate) fn is_full(&self, now: Instant) -> bool {
         let mut usable = self
             .tiers
@@ -306,9 +343,32 @@ impl BackendPool {
             .filter(|backend| !backend.is_backing_off(now) && !self.is_standing_by(backend));
         let Some(first) = usable.next() else { return false };
 
-        // The first usable backend tells which tier would get the connection.
-        let mut rest_of_tier = usable.take_while(|backend| backend.backup == first.backup);
-        first.is_full() && rest_of_tier.all(PoolBackend::is_full)
+        // If the first usable backend is a backup, no normal ones follow, and it decides alone.
+        let mut other_normal = usable.take_while(|backend| !backend.backup);
+        first.is_full() && other_normal.all(PoolBackend::is_full)
+    }
+
+    /// Returns the first backup of a group that can take this connection, whatever the policy is.
+    fn pick_backup(&self, group: BackendGroup, request: &PickRequest<'_>) -> Option<u16> {
+        for &slot in &self.tiers[Tier::Backup as usize].ring {
+            let backend = self.get(slot)?;
+            if self.is_standing_by(backend) {
+                continue;
+            }
+
+            // Later backups stand in for a failed one, not for a busy one.
+            let is_backing_off = backend.is_backing_off(request.now);
+            if backend.is_full() && !is_backing_off {
+                return None;
+            }
+
+            // With health checks, one lost connect doesn't move everybody to the next backup.
+            let is_due = self.has_checks || is_backing_off == group.is_backing_off;
+            if is_due && !backend.is_full() && !request.tried.contains(usize::from(slot)) {
+                return Some(slot);
+            }
+        }
+        None
     }
 
     /// Applies the balancing policy to the backends of a group that can take this connection.

@@ -82,13 +82,15 @@ pub(super) fn build_vip_check(
 }
 
 /// Builds a check with the timing in `entry`. The default timing tolerates a server that restarts
-/// within 3 s, and detects a server that stays down within 8 s.
+/// within 3 s, and detects a server that stays down within 9 s. A service that hangs on the holder
+/// of a VIP takes 3 s more, because each failed check is repeated at the node address.
 fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
+    let interval = entry.interval.unwrap_or(Duration::from_secs(2));
     HealthCheck {
         kind,
         port,
-        interval: entry.interval.unwrap_or(Duration::from_secs(2)),
-        timeout: entry.timeout.unwrap_or(Duration::from_secs(1)),
+        interval,
+        timeout: entry.timeout.unwrap_or(interval.max(Duration::from_secs(1))),
         rise: entry.rise.unwrap_or(2),
         fall: entry.fall.unwrap_or(3),
         ..HealthCheck::default()

@@ -69,7 +69,8 @@ pub(crate) struct FileKeys {
     /// - Example: `healthCheck: {tcp: 443}`
     pub health_check: Option<CheckKeys>,
 
-    /// Names programs that run when the VIP arrives at a node or leaves it.
+    /// Names programs that run when the VIP arrives at a node or leaves it. With several VIPs, they
+    /// [run for each one](recipes.md#hooks-of-several-vips).
     ///
     /// - Type: [hook programs](#hook-programs)
     /// - Default: none
@@ -512,7 +513,7 @@ pub(crate) struct CheckKeys {
     /// Limits how long one check may take. A slower check counts as a failure.
     ///
     /// - Type: duration, from `10ms` to `1h`
-    /// - Default: `1s`
+    /// - Default: the same as `interval`, but at least 1 second
     /// - Example: `healthCheck: {tcp: 443, timeout: 500ms}`
     #[serde(deserialize_with = "read::check_timeout")]
     pub timeout: Option<Duration>,
@@ -751,6 +752,7 @@ pub(crate) struct BackendKeys {
     pub weight: u16,
 
     /// Makes the backend a backup, which only gets connections while no regular backend works.
+    /// Of several backups, only the first one that works gets connections.
     ///
     /// - Type: `true` or `false`
     /// - Default: `false`

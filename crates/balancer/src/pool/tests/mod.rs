@@ -255,12 +255,79 @@ fn backups_get_connections_only_while_no_other_backend_can() {
     assert_eq!([rig.open(0), rig.open(1)], [Some(0), Some(1)]);
     rig.report_check(0, false);
     rig.report_check(1, false);
-    assert_eq!(rig.count_connections(6), [0, 0, 3, 3]);
+    assert_eq!(rig.count_connections(6), [0, 0, 6, 0]);
     rig.report_check(1, true);
     rig.pool.on_connection_closed(1);
     assert_eq!(rig.open_and_close(0), Some(1), "new connections return to the normal backend");
     rig.fail_connect(1);
     assert_eq!(rig.open_and_close(0), Some(2), "failed connects count too");
+}
+
+/// Returns a pool whose normal backend is down. The first of its two backups takes two clients.
+fn two_backups(balance: BalancePolicy, edit: impl Fn(&mut BalancerConfig)) -> Rig {
+    let first = BackendConfig { backup: true, max_connections: Some(2), ..backend(1, 1) };
+    let second = BackendConfig { backup: true, ..backend(2, 9) };
+    let mut rig = Rig::new(balance, vec![backend(0, 1), first, second]);
+    rig.balancer.health_checks = vec![check()];
+    edit(&mut rig.balancer);
+    rig.configure(rig.balancer.backends.clone());
+
+    rig.report_check(0, false);
+    rig.pool.choose_tier(T0);
+    rig
+}
+
+#[test]
+fn only_the_first_working_backup_gets_clients_even_if_it_is_full() {
+    use BalancePolicy::{LeastConnections, RoundRobin, SourceHash};
+    for balance in [RoundRobin, LeastConnections, SourceHash] {
+        let mut rig = two_backups(balance, |_| {});
+        rig.fail_connect(1);
+        assert_eq!(rig.count_connections(20), [0, 20, 0]);
+        assert_eq!([rig.open(0), rig.open(1), rig.open(2)], [Some(1), Some(1), None]);
+        assert!(rig.pool.is_full(T0));
+
+        rig.report_check(1, false);
+        assert_eq!(rig.open(2), Some(2));
+    }
+}
+
+#[test]
+fn all_clients_return_together_to_an_earlier_backup() {
+    for is_udp in [false, true] {
+        let mut rig = two_backups(BalancePolicy::RoundRobin, |balancer| {
+            balancer.udp = is_udp;
+            balancer.close_when_down = !is_udp;
+        });
+        rig.report_check(1, false);
+        assert!(rig.pool.choose_tier(T0));
+        assert_eq!(rig.open(0), Some(2));
+
+        rig.report_check(1, true);
+        assert!(rig.pool.choose_tier(T0));
+        assert_eq!(rig.pool.find_slots(|backend| rig.pool.is_standing_by(backend)), [0, 2]);
+
+        let mut tried = TriedBackends::default();
+        assert_eq!(rig.pick(client(0), &mut tried), Some(1));
+        assert_eq!(rig.pick(client(0), &mut tried), None, "a retry avoids the other backup");
+    }
+}
+
+#[test]
+fn without_checks_udp_stays_with_a_later_backup_while_that_has_sessions() {
+    let mut rig = two_backups(BalancePolicy::RoundRobin, |balancer| {
+        balancer.udp = true;
+        balancer.health_checks.clear();
+    });
+    rig.fail_connect(1);
+    assert!(rig.pool.choose_tier(T0));
+    assert_eq!(rig.open(0), Some(2));
+
+    rig.now += SECOND * 3600;
+    assert!(!rig.pool.choose_tier(rig.now));
+    rig.pool.on_connection_closed(2);
+    assert!(rig.pool.choose_tier(rig.now));
+    assert_eq!(rig.open(0), Some(1));
 }
 
 #[test]
