@@ -231,12 +231,11 @@ fn read_backend(server: &Server<'_>, listen_port: u16) -> Backend {
 
 /// Sets `balancer.balance` to the method that is nearest to HAProxy's. `None` is round robin.
 fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balancer) {
-    // kube-vip always behaves like `option allbackups`. That is a change if the option was missing
-    // and there is a second backup server.
-    if back.take("option allbackups").is_none()
-        && let Some(second) = servers.iter().filter(|server| server.has("backup")).nth(1)
+    let backup_count = servers.iter().filter(|server| server.has("backup")).count();
+    if let Some(option) = back.take("option allbackups")
+        && backup_count > 1
     {
-        second.statement.report_changed("HAProxy only used the first backup that worked. Now all backups are used at the same time.");
+        option.report_changed(crate::output::ONE_BACKUP);
     }
 
     if let Some(balance) = back.take("balance") {
@@ -255,8 +254,10 @@ fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balance
                 for backend in balancer.backends.iter_mut().skip(1) {
                     backend.backup = true;
                 }
-                if servers.len() > 2 {
-                    balance.report_changed("The first server gets all connections. If it can't take any, the others share them.");
+                let has_limit =
+                    balancer.backends.iter().any(|backend| backend.max_connections.is_some());
+                if has_limit && servers.len() > 1 {
+                    balance.report_changed("The first server that works gets all connections. While it is full, clients wait, and don't go to the next one.");
                 }
                 None
             }

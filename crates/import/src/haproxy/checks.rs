@@ -5,12 +5,9 @@ use crate::output::{ANY_STATUS, Check, CheckKind, Pace};
 use crate::sockets::parse_port;
 use crate::source::Statement;
 use regex_lite::Regex;
-use std::time::Duration;
 
 /// How servers are checked. The last of them in a section is in force.
 const METHODS: &str = "option httpchk, option tcp-check, option ssl-hello-chk, option redis-check, option smtpchk, option mysql-check, option pgsql-check, option ldap-check, option spop-check, option external-check";
-/// Time between two checks, if the file doesn't set it.
-const USUAL_INTERVAL: Duration = Duration::from_secs(2);
 const ONLY_TEXT: &str = "A check only knows plain text, and a range of HTTP status codes. Write them by hand, or use `command`.";
 const ONLY_GREETING: &str = "The check only expects a TLS greeting now. `kube-vip-kubernetes` can also ask for a path: `{http: https:///healthz}`.";
 
@@ -102,12 +99,10 @@ fn read_method(
 }
 
 fn read_pace(proxy: &Proxy<'_>, server: &Server<'_>) -> Pace {
-    let interval = server.take("inter").and_then(|inter| inter.read_time("ms"));
-    // Without `timeout check`, HAProxy waits as long as `inter`.
-    let timeout = proxy.take_time("timeout check").or(interval).unwrap_or(USUAL_INTERVAL);
     Pace {
-        interval,
-        timeout: Some(timeout),
+        interval: server.take("inter").and_then(|inter| inter.read_time("ms")),
+        // Without `timeout check`, HAProxy waits for one interval, as kube-vip does.
+        timeout: proxy.take_time("timeout check"),
         rise: server.take_number("rise"),
         fall: server.take_number("fall"),
     }

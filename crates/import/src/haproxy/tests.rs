@@ -22,15 +22,15 @@ fn servers_are_checked_as_before() {
     for (lines, parameters, wanted) in [
         ("", "check", "tcp"),
         ("", "check port 22 inter 10s rise 4 fall 6", "{tcp: 22, interval: 10s, rise: 4, fall: 6}"),
-        ("", "check check-ssl", "{tcp: true, tls: true, timeout: 2s}"),
+        ("", "check check-ssl", "{tcp: true, tls: true}"),
         ("option tcp-check", "check check-ssl no-check-ssl", "tcp"),
         // The port belongs to another machine, which isn't asked.
         ("option httpchk GET /up", "check addr 10.0.9.9 port 8008", "tcp"),
-        ("option httpchk", "check", "{http: /, timeout: 2s}"),
+        ("option httpchk", "check", "{http: /}"),
         (
             "option httpchk GET /up",
             "check port 8008 inter 5000",
-            "{http: /up, port: 8008, interval: 5s, timeout: 5s}",
+            "{http: /up, port: 8008, interval: 5s}",
         ),
         (
             "option httpchk GET /up HTTP/1.1\\r\\nHost:\\ a.example\ntimeout check 500",
@@ -40,43 +40,35 @@ fn servers_are_checked_as_before() {
         (
             "option httpchk\nhttp-check send meth GET uri /up ver HTTP/1.1 hdr Host a.example",
             "check",
-            "{http: \"http://a.example/up\", timeout: 2s}",
+            "{http: \"http://a.example/up\"}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect rstatus ^[23]",
             "check",
-            "{http: /up, status: 200-399, timeout: 2s}",
+            "{http: /up, status: 200-399}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect ! rstatus ^5",
             "check",
-            "{http: /up, status: 100-499, timeout: 2s}",
+            "{http: /up, status: 100-499}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect string \"all good\"",
             "check",
-            "{http: /up, status: 100-599, text: \"all good\", timeout: 2s}",
+            "{http: /up, status: 100-599, text: \"all good\"}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect status 200\noption ssl-hello-chk",
             "check",
-            "{tcp: true, tls: true, timeout: 2s}",
+            "{tcp: true, tls: true}",
         ),
-        (
-            "option httpchk GET /up",
-            "check check-ssl verify none",
-            "{tcp: true, tls: true, timeout: 2s}",
-        ),
-        (
-            "option redis-check",
-            "check",
-            "{tcp: true, send: \"PING\\r\\n\", text: \"+PONG\", timeout: 2s}",
-        ),
+        ("option httpchk GET /up", "check check-ssl verify none", "{tcp: true, tls: true}"),
+        ("option redis-check", "check", "{tcp: true, send: \"PING\\r\\n\", text: \"+PONG\"}"),
         ("option tcp-check\ntcp-check send QUIT\\r\\n", "check", "tcp"),
         (
             "option tcp-check\ntcp-check connect port 8008\ntcp-check send GET\\ /\\ HTTP/1.0\\r\\n\ntcp-check send-binary 0d0a\ntcp-check expect string \"HTTP/1.0 200\"\ntcp-check expect rstring role",
             "check",
-            "{tcp: 8008, send: \"GET / HTTP/1.0\\r\\n\\r\\n\", text: [\"HTTP/1.0 200\", role], timeout: 2s}",
+            "{tcp: 8008, send: \"GET / HTTP/1.0\\r\\n\\r\\n\", text: [\"HTTP/1.0 200\", role]}",
         ),
     ] {
         let (config, summary) = import(&listen(lines, parameters));
@@ -186,7 +178,7 @@ fn sections_inherit_from_defaults() {
     assert_has(
         &config,
         &[
-            "- name: one\n  listen: 81\n  balance: leastConnections\n  healthCheck: {http: /up, interval: 3s, timeout: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
+            "- name: one\n  listen: 81\n  balance: leastConnections\n  healthCheck: {http: /up, interval: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
             "  healthCheck: {tcp: true, interval: 5s}\n",
             "idleTimeout: 3h",
         ],
@@ -368,4 +360,15 @@ fn all_statements_of_the_sample_are_known() {
 #[test]
 fn no_input_stops_the_reader() {
     import_random("haproxy.cfg", SAMPLE);
+}
+
+#[test]
+fn only_backups_that_shared_their_clients_are_reported() {
+    let haproxy = "listen a\nbind *:80\nserver a 10.0.1.1:80\nserver b 10.0.1.2:80 backup\nserver c 10.0.1.3:80 backup\n";
+    let nginx = "stream {\nupstream a {\nserver 10.0.1.1:80;\nserver 10.0.1.2:80 backup;\nserver 10.0.1.3:80 backup;\n}\nserver {\nlisten 80;\nproxy_pass a;\n}\n}\n";
+    let is_reported = |text: &str| crate::tests::import_all(&[("a", text)]).1.contains("backups");
+
+    assert!(!is_reported(haproxy));
+    assert!(is_reported(&format!("{haproxy}option allbackups\n")));
+    assert!(is_reported(nginx));
 }

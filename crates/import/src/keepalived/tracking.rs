@@ -10,6 +10,7 @@ use crate::replaced::OldBalancer;
 use crate::source::{Statement, find_all, find_named};
 
 const NO_REVERSE: &str = "An address can't go where a check fails. Write a program that succeeds where the address may be, under `healthCheck: {command: …}`.";
+const NO_WEIGHTS: &str = "Weights aren't added up: a node is only healthy if all checks pass. If no machine can pass them all, or one matters less, remove that one from `healthCheck`.";
 
 /// One thing that had to work on a machine.
 struct Tracked<'a> {
@@ -56,8 +57,20 @@ pub fn read(
 
     for tracked in &all {
         report(tracked, &sorted, &result, vips);
+        if is_weighed_against_others(tracked, &all) {
+            tracked.definition.report_changed(NO_WEIGHTS);
+        }
     }
     Some(result)
+}
+
+/// Returns true if `tracked` has a weight, and its machine tracks something else, too. keepalived
+/// then ranked machines that pass only some of the checks.
+fn is_weighed_against_others(tracked: &Tracked<'_>, all: &[Tracked<'_>]) -> bool {
+    let mut on_same_machine =
+        all.iter().filter(|other| other.instance.machine == tracked.instance.machine);
+    !tracked.is_strict
+        && on_same_machine.any(|other| !std::ptr::eq(other.definition, tracked.definition))
 }
 
 /// Reports how the new health check `result` differs from the old check `tracked`. `sorted` has the
@@ -305,7 +318,7 @@ fn read_script(
 
     for check in checks.iter_mut().flatten() {
         // Without `timeout`, keepalived allowed a script one interval. Unit and TCP checks are
-        // quick, and don't get that default.
+        // quick, and are left to kube-vip's default.
         let is_quick = matches!(check.kind, CheckKind::Unit | CheckKind::Tcp);
         let limit = if is_quick { script_timeout } else { script_timeout.or(interval) };
         // The check may have a timeout already, e.g. from `curl --max-time`. The shorter one

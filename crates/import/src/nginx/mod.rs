@@ -183,6 +183,9 @@ impl<'a> StreamServer<'a> {
         if has_limit && model.backends.iter().any(|backend| backend.backup) {
             upstream.report_changed("Clients wait now while the other servers are full. A backup only gets them if those fail.");
         }
+        if model.backends.iter().filter(|backend| backend.backup).count() > 1 {
+            upstream.report_changed(crate::output::ONE_BACKUP);
+        }
 
         model.balance = read_balance(upstream);
     }

@@ -84,6 +84,10 @@ pub struct Tracking {
     pub pace: Pace,
 }
 
+/// The message for a load balancer whose backups shared the clients.
+pub const ONE_BACKUP: &str =
+    "The backups no longer share the clients. The first one that works gets them all.";
+
 /// How often a check runs, and how many results in a row count.
 #[derive(Clone, Default, PartialEq)]
 pub struct Pace {

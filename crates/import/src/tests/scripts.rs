@@ -304,3 +304,13 @@ fn programs_run_when_they_ran_before() {
     assert_has(&config, &["lost: [/bin/one]"]);
     assert_has(&summary, &["notify_stop /bin/two: `lost` has another program"]);
 }
+
+#[test]
+fn weights_of_several_scripts_are_reported() {
+    let is_reported = |scripts: &[&str]| import(&file(1, scripts, "")).1.contains("Weights");
+
+    assert!(is_reported(&["script /bin/a\nweight 5", "script /bin/b\nweight 10"]));
+    assert!(is_reported(&["script /bin/a", "script \"curl -f localhost\"\nweight -10"]));
+    assert!(!is_reported(&["script /bin/a\nweight 5"]));
+    assert!(!is_reported(&["script /bin/a", "script /bin/b\nweight 0"]));
+}
