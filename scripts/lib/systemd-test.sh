@@ -520,6 +520,7 @@ programs_as_root() {
 # The recipe for a service that runs only on the holder. Here it needs 3 s to stop.
 service_moved() {
     local holder watcher
+    each on sed -i 's/^vip: /#plain &/' "$config"
     each append "$(block recipes.md 'systemctl start dnsmasq')"
     each write /etc/systemd/system/dnsmasq.service.d/slow.conf $'[Service]\nExecStop=/bin/sleep 3'
     each on systemctl --quiet enable --now dnsmasq
@@ -553,7 +554,7 @@ service_moved() {
     settled 'the repair of the server'
     wait_for 'status ends with exit code 0' 60 eval 'on pi1 kube-vip status >/dev/null'
 
-    each on sed -i '/^hooks:/,$d' "$config"
+    each on sed -i '/^vip:$/,$d; s/^#plain //' "$config"
     each install_again
     [[ ! $(servers) ]] || fail 'a server is left'
 }

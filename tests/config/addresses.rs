@@ -277,3 +277,17 @@ fn the_configuration_shows_which_ports_are_for_clients() {
         assert_eq!(found.join(", "), expected, "{keys}");
     }
 }
+
+#[test]
+fn a_service_that_two_independent_vips_start_gets_a_warning() {
+    let is_warned = |vips: &str| {
+        let hooks = "{gained: systemctl start a, lost: systemctl stop a}";
+        let text = format!("nodes: [a:10.0.0.1, b:10.0.0.2]\nhooks: {hooks}\nvip: {vips}\n");
+        let checked =
+            check_text(Path::new("f"), &text, &ConfigOverrides::default()).expect("valid");
+        checked.warnings.iter().any(|warning| warning.contains("the same service"))
+    };
+    assert!(is_warned("[10.0.0.8, 10.0.0.9]"));
+    assert!(!is_warned("[{address: 10.0.0.8, group: a}, {address: 10.0.0.9, group: a}]"));
+    assert!(!is_warned("[10.0.0.8, {address: 10.0.0.9, hooks: {gained: /bin/true}}]"));
+}

@@ -388,6 +388,26 @@ fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
 
 #[test]
 #[needs(Namespaces)]
+fn adding_and_removing_a_vip_leaves_the_service_of_another_running() {
+    let program = "[sh, -c, 'echo $KUBE_VIP_HOOK $KUBE_VIP_ADDRESS >> /run/lab/calls']";
+    let hooks = format!("hooks: {{gained: {program}, losing: {program}, lost: {program}}}");
+    let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.clone()));
+    let calls = || std::fs::read_to_string("/run/lab/calls").unwrap_or_default();
+    let wait_for_calls = |last: &str| wait_until(last, secs(20), || calls().ends_with(last));
+    wait_for_calls("gained 10.99.0.100\n");
+
+    rig.write(|c, _, _| c.vips = vec!["10.99.0.100".into(), "10.99.0.101".into()]);
+    rig.run_ok(&["reload"]);
+    wait_for_calls("gained 10.99.0.101\n");
+    assert!(!calls().contains("lost 10.99.0.101"), "{}", calls());
+
+    rig.write(|_, _, _| {});
+    rig.run_ok(&["reload"]);
+    wait_for_calls("lost 10.99.0.101\ngained 10.99.0.100\n");
+}
+
+#[test]
+#[needs(Namespaces)]
 fn a_node_whose_terminal_goes_away_stops() {
     let host = Lab::new().host("n1");
     let config = NodeConfig::single(&host);

@@ -58,7 +58,33 @@ pub(crate) fn check_vips(
         let text = format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_VIPS}");
         diagnostics.add_problem("vip", text);
     }
+    if file.nodes.len() > 1
+        && let Some(text) = find_shared_service(&checked)
+    {
+        diagnostics.add_warning("vip", text);
+    }
     checked
+}
+
+/// Returns a warning if two VIPs that may be on different nodes start and stop the same service.
+/// Only commands like `systemctl start NAME` are recognized: a script may act on each address.
+fn find_shared_service(vips: &[VipConfig]) -> Option<String> {
+    let runs_service = |vip: &&VipConfig| {
+        let has_word = |wanted: &str| vip.hooks.commands().flatten().any(|word| word == wanted);
+        !vip.hooks.gained.is_empty()
+            && (has_word("start") || has_word("restart"))
+            && has_word("stop")
+    };
+    let first_of_group = |vip: &VipConfig| vip.group.unwrap_or(vip.address);
+
+    let with_service: Vec<_> = vips.iter().filter(runs_service).collect();
+    with_service.iter().find_map(|vip| {
+let other = with_service.iter().find(|other| other.hooks.gained == vip.hooks.gained && first_of_group(other) != first_of_group(vip))?;
+Some(format!(
+"the hooks of {} and {} start the same service, so it may run on two nodes. Write `hooks` under one VIP, and give both the same `group`",
+vip.address, other.address
+))
+})
 }
 
 /// Checks `prefer` in the section at `path`.

@@ -28,8 +28,8 @@ impl Node {
     pub(super) fn configure_hooks(&self, vips: &[VipConfig]) {
         let can_hold = self.parts.keeper.is_some();
         for vip in vips {
-            let has_changed = self.hooks.borrow_mut().configure(vip);
-            if has_changed && can_hold {
+            let is_due = self.hooks.borrow_mut().configure(vip);
+            if is_due && can_hold {
                 self.handle_vip(vip.address, VipInput::RepeatHook);
             }
         }
@@ -52,6 +52,11 @@ impl Node {
         let actions = self.hooks.borrow_mut().handle(vip, input, now());
         for action in actions {
             self.carry_out_hook_action(vip, action);
+        }
+
+        let undone = self.hooks.borrow_mut().take_undone(&self.core());
+        for other in undone {
+            self.handle_vip(other, VipInput::RepeatHook);
         }
         self.notify_change();
     }

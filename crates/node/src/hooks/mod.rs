@@ -2,11 +2,14 @@
 //!
 //! The core says which hook is true of a VIP, the VIP's [`HookQueue`] decides when its program is
 //! due, and the driver runs the program.
+//!
+//! VIPs that share a program may share a service, which the `lost` of one VIP stops for all. That
+//! hook has to run anyway, because it may act on its address. So `gained` follows for those that stay.
 
 mod queue;
 
 use crate::core::Core;
-use crate::core::vip::Hook;
+use crate::core::vip::{Hook, Stage};
 use kube_vip_config::{Config, Hooks, VipConfig};
 use kube_vip_holds::Instant;
 use kube_vip_keeper::HoldId;
@@ -39,6 +42,10 @@ pub(crate) struct HookQueues {
 struct VipHooks {
     config: VipConfig,
     queue: HookQueue,
+    /// The hook that was called last, even if it has no program.
+    state: Option<Hook>,
+    /// A hook of another VIP may have undone the work of `gained`.
+    is_undone: bool,
     /// The log line about the last program, if that has failed.
     logged_failure: Option<String>,
 }
@@ -56,30 +63,90 @@ impl HookQueues {
 
         match input {
             HookInput::Call { hook, hold, variables } => {
+                entry.state = Some(hook);
+                entry.is_undone = false;
+
                 let program = entry.program(hook, variables);
                 entry.queue.handle(QueueInput::Call(Call { hook, hold, program }), now)
             }
             HookInput::Ended { name, result } => {
                 entry.log_result(&name, &result);
-                entry.queue.handle(QueueInput::Ended(result), now)
+                let ended = entry.queue.running();
+                let actions = entry.queue.handle(QueueInput::Ended(result), now);
+
+                if matches!(ended, Some(Hook::Losing | Hook::Lost | Hook::Unable)) {
+                    self.mark_others_undone(vip);
+                }
+                actions
             }
             HookInput::Timeout => entry.queue.handle(QueueInput::Timeout, now),
         }
     }
 
-    /// Stores the new configuration of a VIP. Returns true if the `gained` program, the `lost`
-    /// program, or the user that runs them has changed.
+    /// Notes that `gained` has to run again for the held VIPs that share a program with `vip`.
+    fn mark_others_undone(&mut self, vip: IpAddr) {
+        let Some(hooks) = self.config(vip).map(|config| config.hooks.clone()) else { return };
+        for (address, other) in &mut self.entries {
+            if *address != vip && other.is_held() && other.shares_program(&hooks) {
+                other.is_undone = true;
+            }
+        }
+    }
+
+    /// Returns the VIPs whose `gained` should run again now, each only once.
+    pub(crate) fn take_undone(&mut self, core: &Core) -> Vec<IpAddr> {
+        let due = self.entries.values().filter(|entry| self.should_repeat_gained(entry, core));
+        let due: Vec<IpAddr> = due.map(|entry| entry.config.address).collect();
+
+        for vip in &due {
+            if let Some(entry) = self.entries.get_mut(vip) {
+                entry.is_undone = false;
+            }
+        }
+        due
+    }
+
+    fn should_repeat_gained(&self, entry: &VipHooks, core: &Core) -> bool {
+        if !entry.is_undone {
+            return false;
+        }
+
+        // A VIP follows the first of its group. Don't start a service that is moving away.
+        let is_here = |vip| core.vip(vip).is_some_and(|local| local.stage == Stage::Held);
+        let stays = is_here(entry.config.address) && entry.config.moves_with().is_none_or(is_here);
+
+        // Wait for running programs, and for the `lost` that follows each `losing`.
+        let must_wait = self
+            .sharing(&entry.config.hooks)
+            .any(|other| other.queue.running().is_some() || other.state == Some(Hook::Losing));
+        stays && !must_wait
+    }
+
+    /// Returns the VIPs that have one of the programs of `hooks`.
+    fn sharing(&self, hooks: &Hooks) -> impl Iterator<Item = &VipHooks> {
+        self.entries.values().filter(move |entry| entry.shares_program(hooks))
+    }
+
+    /// Stores the new configuration of a VIP. Returns true if the hook for its state should run,
+    /// because the `gained` program, the `lost` program, or the user that runs them has changed.
     pub(crate) fn configure(&mut self, vip: &VipConfig) -> bool {
+        // An added VIP has left nothing to clean up, and its `lost` could stop another's service.
+        let is_new = !self.entries.contains_key(&vip.address);
+        let joins_held_vip = is_new && self.sharing(&vip.hooks).any(VipHooks::is_held);
+
         // A new entry starts without hooks, so that the comparison below sees its hooks as changed.
         let entry = self.entries.entry(vip.address).or_insert_with(|| VipHooks {
             config: VipConfig { hooks: Hooks::default(), ..vip.clone() },
             queue: HookQueue::default(),
+            state: None,
+            is_undone: false,
             logged_failure: None,
         });
 
         let old = std::mem::replace(&mut entry.config, vip.clone()).hooks;
         let new = &vip.hooks;
-        old.gained != new.gained || old.lost != new.lost || old.user != new.user
+        let has_changed = old.gained != new.gained || old.lost != new.lost || old.user != new.user;
+        has_changed && !joins_held_vip
     }
 
     /// Returns the last configuration of a VIP, even if the VIP has left the file since.
@@ -133,6 +200,15 @@ impl HookQueues {
 }
 
 impl VipHooks {
+    fn is_held(&self) -> bool {
+        self.state == Some(Hook::Gained)
+    }
+
+    /// Returns true if this VIP has one of the programs of `hooks`, with the same arguments.
+    fn shares_program(&self, hooks: &Hooks) -> bool {
+        self.config.hooks.commands().any(|own| hooks.commands().any(|other| own == other))
+    }
+
     /// Returns how to run the program of `hook`, with `variables` as its environment.
     fn program(&self, hook: Hook, variables: Vec<(String, String)>) -> ProgramSpec {
         let hooks = &self.config.hooks;

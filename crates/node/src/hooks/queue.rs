@@ -108,6 +108,11 @@ impl HookQueue {
         std::mem::take(&mut self.actions)
     }
 
+    /// Returns the hook whose program runs.
+    pub(super) fn running(&self) -> Option<Hook> {
+        self.running
+    }
+
     /// Returns true if no program is left that a stopping node should wait for.
     pub(super) fn may_stop(&self) -> bool {
         self.running.is_none()
