@@ -188,26 +188,29 @@ fn print_with_code(text: &str, code: u8) -> ProgramExit {
     }
 }
 
+/// Reloads the running node, and prints its reply, with the warnings on standard error.
+fn send_reload(socket: &Path, fingerprint: Option<u64>) -> Outcome {
+    let reloaded = socket::send_reload(socket, fingerprint)?;
+    for warning in &reloaded.warnings {
+        eprintln!("{warning}");
+    }
+    Ok(print(&reloaded.summary))
+}
+
 /// `reload`: checks the file, and then tells the running node to use it.
 pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let file = match &args.config {
         Some(file) => file,
         None if default.exists() => default,
-        None => return send_command(None, ControlCommand::Reload { fingerprint: None }),
+        None => return send_reload(&find_socket(None)?, None),
     };
 
     preflight::check_file_owner(file)?;
-    let resolved = load_config(file)?;
-    let unreachable = preflight::find_unreachable_vips(&resolved);
-    let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
-    for warning in warnings.iter().chain(&unreachable) {
-        eprintln!("{warning}");
-    }
+    let ResolvedConfig { config, fingerprint, .. } = load_config(file)?;
 
     refuse_new_names(&config)?;
-    let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
-    Ok(print(&socket::send_command(&config.control_socket, command)?))
+    send_reload(&config.control_socket, Some(fingerprint))
 }
 
 /// Refuses a configuration that renames the node that runs on this machine, or a running peer.

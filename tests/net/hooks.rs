@@ -417,3 +417,26 @@ fn a_vip_that_leaves_the_file_still_runs_its_hook_of_root() {
     node.reload_with(|_| config.yaml()).expect("a valid file");
     wait_for_role(&node, "lost");
 }
+
+#[test]
+#[needs(Namespaces)]
+fn a_hook_that_cannot_run_is_reported_until_it_can() {
+    let program = format!("{LAB_DIR}/forgotten");
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |_| {});
+    cluster.wait_settled();
+
+    let node = &cluster.nodes[0];
+    let mut config = node.config.clone();
+    config.extra.push(format!("hooks: {{losing: {program}, unable: {program}}}"));
+    std::fs::write(node.file(), config.yaml()).expect("the lab's directory is writable");
+    let CommandOutput { success, stdout, stderr } = node.run_command(&["reload"]);
+    assert!(success && !stdout.contains(&program), "{stdout}{stderr}");
+    assert_eq!(stderr.matches(&program).count(), 1, "{stderr}");
+
+    let status_has = |text: &str| cluster.nodes[1].run_command(&["status"]).stdout.contains(text);
+    wait_until("another node names the program", secs(10), || status_has(&program));
+    std::fs::write(&program, "#!/bin/sh\n").expect("the lab's directory is writable");
+    wait_until("it isn't executable", secs(10), || status_has("denied"));
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
+    wait_until("the problem ends", secs(10), || !status_has(&program));
+}

@@ -146,6 +146,7 @@ async fn live(
         keeper: Some(inside.pipe.clone()),
         balancer: ForwarderHandle::disabled(),
         run_program,
+        are_programs_files: false,
         revision: None,
         extension: None,
         run,

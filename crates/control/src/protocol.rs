@@ -25,7 +25,7 @@ pub enum ControlRequest {
     PlanDrill(Option<IpAddr>),
     /// Asks whether the node could apply its file. Gets `Ready` or `NeedsRestart`.
     PlanReload,
-    /// Gets `Done` when the command has finished, or `NeedsPromise`.
+    /// Gets `Done` or `Reloaded` when the command has finished, or `NeedsPromise`.
     Command(ControlCommand),
 }
 
@@ -55,6 +55,17 @@ pub enum Reply {
     NeedsPromise(Vec<NodeId>),
     /// The request has failed, or isn't allowed.
     Refused(Refusal),
+    /// The node has applied its file.
+    Reloaded(Reloaded),
+}
+
+/// The reply to [`ControlCommand::Reload`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reloaded {
+    /// What is doubtful about the file, as the daemon sees this machine. One line each.
+    pub warnings: Vec<String>,
+    /// What has changed, and what is left to do on other nodes.
+    pub summary: String,
 }
 
 /// A node's status, as the daemon has formatted it.

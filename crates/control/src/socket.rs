@@ -356,6 +356,17 @@ pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, Cont
     }
 }
 
+/// Like [`send_command`], for [`ControlCommand::Reload`].
+pub fn send_reload(
+    path: &Path,
+    fingerprint: Option<u64>,
+) -> Result<protocol::Reloaded, ControlError> {
+    match send_request(path, &ControlRequest::Command(ControlCommand::Reload { fingerprint }))? {
+        Reply::Reloaded(reloaded) => Ok(reloaded),
+        _ => Err(ControlError::Unexpected),
+    }
+}
+
 /// Sends a request to the running daemon. Blocks; only for the command line.
 ///
 /// # Errors

@@ -8,6 +8,7 @@ use crate::history::SharedHistory;
 use crate::hooks::HookQueues;
 use crate::outages::Outages;
 use crate::pair::Pair;
+use crate::report::hook_files::HookFiles;
 use crate::spread::{Spread, SpreadWork};
 use futures_channel::oneshot;
 use kube_vip_keeper::KeeperReloadError;
@@ -30,6 +31,7 @@ pub struct Node {
     pub(crate) hooks: RefCell<HookQueues>,
     /// Dropping a VIP's sender kills the program that its last hook has started.
     pub(crate) hook_programs: RefCell<BTreeMap<IpAddr, oneshot::Sender<()>>>,
+    pub(crate) hook_files: HookFiles,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) health: RefCell<Health>,
     pub(crate) outages: RefCell<Outages>,

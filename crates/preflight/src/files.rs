@@ -2,7 +2,7 @@
 //!
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
-use kube_vip_config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
+use kube_vip_config::{Config, ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use nix::errno::Errno;
@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 /// The bits of a directory's mode that let its owner create files there.
 const OWNER_WRITE_AND_SEARCH: u32 = 0o300;
+/// The bits of a file's mode that let somebody run it.
+const ANY_EXECUTE: u32 = 0o111;
 
 /// What the daemon keeps in a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,17 +28,44 @@ enum DirectoryUse {
 /// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
 /// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
-    let problems: BTreeSet<_> =
-        resolved.config.programs().filter_map(|program| find_program_problem(&program)).collect();
-    for (key, text) in problems {
+    for (key, text) in find_program_problems(&resolved.config) {
         diagnostics.add_warning(key, text);
     }
+}
+
+/// Returns a message for each program of a hook that can't run. Blocks.
+pub fn find_hook_problems(config: &Config) -> Vec<String> {
+    let problems = find_program_problems(config).into_iter();
+    problems.filter(|(key, _)| *key == "hooks").map(|(_, text)| text).collect()
+}
+
+fn find_program_problems(config: &Config) -> BTreeSet<(&'static str, String)> {
+    // A node that never holds a VIP runs no hooks.
+    let needed = config.programs().filter(|program| program.key != "hooks" || config.can_hold());
+    needed.filter_map(|program| find_program_problem(&program)).collect()
+}
+
+/// Returns true if another user may be able to run a program that this process can't run.
+fn may_run_as_other_user(name: &str) -> bool {
+    let may_run = |file: &Path| match file.metadata() {
+        Ok(meta) => meta.is_file() && meta.mode() & ANY_EXECUTE != 0,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    };
+    if name.contains('/') {
+        return may_run(Path::new(name));
+    }
+
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&search_path).any(|directory| may_run(&directory.join(name)))
 }
 
 /// If the program can't be executed, returns its key in the configuration and a message.
 fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
     let name = &program.command[0];
     let error = find_executable(name).err()?;
+    if program.user.is_some() && !Uid::effective().is_root() && may_run_as_other_user(name) {
+        return None;
+    }
 
     let is_hidden = ["/home/", "/root/"].iter().any(|home| name.starts_with(home));
     let advice = if is_hidden {

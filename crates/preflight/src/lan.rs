@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 /// Warns about each VIP that isn't in a network of its interface. Only the node's own addresses
 /// define these networks, not the VIPs that the interface has at the moment.
-pub(super) fn warn_unreachable_vips(
+fn warn_unreachable_vips(
     resolved: &ResolvedConfig,
     interfaces: &[HostInterface],
     diagnostics: &mut Diagnostics,

@@ -11,7 +11,7 @@ mod router; // finds the router of a pair
 mod this_node; // finds this machine in a file
 
 pub use dns_server::dns_server_redirects;
-pub use files::find_replaceable_program;
+pub use files::{find_hook_problems, find_replaceable_program};
 pub use lan::{find_unproven_interface, may_bypass_heartbeats};
 pub use privileges::{UntrustedFile, check_file_owner, make_directories};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
@@ -83,17 +83,6 @@ pub fn check_machine(
         secrets: facts.secrets.all,
         warnings: resolved.warnings,
     })
-}
-
-/// Returns a warning for each VIP that other machines in the network can't reach.
-pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
-    let mut diagnostics = resolved.diagnostics();
-    lan::warn_unreachable_vips(
-        &with_expected_interfaces(resolved),
-        &host::list_interfaces().unwrap_or_default(),
-        &mut diagnostics,
-    );
-    diagnostics.finish(&resolved.config.file).unwrap_or_default()
 }
 
 /// Returns the kernel's name of the interface that a VIP would get now. The name is empty if the

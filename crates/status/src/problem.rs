@@ -102,6 +102,8 @@ pub enum Problem {
         /// Continues a sentence that begins with the hook.
         state: String,
     },
+    /// The program of a hook can't run. The text names it, and says why.
+    HookProgram(String),
     /// The node isn't among those that serve a VIP with `spread`.
     NoShare {
         /// The VIP, which the node only serves as its holder.
@@ -347,6 +349,10 @@ impl Problem {
             }
             Self::Hook { vip, hook, state } => {
                 let text = format!("the hook `{hook}` of {vip} {state}");
+                ReportedProblem::new("hook", Warning, Subject::Machine, text)
+            }
+            Self::HookProgram(why) => {
+                let text = format!("the hook {why}");
                 ReportedProblem::new("hook", Warning, Subject::Machine, text)
             }
             Self::RecurringOutage => {

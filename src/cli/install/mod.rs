@@ -27,7 +27,7 @@ use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_config::{self as config, CheckedFile, Config, ResolvedConfig};
-use kube_vip_control::protocol::{ControlCommand, ControlRequest, Reply};
+use kube_vip_control::protocol::{ControlRequest, Reply};
 use kube_vip_control::socket::{self, ControlError};
 use kube_vip_preflight as preflight;
 use kube_vip_status::NodeStatus;
@@ -143,8 +143,8 @@ pub(super) fn replace_config(resolved: ResolvedConfig) -> Outcome {
     let config = resolved.config.clone();
     refuse_new_names(&config)?;
     let before = socket::query_node_status(&config.control_socket).ok();
-    if before.is_none() {
-        preflight::check_machine(resolved, None)?;
+    for warning in preflight::check_machine(resolved, None)?.warnings {
+        eprintln!("{warning}");
     }
 
     let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
@@ -375,9 +375,8 @@ fn can_reload(config: &Config) -> bool {
 /// Tells the running node to read the new configuration file. If the node refuses the change as
 /// harmful, the file gets its `old_text` back, so that no later restart forces the change.
 fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
-    let command =
-        ControlCommand::Reload { fingerprint: Some(config::text_fingerprint(&config.text)) };
-    let result = socket::send_command(&config.control_socket, command);
+    let fingerprint = config::text_fingerprint(&config.text);
+    let result = socket::send_reload(&config.control_socket, Some(fingerprint));
 
     if let Err(ControlError::Refused(_)) = &result
         && let Some(old_text) = old_text
@@ -385,7 +384,8 @@ fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
         print("Putting the previous configuration back.");
         StagedFile::write_like_old(DEFAULT_CONFIG_PATH, old_text)?.put_in_place()?;
     }
-    print(&result?);
+    // The checks have printed the warnings already.
+    print(&result?.summary);
     Ok(())
 }
 

@@ -48,6 +48,8 @@ pub struct NodeParts {
     pub balancer: ForwarderHandle,
     /// Runs the programs of hooks.
     pub run_program: ProgramRunner,
+    /// False if `run_program` only simulates programs, so that their files needn't exist.
+    pub are_programs_files: bool,
     /// If false, the kernel may drop pages of this process, which then waits for the disk.
     pub is_memory_locked: bool,
     /// The commit that this binary was built from, if that is known.

@@ -10,7 +10,7 @@ use crate::spread::Spread;
 use crate::{Node, drill, report};
 use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
 use kube_vip_common::text::{join_all, to_printable};
-use kube_vip_control::protocol::{ControlCommand, Reply};
+use kube_vip_control::protocol::{ControlCommand, Reloaded, Reply};
 use kube_vip_control::socket::{self, ControlHandler};
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_keeper::frames::format_mac;
@@ -36,9 +36,12 @@ impl ControlHandler for Daemon {
         debug!("received over the control socket: {description}");
 
         match self.execute(&command).await {
-            Ok(text) => {
-                info!("{description}: {}", to_one_line(&text));
-                Reply::Done(text)
+            Ok(reply) => {
+                if let Reply::Done(text) | Reply::Reloaded(Reloaded { summary: text, .. }) = &reply
+                {
+                    info!("{description}: {}", to_one_line(text));
+                }
+                reply
             }
             // This isn't logged as a failure: the user has yet to confirm that these nodes are off.
             Err(CommandError::NoPromise(nodes)) => Reply::NeedsPromise(nodes),
@@ -78,8 +81,8 @@ impl Daemon {
     }
 
     /// Carries out a command, and returns the message for the user.
-    async fn execute(&self, command: &ControlCommand) -> Result<String, CommandError> {
-        match command {
+    async fn execute(&self, command: &ControlCommand) -> Result<Reply, CommandError> {
+        let text = match command {
             ControlCommand::Handover { vip, to } => {
                 self.run_alone(command, self.hand_over(*vip, to.as_deref())).await
             }
@@ -96,7 +99,8 @@ impl Daemon {
                 self.run_alone(command, self.uncordon_node(node.as_deref())).await
             }
             ControlCommand::Reload { fingerprint } => {
-                self.run_alone(command, async { Ok(self.reload(*fingerprint).await?) }).await
+                let reload = async { Ok(self.reload(*fingerprint).await?) };
+                return self.run_alone(command, reload).await.map(Reply::Reloaded);
             }
             ControlCommand::Recover { is_promised } => {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
@@ -106,15 +110,16 @@ impl Daemon {
                 let asker = drill::ask_from_outside(&self.node, *vip, *port).await?;
                 Ok(format!("{asker} gets answers at {vip}"))
             }
-        }
+        };
+        text.map(Reply::Done)
     }
 
     /// Does the `work` of a command that changes something, unless another such command runs.
-    async fn run_alone(
+    async fn run_alone<T>(
         &self,
         command: &ControlCommand,
-        work: impl Future<Output = Result<String, CommandError>>,
-    ) -> Result<String, CommandError> {
+        work: impl Future<Output = Result<T, CommandError>>,
+    ) -> Result<T, CommandError> {
         let _lock = self.command_lock.try_lock().ok_or(CommandError::Busy)?;
         if self.stopping.get() {
             return Err(CommandError::Stopping(self.node.me.clone()));

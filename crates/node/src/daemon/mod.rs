@@ -128,6 +128,7 @@ fn try_run_daemon(
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             extension: extension.clone(),
+            are_programs_files: true,
             run_program: Box::new(|program, kill| Box::pin(async move { program.run(kill).await })),
             balancer,
             run,

@@ -11,7 +11,7 @@ use kube_vip_common::secret::{ClusterSecret, DEFAULT_SECRET_PATH};
 use kube_vip_config::{Config, diff, text_fingerprint};
 use kube_vip_control::page::{self, PageError};
 use kube_vip_control::protocol::ControlCommand::Reload;
-use kube_vip_control::protocol::Reply;
+use kube_vip_control::protocol::{Reloaded, Reply};
 use kube_vip_control::socket;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_preflight::{self as preflight, Runnable, Running};
@@ -60,7 +60,7 @@ impl Daemon {
             let result = runtime::timeout(timeout, self.reload(None)).await;
             let timed_out = ReloadError::TimedOut(self.config().file.clone(), timeout);
             match result.unwrap_or(Err(timed_out)) {
-                Ok(text) => info!("{}", to_one_line(&text)),
+                Ok(reloaded) => info!("{}", to_one_line(&reloaded.summary)),
                 Err(why) => error!("the change was refused: {}", to_one_line(&why.to_string())),
             }
         }
@@ -99,7 +99,7 @@ impl Daemon {
     pub(super) async fn reload(
         &self,
         checked_fingerprint: Option<u64>,
-    ) -> Result<String, ReloadError> {
+    ) -> Result<Reloaded, ReloadError> {
         let running = self.config();
         let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
         let Runnable { config: new, secrets, warnings } = runnable;
@@ -138,7 +138,7 @@ impl Daemon {
             self.wait_for_reconnections().await;
         }
         lines.extend(report::peers::list_outdated_peers(&self.node).await);
-        Ok(lines.join("\n"))
+        Ok(Reloaded { warnings, summary: lines.join("\n") })
     }
 
     /// Waits a moment for all peers to be connected again.

@@ -13,6 +13,7 @@ use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
 use crate::inventory::{Inventory, Voters};
 use crate::pair::Pair;
+use crate::report::hook_files::HookFiles;
 use crate::report::log_lines::{self, VipLog};
 use crate::{Node, settings, stored};
 use kube_vip_balancer::HealthSummary;
@@ -113,6 +114,7 @@ impl Node {
             clients: Clients::default(),
             hooks: RefCell::default(),
             hook_programs: RefCell::default(),
+            hook_files: HookFiles::default(),
             spread: Rc::default(),
             health: RefCell::default(),
             outages: RefCell::default(),

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// How long another machine's claim of a VIP is a problem.
 const CONFLICT_LIFETIME: Duration = Duration::from_secs(600);
 /// Maximum number of problems that a node reports.
-const MAX_PROBLEMS: usize = 20;
+pub(super) const MAX_PROBLEMS: usize = 20;
 
 /// Collects the facts about this node that its peers receive and that `status` shows.
 pub(crate) fn collect(node: &Node) -> NodeFacts {

@@ -3,6 +3,7 @@
 //! Nothing here changes the node.
 
 pub(crate) mod facts; // what this node says about itself
+pub(crate) mod hook_files; // hooks whose programs can't run
 pub(crate) mod log_lines; // the log lines about VIPs
 pub(crate) mod peers; // counters, and what the others say
 
