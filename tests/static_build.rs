@@ -64,3 +64,35 @@ fn a_program_over_its_budget_is_refused() {
     let text = String::from_utf8_lossy(&out.stderr);
     assert!(!out.status.success() && text.contains("1000 bytes, more than the budget"), "{text}");
 }
+
+#[test]
+#[needs(Program("git"), Program("cargo"))]
+fn a_plain_release_build_has_the_same_revision() {
+    let dir = fresh("plain-revision");
+    let main = r#"fn main() { print!("{}", option_env!("KUBE_VIP_REVISION").unwrap_or("none")) }"#;
+    for (name, text) in [
+        ("src/main.rs", main),
+        ("build.rs", include_str!("../build.rs")),
+        ("Cargo.toml", "[package]\nname = 'sample'\nedition = '2024'\n[workspace]"),
+        (".gitignore", "target\nCargo.lock"),
+    ] {
+        std::fs::write(dir.join(name), text).expect("writable");
+    }
+
+    let script = r#"set -x; unset KUBE_VIP_REVISION
+        built() { cargo run -q --offline --release --target-dir target; }
+        agrees() { [[ $(built) == "$(revision)" ]]; }
+        commit() { git add .; git -c user.name=a -c user.email=a@b commit -qm change; }
+        mkdir .cargo; touch .cargo/no-unwind-tables.ld
+        git init -q; commit; git pack-refs --all; agrees
+        echo >>src/main.rs; agrees
+        commit; agrees
+        [[ $(cargo build -v --offline --release --target-dir target 2>&1) == *Fresh* ]]
+        [[ $(KUBE_VIP_REVISION=given built) == given ]]
+        git worktree add -q tree; cd tree
+        echo >>src/main.rs; agrees
+        commit; agrees
+        git archive --prefix=unpacked/ HEAD | tar x; cd unpacked
+        [[ $(built) == none ]]"#;
+    output_of(&dir, script);
+}
