@@ -1,6 +1,7 @@
 # A node in a container, for docker compose and podman-compose (1.0.6 or newer). Each machine needs
-# this file, and the same configuration and secret. Create these two on one machine, enter your
-# addresses, and copy /etc/kube-vip to the others:
+# this file, and the same configuration and secret. Create these two as root on one machine, enter
+# your addresses, and copy /etc/kube-vip to the others:
+#   mkdir -p /etc/kube-vip
 #   docker run --rm localhost/kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
 #   docker run --rm localhost/kube-vip:0.1.0 sample secret >/etc/kube-vip/secret
 # Both stay root's. Let only the daemon's group read the secret, on each machine:
