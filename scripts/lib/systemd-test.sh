@@ -572,9 +572,12 @@ service_has_left() { one_holds_other_than "$1" && [[ $(servers) == "$(holders)" 
 
 # The program suggests commands against wrong file modes: they help, and the node still starts.
 advice_followed() {
-    on pi1 chmod 644 /etc/kube-vip/secret
-    follow_advice 'kube-vip check --here' pi1
-    on pi1 systemctl restart kube-vip
+    local mode
+    for mode in 644 600; do
+        on pi1 sh -c "chown root:root /etc/kube-vip/secret && chmod $mode /etc/kube-vip/secret"
+        follow_advice 'kube-vip check --here' pi1
+        on pi1 systemctl restart kube-vip
+    done
     on pi1 chmod g+w /etc/kube-vip
     follow_advice 'kube-vip reload' pi1
     settled 'the commands that the program suggests against wrong file modes'

@@ -1,14 +1,21 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{Outcome, install, print};
+use super::{Failure, Outcome, install, print};
 use kube_vip_balancer as balancer;
-use kube_vip_cluster::peers::joining;
+use kube_vip_cluster::consensus::StorageError;
+use kube_vip_cluster::consensus::store::RaftStore;
+use kube_vip_cluster::peers::{PeerSockets, joining};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{self as config, CheckedFile, Config, ConfigError};
+use kube_vip_config::{self as config, CheckedFile, Config, HolderChoice, STATE_ROOT};
+use kube_vip_control::socket;
 use kube_vip_preflight::{self as preflight, Runnable, describe_conflict};
+use kube_vip_sys::capabilities::{self, CapabilitySet};
+use nix::unistd::geteuid;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Exists if firewalld has run since the machine was started.
@@ -34,7 +41,7 @@ pub(crate) fn run(args: &CheckArgs) -> Outcome {
 }
 
 /// Checks whether this machine can run a valid file. Prints warnings, and returns a summary.
-fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError> {
+fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, Failure> {
     let mut findings = Findings { file, has_warnings: false };
     let mut resolved = preflight::resolve_here(checked)?;
 
@@ -43,12 +50,15 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError>
         install::assume_unit_user(&mut resolved.config);
         if file == default_config_path() {
             findings.check_unit_permission(&resolved.config);
+            install::check_unit_can_read(&resolved.config)?;
         }
     }
     findings.run_health_checks(&resolved.config);
     findings.check_vip_conflicts(&resolved.config);
 
     let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
+    check_port_and_state(&config)?;
+
     // The list begins with the warnings about the file, which were printed already.
     for warning in warnings.iter().skip(checked.warnings.len()) {
         eprintln!("{warning}");
@@ -58,6 +68,7 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError>
     findings.check_firewalld(&config);
     findings.note_missing_redirects(&config);
     findings.compare_secrets(&config, &secrets);
+    check_state_as_daemon(&config)?;
 
     let contents = checked.summarize();
     let id = &config.local.id;
@@ -65,6 +76,56 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, ConfigError>
         Ok(format!("{contents}; this machine is {id} and can start, but see the warnings above"))
     } else {
         Ok(format!("no problems. {contents}; this machine is {id} and ready"))
+    }
+}
+
+/// Tries what the daemon can't start without: its port for the other nodes, and its state directory.
+pub(super) fn check_port_and_state(config: &Config) -> Result<(), Failure> {
+    // A running node has both in use. Nodes that aren't listed start without them.
+    let is_running = socket::check_not_running(&config.control_socket).is_err();
+    if is_running || config.holder_choice != HolderChoice::ListedNodes {
+        return Ok(());
+    }
+
+    PeerSockets::check(config.local.address)?;
+    match RaftStore::check(&config.state_dir, &config.local.id) {
+        // Without CAP_DAC_OVERRIDE, root can't enter a directory that the daemon's user can.
+        Err(StorageError::Io { error, .. })
+            if error.kind() == ErrorKind::PermissionDenied && geteuid().is_root() =>
+        {
+            Ok(())
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Checks that the daemon, which has fewer rights than root, can use a `stateDir` of the user's choice.
+/// This must be the last check, because it drops the privileges of this process.
+fn check_state_as_daemon(config: &Config) -> Result<(), Failure> {
+    let path = &config.state_dir;
+    let needs_state = config.holder_choice == HolderChoice::ListedNodes;
+    if !needs_state || path.starts_with(STATE_ROOT) || !capabilities::can_change_user() {
+        return Ok(());
+    }
+
+    capabilities::drop_privileges(config.user.as_deref(), CapabilitySet::empty())?;
+    match path.metadata() {
+        Ok(meta) if meta.uid() == geteuid().as_raw() => check_state_of_owner(config),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(format!(
+            "the daemon may not enter the directories above {}. Set stateDir to another directory",
+            path.display()
+        )
+        .into()),
+        // `start` creates the directory, or gives it to the daemon's user.
+        _ => Ok(()),
+    }
+}
+
+fn check_state_of_owner(config: &Config) -> Result<(), Failure> {
+    match RaftStore::check(&config.state_dir, &config.local.id) {
+        // After `check_port_and_state`, only this node can have the lock.
+        Err(StorageError::InUse(_)) => Ok(()),
+        result => Ok(result?),
     }
 }
 

@@ -11,6 +11,7 @@ use kube_vip_config::{
 };
 use kube_vip_preflight as preflight;
 use kube_vip_sys::capabilities;
+use kube_vip_sys::writers::quote_path;
 use nix::libc::{S_IRGRP, S_IROTH, S_IRUSR, S_IWUSR};
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
@@ -284,10 +285,10 @@ pub(crate) fn create_secret(args: &SampleSecretArgs) -> Outcome {
     let secret = ClusterSecret::random()?;
     let Some(file) = &args.file else { return Ok(print(&secret.to_hex())) };
 
-    let name = file.display();
+    let name = quote_path(file);
     match write_secret_file(file, &format!("{}\n", secret.to_hex())) {
-        Ok(()) => Ok(print(&format!("Created {name}. All nodes need it in the same place. Those that run already use it after `sudo kube-vip reload`."))),
-        Err(e) if e.kind() == ErrorKind::AlreadyExists => Err(format!("{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`").into()),
+        Ok(()) => Ok(print(&format!("Created {name}. All nodes need it in the same place.\nWhere the service is installed already, a copy needs its group: run `sudo chown root:{UNIT_USER} {name} && sudo chmod 640 {name}` there, and then `sudo kube-vip reload`."))),
+        Err(e) if e.kind() == ErrorKind::AlreadyExists => Err(format!("{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret | sudo tee -a {name} >/dev/null`").into()),
         Err(e) => Err(format!("can't write {name}: {e}").into()),
     }
 }

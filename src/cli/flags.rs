@@ -79,6 +79,9 @@ pub(super) fn explain_error(args: &[&str], message: &str) -> String {
         let unknown = unknown.trim_end();
         let understood: Vec<&str> =
             args.iter().copied().take_while(|word| *word != unknown).collect();
+        if understood == ["node"] && !unknown.starts_with('-') {
+            return explain_unknown_node_command(unknown);
+        }
         return explain_unknown_word(unknown, &find_help(&understood));
     }
 
@@ -101,6 +104,17 @@ fn find_help(args: &[&str]) -> String {
     match CliArgs::from_args(&["kube-vip"], &help_args) {
         Err(exit) => exit.output,
         Ok(_) => String::new(),
+    }
+}
+
+/// Explains an unknown word after `node`. Never suggests `recover`, which can cause split brain, and
+/// is only a few letters away from `remove`.
+fn explain_unknown_node_command(word: &str) -> String {
+    match find_nearest(word, ["drain", "cleanup"]) {
+        Some(nearest) => format!("unknown command {word}; did you mean {nearest}?"),
+        None => format!(
+            "unknown command {word}. To add or remove a node, edit `nodes` in the configuration; docs/operations.md has the steps. `sudo kube-vip status` lists the nodes"
+        ),
     }
 }
 

@@ -36,10 +36,10 @@ First steps, as root:
   2. On each other machine, with the first machine's address:
        kube-vip join 192.168.0.11
 
-Or write the configuration yourself, the same for all machines:
+Or, also as root, write one configuration for all machines yourself:
   1. kube-vip sample config > config.yaml   then edit nodes and vip
   2. kube-vip check -c config.yaml --here   finds problems
-  3. kube-vip start -c config.yaml          runs this node, as root,
+  3. kube-vip start -c config.yaml          runs this node,
      kube-vip install -c config.yaml        or runs it as a service
   4. kube-vip status                        shows where the VIP is
 
@@ -180,8 +180,8 @@ fn print(text: &str) -> ProgramExit {
     }
 }
 
-/// Returns e.g. `kube-vip 0.1.0 (1a2b3c4d5e, aarch64-unknown-linux-musl)`. The commit is missing if
-/// `KUBE_VIP_REVISION` wasn't set at build time.
+/// Returns e.g. `kube-vip 0.1.0 (1a2b3c4d5e, aarch64-unknown-linux-musl)`. The commit is missing in
+/// debug builds and outside a Git clone, unless `KUBE_VIP_REVISION` was set at build time.
 pub fn version() -> String {
     let version = env!("CARGO_PKG_VERSION");
     let target = env!("KUBE_VIP_TARGET");

@@ -8,7 +8,7 @@ fn version_shows_target_and_commit() {
     assert_eq!((code, errors.as_str()), (0, ""));
     let details = line.strip_prefix(concat!("kube-vip ", env!("CARGO_PKG_VERSION"), " ("));
     let details = details.and_then(|rest| rest.strip_suffix(")\n")).expect(&line);
-    // Only scripts/build-static adds the commit.
+    // Only a release build has the commit.
     let (commit, target) = details.split_once(", ").unwrap_or(("", details));
     assert!(commit.trim_end_matches("-dirty").chars().all(|c| c.is_ascii_hexdigit()), "{line}");
     assert!(target.starts_with(std::env::consts::ARCH) && target.contains("-linux-"), "{line}");
@@ -66,6 +66,14 @@ fn the_help_names_each_command_and_where_to_begin_in_kubernetes() {
     let manifest = run(&["sample", "manifest", "--help"]).1;
     for example in ["sample manifest --vip", "sample manifest --daemonset"] {
         assert!(manifest.contains(example), "{manifest}");
+    }
+}
+
+#[test]
+fn guessed_node_commands_never_lead_to_recover() {
+    for word in ["remove", "rm", "add", "delete", "list", "rename", "replace", "reboot"] {
+        let (code, _, err) = run(&["node", word, "pi2"]);
+        assert!(code == 64 && err.contains("edit `nodes`") && !err.contains("recover"), "{err}");
     }
 }
 

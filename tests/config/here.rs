@@ -134,3 +134,18 @@ fn a_state_directory_that_cannot_be_made_is_reported() {
         "{err}"
     );
 }
+
+#[test]
+#[needs(Root)]
+fn check_here_looks_at_the_state_directory_as_the_daemon() {
+    let closed = std::env::temp_dir().join(format!("kube-vip-closed-{}", std::process::id()));
+    std::fs::create_dir(&closed).expect("a directory");
+    std::fs::set_permissions(&closed, std::fs::Permissions::from_mode(0o700)).expect("it is ours");
+
+    let nodes =
+        "localPeer: {id: a, address: 127.0.98.1}\nremotePeers: [{id: b, address: 127.0.98.2}]";
+    let more = format!("stateDir: {}/state\nuser: \"65534\"\n", closed.display());
+    let (code, _, err) = check_here_as("closed", nodes, &more);
+    std::fs::remove_dir(&closed).expect("it is still empty");
+    assert!(code == 1 && err.contains("the daemon may not enter"), "{err}");
+}

@@ -265,7 +265,7 @@ fn recover_helps_nodes_that_can_not_agree() {
     wait_until("the one without a log refuses", secs(30), || {
         recover(&cluster.nodes[1])
             .stderr
-            .contains("n1 has a newer log than this node: run `kube-vip node recover` there")
+            .contains("n1 has a newer log than this node: run `sudo kube-vip node recover` there")
     });
     wait_until("nobody leads, or holds", secs(10), || {
         cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()

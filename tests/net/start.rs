@@ -61,6 +61,64 @@ fn a_node_starts_while_its_own_ipv6_address_is_being_checked() {
     start(&lab, &nodes).wait_settled();
 }
 
+/// Asserts that `check --here` and `start` both fail, and name the `reason`.
+fn assert_both_refuse(host: &Host, config: &NodeConfig, reason: &str) {
+    let node = Node::start(host, config);
+    assert!(!node.wait_exit(secs(20)).success());
+    node.wait_for_log(reason, secs(5));
+
+    let checked = node.run_command(&["check", "--here"]);
+    assert!(!checked.success && checked.stderr.contains(reason), "{reason}: {}", checked.stderr);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_here_knows_that_a_first_start_needs_a_writable_disk() {
+    let lab = Lab::new();
+    let nodes = prepare_nodes(&lab, false);
+
+    lab::sh("mount -t tmpfs -o ro tmpfs /var/lib/kube-vip");
+    assert_both_refuse(&nodes[0].0, &nodes[0].1, "Read-only file system");
+
+    lab::sh(
+        "mount -t tmpfs -o size=1m,mode=755 tmpfs /var/lib/kube-vip
+             ! head -c 2m /dev/zero > /var/lib/kube-vip/full",
+    );
+    assert_both_refuse(&nodes[1].0, &nodes[1].1, "No space left");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_here_knows_that_the_port_is_taken() {
+    let lab = Lab::new();
+    let (host, mut config) = prepare_nodes(&lab, false).remove(0);
+    config.own_file = true;
+    let running = Node::start(&host, &config);
+    running.wait_status();
+    assert!(running.run_command(&["check", "--here"]).success);
+
+    config.id = "other".into();
+    assert_both_refuse(&host, &config, "for other nodes");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_here_accepts_only_the_own_state_on_a_read_only_disk() {
+    let lab = Lab::new();
+    let cluster = start(&lab, &prepare_nodes(&lab, false));
+    cluster.wait_settled();
+    let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes run") };
+    first.wait_healthy();
+    first.stop(Signal::SIGTERM);
+    second.stop(Signal::SIGTERM);
+    lab::sh("cd /var/lib/kube-vip; cp n1/* n2; mount --bind -o ro n1 n1");
+
+    assert_both_refuse(&second.host, &second.config, "belongs to node n1");
+    assert!(first.run_command(&["check", "--here"]).success);
+    first.restart();
+    first.wait_status();
+}
+
 const SECOND_VIP: &str = "10.98.0.100";
 
 /// Adds a second interface, in another network.

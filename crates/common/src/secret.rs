@@ -41,7 +41,7 @@ pub struct ClusterSecrets {
 pub enum SecretError {
     /// The configured file doesn't exist.
     #[error(
-        "{0} does not exist: copy it from another node, or create it with `kube-vip sample secret {0}` if this is the first node"
+        "{0} does not exist: copy it from another node, or create it with `sudo kube-vip sample secret {0}` if this is the first node"
     )]
     Missing(PathBuf),
     /// This user has no permission to read the file.
@@ -54,7 +54,7 @@ pub enum SecretError {
     Unreadable(#[from] OsError),
     /// A line is neither a secret, nor a comment, nor empty.
     #[error(
-        "line {line} of {name} is not a secret (64 hex digits): create one with `kube-vip sample secret`"
+        "line {line} of {name} is not a secret (64 hex digits): `kube-vip sample secret` prints one to put there"
     )]
     Invalid {
         /// The file or environment variable.
@@ -63,7 +63,7 @@ pub enum SecretError {
         line: usize,
     },
     /// The source exists, but has no secret.
-    #[error("{name} is empty: create a secret with `kube-vip sample secret`")]
+    #[error("{name} is empty: `kube-vip sample secret` prints a secret to put there")]
     Empty {
         /// The file or environment variable.
         name: String,

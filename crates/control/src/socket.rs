@@ -298,7 +298,7 @@ pub enum ControlError {
     Refused(#[from] Refusal),
     /// The socket is missing, or nobody listens on it.
     #[error(
-        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo kube-vip install`, or `kube-vip start -c FILE`"
+        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo kube-vip install`, or `sudo kube-vip start -c FILE`"
     )]
     NotRunning(PathBuf),
     /// This user may not connect to the socket.
@@ -312,7 +312,7 @@ pub enum ControlError {
     Unusable(PathBuf, io::ErrorKind),
     /// The connection ended without a byte of the reply.
     #[error(
-        "the daemon stopped before it could answer. Its log and `kube-vip status` may show why"
+        "the daemon stopped before it could answer. Its log and `sudo kube-vip status` may show why"
     )]
     Stopped,
     /// The reply can't be decoded.

@@ -142,7 +142,7 @@ pub enum RouterProblem {
     LockInUse(IpAddr),
     /// The partner has sent a problem that this version doesn't know.
     #[error(
-        "the other node has a newer version, and rejects the router. Run `kube-vip status` there"
+        "the other node has a newer version, and rejects the router. Run `sudo kube-vip status` there"
     )]
     Unknown,
 }

@@ -265,7 +265,9 @@ impl RemovalReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RefusalReason {
     /// Another program has added the VIP to this host.
-    #[error("another program has added the VIP to this host; remove it first (`ip address del`)")]
+    #[error(
+        "another program has added the VIP to this host; remove it first (`sudo ip address del ADDRESS/PREFIX dev INTERFACE`)"
+    )]
     Foreign,
     /// This hold has ended. Only a newer one may begin.
     #[error("the lease has already ended")]

@@ -71,14 +71,14 @@ pub enum CommandError {
     Busy,
     /// The wait for this node's clients has ended before their connections have.
     #[error(
-        "{0} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
+        "{0} still has connections. A reboot would break them; `sudo kube-vip status` shows when they have ended"
     )]
     StillDraining(NodeId),
     /// The daemon accepts no more changes once it has begun to stop.
     #[error("{0} is stopping")]
     Stopping(NodeId),
     /// The command may still take effect later.
-    #[error("not finished within {} s: see `kube-vip status`", .0.as_secs())]
+    #[error("not finished within {} s: see `sudo kube-vip status`", .0.as_secs())]
     TimedOut(Duration),
     /// The command needs a Raft log, and this node has none.
     #[error("this node has no cluster: its configuration lists no node addresses in `nodes`")]
@@ -93,7 +93,7 @@ pub enum CommandError {
     #[error("{0} is not in the configuration. Its addresses: {all}", all = join_all(.1))]
     UnknownVip(IpAddr, Vec<IpAddr>),
     /// No VIP was named, and there isn't exactly one. With all VIPs.
-    #[error("which address? Use `kube-vip handover ADDRESS` with one of {}", join_all(.0))]
+    #[error("which address? Use `sudo kube-vip handover ADDRESS` with one of {}", join_all(.0))]
     WhichVip(Vec<IpAddr>),
     /// A cordon was refused, because this VIP has no successor that is as fit as its holder.
     #[error("no other node could take {0} and serve it now. Use `--force` to cordon {1} anyway")]
@@ -139,7 +139,7 @@ pub enum HandoverError {
     #[error("{0} already has {1}")]
     AlreadyThere(NodeId, IpAddr),
     /// The voters would ignore the handover, because fitness outranks it.
-    #[error("{0} can't serve {1} as well as its holder. `kube-vip status` says why")]
+    #[error("{0} can't serve {1} as well as its holder. `sudo kube-vip status` says why")]
     LessFit(NodeId, IpAddr),
     /// The chosen node takes no VIP until it is uncordoned.
     #[error("{0} is cordoned")]

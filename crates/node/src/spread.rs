@@ -414,7 +414,9 @@ impl Spread {
         let obstacle = core.vip(vip.address).and_then(|local| core.obstacle(local));
         // Report a drain that a command has started. The drain of a stopping daemon is normal.
         if self.work.is_draining.get() && obstacle != Some(Obstacle::Stopping) {
-            return Some("the node was drained. Run `kube-vip uncordon` there to undo that".into());
+            return Some(
+                "the node was drained. Run `sudo kube-vip uncordon` there to undo that".into(),
+            );
         }
 
         let state = &self.cluster.consensus.state().spread;

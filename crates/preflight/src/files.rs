@@ -196,7 +196,8 @@ pub(super) fn check_directories(
 /// Reports if a daemon that runs as `uid` and `gid` can't write to `directory`. If the directory
 /// doesn't exist yet, its nearest existing ancestor is tested, because `start` will create it.
 ///
-/// A full or read-only disk only causes a warning, because the node still works with such a disk.
+/// A full or read-only disk only causes a warning, because a node that has a Raft log still works
+/// with such a disk. The store of that log refuses a node that has none.
 fn check_directory(
     directory: &Path,
     usage: DirectoryUse,
@@ -219,6 +220,11 @@ fn check_directory(
         DirectoryUse::ControlSocket => ("", "start as root"),
     };
     let path = quote_path(directory);
+    if is_disk_full_or_read_only(&error) && usage == DirectoryUse::ControlSocket {
+        let text = format!("can't write to {path}: {error}. Commands may not reach this node");
+        diagnostics.add_warning(key, text);
+        return;
+    }
     if is_disk_full_or_read_only(&error) {
         let text = format!(
             "can't write to {path}: {error}. Until that works, this node forgets its votes when it restarts, and then has to wait before it can vote again"
@@ -232,6 +238,8 @@ fn check_directory(
         existing.metadata().is_ok_and(|meta| meta.uid() != 0 && meta.uid() != uid.as_raw());
     let remedy = if is_of_other_user && !Uid::effective().is_root() {
         "It belongs to another user. Try it with sudo".to_owned()
+    } else if !existing.is_dir() {
+        "A file is in the way of the directory".to_owned()
     } else {
         format!("Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`")
     };

@@ -149,8 +149,14 @@ fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<Strin
 
     Some(format!(
         "{name} has proxy_arp turned on and isn't in the network of the VIP, so it may answer while another node has the address. \
-         To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.proxy_arp=0`"
+         To turn it off, run `sudo sysctl -w net.ipv4.conf.{}.proxy_arp=0`. The same setting for `all` must be 0 too",
+        name_in_sysctl(name)
     ))
+}
+
+/// Returns an interface's name as a part of a sysctl key, in which dots separate the parts.
+pub(super) fn name_in_sysctl(interface: &str) -> String {
+    interface.replace('.', "/")
 }
 
 #[cfg(test)]

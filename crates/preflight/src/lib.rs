@@ -25,8 +25,12 @@ use kube_vip_config::{
 };
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host::{self, HostInterface};
-use nix::unistd::{getegid, geteuid};
+use nix::unistd::{Gid, Group, getegid, geteuid};
 use std::sync::OnceLock;
+
+/// In checks, this `user` stands for the user of the systemd unit until `install` has created that.
+/// Distributions give the number to no account.
+pub const FUTURE_UNIT_USER: &str = "65533";
 
 /// A configuration that this machine can run.
 #[derive(Clone, Debug)]
@@ -143,6 +147,8 @@ struct MachineFacts {
     pub first_unprivileged_port: u16,
     /// True if the daemon will run as another user or group than this process.
     pub changes_user: bool,
+    /// The group through which the daemon reads root's files. `None` if the daemon is root.
+    pub daemon_group: Option<String>,
     pub secrets: ClusterSecrets,
 }
 
@@ -189,8 +195,17 @@ fn gather_facts(
         is_root,
         first_unprivileged_port: first_unprivileged_port(),
         changes_user: (daemon_uid, daemon_gid) != own_ids,
+        daemon_group: (!daemon_uid.is_root()).then(|| name_daemon_group(config, daemon_gid)),
         secrets,
     }
+}
+
+/// Returns the daemon's group as an argument for `chgrp`.
+fn name_daemon_group(config: &Config, gid: Gid) -> String {
+    if config.user.as_deref() == Some(FUTURE_UNIT_USER) {
+        return "kube-vip".to_owned();
+    }
+    Group::from_gid(gid).ok().flatten().map_or_else(|| gid.to_string(), |group| group.name)
 }
 
 /// Returns the cluster's secrets.

@@ -78,6 +78,10 @@ pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
         ));
     }
 
+    if config.has_cluster() && stays_closed_to(state, uid) {
+        return Some(describe_foreign(state, uid));
+    }
+
     // For a default directory, only `STATE_ROOT` above it is checked: `give_directory` hands the
     // directory itself to the daemon's user, whoever owns it now.
     let checked = if is_default_directory(state) { Path::new(STATE_ROOT) } else { state };
@@ -87,14 +91,23 @@ pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
         Writer::Group(_) => uid.is_root(),
         Writer::Anyone => false, // as in a Pod's emptyDir
     };
-    if !is_foreign {
-        return None;
-    }
+    is_foreign.then(|| describe_foreign(&place.path, uid))
+}
 
-    Some(format!(
+fn describe_foreign(directory: &Path, uid: Uid) -> String {
+    format!(
         "{} belongs to other users than the daemon's (uid {uid}). Set stateDir to another directory, or `user` to its owner",
-        place.path.display()
-    ))
+        directory.display()
+    )
+}
+
+/// Returns true if only another user can write to the directory, and `give_directory` won't change
+/// that. This also stops a daemon with uid 0, which has dropped its capabilities.
+fn stays_closed_to(directory: &Path, uid: Uid) -> bool {
+    let Ok(meta) = directory.metadata() else { return false };
+    let has_other_owner = meta.uid() != ROOT_UID && meta.uid() != uid.as_raw();
+    let is_shared = meta.mode() & (GROUP_WRITE | OTHERS_WRITE) != 0;
+    has_other_owner && !is_shared && !is_default_directory(directory)
 }
 
 /// Creates the directories that the daemon writes to, and makes its user their owner.

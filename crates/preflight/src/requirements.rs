@@ -7,6 +7,7 @@ use kube_vip_common::text::join_first;
 use kube_vip_config::{Config, Diagnostics, HolderChoice, ResolvedConfig, VipConfig};
 use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::host::HostInterface;
+use kube_vip_sys::writers::quote_path;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -127,7 +128,8 @@ fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Opti
             Some(format!("{name} is turned off. Turn it on with `sudo ip link set {name} up`"))
         }
         Some(interface) if address.is_ipv6() && interface.ipv6_disabled => Some(format!(
-            "{name} can't have {address}, because IPv6 is disabled. Enable it with `sudo sysctl -w net.ipv6.conf.{name}.disable_ipv6=0`"
+            "{name} can't have {address}, because IPv6 is disabled. Enable it with `sudo sysctl -w net.ipv6.conf.{}.disable_ipv6=0`",
+            lan::name_in_sysctl(name)
         )),
         Some(_) => None,
     }
@@ -219,9 +221,14 @@ fn list_listening_ports(config: &Config) -> Vec<u16> {
 fn check_secrets(facts: &MachineFacts, diagnostics: &mut Diagnostics) {
     let ClusterSecrets { all, world_readable_file: exposed } = &facts.secrets;
     if let Some(file) = exposed {
-        let file = file.display();
+        let file = quote_path(file);
+        let mut command = format!("sudo chmod 640 {file}");
+        if let Some(group) = &facts.daemon_group {
+            command = format!("sudo chgrp {group} {file} && {command}");
+        }
+
         let text = format!(
-            "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `sudo chmod 640 {file}`"
+            "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `{command}`"
         );
         diagnostics.add_warning("secretFile", text);
     } else if all.is_empty() {
@@ -351,6 +358,8 @@ loadBalancers:
         assert_eq!(check(&alone, &facts).warnings, []);
         facts.secrets.world_readable_file = Some("/s".into());
         assert!(messages(&facts)[0].ends_with("`sudo chmod 640 /s`"));
+        facts.daemon_group = Some("vip".into());
+        assert!(messages(&facts)[0].ends_with("`sudo chgrp vip /s && sudo chmod 640 /s`"));
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl HolderAlarm {
         if messages.len() > MAX_ALARM_LINES {
             let more = messages.len() - MAX_ALARM_LINES;
             messages.truncate(MAX_ALARM_LINES);
-            let text = format!("and {more} more lines like these: see `kube-vip status`");
+            let text = format!("and {more} more lines like these: see `sudo kube-vip status`");
             messages.push((Level::Info, text));
         }
         messages

@@ -315,7 +315,7 @@ impl Obstacle {
                 fitness: Fitness::Unable,
                 kind: Kind::Circumstance,
                 fact: "a newer kube-vip on NODE reports a problem that this version doesn't know",
-                advice: Some("Run `kube-vip status` there"),
+                advice: Some("Run `sudo kube-vip status` there"),
             },
         }
     }

@@ -145,7 +145,7 @@ impl Page {
         if total > MAX_ROWS {
             self.add_line(
                 Tone::Plain,
-                &format!("and {} more: see `kube-vip status --json`", total - MAX_ROWS),
+                &format!("and {} more: see `sudo kube-vip status --json`", total - MAX_ROWS),
             );
         }
     }

@@ -13,10 +13,10 @@ use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
 use nix::libc::{S_IXGRP, S_IXOTH};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
-/// Stands for the user of the unit until that exists: `nobody`.
-const UNPRIVILEGED_UID: &str = "65534";
 /// What `ProtectHome` and `PrivateTmp` hide from the unit.
 const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
@@ -105,7 +105,7 @@ fn check_only_root_writes(file: &Path) -> Result<(), UntrustedFile> {
 }
 
 /// Sets `config.user` to the user who runs the daemon under systemd, so that later checks apply to
-/// that user. If `install` has yet to create the user, `nobody` stands in.
+/// that user. If `install` has yet to create the user, a number stands in.
 pub(in crate::cli) fn assume_unit_user(config: &mut Config) {
     if !capabilities::can_change_user() {
         return;
@@ -120,8 +120,33 @@ pub(in crate::cli) fn assume_unit_user(config: &mut Config) {
     }
 
     if config.user.as_deref() == Some(UNIT_USER) && !has_unit_user() {
-        config.user = Some(UNPRIVILEGED_UID.to_owned());
+        config.user = Some(preflight::FUTURE_UNIT_USER.to_owned());
     }
+}
+
+/// Checks that the unit's user can read the configuration and the secret as they are now. `install`
+/// needs no such check, because it shares both files with that user.
+pub(in crate::cli) fn check_unit_can_read(config: &Config) -> Result<(), Failure> {
+    let Ok((uid, gid)) = capabilities::find_user(UNIT_USER) else { return Ok(()) };
+    if units::is_customized() || units::needs_root(config) {
+        return Ok(());
+    }
+
+    let secret = secret_file(config).filter(|_| config.has_cluster());
+    for file in [config.file.as_path()].into_iter().chain(secret) {
+        // Only the kernel knows the answer, because the file may have an ACL.
+        let mut test = Command::new("test");
+        test.arg("-r").arg(file).uid(uid.as_raw()).gid(gid.as_raw());
+        if test.status().is_ok_and(|status| !status.success()) {
+            check_reachable(file, config)?;
+
+            let file = quote_path(file);
+            return refuse(format!(
+                "the service can't start, because it may not read {file}. Run `sudo chgrp {UNIT_USER} {file} && sudo chmod 640 {file}`"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the file from which a checked configuration has its secrets.

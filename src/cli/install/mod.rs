@@ -15,7 +15,7 @@ mod uninstall;
 mod units; // the unit files, and whether somebody has edited them
 mod wait; // waits for the cluster after a start
 
-pub(super) use checks::assume_unit_user;
+pub(super) use checks::{assume_unit_user, check_unit_can_read};
 pub(super) use systemd::has_unit;
 pub(super) use uninstall::run as uninstall;
 pub(super) use units::lacks_permission;

@@ -23,7 +23,7 @@ pub enum StorageError {
     },
     /// Another process has locked this directory.
     #[error(
-        "the state directory {0} is in use by another process: stop that one (`sudo fuser {0}` shows it), or set stateDir to another directory"
+        "the state directory {0} is in use by another process: stop that one (`sudo lslocks` shows it), or set stateDir to another directory"
     )]
     InUse(PathBuf),
     /// The directory has the votes of another node.
@@ -97,7 +97,7 @@ pub enum WriteError {
     NoDisk,
     /// No quorum has answered in time. The command may still be committed.
     #[error(
-        "no quorum has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
+        "no quorum has confirmed this within {} s, but it may still be done later: check with `sudo kube-vip status`",
         LOG_WRITE_TIMEOUT.as_secs()
     )]
     Unconfirmed,
@@ -123,7 +123,7 @@ pub enum RecoveryError {
     NotNeeded,
     /// The named voter runs, so it can't count as off, but doesn't report its state.
     #[error(
-        "{0} runs, but can't take part: it can't write to its disk, or refuses this node. `kube-vip status` says which. Repair that, or stop kube-vip there"
+        "{0} runs, but can't take part: it can't write to its disk, or refuses this node. `sudo kube-vip status` says which. Repair that, or stop kube-vip there"
     )]
     Unable(NodeId),
     /// Too few nodes agree with this node's configuration.
@@ -143,7 +143,7 @@ pub enum RecoveryError {
     )]
     NoLog,
     /// The recovery has to run on the named node.
-    #[error("{0} has a newer log than this node: run `kube-vip node recover` there")]
+    #[error("{0} has a newer log than this node: run `sudo kube-vip node recover` there")]
     NewerLog(NodeId),
     /// A quorum of the configured nodes needn't overlap with one of these last voters.
     #[error(
@@ -155,12 +155,12 @@ pub enum RecoveryError {
     OtherMembers(Vec<NodeId>),
     /// The plan or the list of members has changed since the plan was made.
     #[error(
-        "the nodes have agreed on something in the meantime: check `kube-vip status` and try again"
+        "the nodes have agreed on something in the meantime: check `sudo kube-vip status` and try again"
     )]
     Overtaken,
     /// The new list of members wasn't in use in time.
     #[error(
-        "this node couldn't write the decision to its disk in time. It may still do so: see `kube-vip status`, and otherwise try again"
+        "this node couldn't write the decision to its disk in time. It may still do so: see `sudo kube-vip status`, and otherwise try again"
     )]
     NotSaved,
 }

@@ -55,7 +55,7 @@ impl RecoveryAction {
                 format!("going on without {}. Each gets its vote back when it returns", join_all(off))
             }
             Self::ContinueLog => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
-             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log".to_owned(),
+             Check `sudo kube-vip status` in a minute: if the others agree without this node, run `sudo kube-vip node recover` again to copy their log".to_owned(),
         }
     }
 }

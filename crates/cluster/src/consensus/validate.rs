@@ -18,7 +18,7 @@ const MAX_TERM_OR_INDEX: u64 = 1 << 52;
 pub(crate) type RaftRefusal = &'static str;
 
 const SELF_CONTRADICTION: RaftRefusal = "the message contradicts itself";
-const LOG_CONFLICT: RaftRefusal = "the message contradicts committed entries in this node's log (`kube-vip node recover` on this node discards its log)";
+const LOG_CONFLICT: RaftRefusal = "the message contradicts committed entries in this node's log (`sudo kube-vip node recover` on this node discards its log)";
 
 /// Checks a request from member `from` to this node's openraft. `committed` is the last log entry
 /// that can't be replaced any more.

@@ -72,6 +72,21 @@ impl PeerSockets {
             listen_udp(address).map_err(|error| ListenError { address, is_udp: true, error })?;
         Ok(Self { address: address.ip(), tcp, udp })
     }
+
+    /// Checks that [`Self::open`] would work now. Accepts no connection, and needs no event loop.
+    ///
+    /// # Errors
+    /// The address can't be used.
+    pub fn check(address: SocketAddr) -> Result<(), ListenError> {
+        for kind in [Type::STREAM, Type::DGRAM] {
+            tcp::bind_socket(kind, address, FREEBIND).map_err(|error| ListenError {
+                address,
+                is_udp: kind == Type::DGRAM,
+                error,
+            })?;
+        }
+        Ok(())
+    }
 }
 
 /// At boot, the kernel may still check whether another machine has this node's IPv6 address. With

@@ -171,7 +171,7 @@ impl Daemon {
             && id != holder
         {
             text += &format!(
-                "\nBecause of `prefer`, it will return to {id} if that is healthy. `kube-vip cordon {id}` keeps it away"
+                "\nBecause of `prefer`, it will return to {id} if that is healthy. `sudo kube-vip cordon {id}` keeps it away"
             );
         }
         Ok(text)
@@ -230,7 +230,7 @@ impl Daemon {
 
         let argument = if *id == self.node.me { String::new() } else { format!(" {id}") };
         Ok(format!(
-            "{id} is cordoned: it holds nothing until `kube-vip uncordon{argument}` (took {} ms)",
+            "{id} is cordoned: it holds nothing until `sudo kube-vip uncordon{argument}` (took {} ms)",
             (now() - started).as_millis()
         ))
     }

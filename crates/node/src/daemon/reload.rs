@@ -294,7 +294,7 @@ pub(super) fn to_one_line(text: &str) -> String {
     let shown = lines.iter().take(MAX_LOGGED_LINES).copied().collect::<Vec<_>>().join("; ");
     match lines.len().saturating_sub(MAX_LOGGED_LINES) {
         0 => shown,
-        more => format!("{shown}; and {more} more (run `kube-vip check` to see them)"),
+        more => format!("{shown}; and {more} more (run `sudo kube-vip check` to see them)"),
     }
 }
 
@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(to_one_line("a\nb"), "a; b");
         assert_eq!(
             to_one_line("1\n2\n3\n4\n5\n6\n7"),
-            "1; 2; 3; 4; 5; and 2 more (run `kube-vip check` to see them)"
+            "1; 2; 3; 4; 5; and 2 more (run `sudo kube-vip check` to see them)"
         );
     }
 }

@@ -81,7 +81,7 @@ impl LogEvent {
             ),
             Self::Foreign { present: true } => format!(
                 "another program has {name} on this machine, so this node can't hold it: remove it \
-                 with `ip address del`, or stop a second kube-vip (`pgrep -a kube-vip`)"
+                 with `sudo ip address del ADDRESS/PREFIX dev INTERFACE`, or stop a second kube-vip (`pgrep -a kube-vip`)"
             ),
             Self::Foreign { present: false } => {
                 format!("no other program has {name} any more: this node can hold it again")
@@ -187,7 +187,7 @@ impl VipLog {
         let skipped = u64::from(self.file_events.saturating_sub(MAX_FILE_LINES))
             + u64::from(self.service_events.saturating_sub(MAX_SERVICE_LINES));
         if skipped > 0 {
-            info!("and {skipped} more lines about VIPs: see `kube-vip status`");
+            info!("and {skipped} more lines about VIPs: see `sudo kube-vip status`");
         }
 
         self.file_events = 0;

@@ -27,6 +27,7 @@ use state_dir::StateDir;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 
 /// The state directory, open and locked until the last clone is dropped. All clones are the same
@@ -49,17 +50,23 @@ impl RaftStore {
             .await
             .map_err(|error| state_dir::explain("read", writer.directory(), error))??;
 
-        let saved = file.and_then(|file| decode_state(&directory, &file));
-        let saved = saved.unwrap_or_else(|| SavedRaftState::new(node.clone()));
-        if saved.node != *node {
-            return Err(StorageError::WrongOwner {
-                path: directory.file_path(""),
-                owner: saved.node,
-                node: node.clone(),
-            });
-        }
-
+        let saved = load_state(&directory, file, node)?;
         Ok(Self(StoreInner::new(directory, writer, saved)))
+    }
+
+    /// Checks that `node` could start with the state directory at `path`. Changes nothing, but blocks.
+    ///
+    /// # Errors
+    /// Those of [`Self::open`]. Or the node has no Raft log yet, and couldn't write one.
+    pub fn check(path: &Path, node: &NodeId) -> Result<(), StorageError> {
+        if path.is_dir() {
+            let directory = StateDir::open(path)?;
+            let saved = load_state(&directory, directory.read_file(STATE_FILE_NAME)?, node)?;
+            if !saved.log.is_empty() {
+                return Ok(());
+            }
+        }
+        state_dir::try_write(path).map_err(|error| state_dir::explain("write to", path, error))
     }
 
     /// Writes everything to the disk, also if the directory was deleted. Required before Raft
@@ -287,6 +294,24 @@ fn decode_state(directory: &StateDir, file: &[u8]) -> Option<SavedRaftState> {
             None
         }
     }
+}
+
+/// Returns the state of `node`, which is empty if the `file` is missing or damaged.
+fn load_state(
+    directory: &StateDir,
+    file: Option<Vec<u8>>,
+    node: &NodeId,
+) -> Result<SavedRaftState, StorageError> {
+    let saved = file.and_then(|file| decode_state(directory, &file));
+    let saved = saved.unwrap_or_else(|| SavedRaftState::new(node.clone()));
+    if saved.node != *node {
+        return Err(StorageError::WrongOwner {
+            path: directory.file_path(""),
+            owner: saved.node,
+            node: node.clone(),
+        });
+    }
+    Ok(saved)
 }
 
 /// The state that all clones of a [`RaftStore`] share.

@@ -4,13 +4,29 @@ use crate::consensus::StorageError;
 use kube_vip_sys::file;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use nix::libc::{EOPNOTSUPP, O_TMPFILE};
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// Returns the error of an action, for example "read".
 pub(super) fn explain(action: &'static str, path: &Path, error: io::Error) -> StorageError {
     StorageError::Io { action, path: path.to_owned(), error }
+}
+
+/// Writes a file without a name to the directory, or to the one in which it would be created.
+pub(super) fn try_write(path: &Path) -> io::Result<()> {
+    let existing = path.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok());
+    let directory = existing.unwrap_or(Path::new("."));
+
+    match File::options().write(true).custom_flags(O_TMPFILE).open(directory) {
+        // A full disk may still take an empty file.
+        Ok(mut file) => file.write_all(&[0]),
+        // The file system is writable, but has no files without a name.
+        Err(error) if error.raw_os_error() == Some(EOPNOTSUPP) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// The state directory, locked for this process until dropped.
