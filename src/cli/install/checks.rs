@@ -4,6 +4,7 @@
 
 use super::{BINARY, UNIT_USER, has_unit_user, is_this_binary, systemd, units};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
+use crate::cli::check::check_port_and_state;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::DEFAULT_SECRET_PATH;
 use kube_vip_config::{CheckedFile, Config, STATE_ROOT};
@@ -82,6 +83,10 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
         }
     }
 
+    // A running service has the port, even if the new file gives the node another socket.
+    if !systemd::is_running() {
+        check_port_and_state(&config)?;
+    }
     if units::needs_root(&config) {
         check_binary_directory()?;
     }

@@ -107,6 +107,7 @@ pub(super) fn install(file: &CheckedFile) -> Outcome {
         lock.finish();
         reloaded?;
         print(&format!("{} is installed and runs already.", version()));
+        wait::wait_for_holders(&config.control_socket);
     }
 
     let mut way_back = match old_text {

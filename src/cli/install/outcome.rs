@@ -70,6 +70,10 @@ fn compare(before: &NodeStatus, after: &NodeStatus, config: &Config) -> Option<S
 }
 
 fn find_new_cause(before: &NodeStatus, after: &NodeStatus, vip: &VipStatus) -> Option<Cause> {
+    if vip.holder.is_none() && vip.last_conflict.is_some() {
+        let is_new_vip = before.vips.iter().all(|old| old.address != vip.address);
+        return is_new_vip.then(|| Obstacle::AddressConflict.into());
+    }
     let cause = after.machine.cause(vip.address).filter(|cause| cause.obstacle.is_fault())?;
 
     // Only a failed check has a name. The others are merely in doubt.

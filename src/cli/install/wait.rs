@@ -4,7 +4,7 @@ use crate::cli::{Outcome, print};
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket;
-use kube_vip_status::NodeStatus;
+use kube_vip_status::{NodeStatus, VipState};
 use kube_vip_sys::clock::now;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -85,6 +85,17 @@ pub(super) fn wait_for_cluster(socket: &Path) {
                 deadlines.insert(awaited, now() + awaited.patience());
             }
         }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Waits a moment until the VIPs that a reload has added have holders.
+pub(super) fn wait_for_holders(socket: &Path) {
+    let deadline = now() + Awaited::Holder.patience();
+    while let Ok(status) = socket::query_node_status(socket)
+        && status.vips.iter().any(|vip| vip.state == VipState::NoHolder)
+        && now() < deadline
+    {
         std::thread::sleep(POLL_INTERVAL);
     }
 }

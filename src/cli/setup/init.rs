@@ -53,7 +53,7 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
 
     if !sets_key(&overrides, "vip") {
         return Err(usage_error(
-            "the virtual IP is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
+            "the virtual IP is missing. Use an unused one of your network, e.g. `sudo kube-vip init --vip 192.168.0.100`",
         ));
     }
     let vips = config::read_flagged_vips(&overrides)?;
@@ -74,7 +74,7 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
     }
     if is_configured {
         return Err(format!(
-            "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state, and `sudo {} install` upgrades it",
+            "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `sudo kube-vip status` shows its state, and `sudo {} install` upgrades it",
             own_command()
         ).into());
     }

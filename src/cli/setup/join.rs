@@ -158,7 +158,7 @@ fn fetch_files(
     old: Option<&Config>,
 ) -> Result<ClusterFiles, Failure> {
     let node = parse_node_address(&args.node).ok_or(
-        "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.11`",
+        "write the IP address of a machine that is already set up, e.g. `sudo kube-vip join 192.168.0.11`",
     )?;
     let id = NodeId::new(&host::node_name())
         .map_err(|reason| format!("can't use the name of this machine: it {reason}"))?;
@@ -274,7 +274,7 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
             "no answer. Is that its address? If it has a firewall, open port {port} there, TCP and UDP"
         ),
         ErrorKind::ConnectionRefused => format!(
-            "nothing listens there. Name the node address of a machine on which kube-vip runs, not the VIP. Or start `kube-vip init` on {address} first"
+            "nothing listens there. Name the node address of a machine on which kube-vip runs, not the VIP. Or start `sudo kube-vip init` on {address} first"
         ),
         ErrorKind::UnexpectedEof => format!(
             "it closed the connection. If `kube-vip init` was ended on {address}, type it again there, and then this command here. If kube-vip runs there, its log says why"

@@ -278,8 +278,15 @@ impl HealthCheckTask {
     }
 
     async fn run_probes(&self) -> ProbeOutcome {
+        // Finding out where a hanging server fails takes time. Only a reported failure needs that.
+        let mut after_failure = self.counter;
+        after_failure.record_result(false, self.timing().rise, self.timing().fall);
+        let would_be_down = after_failure.is_up() == Some(false);
+
         for probe in &self.probes {
-            match probe.run_probe().await {
+            let outcome =
+                if would_be_down { probe.run_probe().await } else { probe.run_once().await };
+            match outcome {
                 ProbeOutcome::Good => {}
                 other => return other,
             }

@@ -173,7 +173,7 @@ impl HealthProbe {
         }
     }
 
-    async fn run_once(&self) -> ProbeOutcome {
+    pub(super) async fn run_once(&self) -> ProbeOutcome {
         let response = ResponseBuffer::default();
 
         // `or` polls the probe first. So a response that arrived in time counts, even if this

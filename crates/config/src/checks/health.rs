@@ -82,8 +82,7 @@ pub(super) fn build_vip_check(
 }
 
 /// Builds a check with the timing in `entry`. The default timing tolerates a server that restarts
-/// within 3 s, and detects a server that stays down within 9 s. A service that hangs on the holder
-/// of a VIP takes 3 s more, because each failed check is repeated at the node address.
+/// within 3 s, and detects a server that stays down or hangs within 10 s.
 fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
     let interval = entry.interval.unwrap_or(Duration::from_secs(2));
     HealthCheck {

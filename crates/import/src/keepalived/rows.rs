@@ -21,7 +21,7 @@ pub const ROWS: &[Row] = &[
     ("global_defs", "enable_traps, enable_snmp_*, snmp_*, enable_dbus, dbus_*", "There is no SNMP and no D-Bus. The status page has metrics for Prometheus: `statusPage: 8080`."),
     ("global_defs", "script_user, enable_script_security, default_interface, router_id, notification_email, notification_email_from, smtp_server, smtp_helo_name, smtp_connect_timeout, no_email_faults, no_checker_emails, vrrp_*, nftables*, v3_checksum_as_v2, disable_local_igmp, log_unknown_vrids, vmac_prefix, vmac_addr_prefix, rs_init_notifies, process_name*, checker_*, lvs_*, bfd_*, process_monitor_*, use_symlink_paths, set_supplementary_groups, startup_script_timeout, shutdown_script_timeout, max_auto_priority, min_auto_priority_delay, dynamic_interfaces, fifo_write_vrrp_states_on_reload, umask, random_seed, reload_*, include_check, config_save_dir, tmp_config_directory, data_use_instance, iproute_usr_dir, iproute_etc_dir, state_*, stats_*, json_*, instance, linkbeat_use_polling", QUIET),
 
-    (INSTANCE, "authentication, auth_hmac", "The nodes use a secret instead. Create it with `kube-vip sample secret /etc/kube-vip/secret`, and copy it to each machine."),
+    (INSTANCE, "authentication, auth_hmac", "The nodes use a secret instead. Create it with `sudo kube-vip sample secret /etc/kube-vip/secret`, and copy it to each machine."),
     (INSTANCE, "preempt_delay", "With `prefer`, the address returns when that node has been ready for 10 s, and later if it keeps failing."),
     (INSTANCE, "use_vmac, use_vmac_addr", "The MAC address changes when the VIP moves. Gratuitous ARP tells the network."),
     (INSTANCE, "no_accept", "The node accepts connections to the address. If it only routes, block them with your firewall."),
