@@ -109,6 +109,7 @@ renamed() {
     is_refused named2 'kube-vip install' 'To rename nodes'
 
     each with_sudo 'systemctl stop kube-vip'
+    is_refused named2 'kube-vip install' 'To rename nodes'
     each with_sudo 'rm -r /var/lib/kube-vip'
     each install_again
     status_says named1 'dns1 (here)' || fail 'the node has its old name'
@@ -189,6 +190,15 @@ install_refused() {
     ! on refuse1 kube-vip install -c /tmp/bad.yaml &>/dev/null && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
     on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the refused file is still in place'
     ok 'a change that the node refuses is taken back'
+
+    for mistake in 81 82; do
+        write_single refuse1 /tmp/bad.yaml "healthCheck: {tcp: $mistake, interval: 500ms}"
+        fails_as_typed refuse1 'kube-vip install -c /tmp/bad.yaml'
+        has_printed refuse1 "To go back, run \`sudo kube-vip install -c $config.old\`"
+    done
+    with_sudo refuse1 "kube-vip install -c $config.old"
+    on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the way back leads to a broken file'
+    ok 'install fails for as long as its changes break the node, and its way back works'
 
     write_single refuse1 /tmp/bad.yaml $'user: kube-vip\nhooks: {gained: /bin/true, user: root}'
     on refuse1 chown daemon /usr/local/bin

@@ -219,7 +219,8 @@ pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
 pub(super) fn refuse_new_names(config: &Config) -> Result<(), NodeChangeError> {
     for socket in list_sockets_of_this_network() {
         let Ok(status) = socket::query_node_status(&socket) else { continue };
-        if status.peers.is_empty() || !status.are_nodes_listed {
+        // A node without voters has never joined, perhaps because of a wrong name.
+        if status.peers.is_empty() || status.voters.is_empty() || !status.are_nodes_listed {
             continue;
         }
 

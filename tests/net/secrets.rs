@@ -547,6 +547,8 @@ fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
     let second_node = start(&second);
     second_node.wait_for_log("first start", secs(60));
 
+    expect_output(&second, &["join", "--witness", &address], 1, "pi2 is no witness");
+
     let plain = read(&first);
     let change = |line: &str| {
         std::fs::write(file_of(&first), format!("{plain}{line}\n")).expect("writable");

@@ -508,13 +508,20 @@ fn advise_same_file(camps: &[Vec<NodeFiles>]) -> Option<String> {
 
     let source = camps.iter().flatten().max_by_key(|node| node.files.changed_at.file)?;
     let other_camps = camps.iter().filter(|camp| camp.iter().all(|node| node.node != source.node));
+    let is_tie = other_camps
+        .clone()
+        .flatten()
+        .any(|node| node.files.changed_at.file == source.files.changed_at.file);
     let others = join_few(&other_camps.flatten().map(|node| node.node).collect::<Vec<_>>());
 
     // A node only gives its file to a machine that knows its secret.
     let has_secret =
         source.files.secrets_fingerprint.is_some_and(|secrets| secrets != secret::fingerprint(&[]));
     if !has_secret {
-        return Some(format!("To use the file of {}, copy it to {others}, {RELOAD}", source.node));
+        return Some(format!("Copy the right file to the others, {RELOAD}"));
+    }
+    if is_tie {
+        return Some("Run `sudo kube-vip join ADDRESS` on the others, with the address of a node that has the right file".to_owned());
     }
 
     let address = format_node_address(source.address);

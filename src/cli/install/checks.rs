@@ -5,9 +5,10 @@
 use super::{BINARY, UNIT_USER, has_unit_user, is_this_binary, systemd, units};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::check::check_port_and_state;
+use crate::cli::files::list_directory;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::DEFAULT_SECRET_PATH;
-use kube_vip_config::{CheckedFile, Config, STATE_ROOT};
+use kube_vip_config::{CheckedFile, Config, STATE_FILES, STATE_ROOT};
 use kube_vip_control::socket;
 use kube_vip_preflight::{self as preflight, Runnable, Running, UntrustedFile};
 use kube_vip_sys::capabilities;
@@ -86,6 +87,7 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     // A running service has the port, even if the new file gives the node another socket.
     if !systemd::is_running() {
         check_port_and_state(&config)?;
+        check_not_renamed(&config)?;
     }
     if units::needs_root(&config) {
         check_binary_directory()?;
@@ -98,6 +100,24 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
         eprintln!("{warning}");
     }
     Ok(config)
+}
+
+/// Refuses to start a node under a new name. Its partner would take that for its own removal.
+fn check_not_renamed(config: &Config) -> Result<(), Failure> {
+    let has_state = |directory: &Path| STATE_FILES.iter().any(|name| directory.join(name).exists());
+    let is_new_member = !config.remotes.is_empty() && !has_state(&config.state_dir);
+    if !is_new_member || !config.state_dir.starts_with(STATE_ROOT) {
+        return Ok(());
+    }
+
+    let Some(old) = list_directory(STATE_ROOT).find(|directory| has_state(directory)) else {
+        return Ok(());
+    };
+    refuse(format!(
+        "the file calls this machine {}, but it has run under another name: see {}. To rename nodes, first stop kube-vip on all of them. Then, or if the old node was removed from its cluster, run `sudo rm -r {STATE_ROOT}` here",
+        config.local.id,
+        quote_path(&old)
+    ))
 }
 
 /// Checks that only root can change `file`. Unlike `preflight::check_file_owner`, this doesn't

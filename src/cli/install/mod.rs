@@ -80,12 +80,17 @@ pub(super) fn install(file: &CheckedFile) -> Outcome {
     let config = checks::check_would_start(file)?;
     let lock = Lock::take()?;
 
-    let before = socket::query_node_status(&config.control_socket).ok();
+    // After a change that has broken the node, the state before that change stays the way back.
+    let current = socket::query_node_status(&config.control_socket).ok();
+    let last_good = current.as_ref().and_then(|current| outcome::recall(current, &config));
+    let backup = if last_good.is_some() { Backup::Keep } else { Backup::Replace };
+    let before = last_good.or(current);
+
     let was_running = systemd::is_running();
     let old_version = describe_old_version(was_running.then_some(&config));
     // `None` unless the configuration is about to be replaced by a different one.
     let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
-    let has_new_units = write_files(Some(&config))?;
+    let has_new_units = write_files(Some(&config), backup)?;
 
     let has_new_binary = !systemd::runs_this_binary();
     let needs_restart =
@@ -119,7 +124,9 @@ pub(super) fn install(file: &CheckedFile) -> Outcome {
     if has_new_binary {
         way_back += ", if necessary with the previous binary";
     }
-    report_outcome(before.as_ref(), &config, &way_back)
+    let exit = report_outcome(before.as_ref(), &config, &way_back)?;
+    outcome::remember(before.as_ref().filter(|_| exit == ProgramExit::NoAnswer));
+    Ok(exit)
 }
 
 fn describe_way_back() -> String {
@@ -178,7 +185,7 @@ fn install_without_config() -> Outcome {
 
     let lock = Lock::take()?;
     let old_version = describe_old_version(None);
-    write_files(None)?;
+    write_files(None, Backup::Keep)?;
     lock.finish();
 
     print_versions(old_version);
@@ -230,9 +237,9 @@ pub(super) fn own_command() -> String {
 
 /// Brings the files and the user up to date, and enables the unit. Returns true if a unit file has
 /// changed.
-fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
+fn write_files(config: Option<&Config>, backup: Backup) -> Result<bool, Failure> {
     let units = UnitChanges::find(config);
-    let staged = StagedFiles::write(&units, config)
+    let staged = StagedFiles::write(&units, config, backup)
         .map_err(|why| format!("{why}. The service wasn't changed"))?;
 
     create_user()?;
@@ -269,6 +276,13 @@ fn write_files(config: Option<&Config>) -> Result<bool, Failure> {
     Ok(has_new_units || units.removes_drop_in)
 }
 
+/// What happens to [`OLD_CONFIG_PATH`] when the configuration is replaced.
+#[derive(Clone, Copy, PartialEq)]
+enum Backup {
+    Replace,
+    Keep,
+}
+
 /// The files that differ from those in place.
 #[derive(Default)]
 struct StagedFiles {
@@ -279,7 +293,11 @@ struct StagedFiles {
 }
 
 impl StagedFiles {
-    fn write(units: &UnitChanges, config: Option<&Config>) -> Result<Self, OsError> {
+    fn write(
+        units: &UnitChanges,
+        config: Option<&Config>,
+        backup: Backup,
+    ) -> Result<Self, OsError> {
         let mut staged = Self::default();
         if !systemd::has_package() && !is_binary_in_place() {
             let bytes = fs::read(THIS_BINARY).map_err(|e| OsError::new("read this binary", e))?;
@@ -293,6 +311,7 @@ impl StagedFiles {
         let new = config.text.as_bytes();
         match fs::read(DEFAULT_CONFIG_PATH) {
             Ok(old) if old == new => return Ok(staged),
+            Ok(_) if backup == Backup::Keep && Path::new(OLD_CONFIG_PATH).exists() => {}
             Ok(old) => staged.old_config = Some(StagedFile::write(OLD_CONFIG_PATH, &old, 0o600)?),
             Err(e) if e.kind() == ErrorKind::NotFound => {}
             Err(e) => return Err(OsError::for_file("read", DEFAULT_CONFIG_PATH.as_ref(), e)),

@@ -2,14 +2,20 @@
 
 use super::wait::POLL_INTERVAL;
 use crate::cli::print;
+use kube_vip_common::encoding;
 use kube_vip_config::{BalancerConfig, Config};
 use kube_vip_control::socket;
-use kube_vip_status::{BackendState, Cause, NodeStatus, Obstacle, VipState, VipStatus};
+use kube_vip_status::{
+    BackendState, BalancerStatus, Cause, NodeStatus, Obstacle, VipState, VipStatus,
+};
 use kube_vip_sys::clock::now;
+use kube_vip_sys::file::replace_private_file;
 use std::net::{SocketAddr, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
+/// After an installation that has broken the node: the status from before it.
+const LAST_GOOD_STATUS: &str = "/run/kube-vip-install.before";
 /// The longest wait for the first verdicts of the health checks.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(120);
 /// A new fault only counts if it lasts this long. A service may start together with kube-vip.
@@ -32,6 +38,21 @@ pub(super) fn wait_for_checks(config: &Config) {
     }
     // The last verdict may still be on its way from the thread of the checks.
     sleep(POLL_INTERVAL);
+}
+
+/// Makes the next installation compare with `status`, or else with the status that it finds.
+pub(super) fn remember(status: Option<&NodeStatus>) {
+    // Without the file, a second wrong attempt merely isn't noticed.
+    let _ = match status.and_then(|status| encoding::encode(status).ok()) {
+        Some(json) => replace_private_file(LAST_GOOD_STATUS.as_ref(), &json),
+        None => std::fs::remove_file(LAST_GOOD_STATUS),
+    };
+}
+
+/// Returns the status from before the last installation, if the node still has the fault that it got then.
+pub(super) fn recall(current: &NodeStatus, config: &Config) -> Option<NodeStatus> {
+    let last_good = encoding::decode(&std::fs::read(LAST_GOOD_STATUS).ok()?).ok()?;
+    compare(&last_good, current, config).map(|_| last_good)
 }
 
 /// Returns a lasting fault of this node that it didn't have `before` it got `config`.
@@ -96,8 +117,10 @@ fn find_new_cause(before: &NodeStatus, after: &NodeStatus, vip: &VipStatus) -> O
 
 /// Returns true if a load balancer had a working backend, and has none now.
 fn has_lost_backends(before: &NodeStatus, after: &NodeStatus, balancer: &BalancerConfig) -> bool {
-    let old = list_backends(before, &balancer.name);
-    let new = list_backends(after, &balancer.name);
+    let mut running = after.machine.balancers.iter();
+    let Some(running) = running.find(|running| running.name == balancer.name) else { return false };
+    let old = list_backends(before, running);
+    let new = list_backends(after, running);
     if old == new || old.is_empty() {
         return false;
     }
@@ -110,9 +133,13 @@ fn has_lost_backends(before: &NodeStatus, after: &NodeStatus, balancer: &Balance
     is_unchecked && !any_accepts(&new) && any_accepts(&old)
 }
 
-/// Returns the backends of a load balancer that this node would send clients to.
-fn list_backends(status: &NodeStatus, name: &str) -> Vec<SocketAddr> {
-    let balancers = status.machine.balancers.iter().filter(|balancer| balancer.name == name);
+/// Returns the backends that this node would use for a load balancer with this name or port.
+fn list_backends(status: &NodeStatus, like: &BalancerStatus) -> Vec<SocketAddr> {
+    let balancers = status
+        .machine
+        .balancers
+        .iter()
+        .filter(|balancer| balancer.name == like.name || balancer.listen == like.listen);
     balancers
         .flat_map(|balancer| &balancer.backends)
         .filter(|backend| backend.takes_clients() && backend.state != BackendState::Passive)

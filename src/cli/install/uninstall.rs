@@ -3,7 +3,9 @@
 use super::staged::temporary_path;
 use super::systemd::{self, DRAIN_UNIT_NAME, UNIT_NAME, run_command};
 use super::units::{self, DRAIN_UNIT, DROP_IN, DROP_IN_DIRECTORY, UNIT};
-use super::{BINARY, CONFIG_DIRECTORY, Lock, UNIT_USER, check_root, has_unit_user, remove};
+use super::{
+    BINARY, CONFIG_DIRECTORY, Lock, UNIT_USER, check_root, has_unit_user, outcome, remove,
+};
 use crate::cli::args::{DEFAULT_CONFIG_PATH, UninstallArgs};
 use crate::cli::control::list_sockets_of_this_network;
 use crate::cli::start::describe_cleanup;
@@ -60,6 +62,7 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     }
     remove(temporary_path(BINARY))?;
     remove(BINARY)?;
+    outcome::remember(None);
     lock.finish();
 
     print_what_is_left(config.as_ref());

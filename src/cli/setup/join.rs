@@ -6,7 +6,7 @@ use super::{
     read_stored_secrets, review,
 };
 use crate::cli::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs};
-use crate::cli::{Failure, Outcome, install, print, start};
+use crate::cli::{Failure, Outcome, ProgramExit, install, print, start};
 use kube_vip_cluster::peers::joining;
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::ip_network::format_node_address;
@@ -82,8 +82,12 @@ fn update(file: &CheckedFile, secret: &ClusterSecret, old: Option<&Config>) -> O
     } else {
         install::replace_config(resolved)
     };
-    if outcome.is_err() && has_replaced_secret {
-        rename(OLD_SECRET_PATH, DEFAULT_SECRET_PATH)?;
+    match outcome {
+        Err(_) if has_replaced_secret => rename(OLD_SECRET_PATH, DEFAULT_SECRET_PATH)?,
+        Ok(ProgramExit::NoAnswer) if has_replaced_secret => {
+            eprintln!("Before that, run `sudo mv {OLD_SECRET_PATH} {DEFAULT_SECRET_PATH}`.");
+        }
+        _ => {}
     }
     outcome
 }
@@ -132,10 +136,29 @@ fn update_witness_files(args: &JoinArgs, directory: &Path) -> Result<(), Failure
         None => None,
     };
     let files = fetch_files(args, secret_file, None)?;
+    review_for_witness(&files.config_text, &directory.join(WITNESS_CONFIG))?;
 
     write_witness_file(directory, WITNESS_SECRET, &files.secret.to_hex())
         .and_then(|()| write_witness_file(directory, WITNESS_CONFIG, &files.config_text))
         .map_err(|e| format!("can't write to {}: {e}", directory.display()).into())
+}
+
+/// Checks that a fetched file makes this machine a witness, which runs none of its programs.
+fn review_for_witness(text: &str, saved: &Path) -> Result<(), Failure> {
+    let checked = config::check_text(saved, text, &preflight::environment())?;
+    let new = preflight::resolve_here(&checked)?.config;
+    if !new.witness {
+        return Err(format!(
+            "{} is no witness in that configuration. Add `witness: true` to its entry in `nodes`, or join without --witness",
+            new.local.id
+        ).into());
+    }
+    if !checked.has_state_dir() && new.kubeconfig.is_none() {
+        return Ok(());
+    }
+
+    let old = preflight::load(saved, &preflight::environment()).ok();
+    review::confirm_privileges(old.as_ref().map(|old| &old.config), &new)
 }
 
 fn machine_has_no_secret() -> bool {

@@ -6,7 +6,6 @@ use super::ask;
 use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::install::{self, UNIT_USER};
 use crate::cli::{Failure, print};
-use kube_vip_common::text::to_printable;
 use kube_vip_config::{Config, STATE_ROOT};
 use similar::{Algorithm, ChangeTag};
 use std::collections::BTreeSet;
@@ -31,9 +30,22 @@ pub(super) fn print_changes(old: &str, new: &str) {
                 ChangeTag::Delete => '-',
                 ChangeTag::Insert => '+',
             };
-            print(&format!("  {sign} {}", to_printable(change.value())));
+            print(&format!("  {sign} {}", escape_controls(change.value())));
         }
     }
+}
+
+/// Shows a whole line. YAML also ends a line at a lone carriage return, so a comment could hide a key.
+fn escape_controls(line: &str) -> String {
+    let mut shown = String::new();
+    for character in line.chars() {
+        match character {
+            '\r' => shown.push_str("\\r\n    "),
+            '"' | '\'' | '\\' => shown.push(character),
+            _ => shown.extend(character.escape_debug()),
+        }
+    }
+    shown
 }
 
 /// Asks the administrator about each privilege that `new` needs, and `old` doesn't.
@@ -63,7 +75,7 @@ pub(super) fn confirm_privileges(old: Option<&Config>, new: &Config) -> Result<(
 /// values in full, with control characters escaped.
 fn list_privileges(config: &Config) -> BTreeSet<String> {
     let mut privileges = BTreeSet::new();
-    for program in config.programs().filter(|_| config.can_hold()) {
+    for program in config.programs() {
         let user = program.user.unwrap_or(daemon_user(config));
         if user != UNIT_USER {
             privileges.insert(format!("run as {}: {:?}", user.escape_debug(), program.command));
@@ -85,4 +97,15 @@ fn list_privileges(config: &Config) -> BTreeSet<String> {
 fn daemon_user(config: &Config) -> &str {
     let default = if install::can_install() { UNIT_USER } else { "root" };
     config.user.as_deref().unwrap_or(default)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_hides_no_key() {
+        let line = format!("# note{}\rstatusPage: '81'\x1b[2K", " ".repeat(5000));
+        assert!(escape_controls(&line).ends_with("\n    statusPage: '81'\\u{1b}[2K"));
+    }
 }

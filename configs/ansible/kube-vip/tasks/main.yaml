@@ -2,7 +2,7 @@
 #
 #   - hosts: pis
 #     become: true
-#     serial: 1                             # a failure then spares the other machines
+#     serial: 1                             # without this, a bad change reaches all machines
 #     roles:
 #       - role: kube-vip
 #         kube_vip_url: https://…           # the address of the release

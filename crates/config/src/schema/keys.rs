@@ -326,6 +326,11 @@ pub(crate) struct VipKeys {
     /// Sets the VIP itself. Add the prefix length if the interface has no other address in the
     /// VIP's network.
     ///
+    /// If the interface has such an address, the VIP is added as a /32, or a /128 for IPv6, even if you
+    /// write `/24`. Only an IPv4 VIP with `spread` may get that address's prefix. This matters to programs that
+    /// read the netmask: with `localise-queries`, dnsmasq and Pi-hole answer at the VIP with all addresses of a
+    /// host, not only the near one.
+    ///
     /// - Type: IP address, or `ADDRESS/PREFIX`
     /// - Default: none; required
     /// - Example: `vip: [{address: 203.0.113.10/29, interface: eth1}]`

@@ -104,9 +104,9 @@ impl Daemon {
         let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
         let Runnable { config: new, secrets, warnings } = runnable;
 
+        self.check_node_change(&new).map_err(|error| in_file(&running, error.into()))?;
         let mut changes =
             diff::list_changes(&running, &new).map_err(|error| in_file(&running, error.into()))?;
-        self.check_node_change(&new).map_err(|error| in_file(&running, error.into()))?;
 
         let inventory = Inventory::new(&new, secrets, self.node.parts.extension.as_deref());
         let has_new_secrets = inventory.secrets != self.node.inventory().secrets;
@@ -153,6 +153,7 @@ impl Daemon {
     /// Says whether a reload could apply the file, or only a restart.
     pub(super) async fn check_reload(&self) -> Result<Reply, ReloadError> {
         let new = self.read_file(None).await?.runnable.config;
+        self.check_node_change(&new)?;
         match diff::list_changes(&self.config(), &new) {
             Ok(_) => Ok(Reply::Ready),
             Err(diff::NeedsRestart(keys)) => Ok(Reply::NeedsRestart(keys)),
