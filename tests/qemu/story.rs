@@ -111,7 +111,7 @@ impl TestRun {
                 status.machine.problems().iter().find(|problem| problem.code == "noFence");
             let what = match (problem, address.fence_armed) {
                 (_, true) => "kernel fence in place".to_owned(),
-                (Some(problem), _) => format!("no kernel fence: {}", problem.describe(&status.id)),
+                (Some(problem), _) => format!("no kernel fence: {}", problem.text),
                 (None, _) => "no kernel fence".to_owned(),
             };
             note(&format!("kube-vip status on {}: {:?}, {what}", status.id, status.raft_role));
