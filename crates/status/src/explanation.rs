@@ -346,7 +346,7 @@ pub(crate) fn explain_missing(status: &NodeStatus, missing: &[&NodeId]) -> Expla
                 )
             }
             Absence::NotRunning => format!(
-                "Port {port} is closed on {names}. Start kube-vip there. `sudo journalctl -eu kube-vip` shows why it has ended"
+                "Port {port} is closed on {names}. Start kube-vip there, or install it on a new machine. `sudo journalctl -eu kube-vip` shows why it has ended"
             ),
             Absence::Stopped => {
                 format!("If this isn't a reboot, start kube-vip on {names} again")

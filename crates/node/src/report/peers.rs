@@ -142,7 +142,7 @@ pub(crate) async fn list_outdated_peers(node: &Node) -> Vec<String> {
 
     for peer in config.remotes.iter().filter(|peer| !reports.contains_key(&peer.id)) {
         lines.push(format!(
-            "{} doesn't answer. To give it this file, run `sudo kube-vip join {}` there",
+            "{} doesn't answer. If it lacks this file, run `sudo kube-vip join {}` there, with `./kube-vip` on a new machine",
             peer.id,
             format_node_address(config.local.address)
         ));
