@@ -1,4 +1,4 @@
-# helm install kube-vip configs/kubernetes --namespace kube-vip --create-namespace --set config.services=192.168.0.200-192.168.0.250
+# helm install kube-vip configs/kubernetes --namespace kube-system --set config.services=192.168.0.200-192.168.0.250
 apiVersion: v2
 name: kube-vip
 description: Addresses for the control plane and for Services of type LoadBalancer

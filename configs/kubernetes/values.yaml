@@ -15,9 +15,13 @@ metrics:
   port: 0
 podAnnotations: {}
 podLabels: {}
-# Each of these replaces what daemonset.yaml has, unless it is empty.
-affinity: {}
 imagePullSecrets: []
+affinity: {}
 nodeSelector: {}
-resources: {}
-tolerations: []
+tolerations:
+  - operator: Exists
+# Without a request for CPU, other Pods can delay kube-vip's heartbeats. A limit would do the same.
+resources:
+  requests:
+    cpu: 100m
+    memory: 32Mi

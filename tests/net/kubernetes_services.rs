@@ -3,7 +3,9 @@
 use lab::kubernetes::{Kubernetes, MANIFESTS};
 use lab::{Cluster, Lab, Node, secs, wait_until};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 use std::net::Ipv4Addr;
+use std::process::Command;
 
 const MOVE: std::time::Duration = secs(60);
 const FIRST: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
@@ -144,6 +146,38 @@ fn helm_installs_and_upgrades_the_chart() {
     cluster.kubectl_ok(&format!("{may} -n kube-system lease/default-kube-vip"));
     helm("--namespace default --reuse-values --set config.leaseName=default/mine");
     cluster.kubectl_ok(&format!("{may} -n default lease/mine"));
+}
+
+#[test]
+#[needs(Program("helm"))]
+fn the_chart_equals_the_plain_manifests() {
+    let mut helm = Command::new("helm");
+    helm.args(["template", "kube-vip", MANIFESTS, "--namespace=kube-system"]);
+    let output = helm.arg("--set=config.services=10.99.0.200").output().expect("helm runs");
+    assert!(output.status.success(), "{output:?}");
+
+    // Leave out what only a release has.
+    let chart = String::from_utf8_lossy(&output.stdout);
+    let additions =
+        ["app.kubernetes.io/instance:", "annotations:", "kube-vip.io/config:", "imagePullPolicy:"];
+    let common_lines: Vec<&str> =
+        chart.lines().filter(|line| !additions.iter().any(|key| line.contains(key))).collect();
+    let mut rendered = parse_objects(&common_lines.join("\n"));
+    rendered.retain(|object| object["kind"] != "ConfigMap");
+
+    let files = ["rbac.yaml", "daemonset.yaml"]
+        .map(|name| std::fs::read_to_string(format!("{MANIFESTS}/{name}")).expect(name));
+    let plain = parse_objects(&files.join("---\n"));
+
+    for object in &plain {
+        assert!(rendered.contains(object), "the chart lacks {object:#}\nIt has:\n{chart}");
+    }
+    assert_eq!(rendered.len(), plain.len(), "{chart}");
+}
+
+fn parse_objects(yaml: &str) -> Vec<Value> {
+    let documents = yaml.split("---\n").filter(|document| document.contains("kind:"));
+    documents.map(|document| serde_saphyr::from_str(document).expect(document)).collect()
 }
 
 /// The nodes start with the VIPs that they have saved, so this needs no API server. Three nodes that
