@@ -18,7 +18,7 @@ pub enum Refusal {
     /// The requested address is used for something other than Services.
     #[error("{0} belongs to a machine, to the control plane or to the whole network")]
     Reserved(IpAddr),
-    /// A Service with another `loadBalancerClass` has the requested address.
+    /// An ignored Service, or one with another `loadBalancerClass`, has the requested address.
     #[error("{0} is taken: a Service of another load balancer has it")]
     OtherClass(IpAddr),
     /// No configured range contains the requested address.

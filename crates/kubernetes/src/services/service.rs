@@ -127,9 +127,14 @@ impl KubernetesService {
     /// Returns true if kube-vip should give this Service a VIP.
     pub fn is_ours(&self, classes: &ServiceClasses) -> bool {
         self.is_load_balancer()
-            && self.annotation("ignore") != Some("true")
+            && !self.is_ignored()
             && self.metadata.deletion_timestamp.is_none()
             && self.has_class(classes)
+    }
+
+    /// Returns true if an annotation leaves the Service to another program.
+    pub(crate) fn is_ignored(&self) -> bool {
+        self.annotation("ignore") == Some("true")
     }
 
     pub(crate) fn has_class(&self, classes: &ServiceClasses) -> bool {

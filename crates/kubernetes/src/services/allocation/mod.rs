@@ -1,7 +1,7 @@
 //! Decides which Service gets which VIP, and what to write to the API server. Pure.
 //!
-//! A Service keeps its VIP. The VIP is stored in the Service's status, so it is neither
-//! lost nor given to two Services if all nodes restart.
+//! A Service keeps its VIP as long as that fits its request and the ranges. The VIP is stored in the
+//! Service's status, so it is neither lost nor given to two Services if all nodes restart.
 //!
 //! Other controllers may replace the status by addresses of machines, or clear it. So the status
 //! only counts if kube-vip may give these addresses. Otherwise the Service keeps the VIP from the
@@ -46,7 +46,7 @@ pub struct ServiceInventory {
     pub classes: ServiceClasses,
     /// One Lease elects one holder for all Services, wherever their Pods are.
     pub has_one_holder: bool,
-    /// The addresses of Services of other classes, which another load balancer serves.
+    /// The addresses of Services that another load balancer serves: of other classes, or ignored.
     pub of_other_classes: BTreeSet<IpAddr>,
     /// What the ConfigMap of kube-vip's cloud provider says about namespaces.
     pub pools: AddressPools,
@@ -277,10 +277,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Gives a Service a VIP that it had before, unless the address is no longer allowed, or the
-    /// Service conflicts with another one that already has the VIP.
+    /// Gives a Service a VIP that it had before, unless the address is no longer allowed or
+    /// requested, or the Service conflicts with another one that already has the VIP.
     fn try_to_keep(&mut self, applicant: &mut Applicant<'a>, vip: IpAddr) {
         if applicant.kept.contains(&vip) || !self.inventory.may_keep(vip, self.previous) {
+            return;
+        }
+        if !self.inventory.fits_request(applicant.service, vip) {
             return;
         }
         if self.allocations.find_conflict(applicant.service, vip).is_some() {
@@ -294,7 +297,7 @@ impl<'a> Planner<'a> {
     /// Decides which VIPs a Service should have, which to hold for it now, and what to write to it.
     fn assign_vips(&mut self, applicant: &Applicant<'a>) {
         let in_status = applicant.service.status_addresses();
-        // A Service whose wishes are refused stays with the VIPs that it already uses.
+        // A refusal, for example of a second IP family, doesn't take away the VIPs that still fit.
         let (assigned, refusal) =
             match self.allocations.choose_vips(applicant.service, &applicant.kept) {
                 Ok(chosen) => (chosen, None),
@@ -310,9 +313,8 @@ impl<'a> Planner<'a> {
             self.hold(applicant, &self.established_vips(applicant, &in_status));
         }
 
-        // Writing VIPs into the status is always allowed. Emptying the status is only allowed if
-        // its addresses come from kube-vip, and not from another controller.
-        let may_write = !assigned.is_empty() || self.inventory.is_ours_to_clear(applicant.service);
+        // Addresses of machines are only replaced, and not removed: servicelb serves those.
+        let may_write = !assigned.is_empty() || !self.inventory.shows_machines(applicant.service);
         let key = applicant.key;
         // A Service gets at most one update per plan. Correcting the status comes first, because an
         // outdated VIP there would lead clients to the next Service that gets this VIP.
@@ -428,7 +430,8 @@ impl ServiceInventory {
     /// Derives [`Self::of_other_classes`] from the Services.
     pub(crate) fn update_other_classes(&mut self) {
         let load_balancers = self.services.values().filter(|service| service.is_load_balancer());
-        let others = load_balancers.filter(|service| !service.has_class(&self.classes));
+        let others = load_balancers
+            .filter(|service| service.is_ignored() || !service.has_class(&self.classes));
         self.of_other_classes = others.flat_map(KubernetesService::status_addresses).collect();
     }
 
@@ -452,6 +455,25 @@ impl ServiceInventory {
             && in_status
                 .iter()
                 .all(|address| self.is_in_ranges(*address) && !self.taken.contains(address))
+    }
+
+    /// Returns true if another controller has written addresses of machines into the status.
+    fn shows_machines(&self, service: &KubernetesService) -> bool {
+        // Within the ranges, what a kubelet reports may be a VIP.
+        service.status_addresses().into_iter().all(|address| {
+            let is_reported = self.reported.contains(&address) && !self.is_in_ranges(address);
+            is_reported || self.taken.contains(&address)
+        })
+    }
+
+    /// Returns false if a Service requests another address of this family, or another pool. It then
+    /// gives up `vip` even if the request is refused, so that two Services can swap their VIPs.
+    fn fits_request(&self, service: &KubernetesService, vip: IpAddr) -> bool {
+        let Ok(requested) = service.requested_vips() else { return false };
+        let Ok(pool) = self.find_pool(service) else { return false };
+
+        let takes_any = !requested.iter().any(|other| IpFamily::of(vip).contains(*other));
+        (takes_any || requested.contains(&vip)) && fits_pool(vip, pool.as_deref())
     }
 
     fn is_in_ranges(&self, address: IpAddr) -> bool {
@@ -609,9 +631,7 @@ impl<'a> Allocations<'a> {
             if chosen.iter().any(|vip| family.contains(*vip)) {
                 continue;
             }
-            if let Some(&vip) =
-                kept.iter().find(|&&vip| family.contains(vip) && fits_pool(vip, pool))
-            {
+            if let Some(&vip) = kept.iter().find(|&&vip| family.contains(vip)) {
                 chosen.push(vip);
                 continue;
             }

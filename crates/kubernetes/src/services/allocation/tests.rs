@@ -193,23 +193,39 @@ fn a_requested_address_is_given_or_refused_with_the_reason() {
 }
 
 #[test]
-fn a_service_keeps_its_address_until_it_gets_the_one_it_requests() {
-    let at = |text: &str| format!(r#""loadBalancerIP": "{text}""#);
+fn two_services_swap_their_addresses() {
     let mut cluster =
         TestCluster::new("10.0.0.200-10.0.0.209", &[("x/a", "", ""), ("x/b", "", "")]);
     cluster.settle();
-    cluster.edit("x/a", &at("10.0.0.201"), "");
+
+    cluster.edit("x/a", r#""loadBalancerIP": "10.0.0.201""#, "");
     let why = "(10.0.0.201 is taken: x/b uses port 80/TCP there)";
-    assert_eq!(cluster.settle(), format!("x/a: 10.0.0.200 {why}\nx/b: 10.0.0.201"));
+    assert_eq!(cluster.settle(), format!("x/a:  {why}\nx/b: 10.0.0.201"));
+    assert!(cluster.plan.vips.keys().eq([&ip("10.0.0.201")]));
+
+    cluster.edit("x/b", r#""loadBalancerIP": "10.0.0.200""#, "");
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.201\nx/b: 10.0.0.200");
     assert_eq!(cluster.plan.vips.len(), 2);
-    cluster.edit("x/a", &at("10.0.0.205"), "");
-    cluster.step();
-    assert!(cluster.plan.vips.contains_key(&ip("10.0.0.200")), "not before it has the new one");
-    assert_eq!(cluster.settle(), "x/a: 10.0.0.205\nx/b: 10.0.0.201");
-    assert_eq!(
-        cluster.plan.vips.keys().collect::<Vec<_>>(),
-        [&ip("10.0.0.201"), &ip("10.0.0.205")]
-    );
+}
+
+#[test]
+fn a_refused_service_shows_no_address_but_that_of_a_machine() {
+    let why = "(10.0.0.7 is outside of `services` in kube-vip's configuration)";
+    for (before, after) in [("10.0.0.7", ""), ("10.0.0.200", ""), ("10.0.0.1", "10.0.0.1")] {
+        let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[]);
+        cluster.set("x/a", r#""loadBalancerIP": "10.0.0.7""#, "", &[before]);
+
+        assert_eq!(cluster.settle(), format!("x/a: {after} {why}"));
+        assert!(cluster.plan.vips.is_empty(), "{before}");
+    }
+}
+
+#[test]
+fn the_address_of_an_ignored_service_is_not_given_away() {
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[("x/new", "", "")]);
+    cluster.set("x/ignored", "", r#""kube-vip.io/ignore": "true""#, &["10.0.0.200"]);
+
+    assert_eq!(cluster.settle(), "x/ignored: 10.0.0.200\nx/new: 10.0.0.201");
 }
 
 #[test]
@@ -430,12 +446,12 @@ fn a_service_can_name_a_pool() {
         "{shown}"
     );
     assert!(shown.contains("x/d:  (there is no pool pubic"), "{shown}");
-    // Another pool means another address. An unknown one takes nothing away.
+    // Another pool means another address. An unknown one means none.
     cluster.edit("x/a", "", &public);
     cluster.edit("x/b", "", &typo);
     cluster.edit("x/d", r#""loadBalancerIP": "10.0.1.9""#, &lan);
     let shown = cluster.settle();
-    assert!(shown.starts_with("x/a: 10.0.1.9\nx/b: 10.0.1.8 (there is no pool"), "{shown}");
+    assert!(shown.starts_with("x/a: 10.0.1.8\nx/b:  (there is no pool"), "{shown}");
     assert!(
         shown
             .ends_with("x/d:  (the Service requests 10.0.1.9, and a pool that doesn't contain it)"),
