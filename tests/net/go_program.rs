@@ -25,9 +25,14 @@ fn pods_of_the_go_program_work() {
     };
     let holders = |address: Ipv4Addr| cluster.hosts.iter().filter(|h| h.has(address)).count();
 
-    // With `svc_election`, a Pod of the Go program has a Lease for each Service.
+    // A rolling update with `svc_election` stops at its first Pod.
+    let refused = start_pod(&cluster.hosts[0], &format!("{variables}svc_election=true\n"));
+    assert!(!refused.wait_exit(secs(20)).success());
+    assert!(refused.output().contains("remove this variable"), "{}", refused.output());
+
+    // The variable is removed, but a Pod of the Go program still has a Lease for each Service.
     cluster.create(&lease("kubevip-web"));
-    let pods = start_pods(&format!("{variables}svc_election=true\n"));
+    let pods = start_pods(&variables);
     for pod in &pods {
         pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
     }
@@ -56,7 +61,7 @@ fn pods_of_the_go_program_work() {
         }
     };
     stop(&pods);
-    let pods = start_pods(&format!("{variables}svc_election=true\n"));
+    let pods = start_pods(&variables);
     wait_until("the Service has its VIP again", secs(40), || holders(WEB) == 1);
     assert!(
         pods.iter().all(|pod| pod.output().matches("may still use").count() == 1),
@@ -94,6 +99,26 @@ fn pods_of_the_go_program_work() {
         "-n kube-system get lease plndr-cp-lock -o jsonpath={.spec.leaseDurationSeconds}";
     // It is longer until the holder knows that it has a fence.
     wait_until("it lasts 7 s", secs(40), || cluster.kubectl_ok(duration) == "7");
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn services_are_on_their_own_interface_although_the_node_has_no_address_there() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    host.sh("ip link add dmz up type veth peer name switch && ip link set switch up");
+    cluster.create(&service("web", "loadBalancerIP: 10.98.0.200,", host, None));
+
+    let variables = format!(
+        "cp_enable=true\naddress={VIP4}\nvip_interface=eth0\n\
+         svc_enable=10.98.0.0/24 requested\nvip_servicesinterface=dmz"
+    );
+    let _pod = start_pod(host, &variables);
+
+    wait_until("each VIP is on its interface", secs(60), || {
+        host.sh("ip address show eth0").contains(&VIP4.to_string())
+            && host.sh("ip address show dmz").contains("10.98.0.200")
+    });
 }
 
 /// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.

@@ -192,9 +192,14 @@ async fn read_named(
 async fn list_per_service(client: &mut ApiClient) -> Result<Vec<LeaseObject>, ApiError> {
     // Skip kube-node-lease, which has a Lease for each Node. `!%3D` is `!=`.
     let path = format!("{LEASE_API}/leases?fieldSelector=metadata.namespace!%3Dkube-node-lease");
-    let mut list: LeaseList =
-        client.send_request(&ApiRequest::get(path), ANSWER_TIMEOUT).await?.parse()?;
+    let response = client.send_request(&ApiRequest::get(path), ANSWER_TIMEOUT).await?;
+    // The Go program's roles allow this list. An account that is limited to some Leases was not
+    // made for `svc_election`.
+    if response.status == status::FORBIDDEN {
+        return Ok(Vec::new());
+    }
 
+    let mut list: LeaseList = response.parse()?;
     list.items.retain(|lease| service_name(&lease.metadata.name).is_some());
     Ok(list.items)
 }

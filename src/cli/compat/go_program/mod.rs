@@ -35,15 +35,17 @@ enum Treatment {
     Missing,
     /// Without it, the Pod would do harm or nothing useful. So it doesn't start.
     Refused,
+    /// Only this program's manifest does that. A Pod of the old one doesn't start if it has Services.
+    NeedsOwnManifest,
 }
-use Treatment::{Missing, NotNeeded, Refused, Translated};
+use Treatment::{Missing, NeedsOwnManifest, NotNeeded, Refused, Translated};
 
 /// The settings of the Go program: each environment variable, after `=` the flag for the same
 /// setting if there is one, and what this program does instead.
 #[rustfmt::skip]
 const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("address=address vip_address=vip cp_enable=controlplane", Translated, "`vip`. It has to be an IP address, not a name"),
-    ("vip_interface=interface vip_servicesinterface=serviceInterface", Translated, "`interface`. If they differ, each address gets the interface that is in its network"),
+    ("vip_interface=interface vip_servicesinterface=serviceInterface", Translated, "`interface`. If they differ, `svc_enable` has to name the addresses of Services"),
     ("port=port", Translated, "`healthCheck: kube-apiserver`. The VIP leaves a node whose API server fails"),
     ("svc_enable=services", Translated, "`services: requested`. You can replace `true` by a range of addresses, e.g. `192.168.0.200-192.168.0.250`"),
     ("vip_nodename=nodeName", Translated, "the environment variable `NODE_NAME`"),
@@ -55,7 +57,7 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("vip_leaseduration=leaseDuration", Translated, "`lease`: the least duration of the Lease, from 5 s to 60 s"),
     ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease every second"),
     ("vip_leasename=leaseName svc_leasename=servicesLeaseName cp_namespace=namespace", Translated, "`leaseName` and `servicesLeaseName`"),
-    ("svc_election=servicesElection per_service_election_on_demand=perServiceElectionOnDemand", Missing, "one node holds the VIPs of all Services, so `externalTrafficPolicy: Local` only works for Pods on that node. With this program's manifest, each VIP follows its Pods"),
+    ("svc_election=servicesElection per_service_election_on_demand=perServiceElectionOnDemand", NeedsOwnManifest, "with the Go program's manifest, one node holds the VIPs of all Services. If no Service has `externalTrafficPolicy: Local`, remove this variable. Otherwise, delete these Pods and use the manifest of `kube-vip sample manifest --daemonset`, with which each VIP follows its Pods"),
     ("lb_class_only=lbClassOnly lb_class_name=lbClassName lb_class_legacy_handling=lbClassNameLegacyHandling", Translated, "`loadBalancerClass`"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
     ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its VIPs"),
@@ -183,9 +185,8 @@ fn translate_leases(values: &GoValues, surroundings: Surroundings) -> Vec<String
     }
 
     let mut for_services = vec![qualify(&name_services_lease(values), namespace)];
-    let elects_per_service =
-        is_true(values, "svc_election") || is_true(values, "per_service_election_on_demand");
-    if elects_per_service && surroundings.is_switching {
+    // The other Pods may still have `svc_election`, which had to be removed for this one.
+    if surroundings.is_switching && has_services(values) {
         for_services.push(LEASE_PER_SERVICE.to_owned());
     }
 
@@ -227,7 +228,15 @@ fn qualify(name: &str, namespace: &str) -> String {
 }
 
 fn has_control_plane_vip(values: &GoValues) -> bool {
-    is_true(values, "cp_enable") || !is_true(values, "svc_enable")
+    // A range in `svc_enable` must not switch on a control plane that is off.
+    match get(values, "cp_enable") {
+        Some(_) if has_services(values) => is_true(values, "cp_enable"),
+        _ => !is_true(values, "svc_enable"),
+    }
+}
+
+fn has_services(values: &GoValues) -> bool {
+    get_unless_false(values, "svc_enable").is_some()
 }
 
 /// Returns the flags of `start` that mean the same as these settings.
@@ -235,10 +244,14 @@ fn has_control_plane_vip(values: &GoValues) -> bool {
 /// # Errors
 /// Why this program can't replace the Go program here.
 fn translate(values: &GoValues, surroundings: Surroundings) -> Result<Vec<String>, Failure> {
-    check_supported(values)?;
+    refuse_settings(values, Refused)?;
+    if surroundings.is_switching && has_services(values) {
+        refuse_settings(values, NeedsOwnManifest)?;
+    }
+    check_services_interface(values)?;
 
     let mut flags = translate_vip(values);
-    if let Some(interface) = choose_interface(values) {
+    if let Some(interface) = separate_services_interface(values).or(get(values, "vip_interface")) {
         flags.push(format_flag("interface", interface));
     }
     if let Some(ranges) = get_unless_false(values, "svc_enable") {
@@ -260,8 +273,8 @@ fn translate(values: &GoValues, surroundings: Surroundings) -> Result<Vec<String
     Ok(flags)
 }
 
-fn check_supported(values: &GoValues) -> Result<(), Failure> {
-    for setting in settings().filter(|setting| setting.treatment == Refused) {
+fn refuse_settings(values: &GoValues, treatment: Treatment) -> Result<(), Failure> {
+    for setting in settings().filter(|setting| setting.treatment == treatment) {
         if let Some(value) = get_unless_false(values, setting.variable) {
             return Err(format!("{}={value}: {}", setting.variable, setting.explanation).into());
         }
@@ -282,19 +295,48 @@ fn translate_vip(values: &GoValues) -> Vec<String> {
         None | Some(API_PORT) => "kube-apiserver".to_owned(),
         Some(port) => format!("kube-apiserver:{port}"),
     };
-    vec![format_flag("vip", vip), format_flag("healthCheck", &health_check)]
+
+    // If `interface` is taken by Services, each VIP of the control plane has to name its own.
+    let vip = match get(values, "vip_interface") {
+        Some(interface) if separate_services_interface(values).is_some() => {
+            let entries: Vec<String> = vip
+                .split(',')
+                .map(|address| {
+                    format!("{{address: '{}', interface: '{interface}'}}", address.trim())
+                })
+                .collect();
+            format!("[{}]", entries.join(", "))
+        }
+        _ => vip.to_owned(),
+    };
+    vec![format_flag("vip", &vip), format_flag("healthCheck", &health_check)]
 }
 
-/// Returns the interface of all VIPs. With `None`, each VIP gets the interface that is in its network.
-fn choose_interface(values: &GoValues) -> Option<&str> {
-    let for_vip = get(values, "vip_interface");
-    let for_services = get(values, "vip_servicesinterface").filter(|name| *name != "auto");
+/// Returns the interface of Services, if there are any, and it isn't `vip_interface`.
+fn separate_services_interface(values: &GoValues) -> Option<&str> {
+    let name = get(values, "vip_servicesinterface")?;
+    let is_separate = name != "auto" && Some(name) != get(values, "vip_interface");
+    (is_separate && has_services(values)).then_some(name)
+}
 
-    let are_different = for_vip.is_some() && for_services.is_some() && for_vip != for_services;
-    if are_different && has_control_plane_vip(values) {
-        return None;
+/// Checks that the settings say enough for a separate interface of Services.
+fn check_services_interface(values: &GoValues) -> Result<(), Failure> {
+    let Some(name) = separate_services_interface(values) else { return Ok(()) };
+
+    // `true` only allows the nodes' own networks, and nodes often have no address in a VLAN.
+    if is_true(values, "svc_enable") {
+        return Err(format!(
+            "vip_servicesinterface={name}: this program has to know which addresses Services may have there. Set `svc_enable` to them instead of `true`, e.g. `192.168.5.0/24 requested`"
+        ).into());
     }
-    for_services.or(for_vip)
+
+    let has_vip = !translate_vip(values).is_empty();
+    if has_vip && get(values, "vip_interface").is_none() {
+        return Err(format!(
+            "vip_servicesinterface={name}: also set `vip_interface`, to the interface of the control plane's address"
+        ).into());
+    }
+    Ok(())
 }
 
 /// Returns the flags that forward `lb_port` to this node's API server. There are none if the load
@@ -378,8 +420,14 @@ mod tests {
             ("--services --address 10.0.0.9 --inCluster --taint", "--services=requested"),
             (
                 "--address ::9 --port 16443 --interface eth0 --serviceInterface eth1",
-                "--vip=::9 --health-check=kube-apiserver:16443",
+                "--vip=::9 --health-check=kube-apiserver:16443 --interface=eth0",
             ),
+            (
+                "--address ::9 --interface eth0 --serviceInterface eth1 --services 10.0.1.0/24",
+                "--vip=[{address: '::9', interface: 'eth0'}] --health-check=kube-apiserver --interface=eth1 --services=10.0.1.0/24",
+            ),
+            ("--address ::9 --controlplane=false --services 10.0.1.0/24", "--services=10.0.1.0/24"),
+            ("--services --servicesElection", "--services=requested"),
             (
                 "--controlplane --enableLoadBalancer --lbPort 8443 --prometheusHTTPServer :2112",
                 "--set=loadBalancers.listen=vip:8443 --set=loadBalancers.backends=127.0.0.1:6443 --set=statusPage=2112",
@@ -397,11 +445,11 @@ mod tests {
     fn a_pod_respects_each_lease_that_any_version_of_the_go_program_would_use() {
         for (namespace, variables, expected) in [
             ("kube-system", "", "leaseName=a servicesLeaseName=b"),
-            ("kube-system", "svc_election=true", "leaseName=a servicesLeaseName=b,kubevip-*"),
+            ("kube-system", "svc_enable=true", "leaseName=a servicesLeaseName=b,kubevip-*"),
             ("kube-system", "cp_namespace=x", "leaseName=x/a,a servicesLeaseName=b"),
             ("x", "cp_namespace=x", "leaseName=x/a servicesLeaseName=x/b"),
             ("x", "", "leaseName=x/a,a servicesLeaseName=x/b"),
-            ("x", "svc_enable=true", "leaseName=x/a servicesLeaseName=x/b"),
+            ("x", "svc_enable=true", "leaseName=x/a servicesLeaseName=x/b,kubevip-*"),
             ("x", "vip_leasename=y/a", "leaseName=y/a servicesLeaseName=x/b"),
         ] {
             let mut values =
@@ -426,10 +474,18 @@ mod tests {
     }
 
     #[test]
-    fn modes_without_arp_are_refused() {
+    fn what_would_not_work_is_refused() {
         for (line, expected) in [
             ("--address 10.0.0.9 --bgp --localAS 65000", "bgp_enable=true: there is no BGP"),
             ("--ddns", "vip_ddns=true: addresses from DHCP"),
+            (
+                "--services --serviceInterface dmz",
+                "vip_servicesinterface=dmz: this program has to know",
+            ),
+            (
+                "--address ::9 --services 10.0.1.0/24 --serviceInterface dmz",
+                "vip_servicesinterface=dmz: also set",
+            ),
         ] {
             let reason = translate_words(line).expect_err(line);
             assert!(reason.starts_with(expected), "{line}: {reason}");
