@@ -29,6 +29,8 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: NODE_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
           # Without a request for CPU, other Pods can delay its heartbeats. A limit would do the same.
           resources:
             requests: {cpu: 100m, memory: 32Mi}

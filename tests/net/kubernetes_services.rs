@@ -75,6 +75,24 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
 
 #[test]
 #[needs(Namespaces, Kubernetes)]
+fn a_node_registers_the_address_that_kubernetes_knows_and_not_that_in_a_dmz() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    host.sh("ip link add dmz up type veth peer name switch && ip link set switch up");
+    host.sh("ip address add 10.98.0.1/24 dev dmz");
+
+    let mut command = lab::node::kube_vip();
+    command.args(["start", "--services", "10.98.0.200"]);
+    command.env("NODE_NAME", host.name()).env("NODE_IP", host.ip4().to_string());
+    let _pod = host.spawn("kube-vip", &command);
+
+    let list_listeners = || host.sh("ss -Hltn sport = 10000");
+    wait_until("it listens for peers", MOVE, || !list_listeners().is_empty());
+    assert!(list_listeners().contains(&host.ip4().to_string()), "{}", list_listeners());
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
 fn the_token_of_a_pod() {
     let cluster = Kubernetes::start(&Lab::new(), 1);
     let may = |what: &str| {

@@ -9,6 +9,7 @@ use crate::error::ReloadError;
 use crate::inventory::{self, Inventory};
 use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_cluster::peers::PeerSockets;
+use kube_vip_common::ip_network::is_single_address;
 use kube_vip_common::text::join_first;
 use kube_vip_config::{ClusterNode, Config};
 use kube_vip_holds::NodeId;
@@ -246,21 +247,36 @@ async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>
     }
 }
 
-/// Chooses the address at which peers reach this node. Keeps the address of the last run if the
-/// machine still has it. Otherwise prefers an address in the network of the VIPs.
+/// Chooses the address at which peers reach this node: if possible the one that Kubernetes knows,
+/// which the DaemonSet puts into `$NODE_IP`, or else that of the last run.
 fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
+    let listed = listed_vips(config);
+    let pools: Vec<_> = config.services.iter().flat_map(allowed_pools).collect();
+
+    if let Some(address) = read_host_ip().filter(|address| !listed.contains(address)) {
+        return Some(address);
+    }
     if let Some(own) = found.nodes.get(config.local.id.as_str())
         && host::list_addresses().contains(&own.address.ip())
     {
         return Some(own.address.ip());
     }
 
-    let mut vips = listed_vips(config);
-    // The first address of a pool stands in for the VIPs that Services will get from the pool.
-    // Pools that are only used on request are left out.
-    let pools = config.services.iter().flat_map(allowed_pools);
-    vips.extend(pools.filter(|pool| !pool.range.requested_only).map(|pool| pool.range.first));
-    find_node_address(&vips)
+    // The network of Services is the last choice, because it may be a DMZ that not all nodes reach.
+    find_node_address(&listed).or_else(|| {
+        let pool = pools.iter().find(|pool| !pool.range.requested_only)?;
+        find_node_address(&[pool.range.first])
+    })
+}
+
+/// Returns `$NODE_IP`, if it is this machine's address in a network. That leaves out the VIP of a
+/// Service, which a kubelet can mistake for its own address.
+fn read_host_ip() -> Option<IpAddr> {
+    let address: IpAddr = std::env::var("NODE_IP").ok()?.parse().ok()?;
+    let mut networks =
+        host::list_interfaces()?.into_iter().flat_map(|interface| interface.networks);
+    let is_own = networks.any(|network| network.addr() == address && !is_single_address(network));
+    is_own.then_some(address)
 }
 
 /// Starts the thread that reads and writes the Kubernetes Secret in which the nodes register.
