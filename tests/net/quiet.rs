@@ -84,6 +84,9 @@ fn a_server_and_a_worker_with_and_without_their_api_server() {
         nodes[0].has_vip() && nodes.iter().any(|node| node.host.has(Ipv4Addr::new(10, 99, 0, 200)))
     });
     assert_nodes_quiet(&nodes);
+    for log in nodes.iter().map(Node::log) {
+        assert!(!log.contains("has a secret"), "{log}");
+    }
     nodes[1].wait_status_says(
         "n1 has the only API server. If n1 fails, 10.99.0.100 and 10.99.0.200 will go down",
     );

@@ -79,6 +79,11 @@ async fn run_incoming(
     from: IpAddr,
     ticket: Ticket,
 ) {
+    if network.awaits_secret() {
+        debug!("{from} connected before this node knows the secret");
+        return;
+    }
+
     let limit = network.answer_timeout().max(MIN_GREETING_TIMEOUT);
     let displaced = async {
         ticket.wait_until_displaced().await;

@@ -257,6 +257,12 @@ impl PeerNetwork {
         peer.is_connected() && peer.last_contact() > Some(recently)
     }
 
+    /// Returns true if the nodes find each other, and this one hasn't got their secret yet.
+    pub(super) fn awaits_secret(&self) -> bool {
+        let settings = self.settings.borrow();
+        !settings.are_members_listed && settings.secrets.is_empty()
+    }
+
     pub(super) fn find_peer(&self, id: &NodeId) -> Option<Rc<RemotePeer>> {
         self.find_peer_by(|member| member.id == *id)
     }
