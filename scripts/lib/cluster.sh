@@ -176,6 +176,11 @@ run_machine() {
     done
     mkdir -p /var/lib/containerd /etc/cni/net.d /etc/kubernetes/manifests
     mount --bind "$work/$name/containerd" /var/lib/containerd
+    # A kubelet sets these, and no namespace keeps them from the host.
+    for setting in vm/{overcommit_memory,panic_on_oom} kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}}; do
+        cat "/proc/sys/$setting" >"$work/$name/${setting##*/}"
+        mount --bind "$work/$name/${setting##*/}" "/proc/sys/$setting"
+    done
     mount --make-rshared /
     cp "$KUBE_VIP_BIN" /usr/local/bin/kube-vip
     echo 1 >/proc/sys/net/ipv4/ip_forward
