@@ -61,6 +61,7 @@ fn pods_of_the_go_program_work() {
         }
     };
     stop(&pods);
+    cluster.create(&lease("kubevip-of-a-tenant"));
     let pods = start_pods(&variables);
     wait_until("the Service has its VIP again", secs(40), || holders(WEB) == 1);
     assert!(
@@ -70,7 +71,7 @@ fn pods_of_the_go_program_work() {
 
     // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
     stop(&pods);
-    cluster.kubectl_ok("delete service web");
+    cluster.kubectl_ok("delete service/web lease/kubevip-of-a-tenant");
     std::fs::write(NAMESPACE_FILE, "default").expect("/run is the test's own");
     cluster.create(&lease("plndr-svcs-lock"));
     let pods = start_pods(&format!("{variables}cp_enable=false\n"));

@@ -8,7 +8,7 @@ use super::go_program::{LeaseObserver, LeaseState};
 use super::thread::{LEASE_API, LeaseObject, lease_path, send_lease_request};
 use super::{LeaseRecord, LeaseRequest, LeaseVersion};
 use crate::api::{ApiClient, ApiError, ApiRequest, status};
-use kube_vip_config::{GoLease, LEASE_PER_SERVICE, LeaseName, ServiceClasses};
+use kube_vip_config::{GoLease, LEASE_PER_SERVICE, LeaseName, LeaseNames, ServiceClasses};
 use kube_vip_sys::runtime::{self, now};
 use log::info;
 use serde::Deserialize;
@@ -33,7 +33,7 @@ struct LeaseList {
 /// Waits until the Go program is gone, and returns the Leases that it has left behind.
 pub(super) async fn wait_until_abandoned(
     client: &mut ApiClient,
-    awaited: &[GoLease],
+    names: &LeaseNames,
     classes: ServiceClasses,
 ) -> Vec<Leftover> {
     let mut services = OwnServices { classes, is_own: BTreeMap::new() };
@@ -41,7 +41,7 @@ pub(super) async fn wait_until_abandoned(
     let mut has_logged = false;
 
     loop {
-        match list_leftovers(client, awaited, &mut services).await {
+        match list_leftovers(client, names, &mut services).await {
             Ok(leftovers) => {
                 let Some(name) = observe_all_and_find_taken(&mut observers, &leftovers) else {
                     return leftovers;
@@ -94,11 +94,11 @@ pub(super) async fn release_all(client: &mut ApiClient, leftovers: Vec<Leftover>
 
 async fn list_leftovers(
     client: &mut ApiClient,
-    awaited: &[GoLease],
+    names: &LeaseNames,
     services: &mut OwnServices,
 ) -> Result<Vec<Leftover>, ApiError> {
     let mut leftovers = Vec::new();
-    for lease in awaited {
+    for lease in &names.awaited {
         match lease {
             GoLease::Named(name) => {
                 let object = read_named(client, name).await?;
@@ -106,10 +106,21 @@ async fn list_leftovers(
                     leftovers.push(leftover);
                 }
             }
-            GoLease::PerService => leftovers.extend(services.list_leftovers(client).await?),
+            GoLease::PerService => {
+                // The owner of any namespace can create such a Lease, so it only counts in the switch.
+                if !has_switched(client, &names.own).await? {
+                    leftovers.extend(services.list_leftovers(client).await?);
+                }
+            }
         }
     }
     Ok(leftovers)
+}
+
+/// Returns true if a Pod of this program has finished waiting before, and has written its `own` Lease.
+async fn has_switched(client: &mut ApiClient, own: &LeaseName) -> Result<bool, ApiError> {
+    let found = read_named(client, own).await?.and_then(LeaseObject::into_record);
+    Ok(found.is_some_and(|(_, record)| !record.is_of_go_program()))
 }
 
 /// Tells this installation's Services from those of another one, whose Go program may run on for ever.
@@ -193,9 +204,11 @@ async fn list_per_service(client: &mut ApiClient) -> Result<Vec<LeaseObject>, Ap
     // Skip kube-node-lease, which has a Lease for each Node. `!%3D` is `!=`.
     let path = format!("{LEASE_API}/leases?fieldSelector=metadata.namespace!%3Dkube-node-lease");
     let response = client.send_request(&ApiRequest::get(path), ANSWER_TIMEOUT).await?;
-    // The Go program's roles allow this list. An account that is limited to some Leases was not
-    // made for `svc_election`.
+    // The Go program's own roles allow this list. With a narrower one, waiting would never end.
     if response.status == status::FORBIDDEN {
+        info!(
+            "this Pod may not list Leases, so it can't wait for a Go program with `svc_election`"
+        );
         return Ok(Vec::new());
     }
 

@@ -6,7 +6,7 @@ use crate::lease::{
     LeaseRecord, LeaseRequest, LeaseResponse, LeaseVersion, MAX_DURATION, VipNote, awaited,
 };
 use kube_vip_common::text::join_all;
-use kube_vip_config::{GoLease, LeaseName, LeaseNames, ServiceClasses};
+use kube_vip_config::{LeaseName, LeaseNames, ServiceClasses};
 use kube_vip_holds::usable_part;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime;
@@ -59,7 +59,7 @@ pub fn start_lease_thread(
         if !settings.names.awaited.is_empty() {
             runtime::spawn(await_go_program(
                 settings.client.clone(),
-                settings.names.awaited.clone(),
+                settings.names.clone(),
                 settings.classes.clone(),
                 out.clone(),
             ));
@@ -70,11 +70,11 @@ pub fn start_lease_thread(
 
 async fn await_go_program(
     mut client: ApiClient,
-    leases: Vec<GoLease>,
+    names: LeaseNames,
     classes: ServiceClasses,
     out: Queue<LeaseEvent>,
 ) {
-    let leftovers = awaited::wait_until_abandoned(&mut client, &leases, classes).await;
+    let leftovers = awaited::wait_until_abandoned(&mut client, &names, classes).await;
     out.push(LeaseEvent::GoProgramEnded);
     awaited::release_all(&mut client, leftovers).await;
 }

@@ -31,6 +31,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Failure> {
         }
     }
 
+    values.entry("cp_enable").or_insert("false".to_owned()); // the Go program's default
+
     let namespace = pod_namespace();
     let surroundings = Surroundings { pod_namespace: namespace.as_deref(), is_switching: true };
     let mut flags = translate(&values, surroundings).map_err(usage_error)?;
