@@ -80,6 +80,8 @@ pub struct AllocationPlan {
     pub updates: Vec<ServiceUpdate>,
     /// The VIPs that each Service should have. Its status may not have them yet.
     pub assigned: AssignedVips,
+    /// The Services without a VIP whose status was seen empty. What is there later isn't a leftover.
+    pub seen_pending: BTreeSet<String>,
 }
 
 /// A change that the allocating node should write to the API server. Each begins with the key of a
@@ -313,9 +315,19 @@ impl<'a> Planner<'a> {
             self.hold(applicant, &self.established_vips(applicant, &in_status));
         }
 
-        // Addresses of machines are only replaced, and not removed: servicelb serves those.
-        let may_write = !assigned.is_empty() || !self.inventory.shows_machines(applicant.service);
         let key = applicant.key;
+        let was_pending = in_status.is_empty() || self.previous.seen_pending.contains(key);
+        if assigned.is_empty() && was_pending {
+            self.plan.seen_pending.insert(key.clone());
+        }
+
+        // A refused Service shows no address, unless another controller seems to serve it.
+        let is_served_by_others = was_pending
+            || refusal == Some(Refusal::NotRequested)
+            || self.inventory.shows_machines(applicant.service);
+        let may_clear = !is_served_by_others || self.inventory.is_ours_to_clear(applicant.service);
+        let may_write = !assigned.is_empty() || may_clear;
+
         // A Service gets at most one update per plan. Correcting the status comes first, because an
         // outdated VIP there would lead clients to the next Service that gets this VIP.
         if !is_status_current && may_write {
@@ -459,11 +471,10 @@ impl ServiceInventory {
 
     /// Returns true if another controller has written addresses of machines into the status.
     fn shows_machines(&self, service: &KubernetesService) -> bool {
-        // Within the ranges, what a kubelet reports may be a VIP.
-        service.status_addresses().into_iter().all(|address| {
-            let is_reported = self.reported.contains(&address) && !self.is_in_ranges(address);
-            is_reported || self.taken.contains(&address)
-        })
+        let in_status = service.status_addresses();
+        in_status
+            .iter()
+            .all(|address| self.taken.contains(address) || self.reported.contains(address))
     }
 
     /// Returns false if a Service requests another address of this family, or another pool. It then

@@ -221,6 +221,18 @@ fn a_refused_service_shows_no_address_but_that_of_a_machine() {
 }
 
 #[test]
+fn a_status_that_another_load_balancer_restores_is_left_alone() {
+    let request = r#""loadBalancerIP": "10.9.0.7""#;
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[]);
+    cluster.set("x/a", request, "", &["10.9.0.7"]);
+    assert!(cluster.settle().starts_with("x/a:  ("));
+
+    cluster.set("x/a", request, "", &["10.9.0.7"]);
+    cluster.step();
+    assert!(cluster.settle().starts_with("x/a: 10.9.0.7 ("));
+}
+
+#[test]
 fn the_address_of_an_ignored_service_is_not_given_away() {
     let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[("x/new", "", "")]);
     cluster.set("x/ignored", "", r#""kube-vip.io/ignore": "true""#, &["10.0.0.200"]);
