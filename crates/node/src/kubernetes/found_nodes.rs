@@ -11,7 +11,7 @@ use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::ip_network::is_single_address;
 use kube_vip_common::text::join_first;
-use kube_vip_config::{ClusterNode, Config};
+use kube_vip_config::{ClusterNode, Config, Pool};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::{HoldSource, ToKeeper};
 use kube_vip_kubernetes::api::find_node_address;
@@ -253,7 +253,7 @@ fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
     let listed = listed_vips(config);
     let pools: Vec<_> = config.services.iter().flat_map(allowed_pools).collect();
 
-    if let Some(address) = read_host_ip().filter(|address| !listed.contains(address)) {
+    if let Some(address) = read_host_ip(&pools).filter(|address| !listed.contains(address)) {
         return Some(address);
     }
     if let Some(own) = found.nodes.get(config.local.id.as_str())
@@ -269,14 +269,17 @@ fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
     })
 }
 
-/// Returns `$NODE_IP`, if it is this machine's address in a network. That leaves out the VIP of a
-/// Service, which a kubelet can mistake for its own address.
-fn read_host_ip() -> Option<IpAddr> {
+/// Returns `$NODE_IP` if this machine has it, unless the kubelet has mistaken the VIP of a Service
+/// for its own address.
+fn read_host_ip(pools: &[Pool]) -> Option<IpAddr> {
     let address: IpAddr = std::env::var("NODE_IP").ok()?.parse().ok()?;
     let mut networks =
         host::list_interfaces()?.into_iter().flat_map(|interface| interface.networks);
-    let is_own = networks.any(|network| network.addr() == address && !is_single_address(network));
-    is_own.then_some(address)
+    let network = networks.find(|network| network.addr() == address)?;
+
+    let is_vip =
+        is_single_address(network) && pools.iter().any(|pool| pool.range.contains(address));
+    (!is_vip).then_some(address)
 }
 
 /// Starts the thread that reads and writes the Kubernetes Secret in which the nodes register.
