@@ -4,7 +4,7 @@ use crate::cli::{Outcome, print};
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket;
-use kube_vip_status::{NodeStatus, VipState};
+use kube_vip_status::{NodeStatus, VipState, VipStatus};
 use kube_vip_sys::clock::now;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,6 +19,7 @@ enum Awaited {
     Holder,
     RouterTest,
     Standby,
+    Share,
 }
 
 impl Awaited {
@@ -37,6 +38,8 @@ impl Awaited {
             Some(Self::RouterTest)
         } else if !is_safe && !status.peers.is_empty() {
             Some(Self::Standby)
+        } else if status.vips.iter().any(|vip| lacks_share(status, vip)) {
+            Some(Self::Share)
         } else {
             None
         }
@@ -46,7 +49,7 @@ impl Awaited {
     fn patience(self) -> Duration {
         Duration::from_secs(match self {
             Self::Nodes => 3, // systemd has waited for them already
-            Self::Holder | Self::Standby => 10,
+            Self::Holder | Self::Standby | Self::Share => 10,
             Self::RouterTest => 50,
         })
     }
@@ -59,8 +62,17 @@ impl Awaited {
                 "Waiting for the test of whether the router can be the tiebreaker.".to_owned()
             }
             Self::Standby => "Waiting until another node could take over.".to_owned(),
+            Self::Share => "Waiting until this node gets its share of the clients.".to_owned(),
         }
     }
+}
+
+/// Returns true if this node could serve a VIP with `spread`, but the holder hasn't reached it yet.
+fn lacks_share(status: &NodeStatus, vip: &VipStatus) -> bool {
+    let me = &status.machine;
+    let could_serve = !vip.servers.is_empty() && me.obstacle(vip.address).is_none();
+    let is_reached = vip.servers.iter().any(|server| server.node == me.id && server.reachable);
+    could_serve && !is_reached
 }
 
 /// Returns the names of the nodes that don't answer.
