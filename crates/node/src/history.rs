@@ -595,9 +595,15 @@ async fn ask_last_holder(node: &Context, vips: &[IpAddr], arrival: &mut Arrival)
     // The report was written between the question and the answer. A bound assumes the worst.
     arrival.is_upper_bound |= now() - asked_at > PROMPT_ANSWER;
     let written_at = if arrival.is_upper_bound { asked_at } else { now() };
+    let since_release = Duration::from_millis(arrival.outage_ms.unwrap_or(0).into());
     for (vip, added_at) in added {
         let Some(ended) = report.ended_holds.get(&vip) else { continue };
         let proven_at = written_at - Duration::from_millis(ended.unserved_ms.into());
-        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(added_at - proven_at)));
+        let outage = added_at - proven_at;
+
+        // If the last proof is older than the release, as with a hung keeper, the VIP may have
+        // answered in between.
+        arrival.is_upper_bound |= outage > since_release + PROMPT_ANSWER;
+        arrival.outage_ms = arrival.outage_ms.max(Some(to_outage_ms(outage)));
     }
 }
