@@ -63,6 +63,12 @@ fn timed_the_split_brain_of_a_partner_with_an_old_secret_ends() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
+fn timed_a_handover_from_a_hung_keeper_has_no_exact_downtime() {
+    assert_passes("handover-from-hung-keeper");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
 fn a_growing_pair_with_a_lost_disk_stays_one_cluster() {
     assert_passes("growing-pair");
 }
