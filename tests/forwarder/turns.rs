@@ -102,7 +102,7 @@ fn a_port_in_use_is_reported_with_a_solution_and_opened_later() {
     let balancer::CheckResult::Fails { reason, .. } = &service.result else { panic!("{health:?}") };
     // glibc and musl have different texts for this error
     let in_use = std::io::Error::from_raw_os_error(libc::EADDRINUSE);
-    let expected = format!("balancer b{port}: can't listen on 127.0.0.1:{port}: {in_use}");
+    let expected = format!("{in_use}; find the program that uses port {port}");
     assert!(reason.starts_with(&expected) && reason.contains("ss -ltnp"), "{reason}");
     drop(taken);
     while !health.failing.is_empty() {

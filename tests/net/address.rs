@@ -278,7 +278,7 @@ fn a_second_node_on_the_machine_leaves_the_vip_alone() {
     let second = NodeConfig { id: "second".into(), port: 10001, ..NodeConfig::single(&host) };
     let second = Node::start(&host, &second);
     wait_until("the second one shows the reason", SOON, || {
-        second.run_command(&["status"]).stdout.contains("another program added the VIP")
+        second.run_command(&["status"]).stdout.contains("another program has added the VIP")
     });
     assert!(!second.held());
     assert!(first.has_vip() && first.held() && !first.ended(), "the first was disturbed");
@@ -296,5 +296,6 @@ fn an_address_that_keeps_being_removed_goes_to_another_node() {
     let line = format!("while :; do {remove}; sleep 0.02; done");
     let _remover = host.spawn("remover", Command::new("sh").args(["-c", &line]));
     cluster.wait_holder_other_than(first);
-    cluster.nodes[first].wait_for_log("another program on this host keeps removing it", secs(5));
+    cluster.nodes[first]
+        .wait_for_log("another program on this host keeps removing the VIP", secs(5));
 }

@@ -496,7 +496,7 @@ fn a_witness_votes_and_never_holds() {
     // Handing over to the witness is refused, so it never holds the VIP, even as the only
     // candidate.
     let error = run_err(&cluster.nodes[second], &["handover", "--to", "n1"]);
-    assert!(error.contains("it only votes"), "{error}");
+    assert!(error.contains("n1 is only a witness"), "{error}");
     assert!(!cluster.nodes[0].has_vip());
     assert_eq!(cluster.nodes[0].wait_status().vips[0].gains, 0);
 }

@@ -297,7 +297,7 @@ fn a_node_does_not_start_before_it_has_its_address() {
     }
     let new = &cluster.nodes[2];
     new.host.sh("ip -4 address flush dev eth0");
-    assert_start_is_refused(new, "Unless it still waits for DHCP");
+    assert_start_is_refused(new, "Unless it is still waiting for DHCP");
 
     let unit = include_str!("../../configs/kube-vip.service");
     assert!(unit.contains("\nRestart=always\n") && unit.contains("\nStartLimitIntervalSec=0\n"));
