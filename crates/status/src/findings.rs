@@ -245,8 +245,11 @@ impl List<'_> {
         let nodes = list_files(self.status);
         // A pending reload may well make the files equal.
         let needs_reload = self.status.machine.has_problem(Problem::UNAPPLIED_FILE);
-        let files = describe_different_files(&nodes, self.status.at).filter(|_| !needs_reload);
-        for text in files.into_iter().chain(describe_different_secrets(&nodes, self.status.at)) {
+        if !needs_reload && let Some(text) = describe_different_files(&nodes, self.status.at) {
+            self.add(Severity::Warning, &[], text);
+        }
+
+        if let Some(text) = describe_different_secrets(&nodes, self.status.at) {
             self.add(Severity::Warning, &[], text);
         }
     }

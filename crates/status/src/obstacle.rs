@@ -381,8 +381,10 @@ impl From<Obstacle> for Cause {
 impl Cause {
     /// Returns the load balancer that has failed, if the cause concerns nothing else.
     pub fn balancer(&self) -> Option<&str> {
-        let is_balancer = matches!(self.obstacle, Obstacle::NoListener | Obstacle::NoBackend);
-        self.name.as_deref().filter(|_| is_balancer)
+        match self.obstacle {
+            Obstacle::NoListener | Obstacle::NoBackend => self.name.as_deref(),
+            _ => None,
+        }
     }
 
     /// States the cause without its detail, e.g. `the DNS check fails on pi2`.

@@ -303,10 +303,12 @@ struct Instance<'a> {
 }
 
 fn vip_row(status: &NodeStatus, vip: &VipStatus) -> Row {
-    let duration = vip
-        .held_since
-        .filter(|_| vip.holder.is_some())
-        .map_or("-".to_owned(), |since| format_elapsed(status.at.saturating_sub(since) * 1000));
+    let duration = match vip.held_since {
+        Some(since) if vip.holder.is_some() => {
+            format_elapsed(status.at.saturating_sub(since) * 1000)
+        }
+        _ => "-".to_owned(),
+    };
     let mut row = row_of_vips(vip.address.to_string(), vip.state, vip.holder.as_ref(), duration);
 
     if let Some(text) = refine_state(status, vip)

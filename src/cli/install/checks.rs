@@ -157,8 +157,12 @@ pub(in crate::cli) fn check_unit_can_read(config: &Config) -> Result<(), Failure
         return Ok(());
     }
 
-    let secret = secret_file(config).filter(|_| config.has_cluster());
-    for file in [config.file.as_path()].into_iter().chain(secret) {
+    let mut files = vec![config.file.as_path()];
+    if config.has_cluster() {
+        files.extend(secret_file(config));
+    }
+
+    for file in files {
         // Only the kernel knows the answer, because the file may have an ACL.
         let mut test = Command::new("test");
         test.arg("-r").arg(file).uid(uid.as_raw()).gid(gid.as_raw());

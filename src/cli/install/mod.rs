@@ -125,7 +125,12 @@ pub(super) fn install(file: &CheckedFile) -> Outcome {
         way_back += ", if necessary with the previous binary";
     }
     let exit = report_outcome(before.as_ref(), &config, &way_back)?;
-    outcome::remember(before.as_ref().filter(|_| exit == ProgramExit::NoAnswer));
+
+    let has_broken_node = exit == ProgramExit::NoAnswer;
+    match &before {
+        Some(last_good) if has_broken_node => outcome::remember(last_good),
+        _ => outcome::forget(),
+    }
     Ok(exit)
 }
 

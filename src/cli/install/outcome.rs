@@ -40,13 +40,17 @@ pub(super) fn wait_for_checks(config: &Config) {
     sleep(POLL_INTERVAL);
 }
 
-/// Makes the next installation compare with `status`, or else with the status that it finds.
-pub(super) fn remember(status: Option<&NodeStatus>) {
+/// Makes the next installation compare with `last_good`.
+pub(super) fn remember(last_good: &NodeStatus) {
     // Without the file, a second wrong attempt merely isn't noticed.
-    let _ = match status.and_then(|status| encoding::encode(status).ok()) {
-        Some(json) => replace_private_file(LAST_GOOD_STATUS.as_ref(), &json),
-        None => std::fs::remove_file(LAST_GOOD_STATUS),
-    };
+    if let Ok(json) = encoding::encode(last_good) {
+        let _ = replace_private_file(LAST_GOOD_STATUS.as_ref(), &json);
+    }
+}
+
+/// Makes the next installation compare with the status that it finds.
+pub(super) fn forget() {
+    let _ = std::fs::remove_file(LAST_GOOD_STATUS);
 }
 
 /// Returns the status from before the last installation, if the node still has the fault that it got then.

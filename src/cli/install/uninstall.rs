@@ -62,7 +62,7 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     }
     remove(temporary_path(BINARY))?;
     remove(BINARY)?;
-    outcome::remember(None);
+    outcome::forget();
     lock.finish();
 
     print_what_is_left(config.as_ref());
