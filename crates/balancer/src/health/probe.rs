@@ -361,7 +361,8 @@ impl HealthProbe {
         stream.write_all(request).await?;
         stream.flush().await?;
 
-        let mut chunk = [0; 4096];
+        // An array would enlarge the future of each caller, also where a check is rare.
+        let mut chunk = vec![0; 4096];
         loop {
             let len = match stream.read(&mut chunk).await {
                 // Many TLS servers close the connection without a close_notify.

@@ -80,14 +80,17 @@ impl<T> rt::OneshotSender<T> for OneshotSender<T> {
 /// A bounded queue with several senders and one receiver.
 ///
 /// smol's own weak senders can't be upgraded after the receiver is gone, which openraft expects.
+///
+/// Messages are boxed, because smol allocates all slots at once. openraft asks for about 3,000 slots,
+/// which would otherwise take 360 KiB on an idle node.
 pub struct MpscChannel;
 
 impl rt::Mpsc for MpscChannel {
-    type Sender<T> = Rc<Sender<T>>;
+    type Sender<T> = Rc<Sender<Box<T>>>;
     type Receiver<T> = MpscReceiver<T>;
-    type WeakSender<T> = Weak<Sender<T>>;
+    type WeakSender<T> = Weak<Sender<Box<T>>>;
 
-    fn channel<T>(buffer: usize) -> (Rc<Sender<T>>, MpscReceiver<T>) {
+    fn channel<T>(buffer: usize) -> (Rc<Sender<Box<T>>>, MpscReceiver<T>) {
         let (sender, receiver) = channel::bounded(buffer.max(1));
         (sender.into(), MpscReceiver(receiver))
     }
@@ -98,33 +101,33 @@ impl rt::Mpsc for MpscChannel {
     }
 }
 
-impl<T> rt::MpscSender<MpscChannel, T> for Rc<Sender<T>> {
+impl<T> rt::MpscSender<MpscChannel, T> for Rc<Sender<Box<T>>> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        Sender::send(self, message).await.map_err(|error| SendError(error.0))
+        Sender::send(self, Box::new(message)).await.map_err(|error| SendError(*error.0))
     }
 
-    fn downgrade(&self) -> Weak<Sender<T>> {
+    fn downgrade(&self) -> Weak<Sender<Box<T>>> {
         Rc::downgrade(self)
     }
 }
 
-impl<T> rt::MpscWeakSender<MpscChannel, T> for Weak<Sender<T>> {
-    fn upgrade(&self) -> Option<Rc<Sender<T>>> {
+impl<T> rt::MpscWeakSender<MpscChannel, T> for Weak<Sender<Box<T>>> {
+    fn upgrade(&self) -> Option<Rc<Sender<Box<T>>>> {
         // This is no recursion: `Weak`'s own `upgrade` takes precedence over the trait's method.
         self.upgrade()
     }
 }
 
 /// Receives messages in the order in which they were sent.
-pub struct MpscReceiver<T>(Receiver<T>);
+pub struct MpscReceiver<T>(Receiver<Box<T>>);
 
 impl<T> rt::MpscReceiver<T> for MpscReceiver<T> {
     async fn recv(&mut self) -> Option<T> {
-        self.0.recv().await.ok()
+        self.0.recv().await.ok().map(|message| *message)
     }
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
-        self.0.try_recv().map_err(|error| match error {
+        self.0.try_recv().map(|message| *message).map_err(|error| match error {
             channel::TryRecvError::Empty => TryRecvError::Empty,
             channel::TryRecvError::Closed => TryRecvError::Disconnected,
         })

@@ -4,8 +4,8 @@ use super::SmolRuntime;
 use super::sync::{AsyncMutex, MpscChannel, OneshotChannel, WatchChannel};
 use kube_vip_sys::runtime::spawn;
 use openraft::async_runtime::{
-    AsyncRuntime, Mpsc, MpscReceiver as _, Mutex as _, Oneshot, TryRecvError, Watch,
-    WatchReceiver as _, WatchSender as _,
+    AsyncRuntime, Mpsc, MpscReceiver as _, MpscSender as _, Mutex as _, Oneshot, TryRecvError,
+    Watch, WatchReceiver as _, WatchSender as _,
 };
 use smol::future::poll_once;
 use std::rc::Rc;
