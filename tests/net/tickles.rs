@@ -282,6 +282,30 @@ fn a_pair_with_spread_resets_the_clients_of_the_dead_node_only() {
     assert_eq!(lasting.ask().ok(), Some(lasting.node));
 }
 
+/// Half a pair has no Raft leader that could take the dead node's share away.
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn timed_a_pair_with_spread_serves_all_clients_soon_after_a_failover() {
+    let cluster = start_cluster(&Lab::new(), 2, &format!("spread: [{SERVICE_PORT}]"));
+    let hosts = || cluster.nodes.iter().map(|node| &node.host);
+    add_crowd(&cluster.client, hosts());
+    let _services: Vec<_> = hosts().map(|host| NameService::start(host, SERVICE_PORT)).collect();
+    let holder = wait_holder(&cluster);
+    let standby = cluster.nodes.iter().find(|node| node.id() != holder.id()).expect("two nodes");
+    standby.wait_status_says(&format!("{VIP4} is served by n1 (50 %), n2 (50 %)"));
+
+    holder.host.power_off();
+    wait_until("the standby has the VIP", PATIENCE, || standby.has_vip());
+    let taken_at = Instant::now();
+    for _ in 0..20 {
+        Session::open(&cluster.client, (VIP4, SERVICE_PORT)).expect("an answer");
+    }
+
+    let took = taken_at.elapsed();
+    println!("all clients were served {took:?} after the failover");
+    assert!(took < secs(4));
+}
+
 #[test]
 #[needs(Namespaces, NfTables, Processor)]
 fn timed_thousands_of_clients_are_reset_within_seconds() {

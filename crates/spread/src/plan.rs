@@ -26,16 +26,25 @@ pub struct ProbeHistory {
     has_answered: bool,
     /// How many probes in a row have had that result.
     streak: i16,
+    /// How many probes have had any result.
+    total: i16,
 }
 
 impl ProbeHistory {
     /// Adds the result of the newest probe.
     pub fn record(&mut self, has_answered: bool) {
+        self.total = self.total.saturating_add(1);
         if has_answered == self.has_answered {
             self.streak = self.streak.saturating_add(1);
         } else {
-            *self = Self { has_answered, streak: 1 };
+            self.has_answered = has_answered;
+            self.streak = 1;
         }
+    }
+
+    /// Returns true if the server has had too few probes for a first [`Contact`].
+    pub fn is_new(self) -> bool {
+        self.total < CERTAIN_PROBES
     }
 
     /// Returns what the probes say about the server, or `None` if too few in a row have had the

@@ -21,7 +21,10 @@ use std::time::Duration;
 
 /// Pause after the daemon's socket was full.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Connections of a server survive an interruption of this length.
+/// The longest pause between the first probes of a new holder. One of the servers is the last holder,
+/// which may be dead, and whose clients have waited for a whole lease already.
+const FIRST_PROBES_INTERVAL: Duration = Duration::from_millis(250);
+/// Connections of a server survive an interruption of about this length.
 const GONE_AFTER: Duration = Duration::from_secs(3);
 /// A server only counts as gone after at least this many probes without an answer.
 const MIN_LOST_PROBES: u128 = 6;
@@ -151,7 +154,11 @@ impl SpreadWatch {
             return Instant::NEVER;
         }
 
-        self.next_probe = clock::now() + serving.probe_interval;
+        let mut interval = serving.probe_interval;
+        if self.probed.values().all(|history| history.is_new()) {
+            interval = interval.min(FIRST_PROBES_INTERVAL);
+        }
+        self.next_probe = clock::now() + interval;
         self.next_probe
     }
 
