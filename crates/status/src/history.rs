@@ -719,7 +719,7 @@ impl Arrival {
     fn explain(&self, to: &NodeId, wording: CauseWording) -> String {
         let Some(from) = &self.from else { return "first start".to_owned() };
         let Some(reason) = self.reason else {
-            return "the nodes were off or had no quorum".to_owned();
+            return "no running node saw the cause".to_owned();
         };
         if let Some(cause) = &self.cause {
             return wording(cause, from);

@@ -114,7 +114,7 @@ pub(crate) struct FileKeys {
     pub drain_timeout: Option<Duration>,
 
     /// Sets how long the other nodes wait for a silent holder before one of them takes the VIP. A
-    /// shorter lease gives a faster failover. A longer one tolerates more: a pause or a loss of
+    /// shorter lease gives a faster failover. A longer one tolerates more: a single pause or loss of
     /// packets moves nothing if it lasts for up to two thirds of the lease.
     ///
     /// If a Kubernetes Lease chooses the holder, it lasts at least 5 seconds, and a change of its

@@ -137,7 +137,7 @@ pub struct ServiceVip {
     pub obstacle: Option<Obstacle>,
     /// The ports that all nodes with a Pod serve.
     pub spread: Vec<SpreadPort>,
-    /// The Services that have the VIP. Only for `status`, and not saved.
+    /// The Services that have the VIP. Not saved.
     pub services: Vec<ServiceStatus>,
 }
 
