@@ -289,9 +289,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, meanwhile: &dyn Fn()
         }
         Fault::DeleteState => drop(sh(&format!("find {disk}/lib -mindepth 1 -delete || true"))),
         Fault::Reload(edit) => reload(world, machine, *edit),
-        Fault::Handover(n) => {
-            world.command(machine, &["handover", &VIPS[*n].ip.to_string()]);
-        }
+        Fault::Handover(n) => hand_over(world, machine, *n),
         Fault::Cordon => {
             world.command(machine, &["cordon"]);
             meanwhile();
@@ -568,6 +566,19 @@ fn insist(world: &World, words: &[&str]) {
         }
         vec![Check::Heals.fails(format!("`kube-vip {}` has not worked", words.join(" ")))]
     });
+}
+
+/// Orders a handover of `VIPS[index]`. Without a quorum, the order may wait in the Raft log.
+fn hand_over(world: &World, machine: &Machine, index: usize) {
+    let result = world.run_command(machine, &["handover", &VIPS[index].ip.to_string()]);
+    let is_pending = result.is_err_and(|error| error.contains("may still be done later"));
+
+    if is_pending && let Some(scope) = scope(world, &Fault::Handover(index), &machine.id) {
+        let trouble = Trouble { scope, from: world.now(), until: None };
+        let mut state = world.state();
+        state.troubles.push(trouble.clone());
+        state.next_troubles.push(trouble);
+    }
 }
 
 /// Changes the entry of the node `id` on all other nodes, and repeats `reload` until it succeeds.

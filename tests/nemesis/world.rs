@@ -56,6 +56,8 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
+    /// Those that last into the next round.
+    pub next_troubles: Vec<Trouble>,
     pub record: Record,
     /// This round has several faults at a time, so their own bounds don't apply.
     pub do_faults_overlap: bool,
@@ -164,7 +166,8 @@ impl World {
 
     fn play_round(&self, steps: &[Step]) {
         let begin = self.now();
-        self.state().troubles.clear();
+        let lasting = std::mem::take(&mut self.state().next_troubles);
+        self.state().troubles = lasting;
         self.state().history = history::Completeness::Complete;
         self.state().is_log_at_risk = steps.iter().any(|step| step.fault.loses_disk());
 
@@ -455,9 +458,14 @@ impl World {
 
     /// Types `kube-vip WORDS` on a machine, and returns true if it succeeds.
     pub fn command(&self, machine: &Machine, words: &[&str]) -> bool {
+        self.run_command(machine, words).is_ok()
+    }
+
+    /// Like [`Self::command`], but returns what the command has printed.
+    pub fn run_command(&self, machine: &Machine, words: &[&str]) -> Result<String, String> {
         let result = machine.command(words);
         self.say(&format!("  {}$ kube-vip {}: {result:?}", machine.id, words.join(" ")));
-        result.is_ok()
+        result
     }
 
     /// Returns what isn't as it should be in a calm cluster.
