@@ -4,7 +4,7 @@
 use super::keepalived::{self, Tuning};
 use super::options::Options;
 use lab::figures::{in_seconds, median_and_range};
-use lab::process::{children, spent, sum};
+use lab::process::{anonymous_kib, family, resident_kib, spent};
 use lab::{ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process};
 use lab::{ms, secs, sh, wait_for};
 use nix::sys::signal::{Signal, kill};
@@ -219,11 +219,10 @@ impl Running {
         is_steady && status.quorum && !lacks_router
     }
 
-    /// Returns the parent process and its child.
-    fn pids(&self) -> [i32; 2] {
+    fn pids(&self) -> Vec<i32> {
         match self {
-            Self::KubeVip(node) => [node.keeper_pid(), node.daemon_pid()],
-            Self::Keepalived(process) => [process.pid(), children(process.pid())[0]],
+            Self::KubeVip(node) => family(node.keeper_pid()),
+            Self::Keepalived(process) => family(process.pid()),
         }
     }
 }
@@ -274,23 +273,21 @@ impl Site {
 
     fn measure_idle_cost(&self) -> IdleCost {
         let pids = self.running[self.wait_for_holder()].pids();
-        let before = pids.map(spent);
+        let before: Vec<_> = pids.iter().copied().map(spent).collect();
         sleep(IDLE_TIME);
 
         let mut nanoseconds = 0;
         let mut wake_ups = 0;
-        for (after, before) in pids.map(spent).iter().zip(&before) {
+        for (after, before) in pids.iter().copied().map(spent).zip(&before) {
             nanoseconds += after.nanoseconds - before.nanoseconds;
             wake_ups += after.sleeps - before.sleeps;
         }
 
-        let [parent, child] = pids;
-        let mib = |pid, key| sum(&format!("/proc/{pid}/smaps_rollup"), key) as f64 / 1024.0;
         IdleCost {
             percent_of_core: 100.0 * nanoseconds as f64 / IDLE_TIME.as_nanos() as f64,
             wake_ups_per_second: wake_ups as f64 / IDLE_TIME.as_secs_f64(),
-            resident_mib: mib(child, "Rss:") + mib(parent, "Private_"),
-            anonymous_mib: mib(child, "Pss_Anon:") + mib(parent, "Pss_Anon:"),
+            resident_mib: resident_kib(&pids) as f64 / 1024.0,
+            anonymous_mib: anonymous_kib(&pids) as f64 / 1024.0,
         }
     }
 
@@ -331,7 +328,7 @@ impl Site {
             Fault::LinkDown => unplug(&self.hosts[holder..=holder], time),
             Fault::SwitchOff => unplug(&self.hosts, time),
             Fault::Pause | Fault::Stall => {
-                signal(pids, Signal::SIGSTOP);
+                signal(&pids, Signal::SIGSTOP);
                 sleep(time);
             }
             _ => sleep(time),
@@ -340,7 +337,7 @@ impl Site {
         // A paused machine has its network back when its processes resume.
         sh(&format!("nft delete {table}"));
         if matches!(fault, Fault::Pause | Fault::Stall) {
-            signal(pids, Signal::SIGCONT);
+            signal(&pids, Signal::SIGCONT);
         }
     }
 
@@ -399,8 +396,8 @@ impl Site {
     }
 }
 
-fn signal(pids: [i32; 2], signal: Signal) {
-    for pid in pids {
+fn signal(pids: &[i32], signal: Signal) {
+    for &pid in pids {
         kill(Pid::from_raw(pid), signal).expect("the process runs");
     }
 }

@@ -1,6 +1,6 @@
 //! Configures and starts the programs to compare, and reads what their processes use.
 
-use lab::process::{alive, children, sum};
+use lab::process::{alive, family, sum};
 use lab::{Host, LAB_DIR, Lab, Process, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -145,11 +145,11 @@ impl Proxy {
             host.has(vip) && host.sh("ss -lnt").contains(&format!(":{TCP_PORT} "))
         });
 
-        let family = [process.pid()].into_iter().chain(children(process.pid()));
-        Self { program, vip, backend, process, peer, pids: family.map(Pid::from_raw).collect() }
+        let pids = family(process.pid()).into_iter().map(Pid::from_raw).collect();
+        Self { program, vip, backend, process, peer, pids }
     }
 
-    /// kube-vip has two processes, the keeper and the daemon. Both count.
+    /// All processes of the program count.
     pub fn pids(&self) -> &[Pid] {
         &self.pids
     }

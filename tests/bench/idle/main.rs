@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods)] // it measures real time
 
-use lab::process::{spent, sum};
+use lab::process::{family, resident_kib, spent, sum};
 use lab::{Cluster, LAB_DIR, Lab, secs};
 use std::collections::HashMap;
 use std::fs::File;
@@ -57,6 +57,9 @@ fn watch(cluster: &Cluster, holder: usize) {
         let [rss, pss, own] = ["Rss:", "Pss:", "Private_"].map(|key| sum(&memory, key));
         println!("  {label:16} {rss:5} {pss:5} {own:5} {wake_ups:7.1} {percent:7.3}");
     }
+
+    let resident = resident_kib(&family(cluster.nodes[holder].keeper_pid()));
+    println!("the holder has {:.2} MiB in all, with its launcher", resident as f64 / 1024.0);
 }
 
 /// Prints what each emulated node executes, without the kernel's instructions.

@@ -145,6 +145,27 @@ pub fn children(pid: i32) -> Vec<i32> {
         .collect()
 }
 
+/// Returns `pid` and then all its running descendants.
+pub fn family(pid: i32) -> Vec<i32> {
+    [pid].into_iter().chain(children(pid).into_iter().flat_map(family)).collect()
+}
+
+/// Returns the memory that processes of one program would need on a machine of their own, in KiB:
+/// all their anonymous memory, and the mapped files of the process that has most of them.
+pub fn resident_kib(pids: &[i32]) -> u64 {
+    let file_kib = pids.iter().map(|pid| memory_kib(*pid, "Rss:") - memory_kib(*pid, "Anonymous:"));
+    anonymous_kib(pids) + file_kib.max().unwrap_or(0)
+}
+
+/// Returns the size of the heaps and stacks, in KiB. A page that the processes share counts once.
+pub fn anonymous_kib(pids: &[i32]) -> u64 {
+    pids.iter().map(|pid| memory_kib(*pid, "Pss_Anon:")).sum()
+}
+
+fn memory_kib(pid: i32, key: &str) -> u64 {
+    sum(&format!("/proc/{pid}/smaps_rollup"), key)
+}
+
 /// Returns the state letter and parent of a process (proc(5): after the last `)` of
 /// `/proc/PID/stat`).
 fn stat(pid: i32) -> Option<(char, i32)> {
