@@ -192,7 +192,9 @@ pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler
                 continue;
             }
         };
-        if let Err(error) = answer_client(stream, handler).await {
+
+        // With the box, a listener without a client needs almost no memory.
+        if let Err(error) = Box::pin(answer_client(stream, handler)).await {
             log::debug!("control socket: {error}");
         }
     }

@@ -361,8 +361,7 @@ impl HealthProbe {
         stream.write_all(request).await?;
         stream.flush().await?;
 
-        // An array would enlarge the future of each caller, also where a check is rare.
-        let mut chunk = vec![0; 4096];
+        let mut chunk = vec![0; 4096]; // an array would enlarge the future of each caller
         loop {
             let len = match stream.read(&mut chunk).await {
                 // Many TLS servers close the connection without a close_notify.

@@ -239,7 +239,7 @@ async fn send_request(
 }
 
 async fn receive_result(socket: &AsyncFd<OwnedFd>) -> io::Result<Result<(), ProgramError>> {
-    let mut buffer = [0; 4096];
+    let mut buffer = vec![0; 4096]; // an array would enlarge the future of each caller
     let (length, _) = socket.read_with(|socket| ipc::receive(socket, &mut buffer)).await?;
     encoding::decode(&buffer[..length]).map_err(io::Error::other)
 }

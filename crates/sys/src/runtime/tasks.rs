@@ -14,6 +14,9 @@ where
     F: Future + 'static,
     F::Output: 'static,
 {
+    // Without the box, the block below would have room for the future twice.
+    let future = Box::pin(future);
+
     let (sender, receiver) = oneshot::channel();
     env::current_env().spawn(Box::pin(async move {
         let _ = sender.send(future.await); // fails if the handle was dropped
