@@ -10,12 +10,13 @@ use lab::{
 };
 use nix::sys::signal::Signal;
 use std::ffi::{OsStr, OsString};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// A move that nobody has announced takes longer: the others wait for the lease of [`SHORT_LEASE`].
 const LONGEST_GAP: Duration = Duration::from_secs(1);
+const PAGE_PORT: u16 = 8081;
 
 pub fn main(earlier: &str) -> ExitCode {
     isolated_program(Users::usual(), secs(600), || upgrade_and_roll_back(earlier.into()));
@@ -34,6 +35,7 @@ fn upgrade_and_roll_back(earlier: OsString) {
         for index in 0..cluster.nodes.len() {
             replace_program(&cluster, index, program);
             work_together(&cluster, index);
+            share_warning(&cluster, index);
             client.wait_answer(secs(10));
         }
     }
@@ -52,6 +54,7 @@ fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
     let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
     let text = format!(
         "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\nlease: {SHORT_LEASE}\nsecretFile: {}\n\
+         statusPage: {PAGE_PORT}\n\
          loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
         keygen(&client, "secret").display(),
         backend.address(),
@@ -105,6 +108,26 @@ fn work_together(cluster: &Cluster, index: usize) {
             .iter()
             .all(|node| node.wait_status().redundancy.is_some_and(|redundancy| redundancy.is_safe))
     });
+}
+
+/// Gives a node cause for a warning, which the others may not know. They must show it, and still let
+/// that node hold the VIP.
+fn share_warning(cluster: &Cluster, index: usize) {
+    let node = &cluster.nodes[index];
+    assert!(node.stop(Signal::SIGTERM).success());
+    let squatter = node.host.enter(|| TcpListener::bind(("0.0.0.0", PAGE_PORT)));
+    let squatter = squatter.expect("a free port");
+    node.restart();
+
+    for observer in &cluster.nodes {
+        observer.wait_status_says("status page is off");
+    }
+    move_address(cluster, index);
+
+    drop(squatter);
+    for observer in &cluster.nodes {
+        observer.wait_status_says("Healthy");
+    }
 }
 
 fn move_address(cluster: &Cluster, to: usize) {
