@@ -12,7 +12,7 @@ use super::listener::ClosedSocket;
 use super::resolve::{self, ResolveCallback, Resolver};
 use super::task_spawner::TaskSpawner;
 use super::vip_monitor::{FailingCheck, FailingChecks, VipMonitor};
-use super::{BackendHealth, CheckResult, HealthSummary};
+use super::{BackendHealth, CheckFailures, CheckResult, HealthSummary};
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
 use crate::forwarder_handle::{ForwarderTask, VipChange};
 use event_listener::Event;
@@ -80,7 +80,7 @@ pub(super) fn run_forwarder(
 }
 
 /// See [`HealthSummary::failing_since`].
-type FailingSince = Rc<RefCell<BTreeMap<String, Instant>>>;
+type FailingSince = Rc<RefCell<BTreeMap<String, CheckFailures>>>;
 
 /// Everything that runs on the forwarder's thread.
 pub struct Forwarder {
@@ -293,8 +293,7 @@ fn pass_findings_to(
             HealthFinding::Up => BackendHealth::Up,
             HealthFinding::Down { reason, since, has_declined, .. } => {
                 let mut by_balancer = failing_since.borrow_mut();
-                let latest = by_balancer.entry(backend.balancer.clone()).or_insert(since);
-                *latest = since.max(*latest);
+                by_balancer.entry(backend.balancer.clone()).or_default().record(since);
                 if has_declined {
                     BackendHealth::Declined(reason)
                 } else {

@@ -43,7 +43,7 @@ pub use forwarder::Forwarder;
 pub use forwarder_handle::{ForwarderHandle, start_forwarder};
 pub use listener::ListenError;
 pub use pool::BackendHealth;
-pub use summary::{HealthSummary, PoolState};
+pub use summary::{CheckFailures, HealthSummary, PoolState};
 pub use vip_monitor::{CheckResult, FailingCheck, FailingChecks};
 
 use kube_vip_config::{

@@ -16,12 +16,28 @@ pub struct HealthSummary {
     pub failing: FailingChecks,
     /// The state of each load balancer's backends, by its name.
     pub pools: BTreeMap<String, PoolState>,
-    /// For load balancers with health checks, by name: the time of the last passed check of the
-    /// backend that was the last to go down.
-    pub failing_since: BTreeMap<String, Instant>,
+    /// For load balancers with health checks, by name.
+    pub failing_since: BTreeMap<String, CheckFailures>,
     /// For load balancers without health checks, by name: until when the last failure is known to
     /// have lasted. The client that shows the recovery may come hours later.
     pub refused_until: BTreeMap<String, Instant>,
+}
+
+/// The times that health checks have found a backend of one load balancer down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CheckFailures {
+    /// The last time that any of these backends has passed a check.
+    pub last_passed: Instant,
+    /// Makes each failure a change. The last backend to go down may not be the last to have passed.
+    count: u64,
+}
+
+impl CheckFailures {
+    /// Adds a backend that has gone down.
+    pub fn record(&mut self, last_passed: Instant) {
+        self.last_passed = self.last_passed.max(last_passed);
+        self.count += 1;
+    }
 }
 
 /// Whether a load balancer has a backend for its clients. Each text names some backends with their

@@ -39,10 +39,13 @@ impl Health {
 
             // If health checks have just taken the last backend out, the outage counts from the last
             // check that passed. Any other cause, such as a reload, begins now.
-            let failing_since = summary.failing_since.get(name);
-            let has_just_failed = failing_since != self.summary.failing_since.get(name);
-            let start = if has_just_failed { failing_since } else { None };
-            let since = before.get(name).or(start).copied().unwrap_or(now);
+            let failures = summary.failing_since.get(name);
+            let has_just_failed = failures != self.summary.failing_since.get(name);
+            let start = match failures {
+                Some(failures) if has_just_failed => failures.last_passed,
+                _ => now,
+            };
+            let since = before.get(name).copied().unwrap_or(start);
             self.without_backend.insert(name.clone(), since);
         }
         self.summary = summary;
@@ -200,5 +203,28 @@ impl Health {
     pub(crate) fn last_refusal(&self, failure: &Failure) -> Option<Instant> {
         let end = *self.summary.refused_until.get(failure.balancer.as_ref()?)?;
         (end > failure.since).then_some(end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_counts_from_the_last_passed_check_whichever_backend_goes_down_first() {
+        let at = Instant::from_nanos;
+        for passed in [[1, 2], [2, 1]] {
+            let mut health = Health::default();
+            let mut summary = HealthSummary::default();
+
+            let states = [PoolState::Working, PoolState::Dead("refused".to_owned())];
+            for (passed, state) in passed.into_iter().zip(states) {
+                summary.failing_since.entry("web".to_owned()).or_default().record(at(passed));
+                summary.pools.insert("web".to_owned(), state);
+                health.update(summary.clone(), at(9));
+            }
+
+            assert_eq!(health.without_backend["web"], at(2), "{passed:?}");
+        }
     }
 }
