@@ -284,6 +284,17 @@ impl World {
                 .is_some_and(|status| status.is_stuck())
         };
         let stuck: Vec<usize> = (0..self.hosts.len()).filter(is_stuck).collect();
+
+        // Nodes that have all lost their logs wait for the others, which may have one. `recover` would
+        // ask for a promise that those are off, so the administrator repairs them instead.
+        let has_log = |host: &Host| self.faults.healthy[host.index] && host.disk.has_log();
+        let is_any_broken = self.faults.healthy.contains(&false);
+        if !stuck.is_empty() && is_any_broken && !self.hosts.iter().any(has_log) {
+            self.count("repair for the last log");
+            self.repair_all();
+            return;
+        }
+
         if !stuck.is_empty() && self.can_decide() {
             let node = stuck[(self.hub.now() / RECOVER_INTERVAL) as usize % stuck.len()];
             self.count("recover");
