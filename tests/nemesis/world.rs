@@ -56,7 +56,7 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
-    /// Those that last into the next round.
+    /// Those whose effect may come just after this round.
     pub next_troubles: Vec<Trouble>,
     pub record: Record,
     /// This round has several faults at a time, so their own bounds don't apply.
@@ -166,7 +166,10 @@ impl World {
 
     fn play_round(&self, steps: &[Step]) {
         let begin = self.now();
-        let lasting = std::mem::take(&mut self.state().next_troubles);
+        let mut lasting = std::mem::take(&mut self.state().next_troubles);
+        for trouble in &mut lasting {
+            trouble.until = Some(begin);
+        }
         self.state().troubles = lasting;
         self.state().history = history::Completeness::Complete;
         self.state().is_log_at_risk = steps.iter().any(|step| step.fault.loses_disk());
