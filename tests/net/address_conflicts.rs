@@ -75,11 +75,12 @@ fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
     });
 }
 
-/// Waits until the node doesn't rely on the last holder any more.
+/// Waits until the node doesn't rely on the last holder any more. It does for the lease of 4 s and
+/// 3 s more, and `status` rounds to whole seconds.
 fn wait_unconfirmed(node: &Node) {
     wait_until("the address has had no holder for a while", secs(20), || {
         let status = node.wait_status();
-        status.vips[0].nobody_since.is_some_and(|since| status.at > since + 5)
+        status.vips[0].nobody_since.is_some_and(|since| status.at > since + 8)
     });
 }
 

@@ -58,10 +58,8 @@ fn timed_a_holder_resumes_although_its_keeper_wakes_up_late() {
 
     holder.signal_daemon(Signal::SIGSTOP);
     holder.signal(Signal::SIGSTOP);
-    // The fence closes up to 50 ms before the deadline.
-    wait_until("the deadline has passed", secs(10), || {
-        watch.last().is_some_and(|answer| answer.at.elapsed() > ms(70))
-    });
+    // The fence closes up to 50 ms before the deadline. A request is sent every 10 ms.
+    watch.wait_silence(6, secs(10));
     holder.signal_daemon(Signal::SIGCONT);
     sleep(ms(120));
     holder.signal(Signal::SIGCONT);
