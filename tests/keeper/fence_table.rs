@@ -85,7 +85,8 @@ fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
     let lab = Lab::new();
     let host = lab.host("n1");
     let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
-    k.renew_until("long lifetimes", || addresses.iter().all(|a| outlives_a_hold(&host, *a)));
+    // On a slow machine, the three may be renewed too far apart to have long lifetimes at once.
+    k.renew_until("a long lifetime", || outlives_a_hold(&host, addresses[0]));
     k.signal(Signal::SIGKILL);
     k.wait_exit();
     std::thread::sleep(HOLD + slack());

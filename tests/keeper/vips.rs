@@ -106,9 +106,9 @@ fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
     network();
     let places = eight_addresses();
     let mut other = start_keeper("10.9.0.50");
-    other.expect_held(A);
     let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
     hold_all(&mut k, &places);
+    other.expect_held(A); // only now, because nothing would have renewed it meanwhile
     for _ in 0..10 {
         k.report(ms(60)); // keeps renewing for a while
         other.report(ms(60));

@@ -339,8 +339,12 @@ fn timed_a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
 fn addresses_in_a_network_without_a_router_fail_over_too() {
     let (pair, ..) = Pair::with_router(&Lab::new(), false, "");
     let others: Vec<IpAddr> = (1..=12).map(|n| [192, 0, 2, n].into()).collect();
-    let list: String =
-        others.iter().map(|vip| format!(", {{address: {vip}, interface: lo}}")).collect();
+    // Without `prefer`, the node that reloads first may take them all.
+    let list: String = others
+        .iter()
+        .zip(pair.cluster.nodes.iter().cycle())
+        .map(|(vip, node)| format!(", {{address: {vip}, interface: lo, prefer: {}}}", node.id()))
+        .collect();
     for node in &pair.cluster.nodes {
         let edit = |text: String| text.replace("vip:", &format!("vip: [{VIP4}{list}]\n#"));
         node.reload_with(edit).expect("valid addresses");
@@ -561,9 +565,10 @@ fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
     });
 }
 
+/// Nodes on an overloaded machine ping so slowly that they stay within the limit.
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_router_that_limits_pings_does_not_vote() {
+fn timed_a_router_that_limits_pings_does_not_vote() {
     let rule = "type filter hook input priority 0; icmp type echo-request limit rate over 2/second burst 5 packets drop;";
     let prepare =
         |router: &Host| drop(router.sh(&format!("nft 'table inet t {{ chain c {{ {rule} }}; }}'")));
