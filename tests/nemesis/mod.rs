@@ -127,7 +127,7 @@ fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
 }
 
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn a_second_holder_and_a_crash_are_found() {
     let plan = "round
         0 0 server sh for a in 10.99.0.100 fd00:99::101; do ip addr add $a dev eth0; done
@@ -148,7 +148,7 @@ fn timed_a_move_during_a_hiccup_is_found() {
 }
 
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn a_missing_failover_is_found() {
     let plan = "patience 1\nround
         0 0 n2 sh ip link set eth0 down
@@ -158,7 +158,7 @@ fn a_missing_failover_is_found() {
 
 /// The nodes can't see a route that only concerns clients.
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn a_broken_promise_is_found() {
     let plan = "patience 1\nwitness n3\nround
         0 0 n2 sh ip route add blackhole 10.99.0.201
@@ -177,7 +177,7 @@ fn timed_a_long_wait_beside_a_healthy_status_is_found() {
 
 /// This VIP is tried first, so that no slow answer for another one can hide it.
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn a_client_without_an_answer_is_found() {
     let plan = "patience 1\nround
         0 0 server sh ip -n client route add prohibit 10.99.0.100";
@@ -185,7 +185,7 @@ fn a_client_without_an_answer_is_found() {
 }
 
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, NfTables, Processor)]
 fn a_status_that_is_not_content_is_found() {
     let plan = format!(
         "patience 15\nround
