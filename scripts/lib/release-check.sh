@@ -73,7 +73,7 @@ by_package() {
 
 # Two nodes with compose.yaml, and a witness without any privileges.
 by_image() {
-    local name secret in_container=(sh -c 'cd /root && podman-compose exec -T kube-vip /kube-vip "$0"')
+    local name secret users in_container=(sh -c 'cd /root && podman-compose exec -T kube-vip /kube-vip "$0"')
     secret=$(printf '%064d' 7)
     on_all "curl -fsSL $from/kube-vip-image.tar | podman load"
     [[ $(on pi1 podman run --rm "$image" sample manifest) == *"$image"* ]] || fail "manifests don't name $image"
@@ -86,8 +86,9 @@ by_image() {
     typed pi3 "podman run -d --restart always --network host --read-only --cap-drop ALL --user 65534 -e vip_secret=$secret \
         -v kube-vip:/var/lib/kube-vip $image join --witness 192.168.0.11"
     wait_for 'all three are there' 60 is_safe "${in_container[@]}"
-    [[ $(on pi1 sh -c 'for pid in $(pidof kube-vip); do grep ^Uid /proc/$pid/status; done' | cut -f2 | sort | xargs) == '0 65534' ]] ||
-        fail 'the daemon of the container is root'
+    users=$(on pi1 sh -c 'for pid in $(pidof kube-vip); do grep ^Uid /proc/$pid/status; done' | cut -f2 | sort | xargs)
+    [[ $users == '0 65534 65534' ]] ||
+        fail "the container's processes have the users $users, but only the keeper may be root, not the daemon or the launcher"
     typed pi1 'echo "# changed" >>/etc/kube-vip/config.yaml'
     wait_for 'a reload works' 60 on pi1 "${in_container[@]}" reload
     remove='podman stop --all'
