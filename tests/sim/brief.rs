@@ -165,7 +165,12 @@ fn a_new_cluster_leaves_an_address_in_use_alone() {
 
 #[test]
 fn a_group_stays_together() {
-    go_through(&[SERVICE_FAILS, CABLE_CUT], Setup { grouped: true, ..plain(1) });
+    let setup = Setup { grouped: true, ..plain(1) };
+    go_through(&[CABLE_CUT], setup.clone());
+
+    // Each failure hits a random VIP. The group follows its first VIP anyway, so the second one
+    // has to get a turn.
+    go_through(&[SERVICE_FAILS; 6], setup);
 }
 
 #[test]
