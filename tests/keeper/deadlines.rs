@@ -114,9 +114,10 @@ fn expect_each(k: &mut KeeperProcess, count: usize, wanted: fn(&KeeperReport) ->
 /// with the square of this number, so many more would test how fast this machine is.
 const MANY_ADDRESSES: usize = 2000;
 
-/// With a lease of 250 ms.
+/// With a lease of 250 ms. An emulated keeper has no fence, so it renews all addresses each second,
+/// which takes it most of a core.
 #[test]
-#[needs(Namespaces, Processor)]
+#[needs(Namespaces, NoEmulator, Processor)]
 fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses() {
     let lab = Lab::new();
     let host = lab.host("n1");
