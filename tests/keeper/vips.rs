@@ -30,6 +30,25 @@ fn count_present(places: &[InterfaceVip]) -> usize {
     places.iter().filter(|place| all.contains(&format!(" {}/", place.address))).count()
 }
 
+/// Waits until each of the addresses has made this report, in any order.
+fn expect_all(
+    k: &mut KeeperProcess,
+    places: &[InterfaceVip],
+    what: &str,
+    wanted: fn(&KeeperReport) -> bool,
+) {
+    let mut missing: Vec<_> = places.iter().map(|place| place.address).collect();
+    while !missing.is_empty() {
+        let message = k.expect_message(
+            &format!("{what} for {missing:?}"),
+            |message| matches!(message, FromKeeper::Vip(_, report) if wanted(report)),
+        );
+        if let FromKeeper::Vip(reporter, _) = message {
+            missing.retain(|address| *address != reporter);
+        }
+    }
+}
+
 /// Holds all addresses, each with its own hold id.
 fn hold_all(k: &mut KeeperProcess, places: &[InterfaceVip]) {
     for (n, place) in places.iter().enumerate() {
@@ -78,22 +97,25 @@ fn a_lost_interface_affects_only_its_node_addresses() {
     let places = eight_addresses();
     let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
     hold_all(&mut k, &places);
+    let affected = &places[6..];
+
     sh("ip link set x1 down");
-    for place in &places[6..] {
-        k.expect_at(place.address, "no carrier", |r| *r == KeeperReport::Link { up: false });
-    }
+    expect_all(&mut k, affected, "no carrier", |r| *r == KeeperReport::Link { up: false });
+
     sh("ip link del x0");
-    for place in &places[6..] {
-        k.expect_removed_at(place.address, RemovalReason::InterfaceRemoved);
+    for place in affected {
+        k.stop_renewing(place.address);
     }
+    expect_all(&mut k, affected, "the end", |r| {
+        matches!(r, KeeperReport::Removed { why: RemovalReason::InterfaceRemoved, .. })
+    });
     for _ in 0..20 {
         assert_eq!(k.report(ms(50)), None, "an undisturbed hold has no news");
     }
     assert_eq!(count_present(&places), 6);
+
     sh("ip link add x0 type veth peer name x1; ip link set x0 up; ip link set x1 up");
-    for place in &places[6..] {
-        k.expect_at(place.address, "the new interface", |r| *r == KeeperReport::Link { up: true });
-    }
+    expect_all(&mut k, affected, "the new interface", |r| *r == KeeperReport::Link { up: true });
     k.expect_held_at(places[7].address, id(10));
     assert_eq!(count_present(&places), 7);
 }
