@@ -130,7 +130,7 @@ impl Output {
 pub(crate) struct Placement {
     /// Number of the handover that names this process, or 0.
     pub handover: u64,
-    /// How often in a row this node has failed with the VIP.
+    /// How often this node has recently failed with the VIP.
     pub failures: u32,
 }
 
@@ -536,11 +536,22 @@ impl Core {
     /// Records what an input shows about this node's own silences.
     fn track_silences(&mut self, input: &Input, now: Instant) {
         let Some(candidate) = self.candidate() else { return };
+        let has_third_party = candidate.has_third_party();
+        let answer_route = match input {
+            Input::Peer(_, PeerEvent::Message(PeerMessage::Ack(_), route)) => Some(*route),
+            _ => None,
+        };
+
+        // A single unanswered heartbeat only shows a fault of this node if two others could have
+        // answered, and if UDP works: by TCP, only every second heartbeat is sent.
+        let hears_two_others = || candidate.is_in_pair() || candidate.usable_votes().len() > 2;
+        if answer_route == Some(Route::Datagram) && hears_two_others() {
+            self.silences.be_strict_until(now + self.timing.fenced.lease);
+        }
 
         // Two voters without a router can't tell which of them loses frames. They take any input as
         // an answer, and so only notice their stalls and their links.
-        let is_answer = matches!(input, Input::Peer(_, PeerEvent::Message(PeerMessage::Ack(_), _)));
-        if is_answer || !candidate.has_third_party() {
+        if answer_route.is_some() || !has_third_party {
             self.silences.on_answer(self.timing.fenced, now);
         } else if matches!(input, Input::Tiebreaker(CandidateInput::Echo(_))) {
             self.silences.on_router_answer(self.timing.fenced, now);

@@ -37,18 +37,24 @@ pub(crate) struct Silences {
     /// The oldest comes first. They don't overlap.
     recent: VecDeque<Range<Instant>>,
     answered_at: Option<Instant>,
+    /// Until then, even a single unanswered heartbeat is a silence.
+    strict_until: Instant,
 }
 
 impl Silences {
+    /// Counts even single unanswered heartbeats until `time`.
+    pub(crate) fn be_strict_until(&mut self, time: Instant) {
+        self.strict_until = time;
+    }
+
     /// Records an answer that shows that this node runs, and can send and receive. A late one ends
     /// a silence.
     pub(crate) fn on_answer(&mut self, timing: Timing, now: Instant) {
         let Some(last_answer) = self.answered_at.replace(now) else { return };
 
-        // One unanswered heartbeat is no silence. If a firewall blocks UDP, only each repetition gets
-        // an answer, by TCP.
-        let longest_usual_gap = timing.heartbeat * 5 / 2;
-        if now > last_answer + longest_usual_gap {
+        let has_missed_several = now > last_answer + timing.heartbeat * 5 / 2;
+        let is_strict = now < self.strict_until;
+        if has_missed_several || (is_strict && is_late(last_answer, timing, now)) {
             // It began somewhere between two heartbeats.
             self.record(last_answer + timing.heartbeat / 2, now);
         }

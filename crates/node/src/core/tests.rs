@@ -57,6 +57,7 @@ struct Scene {
     /// Another machine answers for this VIP.
     in_use: Option<IpAddr>,
     are_keepers_frozen: bool,
+    is_udp_blocked: bool,
     /// Messages from the first node to the second one are lost.
     cuts: Vec<(usize, NodeId)>,
     probe_count: usize,
@@ -94,6 +95,7 @@ impl Scene {
             now,
             in_use: None,
             are_keepers_frozen: false,
+            is_udp_blocked: false,
             cuts: Vec::new(),
             probe_count: 0,
             announcers: Vec::new(),
@@ -136,6 +138,7 @@ impl Scene {
     fn carry_out(&mut self, node: usize, output: Output) {
         match output {
             Output::Send(to, ..) if self.cuts.contains(&(node, to.clone())) => {}
+            Output::Send(.., Route::Datagram) if self.is_udp_blocked => {}
             Output::Send(to, message, route) => {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
@@ -187,6 +190,18 @@ impl Scene {
             }
             self.after(125).cuts.clear();
             self.after(170);
+        }
+        self
+    }
+
+    /// Loses every fourth heartbeat of a node, for 20 leases.
+    fn lose_single_heartbeats(&mut self, node: usize) -> &mut Self {
+        let lasting_cuts = self.cuts.len();
+        for _ in 0..25 {
+            self.share_steadiness();
+            self.cut_off(node);
+            self.after(50).cuts.truncate(lasting_cuts);
+            self.after(150);
         }
         self
     }
@@ -562,6 +577,34 @@ fn a_holder_that_keeps_dropping_out_gives_way_once() {
 
     assert_eq!(scene.drop_out(&[first], 30).after(5000).holder(1), Some(next));
     assert_eq!(scene.fitness(first, 1), Fitness::Fit);
+}
+
+#[test]
+fn a_holder_that_loses_many_single_heartbeats_gives_way() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let first = scene.holder(1).unwrap();
+
+    let next = scene.lose_single_heartbeats(first).holder(1).unwrap();
+    assert_ne!(next, first);
+}
+
+#[test]
+fn with_only_one_peer_left_a_node_does_not_blame_itself_for_single_heartbeats() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let holder = scene.holder(1).unwrap();
+    scene.cut_off((holder + 1) % 3);
+
+    scene.after(1000).lose_single_heartbeats(holder);
+    assert_eq!(scene.cores[holder].silences.steadiness, Steadiness::Steady);
+}
+
+#[test]
+fn nodes_stay_steady_if_udp_is_blocked() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    scene.is_udp_blocked = true;
+
+    scene.after(10_000);
+    assert_eq!(scene.cores[0].silences.steadiness, Steadiness::Steady);
 }
 
 #[test]
