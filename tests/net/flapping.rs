@@ -20,7 +20,7 @@ fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
         wait_until("status says until when it stays away, and why", secs(40), || {
             let (_, text) = node.status_text();
             text.contains("returns when n1 has worked for 20 s, in ")
-                && text.contains("failed 2 times in a row")
+                && text.contains("failed 2 times recently")
         });
     }
     let plugged = Instant::now();

@@ -369,7 +369,7 @@ pub(crate) fn describe_return_delay(vip: IpAddr, delay: &ReturnDelay) -> Explana
         0 => String::new(),
         _ => format!(", in {} at the earliest", format_elapsed(left_secs * 1000)),
     };
-    Explanation::new(format!("{node} has failed {failures} times in a row"))
+    Explanation::new(format!("{node} has failed {failures} times recently"))
         .with_advice(format!("{vip} returns when {node} has worked for {probation}{earliest}"))
 }
 

@@ -294,7 +294,7 @@ pub enum VipState {
 pub struct ReturnDelay {
     /// The preferred node.
     pub node: NodeId,
-    /// How often in a row the preferred node has failed.
+    /// How often the preferred node has recently failed.
     pub failures: u32,
     /// For how long the preferred node has to work before the VIP returns.
     pub probation_secs: u64,
