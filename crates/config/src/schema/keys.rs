@@ -90,6 +90,7 @@ pub(crate) struct FileKeys {
 
     /// Lets [all nodes serve](recipes.md#all-nodes-serve) these ports of the VIP at the same time.
     /// The services must run on every node. Each client stays with its node when the VIP moves.
+    /// This key is experimental, and may change in a later release.
     ///
     /// - Type: list of up to 16 ports; TCP unless `/udp` follows
     /// - Default: none, so only the holder serves
