@@ -13,7 +13,30 @@ pack() {
 
 manual() { sed "s/@VERSION@/$(cargo_value version)/; s/@DATE@/$(date -u -d "@$SOURCE_DATE_EPOCH" +%F)/" scripts/packaging/kube-vip.8; }
 
-# archive PROGRAM FILE: writes the archive that scripts/packaging/install.sh unpacks into the root directory.
+# html_section TITLE FILE…: prints text files as HTML.
+html_section() {
+    echo "<h1>$1</h1><pre>"
+    sed 's/&/\&amp;/g; s/</\&lt;/g' "${@:2}"
+    echo '</pre>'
+}
+
+# notices FILE: writes the licence notices of all that is linked into the programs, as HTML.
+notices() {
+    local rust musl=/usr/share/doc/musl/copyright
+    need_rust
+    need_tool cargo-about 0.9.3 --features cli
+    need "$musl=musl" # Rust has the library, but not its notice
+    rust=$(rustc --print sysroot)/share/doc/rust
+    cargo fetch --locked --quiet
+    {
+        cargo about generate --frozen --fail --workspace --all-features --config scripts/packaging/about.toml scripts/packaging/notices.hbs
+        html_section musl "$musl"
+        html_section "LLVM's libunwind" "$rust"/licenses/{Apache-2.0,LLVM-exception}.txt
+        sed '1,/<body>/d' "$rust/COPYRIGHT-library.html"
+    } >"$1"
+}
+
+# archive PROGRAM NOTICES FILE: writes the archive that scripts/packaging/install.sh unpacks into the root directory.
 archive() {
     local root prefix
     root=$(mktemp -d) prefix=$root/usr/local
@@ -22,8 +45,8 @@ archive() {
     install -Dm644 scripts/packaging/completions/kube-vip.bash "$prefix/share/bash-completion/completions/kube-vip"
     install -Dm644 scripts/packaging/completions/_kube-vip -t "$prefix/share/zsh/site-functions"
     install -Dm644 scripts/packaging/completions/kube-vip.fish -t "$prefix/share/fish/vendor_completions.d"
-    install -Dm644 LICENSE -t "$prefix/share/doc/kube-vip"
+    install -Dm644 LICENSE "$2" -t "$prefix/share/doc/kube-vip"
     install -Dm644 <(manual) "$prefix/share/man/man8/kube-vip.8"
-    pack "$root" | gzip -9n >"$2"
+    pack "$root" | gzip -9n >"$3"
     rm -r "$root"
 }

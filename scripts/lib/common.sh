@@ -62,10 +62,10 @@ need_rust() {
     need 'cc=gcc libc6-dev'
 }
 
-# need_tool CRATE VERSION: compiles a program from crates.io into target/tools, unless it is installed.
+# need_tool CRATE VERSION [OPTION…]: compiles a program from crates.io into target/tools, unless it is installed.
 need_tool() {
     PATH=$PATH:$PWD/target/tools/bin
-    have "$1" || cargo install --quiet --debug --locked --root target/tools "$1@$2"
+    have "$1" || cargo install --quiet --debug --locked --root target/tools "$1@$2" "${@:3}"
 }
 
 # from_conda COMMAND PACKAGE…: installs a missing command from conda-forge into target/conda, if micromamba is there.

@@ -11,6 +11,7 @@ main() {
     ((EUID == 0)) || die 'this needs root'
     need lintian=lintian unshare=util-linux ip=iproute2 ping=iputils-ping python3=python3 pip=python3-pip
     lintian --allow-root --fail-on error,warning "$release"/*.deb
+    check_notices
     find_kubernetes
     if have helm; then check_chart; else echo 'skipped the chart: there is no helm'; fi
     debian "$home/debian" bookworm curl podman crun containernetworking-plugins python3-yaml python3-dotenv ||
@@ -24,6 +25,14 @@ main() {
     export box_group=kube-vip-release-$$
     trap box_groups_end EXIT
     unshare --mount --net --pid --fork --mount-proc --kill-child -- "$0" "$release" "$image" --inside
+}
+
+# One crate of each program, and the libraries that Cargo doesn't know.
+check_notices() {
+    local words
+    for words in '<li>curve25519-dalek ' '<li>ring ' '<li>regex-lite ' 'Rich Felker' 'The Rust Standard Library'; do
+        grep -qF "$words" "$release/NOTICES.html" || die "NOTICES.html lacks '$words'"
+    done
 }
 
 check_chart() {
@@ -52,11 +61,13 @@ inside() {
 }
 
 on_all() { for name in "${nodes[@]}"; do typed "$name" "$1"; done; }
+has_notices() { on pi1 cat "$1/NOTICES.html" | cmp - "$release/NOTICES.html" || fail "the notices aren't in $1"; }
 is_safe() { [[ $(on pi1 "$@" status 2>&1) == *'survives the loss'* ]]; }
 
 # Each way installs and starts kube-vip, and sets $remove to the command that removes it.
 by_installer() {
     on_all "curl -fsSL $from/install.sh | KUBE_VIP_URL=$from sh"
+    has_notices /usr/local/share/doc/kube-vip
     init_and_join
     wait_for 'all three are there' 60 is_safe kube-vip
     remove='cd /; kube-vip uninstall --purge'
@@ -66,6 +77,7 @@ by_package() {
     local deb
     deb=kube-vip_${image##*:}_$(dpkg --print-architecture).deb
     on_all "cd /tmp && curl -fsSLO $from/$deb && apt-get install -y ./$deb"
+    has_notices /usr/share/doc/kube-vip
     init_and_join
     wait_for 'all three are there' 60 is_safe kube-vip
     remove='cd /; apt-get purge -y kube-vip'
@@ -76,6 +88,7 @@ by_image() {
     local name secret users in_container=(sh -c 'cd /root && podman-compose exec -T kube-vip /kube-vip "$0"')
     secret=$(printf '%064d' 7)
     on_all "curl -fsSL $from/kube-vip-image.tar | podman load"
+    has_notices "$(on pi1 podman image mount "$image")/usr/share/doc/kube-vip"
     [[ $(on pi1 podman run --rm "$image" sample manifest) == *"$image"* ]] || fail "manifests don't name $image"
     for name in pi1 pi2; do
         typed "$name" "mkdir /etc/kube-vip; podman run --rm $image sample config --vip $vip \
