@@ -1,4 +1,4 @@
-//! Measures how much CPU time kube-vip, HAProxy and nginx need to forward the same work.
+//! Measures how fast kube-vip, HAProxy and nginx forward, and their CPU time for the same work.
 //! `scripts/bench forward` starts it, and docs/benchmarks.md explains the figures.
 //!
 //! ```text
@@ -6,16 +6,17 @@
 //!                  backend ◀── └ pair ┘ ◀── namespace of its own
 //! ```
 //!
-//! The speed of a machine changes from second to second. So all proxies run at once on one core, take
-//! turns of a few milliseconds, and are compared within each round. Only their own CPU time counts,
-//! so this program needs no optimization.
+//! The speed of a machine changes from second to second. So for the CPU time, all proxies run at once
+//! on one core, take turns of a few milliseconds, and are compared within each round. Only their own
+//! time counts, so this program needs no optimization.
 
 mod proxy;
 mod report;
+mod speed;
 mod work;
 
 use lab::{Users, secs, sh};
-use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getpid};
 use proxy::{Program, Proxy};
 use report::Samples;
@@ -44,11 +45,16 @@ fn main() {
 fn run(rounds: usize) {
     report::print_versions();
     sh(proxy::TCP_SETTINGS);
-    stay_on_one_core();
+    let [proxy_core, client_core, ..] = list_cores()[..] else { panic!("this needs two cores") };
+    stay_on_core(proxy_core);
 
     let memory = measure_idle_memory();
 
     let proxies = Program::ALL.map(Proxy::start);
+    stay_on_core(client_core);
+    report::print_speeds(&speed::measure(&proxies));
+
+    stay_on_core(proxy_core);
     for proxy in &proxies {
         for pid in proxy.pids() {
             disable_preemption(*pid);
@@ -58,14 +64,19 @@ fn run(rounds: usize) {
     let cpu = Work::ALL.map(|work| (work, measure_cpu(work, &proxies, rounds)));
 
     report::print_ratios(&cpu, rounds);
-    report::print_costs(&cpu, &memory);
+    report::print_memory(&memory);
+}
+
+fn list_cores() -> Vec<usize> {
+    let allowed = sched_getaffinity(Pid::from_raw(0)).expect("Linux names the cores");
+    (0..CpuSet::count()).filter(|core| allowed.is_set(*core) == Ok(true)).collect()
 }
 
 /// Also applies to all processes that this thread starts later.
-fn stay_on_one_core() {
+fn stay_on_core(core: usize) {
     let mut cores = CpuSet::new();
-    cores.set(sched_getcpu().expect("Linux names the core")).expect("the core fits into a set");
-    sched_setaffinity(Pid::from_raw(0), &cores).expect("a thread may stay where it is");
+    cores.set(core).expect("the core fits into a set");
+    sched_setaffinity(Pid::from_raw(0), &cores).expect("the core is allowed");
 }
 
 /// With SCHED_BATCH, a thread that wakes up doesn't interrupt the running one. So the clients send a

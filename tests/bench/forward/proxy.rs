@@ -100,7 +100,7 @@ impl Program {
         }
     }
 
-    fn command(self, config_file: &str) -> Command {
+    pub fn command(self, config_file: &str) -> Command {
         let (mut command, options) = match self {
             Self::KubeVip | Self::KubeVipAlone => (lab::node::kube_vip(), "start -c"),
             Self::Nginx => (Command::new("nginx"), "-e stderr -c"),

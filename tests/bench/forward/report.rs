@@ -2,6 +2,7 @@
 
 use crate::MEMORY_TRIALS;
 use crate::proxy::Program;
+use crate::speed::{self, Row};
 use crate::work::Work;
 use lab::sh;
 use std::collections::BTreeMap;
@@ -18,6 +19,23 @@ pub fn print_versions() {
         "echo load average $(cut -d' ' -f1 /proc/loadavg)",
     ];
     println!("{}", commands.map(|command| sh(command).trim().to_owned()).join(", "));
+}
+
+pub fn print_speeds(rows: &[Row]) {
+    println!("\nMedian of {} turns, and its ratio to HAProxy's:", speed::ROUNDS);
+    print_header();
+
+    for Row { title, samples } in rows {
+        let baseline = percentile(&samples[&Program::HaProxy], 0.5);
+        let digits = if baseline < 1.0 { 3 } else { 1 };
+        print_row(title, |program| {
+            let median = percentile(samples.get(&program)?, 0.5);
+            if program == Program::HaProxy {
+                return Some(format!("{median:.digits$}"));
+            }
+            Some(format!("{median:.digits$} ({:.2})", median / baseline))
+        });
+    }
 }
 
 pub fn print_ratios(cpu: &[(Work, Samples)], rounds: usize) {
@@ -40,15 +58,9 @@ pub fn print_ratios(cpu: &[(Work, Samples)], rounds: usize) {
     }
 }
 
-pub fn print_costs(cpu: &[(Work, Samples)], memory: &Samples) {
-    println!(
-        "\nThe same rounds in µs of CPU time. Memory is the median and range of {MEMORY_TRIALS} starts:"
-    );
+pub fn print_memory(memory: &Samples) {
+    println!("\nMedian and range of {MEMORY_TRIALS} starts:");
     print_header();
-
-    for (work, samples) in cpu {
-        print_row(&work.to_string(), |program| Some(summarize(samples.get(&program)?, 0)));
-    }
     print_row("idle memory (PSS), MiB", |program| Some(summarize(memory.get(&program)?, 1)));
 }
 
@@ -64,10 +76,15 @@ fn print_row(title: &str, cell: impl Fn(Program) -> Option<String>) {
 
 /// Formats the median, and the 10th to 90th percentile. For up to five values, that is their whole range.
 fn summarize(values: &[f64], digits: usize) -> String {
+    let [low, median, high] = [0.1, 0.5, 0.9].map(|part| percentile(values, part));
+    format!("{median:.digits$} ({low:.digits$}–{high:.digits$})")
+}
+
+/// `part` is between 0 and 1.
+fn percentile(values: &[f64], part: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
 
     let last = (sorted.len() - 1) as f64;
-    let [low, median, high] = [0.1, 0.5, 0.9].map(|part| sorted[(part * last).round() as usize]);
-    format!("{median:.digits$} ({low:.digits$}–{high:.digits$})")
+    sorted[(part * last).round() as usize]
 }
