@@ -22,14 +22,23 @@ html_section() {
 
 # notices FILE: writes the licence notices of all that is linked into the programs, as HTML.
 notices() {
-    local rust musl=/usr/share/doc/musl/copyright
+    local rust crates musl=/usr/share/doc/musl/copyright settings=scripts/packaging/about.toml template=scripts/packaging/notices.hbs
     need_rust
-    need_tool cargo-about 0.9.3 --features cli
     need "$musl=musl" # Rust has the library, but not its notice
     rust=$(rustc --print sysroot)/share/doc/rust
-    cargo fetch --locked --quiet
+
+    # The search takes minutes, so its result is kept.
+    crates=target/notices-$(cat Cargo.lock Cargo.toml "$settings" "$template" | sha256sum | cut -c-16).html
+    if [[ ! -s $crates ]]; then
+        need_tool cargo-about 0.9.3 --features cli
+        cargo fetch --locked --quiet
+        mkdir -p target
+        cargo about generate --frozen --fail --workspace --all-features --config "$settings" --output-file "$crates" "$template"
+    fi
+    ! grep -qF '&lt;copyright holders&gt;' "$crates" || die "$crates lacks the copyright notice of a crate" "name its file in $settings"
+
     {
-        cargo about generate --frozen --fail --workspace --all-features --config scripts/packaging/about.toml scripts/packaging/notices.hbs
+        cat "$crates"
         html_section musl "$musl"
         html_section "LLVM's libunwind" "$rust"/licenses/{Apache-2.0,LLVM-exception}.txt
         sed '1,/<body>/d' "$rust/COPYRIGHT-library.html"
