@@ -11,7 +11,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install --yes buildah clang skopeo
+      - run: sudo apt-get update && sudo apt-get install --yes buildah clang musl skopeo
       - name: Files
         run: |
           url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
