@@ -1,7 +1,7 @@
 //! What a network manager sees of a node. `scripts/test systemd` runs real ones.
 
 use kube_vip_status::Obstacle;
-use lab::net::{VIP4, VIP6};
+use lab::net::{VIP4, VIP6, mac_text};
 use lab::observe::Capture;
 use lab::packet::Arp;
 use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
@@ -68,6 +68,37 @@ fn nothing_asks_in_the_name_of_a_cable_before_it_has_its_route() {
     let request = wait_for("the node asks for its peer", PATIENCE, find_request);
 
     assert_eq!(request.sha, pi.mac());
+}
+
+/// The kernel would wait for up to a second, and a holder could lose its quorum.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_cable_that_returns_asks_in_its_own_name_if_wifi_has_the_node_address() {
+    let lab = Lab::new();
+    let hosts = [lab.pi("n1"), lab.host("n2")];
+    let [pi, peer] = &hosts;
+    // The cable's first address is a VIP that another program has left.
+    pi.sh(&format!(
+        "ip -4 address flush dev eth0; ip address add {VIP4}/24 dev eth0; ip address add {}/24 dev eth0",
+        pi.ip4()
+    ));
+    // With this entry, the kernel sends no request itself.
+    pi.sh(&format!("ip neighbour add {} lladdr {} dev eth0", peer.ip4(), mac_text(peer.mac())));
+    let mut config = NodeConfig::member(pi, &hosts, false);
+    config.address = pi.wifi_ip4().into();
+    let node = Node::start(pi, &config);
+    node.wait_for_log("there is a kernel fence", PATIENCE);
+
+    pi.unplug();
+    node.wait_for_log("link is down", PATIENCE);
+    let in_network = Capture::start(&lab.host("observer"));
+    pi.plug();
+    let request = wait_for("the node asks for its peer", PATIENCE, || {
+        arp_packets(&in_network).into_iter().find(|packet| packet.tpa == peer.ip4())
+    });
+
+    assert_eq!(request.sha, pi.mac());
+    assert_eq!(request.spa, pi.ip4());
 }
 
 #[test]

@@ -123,7 +123,7 @@ impl Keeper {
         self.send_frame(link.index, kind, address);
     }
 
-    /// Asks for the MAC addresses of the peers, in the name of the node address. This
+    /// Asks for the MAC addresses of the peers, if possible in the name of the node address. This
     /// corrects the neighbour tables here and on the peers after a link has gone up or down. Left
     /// alone, the tables could stay wrong for longer than a lease:
     ///
@@ -135,21 +135,32 @@ impl Keeper {
         let address = peers.node_address;
         let Some(own_link) = host.link_with(address) else { return };
 
-        // A cable gets its address just before its route. Its network manager would take a request
-        // from Wi-Fi for an address conflict.
-        if address.is_ipv4() && host.is_unrouted(address) {
-            return;
-        }
-
         // Only ARP lets one interface speak for the address of another.
         let routed_link = if address.is_ipv4() { host.choose_link(address) } else { None };
         let index = routed_link.unwrap_or(own_link).index;
+
+        // While that other interface has a link, its network manager would see an address conflict.
+        let would_conflict = own_link.up && index != own_link.index;
+        let sender =
+            if would_conflict { self.find_own_address(index, address) } else { Some(address) };
+        let Some(sender) = sender else { return };
+
         for peer in peers.addresses.iter().take(MAX_PEERS_ASKED) {
-            self.send_frame(index, FrameKind::Ask(peer.ip()), address);
+            self.send_frame(index, FrameKind::Ask(peer.ip()), sender);
         }
     }
 
-    /// Sends a frame about `address`, which is a VIP or the node address, on the interface with
+    /// Returns an IPv4 address of the interface with this `index`, in the network of `near`. It is
+    /// never a VIP, even if another program has added one.
+    fn find_own_address(&self, index: u32, near: IpAddr) -> Option<IpAddr> {
+        let networks = self.host.known.ipv4_networks().iter();
+        networks
+            .filter(|own| own.interface_index == index && own.network.contains(&near))
+            .map(|own| own.network.addr())
+            .find(|address| self.find_row(*address).is_none())
+    }
+
+    /// Sends a frame about `address`, which is a VIP or this host's own, on the interface with
     /// this `index`. Does nothing if the interface is gone or isn't Ethernet.
     fn send_frame(&self, index: u32, kind: FrameKind, address: IpAddr) {
         let Some(link) = self.host.known.links.get(&index) else { return };
