@@ -70,6 +70,42 @@ fn nothing_asks_in_the_name_of_a_cable_before_it_has_its_route() {
     assert_eq!(request.sha, pi.mac());
 }
 
+/// Starts the first host's node. Its cable has the route, and a VIP that another program has left.
+fn start_with_address_on_wifi(hosts: &[Host]) -> Node {
+    let pi = &hosts[0];
+    pi.sh(&format!(
+        "ip -4 address flush dev eth0; ip address add {VIP4}/24 dev eth0; ip address add {}/24 dev eth0",
+        pi.ip4()
+    ));
+
+    let mut config = NodeConfig::member(pi, hosts, false);
+    config.address = pi.wifi_ip4().into();
+    let node = Node::start(pi, &config);
+    node.wait_for_log("there is a kernel fence", PATIENCE);
+    node
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn the_kernel_asks_in_the_name_of_the_cable_if_wifi_has_the_node_address() {
+    let lab = Lab::new();
+    let hosts = [lab.pi("n1"), lab.host("n2")];
+    let pi = &hosts[0];
+    let _node = start_with_address_on_wifi(&hosts);
+    let rule = format!("oifname \"eth0\" arp saddr ip {}", pi.wifi_ip4());
+    wait_until("the fence is prepared", PATIENCE, || pi.sh("nft list ruleset").contains(&rule));
+    let client = lab.host("new");
+    let on_cable = Capture::start(&client);
+
+    let socket = pi.enter(|| UdpSocket::bind((pi.wifi_ip4(), 0))).expect("its own address");
+    socket.send_to(b"?", (client.ip4(), 9)).expect("a route by the cable");
+    let request = wait_for("the kernel asks for the client", PATIENCE, || {
+        arp_packets(&on_cable).into_iter().find(|packet| packet.tpa == client.ip4())
+    });
+
+    assert_eq!(request.spa, pi.ip4());
+}
+
 /// The kernel would wait for up to a second, and a holder could lose its quorum.
 #[test]
 #[needs(Namespaces, NfTables)]
@@ -77,17 +113,9 @@ fn a_cable_that_returns_asks_in_its_own_name_if_wifi_has_the_node_address() {
     let lab = Lab::new();
     let hosts = [lab.pi("n1"), lab.host("n2")];
     let [pi, peer] = &hosts;
-    // The cable's first address is a VIP that another program has left.
-    pi.sh(&format!(
-        "ip -4 address flush dev eth0; ip address add {VIP4}/24 dev eth0; ip address add {}/24 dev eth0",
-        pi.ip4()
-    ));
+    let node = start_with_address_on_wifi(&hosts);
     // With this entry, the kernel sends no request itself.
-    pi.sh(&format!("ip neighbour add {} lladdr {} dev eth0", peer.ip4(), mac_text(peer.mac())));
-    let mut config = NodeConfig::member(pi, &hosts, false);
-    config.address = pi.wifi_ip4().into();
-    let node = Node::start(pi, &config);
-    node.wait_for_log("there is a kernel fence", PATIENCE);
+    pi.sh(&format!("ip neighbour replace {} lladdr {} dev eth0", peer.ip4(), mac_text(peer.mac())));
 
     pi.unplug();
     node.wait_for_log("link is down", PATIENCE);

@@ -495,8 +495,11 @@ fn list_own_addresses(
         let mut used = rows.iter().map(|row| row.vip.address).chain(node_address);
         used.any(|address| own.network.contains(&address))
     };
+    // A VIP that another program has added looks like any other address.
+    let is_no_vip =
+        |own: &&HostAddress| rows.iter().all(|row| row.vip.address != own.network.addr());
 
-    let addresses = host.ipv4_networks().iter().filter(is_in_used_network);
+    let addresses = host.ipv4_networks().iter().filter(is_in_used_network).filter(is_no_vip);
     addresses
         .filter_map(|own| arp_sender(own.network.addr(), host.links.get(&own.interface_index)?))
         .collect()
