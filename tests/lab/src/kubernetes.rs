@@ -269,5 +269,8 @@ fn start_proxy(host: &Host, server: Ipv4Addr) -> Process {
     command.args(["--conntrack-max-per-core=0", "--conntrack-min=0"]);
     command.args(["--conntrack-tcp-timeout-established=0", "--conntrack-tcp-timeout-close-wait=0"]);
     command.args(["--detect-local-mode=InterfaceNamePrefix", "--pod-interface-name-prefix=pod"]);
+    // Version 1.34 can crash at its start, if one thread calls the handlers for Nodes while another
+    // still registers them (pkg/proxy/config/config.go).
+    command.env("GOMAXPROCS", "1");
     host.spawn(&format!("proxy-{}", host.name()), &command)
 }
