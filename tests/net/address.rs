@@ -212,9 +212,9 @@ fn kill_and_leave_the_vip(node: &Node) {
 }
 
 /// Both processes of a holder die at once, and the address is still there when the program starts
-/// again.
+/// again. Without a fence, it could expire before that.
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, NfTables)]
 fn leftover_addresses_are_removed_at_start() {
     // A long lease gives the address a long lifetime, so that the cleanup at start removes it and not
     // the kernel.

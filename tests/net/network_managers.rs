@@ -4,6 +4,7 @@ use kube_vip_status::Obstacle;
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::observe::Capture;
 use lab::packet::Arp;
+use lab::process::proc_status;
 use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::net::UdpSocket;
@@ -202,6 +203,10 @@ fn an_interface_that_has_lost_its_addresses_gets_no_vip() {
         let node = Node::start(&host, &config);
         wait_until("the node holds the VIP", PATIENCE, || node.held());
 
+        // A renewal that has begun would add the VIP again.
+        let is_idle = || proc_status(node.keeper_pid(), "State").contains("sleeping");
+        wait_until("the keeper is idle", PATIENCE, is_idle);
+
         // The keeper must see all of it at once, or it would restore the VIP in between.
         node.signal(Signal::SIGSTOP);
         host.sh("ip address flush dev eth0; ip address add 169.254.1.1/16 dev eth0");
@@ -230,12 +235,18 @@ fn an_address_of_another_network_only_counts_if_it_was_there_before_the_vip() {
     let node = Node::start(&host, &config);
     wait_until("the node holds the VIP", PATIENCE, || node.held());
 
-    host.sh("ip address add 192.168.100.2/24 dev wan; ip address delete 203.0.113.10/32 dev wan");
-    wait_until("the keeper has seen both changes", PATIENCE, || node.held());
+    host.sh("ip address add 192.168.100.2/24 dev wan");
+    wait_until("the keeper has put the VIP behind that address", PATIENCE, || {
+        let addresses = host.sh("ip -4 -o address show dev wan");
+        addresses.lines().nth(1).is_some_and(|second| second.contains("203.0.113.10"))
+    });
+
     host.sh(
         "ip address delete 192.168.100.2/24 dev wan; ip address delete 203.0.113.10/32 dev wan",
     );
-    wait_until("the VIP returns without that address", PATIENCE, || node.held());
+    wait_until("the VIP returns without that address", PATIENCE, || {
+        host.sh("ip address show dev wan").contains("203.0.113.10")
+    });
 
     node.stop(Signal::SIGTERM);
     host.sh("ip address add 203.0.113.2/32 dev wan");
