@@ -60,6 +60,9 @@ pub fn lack_of_quiet() -> Option<Lack> {
     if crate::is_timed_run() {
         return None;
     }
+    if is_emulated() {
+        return Some(emulator_lacks("a fast machine"));
+    }
 
     let remedy = "set KUBE_VIP_TIMED_TESTS=1 if it is fast and idle, as `.ci/run` does".to_owned();
     Some(Lack { what: "a quiet machine".to_owned(), remedy, is_due_to_emulator: false })
