@@ -1,13 +1,13 @@
 //! What a network manager sees of a node. `scripts/test systemd` runs real ones.
 
 use kube_vip_status::Obstacle;
+use lab::fence::lifetime;
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::observe::Capture;
 use lab::packet::Arp;
-use lab::process::proc_status;
 use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 const PATIENCE: Duration = secs(30);
@@ -190,8 +190,16 @@ fn check_knows_the_holder_without_a_probe_for_its_address() {
     assert_no_conflict(&cluster.nodes[holder].host, &on_cable);
 }
 
+/// Returns just after a renewal of a VIP with a fence. The next one follows after half its lifetime.
+fn wait_for_renewal(host: &Host, vip: IpAddr) {
+    const FULL_LIFETIME: Duration = secs(7);
+
+    wait_until("the VIP has aged", PATIENCE, || lifetime(host, vip) < FULL_LIFETIME);
+    wait_until("the VIP is renewed", PATIENCE, || lifetime(host, vip) == FULL_LIFETIME);
+}
+
 #[test]
-#[needs(Namespaces)]
+#[needs(Namespaces, NfTables)]
 fn an_interface_that_has_lost_its_addresses_gets_no_vip() {
     let lab = Lab::new();
     let vips = [VIP4.to_string(), "10.99.0.101/24".to_owned(), format!("'{VIP6}'")];
@@ -203,9 +211,8 @@ fn an_interface_that_has_lost_its_addresses_gets_no_vip() {
         let node = Node::start(&host, &config);
         wait_until("the node holds the VIP", PATIENCE, || node.held());
 
-        // A renewal that has begun would add the VIP again.
-        let is_idle = || proc_status(node.keeper_pid(), "State").contains("sleeping");
-        wait_until("the keeper is idle", PATIENCE, is_idle);
+        // A renewal that becomes due while the keeper is stopped could add the VIP again.
+        wait_for_renewal(&host, node.wait_status().vips[0].address);
 
         // The keeper must see all of it at once, or it would restore the VIP in between.
         node.signal(Signal::SIGSTOP);
