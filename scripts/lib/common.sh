@@ -47,6 +47,11 @@ need() {
     fi
 }
 
+# Installs the programs that the tests need, except servers, or names them all at once.
+need_test_tools() {
+    need 'cc=gcc libc6-dev' git=git ip=iproute2 'nft=nftables netbase' ping=iputils-ping python3=python3 setpriv=util-linux systemd-analyze=systemd
+}
+
 # Checks that Rust is installed and new enough. Debian's version is too old, so this doesn't install it.
 need_rust() {
     [[ ! -d ${CARGO_HOME:-$HOME/.cargo}/bin ]] || PATH=${CARGO_HOME:-$HOME/.cargo}/bin:$PATH
