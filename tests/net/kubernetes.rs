@@ -473,6 +473,28 @@ fn a_lease_is_the_third_vote_of_two_nodes() {
 
 #[test]
 #[needs(Namespaces, Kubernetes)]
+fn the_survivor_of_two_nodes_keeps_its_vips_when_the_other_returns() {
+    let (_cluster, nodes, watch) = start_with_service(&Lab::new(), 2);
+    wait_voters(&nodes, &["n2", "n3"]);
+    wait_safe(&nodes);
+    let old = wait_service_holder(&nodes);
+    let survivor = &nodes[1 - old];
+    nodes[old].kill_both();
+    watch.wait_answer_by(&survivor.host, MOVE);
+    let earlier_log = survivor.log();
+
+    // Without this file, the voter waits longest before it grants anything.
+    std::fs::remove_file(nodes[old].state_dir().join("longest-lease")).expect("it has voted");
+    nodes[old].restart();
+    wait_safe(&nodes);
+
+    let log = &survivor.log()[earlier_log.len()..];
+    assert!(!log.contains("releasing"), "{log}");
+    watch.assert_one_holder();
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
 fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
     let (cluster, nodes, watch) = start_with_service(&Lab::new(), 3);
     wait_voters(&nodes, &["n2", "n3", "n4"]);
