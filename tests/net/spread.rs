@@ -112,7 +112,8 @@ fn run(node: &Node, words: &[&str]) -> String {
 }
 
 fn hand_over(cluster: &Cluster, to: usize) {
-    let words = ["handover", &VIP4.to_string(), "--to", cluster.nodes[to].id()];
+    let vip = cluster.nodes[to].config.vip.to_string();
+    let words = ["handover", &vip, "--to", cluster.nodes[to].id()];
     let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).success;
     wait_until("the VIP moves", secs(20), has_moved);
 }
@@ -232,6 +233,53 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
         }
     });
     assert_alive(&mut others, "after another node was lost");
+}
+
+/// The kernel only asks again after a second, and the first packets for that server wait meanwhile.
+#[test]
+#[needs(Namespaces, Root, NfTables, Processor)]
+fn a_lost_neighbour_solicitation_after_a_handover_resets_no_connection() {
+    // The nodes know each other by IPv4, so nothing else resolves their IPv6 addresses.
+    let (cluster, _services) = start_services(start_cluster(&Lab::new(), |config| {
+        config.vip = VIP6.into();
+        config.extra = vec![format!("spread: [{PORT}]")];
+    }));
+    let holder = cluster.wait_settled();
+    let next = (holder + 1) % 3;
+    let next_holder = &cluster.nodes[next].host;
+    let server = &cluster.nodes[(holder + 2) % 3].host;
+    next_holder.sh(&format!("ip neighbour flush to {} dev eth0", server.ip6()));
+    drop_first_solicitation(next_holder, server);
+
+    let mut load = SessionLoad::default();
+    load.add(&cluster.client, (VIP6, PORT), 24, ms(100));
+    wait_until("the clients are busy", secs(10), || load.counts().opened > 50);
+    hand_over(&cluster, next);
+    wait_until("the holder has asked again", secs(10), || {
+        !next_holder.neighbour(server.ip6()).is_empty()
+    });
+    let opened = load.counts().opened;
+    wait_until("the clients have gone on", secs(10), || load.counts().opened > opened + 100);
+
+    let counts = load.finish();
+    assert!(sh("nft list table bridge loss").contains("packets 1 "), "none was dropped");
+    assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
+
+    let open = |_| Session::open(&cluster.client, (VIP6, PORT)).expect("a new connection").node;
+    let servers: BTreeSet<u8> = (0..64).map(open).collect();
+    assert!(servers.contains(&letter(server)), "the server has lost its share");
+}
+
+/// Makes the switch drop the next neighbour solicitation of a host for `target`.
+fn drop_first_solicitation(from: &Host, target: &Host) {
+    let port = from.port();
+    let group = format!("ff02::1:ff00:{:x}", target.ip6().segments()[7]);
+    sh(&format!(
+        "nft -f - <<E
+table bridge loss {{ chain ports {{ type filter hook prerouting priority 0
+  iif {port} ip6 daddr {group} numgen inc mod 1000 == 0 counter drop; }}; }}
+E"
+    ));
 }
 
 /// Builds a frame with a packet that no connection expects. `kind` chooses protocol, port, flags, hop
