@@ -1,5 +1,6 @@
 //! What a network manager sees of a node. `scripts/test systemd` runs real ones.
 
+use crate::net::second_network::connect;
 use kube_vip_status::Obstacle;
 use lab::fence::lifetime;
 use lab::net::{VIP4, VIP6, mac_text};
@@ -7,10 +8,12 @@ use lab::observe::Capture;
 use lab::packet::Arp;
 use lab::{Cluster, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 const PATIENCE: Duration = secs(30);
+/// A VIP outside the lab's network.
+const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 100);
 
 fn arp_packets(capture: &Capture) -> Vec<Arp> {
     capture.frames().iter().filter_map(|frame| Arp::parse(&frame.bytes)).collect()
@@ -175,6 +178,64 @@ fn a_standby_that_sends_from_a_copy_of_the_vip_asks_in_its_own_name() {
     assert_eq!(request.spa, standby.host.ip4());
 }
 
+/// A device in a network without a VIP may reach one through the router. The holder replies directly.
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn a_reply_into_a_network_without_a_vip_is_preceded_by_no_probe() {
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let device = lab.host("device");
+    let _node = start_in_another_network(&host, &[OTHER_VIP]);
+
+    let request = provoke_request(&host, &device);
+
+    assert_eq!(request.spa, host.ip4());
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn an_interface_with_two_networks_asks_from_that_of_the_vips() {
+    let lab = Lab::new();
+    let host = lab.host("n1");
+    let device = lab.host("device");
+    host.sh(&format!(
+        "ip -4 address flush dev eth0
+         ip address add 192.168.100.2/24 dev eth0; ip address add {}/24 dev eth0",
+        host.ip4()
+    ));
+    let _node = start_in_another_network(&host, &[OTHER_VIP, VIP4]);
+
+    let request = provoke_request(&host, &device);
+
+    assert_eq!(request.spa, host.ip4());
+}
+
+/// Starts a single node, whose node address is on a second interface, in the network of [`OTHER_VIP`].
+fn start_in_another_network(host: &Host, vips: &[Ipv4Addr]) -> Node {
+    host.sh("ip link add lan up type veth peer modem; ip link set modem up");
+    host.sh("ip address add 10.98.0.1/24 dev lan");
+
+    let mut config = NodeConfig::single(host);
+    config.address = [10, 98, 0, 1].into();
+    config.interface.clear();
+    config.vips = vips.iter().map(Ipv4Addr::to_string).collect();
+    Node::start(host, &config)
+}
+
+/// Sends a datagram from [`OTHER_VIP`] to a device that the host doesn't know yet. Returns the
+/// host's ARP request.
+fn provoke_request(host: &Host, device: &Host) -> Arp {
+    let on_cable = Capture::start(device);
+    let socket = wait_for("the host has the VIP", PATIENCE, || {
+        host.enter(|| UdpSocket::bind((OTHER_VIP, 0))).ok()
+    });
+
+    socket.send_to(b"?", (device.ip4(), 9)).expect("a route");
+    wait_for("the host asks for the device", PATIENCE, || {
+        arp_packets(&on_cable).into_iter().find(|packet| packet.tpa == device.ip4())
+    })
+}
+
 #[test]
 #[needs(Namespaces)]
 fn check_knows_the_holder_without_a_probe_for_its_address() {
@@ -261,6 +322,36 @@ fn an_address_of_another_network_only_counts_if_it_was_there_before_the_vip() {
     wait_until("the node holds the VIP", PATIENCE, || node.held());
     host.sh("ip address delete 203.0.113.2/32 dev wan");
     wait_until("the node has given up", PATIENCE, || !node.held());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_hook_may_add_a_second_address_in_the_network_of_the_vip() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        connect(&config.id, "wan");
+        config.vips = vec!["{address: 203.0.113.10/24, interface: wan}".to_owned()];
+    });
+    let first =
+        wait_for("a node holds the VIP", PATIENCE, || cluster.nodes.iter().position(Node::held));
+    let holder = &cluster.nodes[first];
+    let next = &cluster.nodes[(first + 1) % 3];
+    let hand_over_to = |node: &Node| {
+        wait_until(&format!("{} holds the VIP", node.id()), PATIENCE, || {
+            node.held() || node.run_command(&["handover", "--to", node.id()]).success
+        });
+    };
+
+    // `gained` would do this.
+    holder.host.sh("ip address add 203.0.113.11/24 dev wan");
+    wait_until("the keeper has put the VIP behind that address", PATIENCE, || {
+        let addresses = holder.host.sh("ip -4 -o address show dev wan");
+        addresses.lines().nth(1).is_some_and(|second| second.contains("203.0.113.10"))
+    });
+    hand_over_to(next);
+
+    // `lost` would do this.
+    holder.host.sh("ip -4 address flush dev wan");
+    hand_over_to(holder);
 }
 
 /// dhcpcd ends the preferred lifetime after seven eighths of a lease.
