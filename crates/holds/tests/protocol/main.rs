@@ -32,6 +32,12 @@ fn random_faults_break_no_rule() {
     }
 }
 
+/// In this world, a VIP of a group visits the target of an old handover while the group moves.
+#[test]
+fn a_detour_after_a_half_spent_handover_is_no_needless_move() {
+    assert_eq!(Chaos::run(20270103001147, &Plan::default()).world.failure, None);
+}
+
 #[test]
 fn no_order_of_messages_leads_to_split_brain() {
     for (ticks, faults) in [(0, 4), (1, 1), (2, 0)] {

@@ -88,8 +88,11 @@ impl Chaos {
             (Reason::Preferred, Some(to)) => {
                 self.preference(number(to), vip) > self.preference(node, vip)
             }
-            // The last handover is spent, and an earlier one counts again.
-            (Reason::Handover, Some(to)) => self.has_outdated_handover(number(to), vip),
+            // The last handover is spent, and an earlier one counts again. Or it is only spent for
+            // the anchor.
+            (Reason::Handover, Some(to)) => {
+                self.has_outdated_handover(number(to), vip) || self.is_detour(number(to), vip)
+            }
             // The anchor may have moved for either reason.
             (Reason::Together, _) => {
                 let mut nodes = 0..self.world.machines.len();
@@ -108,6 +111,18 @@ impl Chaos {
     fn has_outdated_handover(&self, node: usize, vip: IpAddr) -> bool {
         let Some(offer) = self.world.machines[node].offers.get(&vip) else { return false };
         (1..self.placements.handover.number).contains(&offer.handover)
+    }
+
+    /// Returns true if a VIP visits the target of a handover while its anchor moves elsewhere.
+    ///
+    /// Each VIP spends a handover by itself. If faults have spent it only for the anchor, it counts
+    /// for the other VIPs of the group whenever the anchor is between two holders.
+    fn is_detour(&self, target: usize, vip: IpAddr) -> bool {
+        let Some(offer) = self.world.machines[target].offers.get(&vip) else { return false };
+        let Some(anchor) = offer.anchor.filter(|anchor| *anchor != vip) else { return false };
+
+        let has_anchor_moved = self.world.released.iter().any(|released| released.vip == anchor);
+        offer.handover > 0 && has_anchor_moved
     }
 
     /// Returns true if a voter can give a node a long enough lease.
