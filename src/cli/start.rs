@@ -225,6 +225,7 @@ fn describe_peers(inventory: &Inventory) -> String {
 
     match inventory.voters {
         Voters::OnlyThisNode => "single node".to_string(),
+        Voters::Listed if peers.is_empty() => "single node".to_string(),
         Voters::Nobody => "holder chosen by a Kubernetes Lease".to_string(),
         Voters::Chosen(_) if peers.is_empty() => "other nodes not found yet".to_string(),
         Voters::Chosen(_) | Voters::Listed => format!("other nodes {}", peers.join(", ")),

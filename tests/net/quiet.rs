@@ -38,6 +38,57 @@ fn a_pair() {
     healthy_cluster_is_quiet(2);
 }
 
+/// Returns the warnings that contain one of these texts. A busy machine may cause others.
+fn find_warnings(node: &Node, texts: &[&str]) -> Vec<String> {
+    let log = node.log();
+    let warnings = log.lines().filter(|line| line.contains("WARN"));
+    warnings.filter(|line| texts.iter().any(|text| line.contains(text))).map(Into::into).collect()
+}
+
+/// Without the third node, the first two wait for a whole lease before they vote.
+#[test]
+#[needs(Namespaces)]
+fn timed_a_first_start_of_two_nodes_of_three() {
+    let lab = Lab::new();
+    let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
+    let start = |host| Node::start(host, &NodeConfig::member(host, &hosts, false));
+    let nodes = [start(&hosts[0]), start(&hosts[1])];
+
+    for node in &nodes {
+        node.wait_for_log("first start", secs(30));
+        assert_eq!(find_warnings(node, &["no node holds"]), [""; 0]);
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_restart_of_a_peer() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let observer = &cluster.nodes[0];
+    let count_attempts = || observer.log().matches("Connection refused").count();
+    let earlier_attempts = count_attempts();
+
+    cluster.nodes[1].stop(Signal::SIGTERM);
+    wait_until("n1 finds the port closed", secs(30), || count_attempts() > earlier_attempts);
+
+    assert_eq!(find_warnings(observer, &["Connection refused"]), [""; 0]);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_restart_of_the_only_node() {
+    let host = Lab::new().host("n1");
+    let node = Node::start(&host, &NodeConfig::single(&host));
+    node.wait_for_log("taken by n1: first start", secs(30));
+
+    node.stop(Signal::SIGTERM);
+    node.restart();
+    let line = node.wait_for_log("downtime unknown", secs(30));
+
+    assert!(line.contains("INFO") && line.contains("taken by n1"), "{line}");
+}
+
 #[test]
 #[needs(Namespaces)]
 fn a_single_node_with_a_dead_backend_and_a_failing_hook() {

@@ -398,10 +398,14 @@ impl SharedHistory {
         let has_recent_date =
             wall_time() < Duration::from_secs(change.at).saturating_add(NEWS_TIME);
         let is_recent = !may_be_old || has_recent_date;
+        // If no node has seen the last hold end, that may have been an ordinary update.
+        let is_reason_unknown =
+            change.event.arrival().is_some_and(|arrival| arrival.reason.is_none());
+
         let text = to_printable(&change.to_string());
         if !is_recent {
             info!("{text} (some time ago)");
-        } else if change.is_failure() {
+        } else if change.is_failure() && !is_reason_unknown {
             warn!("{text}");
         } else {
             info!("{text}");

@@ -9,6 +9,7 @@ use super::network::{MemberAddress, PeerNetwork, PeerNetworkSettings};
 use super::peer::RemotePeer;
 use super::transport::{PeerStream, PeerTransport};
 use kube_vip_holds::RunId;
+use kube_vip_status::NoConnectionKind;
 use kube_vip_sys::runtime::{now, random_jitter, sleep, spawn};
 use log::{Level, log};
 use smol::future::FutureExt;
@@ -97,8 +98,9 @@ fn log_failed_attempt(peer: &RemotePeer, why: &ConnectionError, is_listed: bool)
     }
 
     // Nodes start one after another, so a peer that was never seen needs no warning. Nor does a
-    // Pod, which each update replaces.
-    let is_missed = is_listed && peer.last_contact().is_some();
+    // Pod, which each update replaces, or a peer whose port is closed, as during each restart.
+    let is_port_closed = why.kind() == NoConnectionKind::PortClosed;
+    let is_missed = is_listed && peer.last_contact().is_some() && !is_port_closed;
     // A new Pod is refused until its peer has found it.
     let is_unwanted = why.refusal().is_some_and(|refusal| is_listed || refusal.is_excluded);
     let level = if is_missed || is_unwanted { Level::Warn } else { Level::Info };
