@@ -48,7 +48,12 @@ pub(crate) struct PoolBackend {
     pub connect_failures: u64,
     /// For weighted round robin; see [`policy`].
     pub round_robin_credit: i64,
+    /// For `sourceHash`: the hash of the address and the port.
     pub hash: u64,
+    /// For `sourceHash`: the hash of the address alone.
+    pub machine_hash: u64,
+    /// For `sourceHash`: the sum of the weights of all backends of this tier with this address.
+    pub machine_weight: u64,
     max_connections: Option<u32>,
     pub weight: u16,
     /// Set if the last connect failed: until then, this backend comes last.
@@ -77,6 +82,8 @@ impl PoolBackend {
             connect_failures: 0,
             round_robin_credit: 0,
             hash: policy::hash_backend(address),
+            machine_hash: policy::hash_machine(address.ip()),
+            machine_weight: backend.weight.into(),
             max_connections: backend.max_connections,
             weight: backend.weight,
             backoff_until: None,

@@ -69,6 +69,7 @@ impl BackendPool {
         let existing_slots = self.match_slots(&wanted);
         let left = self.drain_others(&existing_slots);
         let joined = self.place_backends(&wanted, &existing_slots);
+        self.weigh_machines();
 
         if !self.has_checks {
             for backend in self.slots.iter_mut().flatten() {
@@ -106,6 +107,20 @@ impl BackendPool {
         order.extend(self.find_slots(|backend| backend.draining));
         self.order = order;
         joined
+    }
+
+    /// Adds up the weights of the backends that share an address. Failed backends count too, so that
+    /// a failure moves no client of another backend.
+    fn weigh_machines(&mut self) {
+        let machine_of = |backend: &PoolBackend| (backend.address.ip(), backend.backup);
+
+        let mut weights = BTreeMap::new();
+        for backend in self.slots.iter().flatten().filter(|backend| !backend.draining) {
+            *weights.entry(machine_of(backend)).or_default() += u64::from(backend.weight);
+        }
+        for backend in self.slots.iter_mut().flatten() {
+            backend.machine_weight = weights.get(&machine_of(backend)).copied().unwrap_or(0);
+        }
     }
 
     /// Returns the slot of each wanted backend that exists already. Prefers backends with the same

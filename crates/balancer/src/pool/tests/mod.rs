@@ -448,6 +448,49 @@ fn source_hash_respects_weights_and_a_new_weight_moves_few_clients() {
     );
 }
 
+/// Returns a pool with `sourceHash`, which has each of these ports on three machines.
+fn three_machines(ports: &[u16]) -> Rig {
+    let mut backends = Vec::new();
+    for machine in 0..3 {
+        for &port in ports {
+            backends.push(SocketAddr::new(address(machine).ip(), port).into());
+        }
+    }
+    Rig::new(BalancePolicy::SourceHash, backends)
+}
+
+#[test]
+fn with_source_hash_a_client_reaches_one_machine_on_every_port() {
+    let machines_of_clients = |ports: &[u16]| {
+        let backends = backends_of_clients(&mut three_machines(ports));
+        Vec::from_iter(backends.values().map(SocketAddr::ip))
+    };
+
+    let on_first_port = machines_of_clients(&[500]);
+
+    assert!(machines_of_clients(&[4500]) == on_first_port);
+    assert!(machines_of_clients(&[80, 81]) == on_first_port);
+}
+
+#[test]
+fn with_source_hash_backends_that_share_an_address_get_their_shares() {
+    // The backends 0, 256 and 512 are on one machine.
+    let backends = vec![backend(0, 1), backend(256, 2), backend(512, 3), backend(1, 4)];
+    let mut rig = Rig::new(BalancePolicy::SourceHash, backends);
+
+    let before = backends_of_clients(&mut rig);
+    for (index, expected) in [(0, 1000), (256, 2000), (512, 3000), (1, 4000)] {
+        let count = count_clients(&before, index);
+        assert!(count.abs_diff(expected) < 150, "backend {index} has {count} clients");
+    }
+
+    rig.report_check(256, false);
+    let after = backends_of_clients(&mut rig);
+    for (client, backend) in &before {
+        assert!(*backend == address(256) || after[client] == *backend, "client {client} has moved");
+    }
+}
+
 #[test]
 fn backends_keep_their_slot_until_their_last_connection_ends() {
     let mut rig = Rig::equal(BalancePolicy::RoundRobin, 3);
