@@ -51,15 +51,19 @@ impl OldBalancer {
         }
     }
 
-    /// Returns true if `check` tests this old load balancer: its systemd unit, one of its ports, or
-    /// by a command that contains its name, like `check_haproxy.sh`.
+    /// Returns true if `check` tests this old load balancer: its systemd unit, its process, one of its
+    /// ports, or by a command that contains its name, like `check_haproxy.sh`.
     pub fn is_checked_by(&self, check: &Check) -> bool {
         if check.kind == CheckKind::Unit {
             // In a unit check, the field `host` holds the name of the unit.
             return check.host.as_deref() == Some(self.name);
         }
 
-        let line = check.command.join(" ");
+        if let Some(process) = &check.process {
+            return process == self.name;
+        }
+
+        let line = check.command.join(" ").replace("&& exit", "");
         let port_in_command = line.split(['/', ' ']).find_map(parse_local_port);
         match check.port.or(port_in_command) {
             Some(port) => self.ports.contains(&port),

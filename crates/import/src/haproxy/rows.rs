@@ -43,6 +43,8 @@ pub const ROWS: &[Row] = &[
     ("bind", "crt, crt-list, default-crt, ca-file, ca-ignore-err, ca-sign-file, ca-sign-pass, ca-verify-file, ciphers, ciphersuites, client-sigalgs, crl-file, crt-ignore-err, curves, ecdhe, ech, alpn, npn, allow-0rtt, force-*, no-*, generate-certificates, ktls, prefer-client-ciphers, sigalgs, ssl-max-ver, ssl-min-ver, strict-sni, tls-ticket-keys, tls-tickets, verify, v4v6, v6only, transparent, name, id, guid-prefix, label, maxconn, backlog, nice, process, thread, shards, nbconn, idle-ping, defer-accept, tfo, mss, cc, tcp-ss, tcp-ut, tcp-md5sig, proto, quic-*, expose-fd, level, severity-output, user, uid, group, gid, mode", QUIET),
 
     (SERVER, "fastinter, downinter", "The time between two checks is always `interval`."),
+    (SERVER, "observe, on-error, error-limit", "Only `healthCheck` and failed connections take a server out, not what it answers to clients."),
+    (SERVER, "check-send-proxy", "A check only sends the PROXY header if the load balancer has `sendProxy`, and only to the server's own port."),
     (SERVER, "minconn", "The only limit is `maxConnections` of each server."),
     (SERVER, "slowstart", "A server gets its full share as soon as it works again."),
     (SERVER, "on-marked-up", "Connections to a backup stay there until they end."),
@@ -53,5 +55,5 @@ pub const ROWS: &[Row] = &[
     (SERVER, "from", "Write the parameters of that server here."),
     // Readers convert these where they have an effect.
     (SERVER, "check, port, addr, inter, rise, fall, check-ssl, track, weight, backup, disabled, enabled, maxconn, on-marked-down, send-proxy, send-proxy-v2, send-proxy-v2-ssl, send-proxy-v2-ssl-cn, ssl, no-*", QUIET),
-    (SERVER, "maxqueue, strict-maxconn, check-send-proxy, verify, verifyhost, ca-file, crl-file, crt, ciphers, ciphersuites, client-sigalgs, curves, sigalgs, ssl-max-ver, ssl-min-ver, ssl-reuse, sni, sni-auto, alpn, npn, allow-0rtt, force-*, ktls, renegotiate, tls-tickets, check-sni, check-sni-auto, check-alpn, resolvers, init-addr, resolve-opts, resolve-prefer, resolve-net, init-state, observe, on-error, error-limit, cookie, non-stick, stick, shard, hash-key, id, guid, name, max-reuse, pool-*, check-pool-conn-name, check-reuse-pool, check-proto, proto, ws, tfo, cc, quic-*, idle-ping, tcp-ut, tcp-md5sig, log-proto, log-bufsize", QUIET),
+    (SERVER, "maxqueue, strict-maxconn, verify, verifyhost, ca-file, crl-file, crt, ciphers, ciphersuites, client-sigalgs, curves, sigalgs, ssl-max-ver, ssl-min-ver, ssl-reuse, sni, sni-auto, alpn, npn, allow-0rtt, force-*, ktls, renegotiate, tls-tickets, check-sni, check-sni-auto, check-alpn, resolvers, init-addr, resolve-opts, resolve-prefer, resolve-net, init-state, cookie, non-stick, stick, shard, hash-key, id, guid, name, max-reuse, pool-*, check-pool-conn-name, check-reuse-pool, check-proto, proto, ws, tfo, cc, quic-*, idle-ping, tcp-ut, tcp-md5sig, log-proto, log-bufsize", QUIET),
 ];

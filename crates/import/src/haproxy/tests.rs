@@ -327,16 +327,23 @@ fn addresses_only_follow_what_still_runs() {
         );
         import_all(&[("keepalived.conf", &keepalived), ("haproxy.cfg", &haproxy)]).0
     };
-    for check in ["killall -0 haproxy", "</dev/tcp/127.0.0.1/82"] {
+    for check in [
+        "killall -0 haproxy",
+        "kill -0 $(cat /run/haproxy.pid)",
+        "test $(pgrep -c haproxy) -gt 0 && exit 0 || exit 1",
+        "</dev/tcp/127.0.0.1/82",
+    ] {
         let replaced = import(check, "bind :80");
         assert!(!replaced.contains("\nhealthCheck:"), "{replaced}");
         let needed = import(check, "bind :80 ssl crt a.pem");
-        assert_has(&needed, &["\nhealthCheck: {"]);
+        assert_has(&needed, &["\nhealthCheck:"]);
     }
     assert!(!import("/bin/check_haproxy.sh", "bind :80").contains("\nhealthCheck:"));
-    assert_has(&import("killall -0 named", "bind :80"), &["\nhealthCheck: {unit: named"]);
+    assert_has(&import("killall -0 named", "bind :80"), &["command: [killall, -0, named]"]);
+    assert_has(&import("pidof haproxy && pidof named", "bind :80"), &["command: [pidof, named]"]);
+    assert_has(&import("pidof haproxy_exporter", "bind :80"), &["[pidof, haproxy_exporter]"]);
     let rule = "bind :80\nmode http\ndefault_backend a\nuse_backend b if { path /b }";
-    assert_has(&import("killall -0 haproxy", rule), &["\nhealthCheck: {unit: haproxy"]);
+    assert_has(&import("killall -0 haproxy", rule), &["command: [killall, -0, haproxy]"]);
 }
 
 #[test]

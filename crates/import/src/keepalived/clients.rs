@@ -4,7 +4,7 @@
 
 use super::parse_seconds;
 use super::programs::base_name;
-use crate::output::{ANY_STATUS, Check, CheckKind};
+use crate::output::{ANY_STATUS, Check, CheckKind, DNS_VERDICT};
 use crate::sockets::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Target, parse_target};
 use kube_vip_config::values;
 use std::time::Duration;
@@ -27,6 +27,10 @@ const CLIENTS: [(&str, &str); 6] = [
     ("nc ncat netcat", "-z -v -n -4 -6 -w="),
     ("grep", "-q --quiet -s -F"),
 ];
+
+const NO_REDIRECTS: &str = "It follows no redirect. If the server sends one, write the final path.";
+const NO_IPV6_LOOPBACK: &str =
+    "It asks at 127.0.0.1, or else at the node address, and never at ::1.";
 
 /// A program with its arguments.
 #[derive(Default)]
@@ -81,7 +85,13 @@ pub fn translate(pipeline: &[Vec<String>], hosts: &[&str]) -> Option<Check> {
     }
 
     check.pace.timeout = call.read_timeout();
+    check.differences.extend(compare_host(&host));
     Some(check)
+}
+
+/// Says how a built-in check differs from a client that asked this name of its own machine.
+pub fn compare_host(host: &str) -> Vec<&'static str> {
+    if host == "::1" { vec![NO_IPV6_LOOPBACK] } else { Vec::new() }
 }
 
 impl<'a> Call<'a> {
@@ -189,10 +199,16 @@ impl<'a> Call<'a> {
             Some(text) if self.find("-w --write-out -I --head").is_some() => {
                 check.status = Some(text.trim_end_matches(" OK").to_owned());
             }
+            // A check only searches the body.
+            Some(_) if self.prints_headers() => return None,
             // A check can't look for a regular expression.
             Some(text) if text.contains(['\\', '.', '*', '[', '^', '$']) => return None,
             Some(text) => check.text.push(text.to_owned()),
             None => {}
+        }
+
+        if self.program == "wget" || self.find("-L --location").is_some() {
+            check.differences.push(NO_REDIRECTS);
         }
 
         let only_reads =
@@ -210,6 +226,11 @@ impl<'a> Call<'a> {
             _ => return None,
         }
         Some((host, check))
+    }
+
+    fn prints_headers(&self) -> bool {
+        let options = if self.program == "wget" { "-S --spider" } else { "-i -v" };
+        self.find(options).is_some()
     }
 
     /// Returns the DNS server that is asked, and the check.
@@ -230,9 +251,8 @@ impl<'a> Call<'a> {
             None => DNS_PORT,
         };
         let name = values::parse_host_name(name).ok()?;
-        Some((
-            server.to_owned(),
-            Check { host: Some(name), port: Some(port), ..Check::new(CheckKind::Dns) },
-        ))
+        let mut check = Check { host: Some(name), port: Some(port), ..Check::new(CheckKind::Dns) };
+        check.differences.push(DNS_VERDICT);
+        Some((server.to_owned(), check))
     }
 }

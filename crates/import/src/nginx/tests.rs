@@ -38,6 +38,22 @@ fn streams_become_load_balancers() {
     );
 }
 
+/// nginx stops using a server that doesn't reply.
+#[test]
+fn udp_without_a_health_check_is_reported() {
+    let is_reported = |servers: &str, listen: &str| {
+        let upstream = format!("upstream names {{ {servers} }}");
+        let server = format!("server {{ listen {listen}; proxy_pass names; }}");
+        let (_, summary) = import(&format!("stream {{ {upstream} {server} }}"));
+        summary.contains("names: A server that stops replying")
+            && summary.contains("healthCheck: dns")
+    };
+
+    assert!(is_reported("server 10.0.1.1:53; server 10.0.1.2:53 backup;", "53 udp"));
+    assert!(!is_reported("server 10.0.1.1:53;", "53 udp"));
+    assert!(!is_reported("server 10.0.1.1:53; server 10.0.1.2:53;", "53"));
+}
+
 #[test]
 fn web_servers_stay() {
     let (config, summary) = import(

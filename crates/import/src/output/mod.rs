@@ -88,6 +88,10 @@ pub struct Tracking {
 pub const ONE_BACKUP: &str =
     "The backups no longer share the clients. The first one that works gets them all.";
 
+/// The message for each check that now asks with `dns`.
+pub const DNS_VERDICT: &str =
+    "It asks for an A record, and only fails on SERVFAIL, REFUSED or silence, not on NXDOMAIN.";
+
 /// How often a check runs, and how many results in a row count.
 #[derive(Clone, Default, PartialEq)]
 pub struct Pace {
@@ -193,7 +197,11 @@ pub struct Check {
     pub command: Vec<String>,
     /// With command.
     pub user: Option<String>,
+    /// With command: the name of a process, if the command only asks whether that is alive.
+    pub process: Option<String>,
     pub pace: Pace,
+    /// Sentences for the report, about how the check differs from the command that it replaces.
+    pub differences: Vec<&'static str>,
 }
 
 impl Check {

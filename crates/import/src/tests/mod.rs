@@ -149,7 +149,7 @@ fn addresses_that_moved_together_are_a_group() {
         &[
             "- address: 10.0.0.1\n  group: ROUTER\n  interface: lan0",
             "- address: 192.0.2.1/24\n  group: ROUTER\n  interface: wan0",
-            "\nhealthCheck: {unit: dnsmasq, interval: 2s}",
+            "\nhealthCheck: {command: [pgrep, -x, dnsmasq], user: root, interval: 2s}",
         ],
     );
     assert_eq!(config.matches("gained: [/bin/up").count(), 1, "{config}");

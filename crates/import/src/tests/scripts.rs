@@ -26,24 +26,18 @@ fn usual_questions_need_no_program() {
         (
             "unit: nginx",
             &[
-                "/usr/bin/killall -0 nginx",
-                "killall -0 nginx >/dev/null 2>&1 || exit 1",
-                "killall -q -0 nginx && exit 0 || exit 1",
-                "sudo pkill -0 -x nginx",
-                "/bin/sh -c 'pidof nginx'",
-                "pgrep -f 'nginx: master process'",
-                "kill -0 $(cat /run/nginx.pid)",
                 "/bin/systemctl is-active --quiet nginx.service",
                 "systemctl -q is-active nginx",
                 "service nginx status",
             ][..],
         ),
-        ("unit: docker", &["pgrep dockerd"]),
-        ("unit: nginx, command: [systemctl, is-active, named]", &["pidof nginx && pidof named"]),
         (
-            "tcp: 5432",
+            "unit: nginx, command: [systemctl, is-active, named]",
+            &["service nginx status && service named status"],
+        ),
+        (
+            "tcp: 5432, localhost: true",
             &[
-                "pidof postgres",
                 "</dev/tcp/127.0.0.1/5432",
                 "timeout 1 bash -c 'echo > /dev/tcp/localhost/5432'",
                 "nc -zv -w 2 localhost 5432",
@@ -61,7 +55,10 @@ fn usual_questions_need_no_program() {
             ],
         ),
         ("http: \"http://127.0.0.1/\", status: 100-599", &["curl -s 127.0.0.1"]),
-        ("http: \"http://a.example/\"", &["curl -f -H 'Host: a.example' http://localhost/"]),
+        (
+            "http: \"http://a.example/\", localhost: true",
+            &["curl -f -H 'Host: a.example' http://localhost/"],
+        ),
         ("http: \"http://localhost/\", text: \"is up\"", &["curl -sf localhost | grep -q 'is up'"]),
         (
             "http: \"http://localhost/\", status: 200",
@@ -70,9 +67,9 @@ fn usual_questions_need_no_program() {
                 "test $(curl -s -o /dev/null -w '%{http_code}' localhost) -eq 200",
             ],
         ),
-        ("tcp: 443, tls: true", &["curl -sk https://localhost/"]),
+        ("tcp: 443, tls: true, localhost: true", &["curl -sk https://localhost/"]),
         (
-            "dns: a.example",
+            "dns: a.example, localhost: true",
             &[
                 "/usr/bin/dig +short +time=1 +tries=1 @127.0.0.1 a.example SOA",
                 "dig a.example @localhost",
@@ -81,7 +78,7 @@ fn usual_questions_need_no_program() {
                 "host -W 1 -t A a.example 10.0.0.1",
             ],
         ),
-        ("dns: a.example, port: 5335", &["dig -p 5335 @127.0.0.1 a.example"]),
+        ("dns: a.example, port: 5335, localhost: true", &["dig -p 5335 @127.0.0.1 a.example"]),
     ] {
         for command in commands {
             assert_eq!(checks(command), wanted, "{command}");
@@ -104,6 +101,9 @@ fn other_questions_stay_programs() {
         ("! nc -z localhost 80", true),
         ("nc -zu localhost 53", false),
         ("dig a.example", false),
+        ("dig @10.0.0.100 a.example", false),
+        ("nc -z 10.0.0.100 80", false),
+        ("curl -si localhost | grep '200 OK'", false),
         ("dig +tcp @127.0.0.1 a.example", false),
         ("docker ps | grep -q web", true),
         ("dig @127.0.0.1 a.example +short | grep 10", false),
@@ -116,18 +116,84 @@ fn other_questions_stay_programs() {
     }
     assert_has(&checks("/bin/ask 'two words'"), &["[/bin/ask, \"two words\"]"]);
     assert_has(&checks("cd /opt && ./ask"), &["[/bin/sh, -c, \"cd /opt && ./ask\"]"]);
-    for lost in ["test $(ps -C nginx | wc -l) -gt 1", "pidof java", "ls /proc/$(cat /run/a.pid)"] {
-        let (config, summary) = import(&file(1, &[&format!("script \"{lost}\"")], ""));
-        assert_eq!(follow(&config), "");
-        assert!(
-            summary.contains("looks for a process") && !summary.contains("strict"),
-            "{summary}"
-        );
-    }
     let (_, summary) = import(&file(1, &["script \"/bin/ask 10.0.0.1:80 10.0.0.100\""], ""));
     assert_has(&summary, &["the address of one machine", "`strict: true`"]);
     let (_, summary) = import(&file(1, &["script \"/bin/ask 10.0.0.100\""], ""));
     assert!(!summary.contains("the address of one machine"), "{summary}");
+}
+
+/// Returns the report for one script.
+fn report_of(command: &str) -> String {
+    import(&file(1, &[&format!("script \"{command}\"")], "")).1
+}
+
+/// The program may run in a container, and a unit may still be starting while its process exists.
+#[test]
+fn a_question_for_a_process_stays_a_command_of_root() {
+    for (command, wanted) in [
+        ("/usr/bin/killall -0 nginx", "[/usr/bin/killall, -0, nginx]"),
+        ("killall -0 nginx >/dev/null 2>&1 || exit 1", "[killall, -0, nginx]"),
+        ("sudo pkill -0 -x nginx", "[pkill, -0, -x, nginx]"),
+        ("/bin/sh -c 'pidof nginx'", "[pidof, nginx]"),
+        ("pidof postgres", "[pidof, postgres]"),
+        ("pidof java", "[pidof, java]"),
+        ("pgrep -f 'caddy run'", "[pgrep, -f, \"caddy run\"]"),
+        ("kill -0 $(cat /run/a.pid)", "[/bin/sh, -c, \"kill -0 $(cat /run/a.pid)\"]"),
+        ("ps -C a | grep -q a", "[/bin/sh, -c, \"ps -C a | grep -q a\"]"),
+        ("pidof a && pidof b", "[/bin/sh, -c, \"pidof a && pidof b\"]"),
+    ] {
+        let script = format!("script \"{command}\"\nuser nobody");
+        let (config, summary) = import(&file(1, &[&script], ""));
+
+        assert_has(&follow(&config), &[&format!("command: {wanted}, user: root")]);
+        assert_has(&summary, &["It runs as root", "{unit: NAME}"]);
+    }
+}
+
+#[test]
+fn a_tracked_process_is_called_a_guess() {
+    let tracks = "track_process {\np\n}";
+    let process = "vrrp_track_process p {\nprocess /usr/bin/systemd-resolved -v\n}\n";
+
+    for scripts in [&[][..], &["script /bin/ask"]] {
+        let (config, summary) = import(&(process.to_owned() + &file(1, scripts, tracks)));
+
+        assert_has(&config.replace(',', ""), &["pgrep -x systemd-resolve"]);
+        assert!(!config.contains("systemd-resolved"), "the kernel cuts the name: {config}");
+        assert_has(&summary, &["which is a guess"]);
+    }
+}
+
+#[test]
+fn a_check_that_may_judge_otherwise_says_how() {
+    for (command, difference) in [
+        ("dig @127.0.0.1 a.example", "SERVFAIL"),
+        ("curl -sfL localhost", "no redirect"),
+        ("wget -qO- localhost", "no redirect"),
+        ("nc -z ::1 80", "never at ::1"),
+        ("</dev/tcp/::1/80", "never at ::1"),
+        ("pgrep -f caddy && /bin/ask", "finds that shell"),
+    ] {
+        assert_has(&report_of(command), &[difference]);
+    }
+
+    assert!(!report_of("curl -sf localhost").contains("redirect"));
+    assert!(!report_of("pgrep -f caddy").contains("shell"));
+}
+
+#[test]
+fn a_script_that_would_see_no_processes_keeps_its_user_and_is_reported() {
+    let path = std::env::temp_dir().join(format!("kube-vip-process-{}", std::process::id()));
+    std::fs::write(&path, "#!/bin/sh\npidof nginx || /bin/repair\n").expect("writable");
+    let import_as =
+        |user| import(&file(1, &[&format!("script {}\nuser {user}", path.display())], ""));
+
+    let (config, summary) = import_as("nobody");
+    assert_has(&follow(&config), &["user: nobody"]);
+    assert_has(&summary, &["it finds none"]);
+    assert!(!import_as("root").1.contains("it finds none"));
+
+    std::fs::remove_file(path).expect("it was written");
 }
 
 #[test]
@@ -135,7 +201,7 @@ fn scripts_that_only_ask_are_replaced() {
     let path = std::env::temp_dir().join(format!("kube-vip-script-{}", std::process::id()));
     for (text, wanted) in [
         ("# Asks.\nset -e\ndig @127.0.0.1 a.example >/dev/null\nexit $?", "dns: a.example"),
-        ("if pidof nginx\nthen\n  echo fine\n  exit 0\nelse\n  exit 1\nfi", "unit: nginx"),
+        ("if pidof nginx\nthen\n  echo fine\n  exit 0\nelse\n  exit 1\nfi", "command: [pidof"),
         ("nc -z localhost 25\nif [ $? -ne 0 ]; then\n  exit 1\nfi\nexit 0", "tcp: 25"),
         ("nc -z localhost 25 || exit 1\nexit 0", "tcp: 25"),
         ("nc -z localhost 25\nexit 0", "command"),
@@ -264,7 +330,7 @@ fn haproxy_is_only_forgotten_if_all_its_work_is_taken_over() {
         "listen b\nbind 10.0.0.100:81\nserver s 10.0.0.100:81",
         "frontend b\nbind :81\nuse_backend a if { path /a }\nuse_backend c if { path /c }\nbackend c\nserver s 10.0.1.2",
     ] {
-        assert_has(&import(more).0, &["{unit: haproxy", "[systemctl, restart, haproxy]"]);
+        assert_has(&import(more).0, &["[pidof, haproxy]", "[systemctl, restart, haproxy]"]);
     }
 }
 
