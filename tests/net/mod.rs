@@ -8,6 +8,7 @@ mod closing; // connections to an address that has left
 mod commands; // commands that concern all nodes
 mod election; // which node holds the VIP, and which takes over
 mod fence; // the kernel silences an address when its hold ends
+mod fixed_mac; // the recipe for a fixed MAC address in docs/recipes.md
 mod flapping; // a node that fails again and again
 mod forward; // TCP through a node's balancer
 mod full_disk; // nodes that can't write

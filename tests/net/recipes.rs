@@ -1,6 +1,7 @@
 //! What works as intended is healthy: the recipes in docs/ and the files in configs/, as printed.
 //!
-//! The recipe for BIRD is in routed.rs. The one that needs systemd is in scripts/lib/systemd-test.sh.
+//! The recipe for BIRD is in routed.rs, and that for a fixed MAC address in fixed_mac.rs. The one
+//! that needs systemd is in scripts/lib/systemd-test.sh.
 
 use crate::net::second_network::connect;
 use kube_vip_status::BackendState::{self, Down, Passive, Up};
