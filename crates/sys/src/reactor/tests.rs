@@ -26,6 +26,24 @@ fn next_wakeup() -> Option<Instant> {
 }
 
 #[test]
+fn a_limit_ends_the_sleep_before_a_later_timer_of_a_task() {
+    let reactor = current_reactor().expect("a reactor");
+    let start = clock::now();
+    let timer_end = start + Duration::from_secs(60);
+    let mut timer = Box::pin(sleep_until(timer_end));
+    assert!(timer.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
+    let limit = start + MS * 20;
+    let mut now = start;
+    while now < limit {
+        now = reactor.wait(SleepLimit::Until(limit), |_| {}).expect("epoll works");
+    }
+    now = now.max(reactor.wait(SleepLimit::NoSleep, |_| {}).expect("epoll works"));
+
+    assert!(now < timer_end);
+}
+
+#[test]
 fn sleeps_end_in_the_order_of_their_deadlines_and_never_early() {
     /// Reports the deadline of its sleep when it is woken.
     struct Sleeper(Instant, smol::channel::Sender<Instant>);
