@@ -1,6 +1,7 @@
 //! What real clients see when the VIP moves. They reach their servers through a pair of kube-vip, or
 //! of keepalived with HAProxy. Each server sends four times a second.
 
+use super::Timers;
 use super::keepalived::{self, Tuning};
 use lab::figures::in_seconds;
 use lab::{Backend, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, Prober, Process};
@@ -293,7 +294,7 @@ impl Site {
         fs::write(&file, text).expect("the directory is writable");
         let haproxy = spawn_script(host, "haproxy", &format!("exec haproxy -db -f {file}"));
 
-        let keepalived = keepalived::start(host, index, self.vip, tuning);
+        let keepalived = keepalived::start(host, index, self.vip, tuning, Timers::Default);
         wait_until("the first node has the VIP", PATIENCE, || self.nodes[0].has(self.vip));
         Running::Keepalived { keepalived, haproxy, tuning }
     }

@@ -1,6 +1,7 @@
 //! Network partitions, link flaps, power cuts and pauses. keepalived and kube-vip get the same faults
 //! side by side, and a client that no fault cuts off watches each VIP.
 
+use super::Timers;
 use super::keepalived::{self, Tuning};
 use super::options::Options;
 use lab::figures::{in_seconds, median_and_range};
@@ -11,12 +12,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
 const ECHO_PORT: u16 = 7;
-/// Time between two pings, and between two ARP requests.
-const TICK: Duration = ms(20);
 /// Far longer than a failover, so that a slow one doesn't look like none.
 const LONG: Duration = secs(20);
 /// How long the client watches after a fault: a late move still counts.
@@ -35,6 +35,8 @@ enum Fault {
     /// The other nodes receive nothing from the holder.
     UnheardHolder,
     RouterDown,
+    /// The program on the holder is stopped in good order.
+    Handover,
     PowerCut,
     /// All nodes but the holder lose power.
     LastNode(Router),
@@ -92,6 +94,11 @@ const ROWS: &[Row] = &[
     row("program stalled", Fault::Stall, LONG),
 ];
 
+const SUB_SECOND_ROWS: &[Row] = &[
+    row("sub-second timers: handover", Fault::Handover, secs(2)),
+    row("sub-second timers: power cut", Fault::PowerCut, secs(2)),
+];
+
 #[derive(Clone, Copy)]
 enum Program {
     KubeVip,
@@ -106,6 +113,7 @@ enum Running {
 /// A column of the table: some nodes, with a router and a client of their own.
 struct Site {
     program: Program,
+    timers: Timers,
     vip: Ipv4Addr,
     hosts: Vec<Host>,
     /// One for each host.
@@ -132,27 +140,42 @@ struct IdleCost {
 
 /// Prints the table. Returns false if kube-vip had split brain.
 pub fn measure(options: &Options) -> bool {
-    let is_chosen = |title: &str| {
-        options.only.is_empty() || options.only.iter().any(|part| title.contains(part))
-    };
-    let lab = Lab::new();
-    let mut sites = [
-        Site::start(&lab, 1, Program::KubeVip, 2),
-        Site::start(&lab, 2, Program::KubeVip, 3),
-        Site::start(&lab, 3, Program::Keepalived(Tuning::Default), 2),
-        Site::start(&lab, 4, Program::Keepalived(Tuning::Tuned), 2),
-    ];
-    sleep(secs(20)); // for the announcements of the start, and the test of the router
-
     println!("Downtime in seconds: median of {} trials (least to greatest).\n", options.trials);
     println!("| | kube-vip, two nodes | kube-vip, three nodes | keepalived | keepalived, tuned |");
     println!("|---|---|---|---|---|");
-    if is_chosen("idle") {
+
+    let lab = Lab::new();
+    let is_safe = measure_rows(&lab, Timers::Default, ROWS, options);
+    let is_safe_when_fast = measure_rows(&lab, Timers::SubSecond, SUB_SECOND_ROWS, options);
+    is_safe && is_safe_when_fast
+}
+
+/// Starts the sites with these timers, and prints the chosen rows. Returns false if kube-vip had
+/// split brain.
+fn measure_rows(lab: &Lab, timers: Timers, rows: &[Row], options: &Options) -> bool {
+    let is_chosen = |title: &str| {
+        options.only.is_empty() || options.only.iter().any(|part| title.contains(part))
+    };
+    let rows = Vec::from_iter(rows.iter().filter(|row| is_chosen(row.title)));
+    let measures_idle_cost = timers == Timers::Default && is_chosen("idle");
+    if rows.is_empty() && !measures_idle_cost {
+        return true;
+    }
+
+    let mut sites = [
+        Site::start(lab, Program::KubeVip, timers, 2),
+        Site::start(lab, Program::KubeVip, timers, 3),
+        Site::start(lab, Program::Keepalived(Tuning::Default), timers, 2),
+        Site::start(lab, Program::Keepalived(Tuning::Tuned), timers, 2),
+    ];
+    sleep(secs(20)); // for the announcements of the start, and the test of the router
+
+    if measures_idle_cost {
         print_idle_costs(&repeat(&mut sites, options.trials, |site| site.measure_idle_cost()));
     }
 
     let mut is_safe = true;
-    for row in ROWS.iter().filter(|row| is_chosen(row.title)) {
+    for row in rows {
         let columns = repeat(&mut sites, options.trials, |site| site.run_trial(row));
         let cells = columns.each_ref().map(|outcomes| describe(outcomes));
         println!("| {}, {:?} | {} |", row.title, row.time, cells.join(" | "));
@@ -220,6 +243,18 @@ impl Running {
         is_steady && status.quorum && !lacks_router
     }
 
+    fn stop(&self) {
+        match self {
+            Self::KubeVip(node) => {
+                node.stop(Signal::SIGTERM);
+            }
+            Self::Keepalived(process) => {
+                process.signal(Signal::SIGTERM);
+                process.wait_exit(PATIENCE);
+            }
+        }
+    }
+
     fn pids(&self) -> Vec<i32> {
         match self {
             Self::KubeVip(node) => family(node.keeper_pid()),
@@ -229,9 +264,13 @@ impl Running {
 }
 
 impl Site {
-    fn start(lab: &Lab, number: u8, program: Program, nodes: usize) -> Self {
+    fn start(lab: &Lab, program: Program, timers: Timers, nodes: usize) -> Self {
+        static NEXT_NUMBER: AtomicU8 = AtomicU8::new(1);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+
         let mut site = Self {
             program,
+            timers,
             vip: Ipv4Addr::new(10, 99, 0, 100 + number),
             hosts: (0..nodes).map(|index| lab.host(&format!("site{number}node{index}"))).collect(),
             running: Vec::new(),
@@ -246,14 +285,28 @@ impl Site {
         let host = &self.hosts[index];
         host.sh(&format!("ip route add default via {}", self.router.ip4()));
         Backend::start_on(host, Ipv4Addr::UNSPECIFIED.into(), ECHO_PORT, Kind::Echo);
+        self.start_program(index)
+    }
 
+    fn start_program(&self, index: usize) -> Running {
+        let host = &self.hosts[index];
         if let Program::Keepalived(tuning) = self.program {
-            return Running::Keepalived(keepalived::start(host, index, self.vip, tuning));
+            return Running::Keepalived(keepalived::start(
+                host,
+                index,
+                self.vip,
+                tuning,
+                self.timers,
+            ));
         }
 
+        let lease = match self.timers {
+            Timers::Default => "",
+            Timers::SubSecond => "250ms",
+        };
         let config = NodeConfig {
             vip: self.vip.into(),
-            lease: String::new(),
+            lease: lease.to_owned(),
             ..NodeConfig::member(host, &self.hosts, false)
         };
         Running::KubeVip(Node::start(host, &config).into())
@@ -293,9 +346,15 @@ impl Site {
     }
 
     fn run_trial(&mut self, row: &Row) -> Outcome {
+        // The time between two pings, and between two ARP requests.
+        let tick = match self.timers {
+            Timers::Default => ms(20),
+            Timers::SubSecond => ms(5),
+        };
+
         let holder = self.wait_for_holder();
-        let watch = ArpWatch::start_every(&self.client, self.vip, TICK);
-        let pings = Prober::start_every(&self.client, self.vip, TICK);
+        let watch = ArpWatch::start_every(&self.client, self.vip, tick);
+        let pings = Prober::start_every(&self.client, self.vip, tick);
         pings.wait_answer(PATIENCE);
         let server = (self.vip, ECHO_PORT);
         let mut connection = self.client.enter(|| TcpStream::connect(server)).expect("an answer");
@@ -307,8 +366,8 @@ impl Site {
         connection.set_read_timeout(Some(secs(2))).expect("it is not zero");
         let echo = connection.write_all(b"?").and_then(|()| connection.read_exact(&mut [0]));
         Outcome {
-            downtime: pings.outages().iter().map(|outage| outage.length.saturating_sub(TICK)).sum(),
-            split_brain: TICK * watch.doubles().len() as u32,
+            downtime: pings.outages().iter().map(|outage| outage.length.saturating_sub(tick)).sum(),
+            split_brain: tick * watch.doubles().len() as u32,
             has_moved: watch.answers().iter().any(|reply| reply.mac != self.hosts[holder].mac()),
             has_broken_connection: echo.is_err(),
         }
@@ -324,6 +383,11 @@ impl Site {
         ));
 
         match fault {
+            Fault::Handover => {
+                self.running[holder].stop();
+                sleep(time);
+                self.running[holder] = self.start_program(holder);
+            }
             Fault::PowerCut => self.cut_power(&[holder], time),
             Fault::LastNode(_) => self.cut_power(&self.standbys(holder), time),
             Fault::LinkDown => unplug(&self.hosts[holder..=holder], time),
@@ -378,7 +442,11 @@ impl Site {
                 format!("iifname {{ {holder}, {voters} }} numgen random mod 100 < 5 drop;")
             }
             Fault::Pause => format!("iifname {holder} drop; oifname {holder} drop;"),
-            Fault::PowerCut | Fault::LinkDown | Fault::SwitchOff | Fault::Stall => String::new(),
+            Fault::Handover
+            | Fault::PowerCut
+            | Fault::LinkDown
+            | Fault::SwitchOff
+            | Fault::Stall => String::new(),
         }
     }
 
