@@ -59,16 +59,11 @@ impl OldBalancer {
             return check.host.as_deref() == Some(self.name);
         }
 
-        if let Some(process) = &check.process {
-            return process == self.name;
-        }
-
-        let line = check.command.join(" ").replace("&& exit", "");
+        let line = check.command.join(" ");
         let port_in_command = line.split(['/', ' ']).find_map(parse_local_port);
         match check.port.or(port_in_command) {
             Some(port) => self.ports.contains(&port),
-            // A command with `&&` doesn't count, because it also tests something else.
-            None => line.contains(self.name) && !line.contains("&&"),
+            None => check.only_asks_for(self.name),
         }
     }
 }

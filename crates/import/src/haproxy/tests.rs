@@ -330,6 +330,7 @@ fn addresses_only_follow_what_still_runs() {
     for check in [
         "killall -0 haproxy",
         "kill -0 $(cat /run/haproxy.pid)",
+        "ps ax | grep [h]aproxy",
         "test $(pgrep -c haproxy) -gt 0 && exit 0 || exit 1",
         "</dev/tcp/127.0.0.1/82",
     ] {

@@ -89,8 +89,7 @@ pub const ONE_BACKUP: &str =
     "The backups no longer share the clients. The first one that works gets them all.";
 
 /// The message for each check that now asks with `dns`.
-pub const DNS_VERDICT: &str =
-    "It asks for an A record, and only fails on SERVFAIL, REFUSED or silence, not on NXDOMAIN.";
+pub const DNS_VERDICT: &str = "It asks for an A record. Unlike `dig`, it fails on SERVFAIL and REFUSED. Unlike `nslookup` and `DNS_CHECK`, it passes on NXDOMAIN.";
 
 /// How often a check runs, and how many results in a row count.
 #[derive(Clone, Default, PartialEq)]
@@ -212,6 +211,18 @@ impl Check {
     /// Returns true if a regular expression has no special characters, so that `text` can have it.
     pub fn is_plain_text(regex: &str) -> bool {
         !regex.contains(|c| r"\.+*?()|[]{}^$".contains(c))
+    }
+
+    /// Returns true if the command asks for the program with this name, and for nothing else.
+    pub fn only_asks_for(&self, name: &str) -> bool {
+        if let Some(process) = &self.process {
+            // The daemon of `docker` is `dockerd`.
+            return process == name || process.strip_suffix('d') == Some(name);
+        }
+
+        // `grep [n]ginx` looks for nginx. A command with `&&` also tests something else.
+        let line = self.command.join(" ").replace(['[', ']'], "").replace("&& exit", "");
+        line.contains(name) && !line.contains("&&")
     }
 
     /// Returns true if one `healthCheck` can't have both, because they need the same key.

@@ -146,7 +146,7 @@ fn a_question_for_a_process_stays_a_command_of_root() {
         let (config, summary) = import(&file(1, &[&script], ""));
 
         assert_has(&follow(&config), &[&format!("command: {wanted}, user: root")]);
-        assert_has(&summary, &["It runs as root", "{unit: NAME}"]);
+        assert_has(&summary, &["It runs as root", "{unit: NAME}", "didn't run as root"]);
     }
 }
 
@@ -179,6 +179,7 @@ fn a_check_that_may_judge_otherwise_says_how() {
 
     assert!(!report_of("curl -sf localhost").contains("redirect"));
     assert!(!report_of("pgrep -f caddy").contains("shell"));
+    assert!(!report_of("pgrep -f [c]addy && /bin/ask").contains("finds that shell"));
 }
 
 #[test]
@@ -285,10 +286,18 @@ fn nothing_of_a_second_machine_is_lost_in_silence() {
 
 #[test]
 fn a_unit_that_hooks_start_need_not_run_on_a_standby() {
-    let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
-    let (config, summary) = import(&file(1, &["script \"pidof a\""], hooks));
-    assert_has(&follow(&config), &["command: [/bin/sh, -c, \"! systemctl is-failed a\"]"]);
-    assert_has(&summary, &["a only runs on the holder"]);
+    let hooks = "notify_master \"systemctl start web\"\nnotify_backup \"systemctl stop web\"";
+    let import = |command| import(&file(1, &[&format!("script \"{command}\"")], hooks));
+
+    for command in ["pidof web", "pgrep webd", "ps ax | grep [w]eb", "systemctl is-active web"] {
+        let (config, summary) = import(command);
+        assert_has(&follow(&config), &["command: [/bin/sh, -c, \"! systemctl is-failed web\"]"]);
+        assert_has(&summary, &["web only runs on the holder"]);
+    }
+
+    let (config, summary) = import("pidof nginx");
+    assert_has(&follow(&config), &["command: [pidof, nginx]"]);
+    assert_has(&summary, &["If it looks for a process of web"]);
 }
 
 /// Without `unicast_src_ip`, the file doesn't say that this is the machine's own address.
