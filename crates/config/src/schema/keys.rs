@@ -683,7 +683,7 @@ pub(crate) struct BalancerKeys {
 
     /// Sets how the backend for a new connection is chosen. `roundRobin` takes each backend in
     /// turn. `leastConnections` takes the one with the fewest open connections. `sourceHash` always
-    /// gives a client the same backend, and on all ports the same machine.
+    /// gives a client the same backend, also in another load balancer with the same machines.
     ///
     /// - Type: `roundRobin`, `leastConnections` or `sourceHash`
     /// - Default: `roundRobin`
