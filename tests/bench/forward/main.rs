@@ -20,6 +20,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getpid};
 use proxy::{Program, Proxy};
 use report::Samples;
+use speed::Chain;
 use work::{Load, Work};
 
 /// Rounds that don't count, because buffers and TCP windows still grow.
@@ -50,11 +51,13 @@ fn run(rounds: usize) {
 
     let memory = measure_idle_memory();
 
-    let proxies = Program::ALL.map(Proxy::start);
+    let chains = Program::ALL.map(|program| Chain::start(program, proxy_core, client_core));
     stay_on_core(client_core);
-    report::print_speeds(&speed::measure(&proxies));
+    report::print_speeds(&speed::measure(&chains));
+    drop(chains);
 
     stay_on_core(proxy_core);
+    let proxies = Program::ALL.map(|program| Proxy::start(program, None));
     for proxy in &proxies {
         for pid in proxy.pids() {
             disable_preemption(*pid);
@@ -91,7 +94,7 @@ fn measure_idle_memory() -> Samples {
     let mut samples = Samples::new();
     for _ in 0..MEMORY_TRIALS {
         for program in [Program::KubeVipAlone, Program::HaProxy, Program::Nginx] {
-            let proxy = Proxy::start(program);
+            let proxy = Proxy::start(program, None);
             Load::new(Work::Connections { at_once: 1 }, &proxy).run(1);
             proxy.wait_idle();
             samples.entry(program).or_default().push(proxy.pss_mib());

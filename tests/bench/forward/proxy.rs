@@ -55,7 +55,8 @@ impl Program {
     }
 
     /// Each program forwards with one thread, and logs no connections.
-    fn config(self, name: &str, node: Ipv4Addr, vip: Ipv4Addr, backend: Ipv4Addr) -> String {
+    fn config(self, name: &str, addresses: Addresses) -> String {
+        let Addresses { node, vip, witness, backend } = addresses;
         let haproxy = format!(
             "global
                nbthread 1
@@ -79,7 +80,7 @@ impl Program {
 
         match self {
             Self::KubeVip => format!(
-                "nodes: [{name}:{node}, {{id: {name}-peer, address: {backend}, witness: true}}]\n{kube_vip}"
+                "nodes: [{name}:{node}, {{id: {name}-peer, address: {witness}, witness: true}}]\n{kube_vip}"
             ),
             Self::KubeVipAlone => format!("nodes: [{name}]\n{kube_vip}"),
             Self::HaProxy | Self::HaProxyControl => haproxy,
@@ -111,31 +112,46 @@ impl Program {
     }
 }
 
+/// The addresses in a proxy's configuration.
+#[derive(Clone, Copy)]
+struct Addresses {
+    node: Ipv4Addr,
+    vip: Ipv4Addr,
+    witness: Ipv4Addr,
+    backend: Ipv4Addr,
+}
+
 /// A program that runs on a host of its own, until this is dropped.
 pub struct Proxy {
     pub program: Program,
     pub vip: Ipv4Addr,
-    /// The address of this process in the proxy's network.
+    /// Where it forwards to: the next proxy, or else this process.
     pub backend: Ipv4Addr,
+    host: Host,
     process: Process,
     peer: Option<Process>,
     pids: Vec<Pid>,
 }
 
 impl Proxy {
-    pub fn start(program: Program) -> Self {
+    /// Starts a proxy that forwards to this process, or to the `next` proxy.
+    pub fn start(program: Program, next: Option<&Proxy>) -> Self {
         static NEXT_NETWORK: AtomicU8 = AtomicU8::new(1);
         let network = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
-        let [node, backend, vip] = [11, 70, 100].map(|last| Ipv4Addr::new(10, 98, network, last));
+        let [node, own, vip] = [11, 70, 100].map(|last| Ipv4Addr::new(10, 98, network, last));
 
         let name = format!("proxy{network}");
-        let host = connect_host(&name, node, backend);
+        let host = connect_host(&name, node, own);
         if !program.is_ours() {
             host.sh(&format!("ip addr add {vip}/32 dev eth0"));
         }
+        if let Some(next) = next {
+            connect_to_next(&host, next, network);
+        }
 
+        let backend = next.map_or(own, |next| next.vip);
         let file = format!("{LAB_DIR}/{name}.conf");
-        fs::write(&file, program.config(&name, node, vip, backend))
+        fs::write(&file, program.config(&name, Addresses { node, vip, witness: own, backend }))
             .expect("the directory is writable");
         let process = host.spawn(&name, &program.command(&file));
         let peer = (program == Program::KubeVip)
@@ -146,7 +162,23 @@ impl Proxy {
         });
 
         let pids = family(process.pid()).into_iter().map(Pid::from_raw).collect();
-        Self { program, vip, backend, process, peer, pids }
+        Self { program, vip, backend, host, process, peer, pids }
+    }
+
+    /// Lets each end of its link to this process receive on its own core, as two machines would
+    /// (RPS). Otherwise a veth pair runs the receiver's kernel on the sender's core.
+    pub fn steer_packets(&self, proxy_core: usize, client_core: usize) {
+        let steer = |link: &str, core: usize| {
+            let mask = 1u64 << core;
+            format!(
+                "for queue in /sys/class/net/{link}/queues/rx-*; do echo {mask:x} >$queue/rps_cpus; done"
+            )
+        };
+
+        self.host.sh(&steer("eth0", proxy_core));
+        // /sys shows the interfaces of the namespace in which it was mounted.
+        let for_client = steer(self.host.name(), client_core);
+        sh(&format!("unshare --mount sh -ec 'mount -t sysfs sysfs /sys; {for_client}'"));
     }
 
     /// All processes of the program count.
@@ -196,20 +228,31 @@ fn connect_host(name: &str, host_ip: Ipv4Addr, own_ip: Ipv4Addr) -> Host {
     host.sh(TCP_SETTINGS);
     sh(&format!("ip link add {name} type veth peer name eth0 netns {name}"));
 
-    // CUBIC is Debian's default. BBR would send from timers, at another process's expense.
-    let configure = |link: &str, ip: Ipv4Addr| {
-        let network = ip & Ipv4Addr::new(255, 255, 255, 0);
-        format!(
-            "ip link set {link} up
-             ip addr add {ip}/24 dev {link}
-             ip route change {network}/24 dev {link} congctl cubic"
-        )
-    };
-    sh(&configure(name, own_ip));
-    host.sh(&configure("eth0", host_ip));
+    sh(&configure_link(name, own_ip));
+    host.sh(&configure_link("eth0", host_ip));
 
     wait_until("the link is up", secs(10), || host.sh("ip link show eth0").contains("state UP"));
     host
+}
+
+/// Gives a host a link of its own to the next proxy.
+fn connect_to_next(host: &Host, next: &Proxy, network: u8) {
+    let [near, far] = [1, 2].map(|last| Ipv4Addr::new(10, 97, network, last));
+    host.sh(&format!("ip link add eth1 type veth peer name eth1 netns {}", next.host.name()));
+    host.sh(&configure_link("eth1", near));
+    next.host.sh(&configure_link("eth1", far));
+    host.sh(&format!("ip route add {} via {far} congctl cubic", next.vip));
+}
+
+/// Returns the commands that give a link its address.
+fn configure_link(link: &str, ip: Ipv4Addr) -> String {
+    // CUBIC is Debian's default. BBR would send from timers, at another process's expense.
+    let network = ip & Ipv4Addr::new(255, 255, 255, 0);
+    format!(
+        "ip link set {link} up
+         ip addr add {ip}/24 dev {link}
+         ip route change {network}/24 dev {link} congctl cubic"
+    )
 }
 
 fn has_runnable_thread(pid: Pid) -> bool {

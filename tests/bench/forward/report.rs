@@ -22,18 +22,23 @@ pub fn print_versions() {
 }
 
 pub fn print_speeds(rows: &[Row]) {
-    println!("\nMedian of {} turns, and its ratio to HAProxy's:", speed::ROUNDS);
+    println!("\nMedian of {} turns, through two proxies in a row.", speed::ROUNDS);
+    println!("In brackets, the median ratio to HAProxy's in the same round, and its error:");
     print_header();
 
     for Row { title, samples } in rows {
-        let baseline = percentile(&samples[&Program::HaProxy], 0.5);
-        let digits = if baseline < 1.0 { 3 } else { 1 };
+        let baseline = &samples[&Program::HaProxy];
+        let digits = if percentile(baseline, 0.5) < 1.0 { 3 } else { 1 };
         print_row(title, |program| {
-            let median = percentile(samples.get(&program)?, 0.5);
+            let values = samples.get(&program)?;
+            let median = percentile(values, 0.5);
             if program == Program::HaProxy {
                 return Some(format!("{median:.digits$}"));
             }
-            Some(format!("{median:.digits$} ({:.2})", median / baseline))
+
+            let ratios = divide(values, baseline);
+            let ratio = percentile(&ratios, 0.5);
+            Some(format!("{median:.digits$} ({ratio:.2} ±{:.2})", error_of_median(&ratios)))
         });
     }
 }
@@ -51,9 +56,7 @@ pub fn print_ratios(cpu: &[(Work, Samples)], rounds: usize) {
             if program == work.baseline() {
                 return Some("1".to_owned());
             }
-            let pairs = samples.get(&program)?.iter().zip(baseline);
-            let ratios: Vec<f64> = pairs.map(|(cost, baseline)| cost / baseline).collect();
-            Some(summarize(&ratios, 2))
+            Some(summarize(&divide(samples.get(&program)?, baseline), 2))
         });
     }
 }
@@ -78,6 +81,18 @@ fn print_row(title: &str, cell: impl Fn(Program) -> Option<String>) {
 fn summarize(values: &[f64], digits: usize) -> String {
     let [low, median, high] = [0.1, 0.5, 0.9].map(|part| percentile(values, part));
     format!("{median:.digits$} ({low:.digits$}–{high:.digits$})")
+}
+
+/// Divides each value by the baseline's in the same round.
+fn divide(values: &[f64], baseline: &[f64]) -> Vec<f64> {
+    values.iter().zip(baseline).map(|(value, baseline)| value / baseline).collect()
+}
+
+/// Returns half the width of the median's 95 % confidence interval. The number of values below the
+/// true median is binomial, so this assumes nothing about their distribution.
+fn error_of_median(values: &[f64]) -> f64 {
+    let reach = (1.96 / 2.0 / (values.len() as f64).sqrt()).min(0.5);
+    (percentile(values, 0.5 + reach) - percentile(values, 0.5 - reach)) / 2.0
 }
 
 /// `part` is between 0 and 1.

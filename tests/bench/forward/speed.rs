@@ -1,13 +1,42 @@
 //! Measures throughput and latency as a user would, with wrk and iperf3.
 //!
-//! The proxies have one core, and take turns of a second. The client and the backend share another.
+//! ```text
+//!   client ──▶ proxy ──▶ proxy ──▶ backend
+//!             └── one core ───┘
+//! ```
+//!
+//! The client and the backend share another core, which would limit the rates of a single proxy. With
+//! two in a row, the proxy is the limit, as a small board is between faster machines. The programs
+//! take many short turns, because the speed of a machine changes from second to second.
 
 use crate::proxy::{Program, Proxy, TCP_PORT};
 use crate::report::Samples;
 use lab::{LAB_DIR, Process, secs, sh, wait_until};
 use std::process::Command;
 
-pub const ROUNDS: usize = 11;
+pub const ROUNDS: usize = 55;
+/// wrk only knows whole seconds, but after an interrupt it ends at its next tenth: a turn has 0.2 s.
+const INTERRUPT_WRK: &str = "timeout --foreground --preserve-status --signal INT 0.15";
+/// A fast proxy needs about 0.2 s for this.
+const DOWNLOAD_SIZE: &str = "240M";
+
+/// Two proxies of one program in a row.
+pub struct Chain {
+    first: Proxy,
+    second: Proxy,
+}
+
+impl Chain {
+    /// Starts the proxies on the core of this thread, which must be `proxy_core`.
+    pub fn start(program: Program, proxy_core: usize, client_core: usize) -> Self {
+        let second = Proxy::start(program, None);
+        let first = Proxy::start(program, Some(&second));
+
+        first.steer_packets(proxy_core, client_core);
+        second.steer_packets(proxy_core, client_core);
+        Self { first, second }
+    }
+}
 
 /// One line of the table.
 pub struct Row {
@@ -22,8 +51,8 @@ struct Figure {
 }
 
 /// Runs the clients and the backends on the core of this thread.
-pub fn measure(proxies: &[Proxy]) -> Vec<Row> {
-    let mut rows = take_turns("a download", proxies, run_iperf);
+pub fn measure(chains: &[Chain]) -> Vec<Row> {
+    let mut rows = take_turns("a download", chains, run_iperf);
 
     let _backend = start_web_server();
     for (title, options) in [
@@ -31,27 +60,28 @@ pub fn measure(proxies: &[Proxy]) -> Vec<Row> {
         ("requests, 64 clients", "-c64"),
         ("connections, 16 clients", "-c16 -H 'Connection: close'"),
     ] {
-        rows.extend(take_turns(title, proxies, |proxy| run_wrk(proxy, options)));
+        rows.extend(take_turns(title, chains, |proxy| run_wrk(proxy, options)));
     }
     rows
 }
 
 /// Returns a row for each figure of `run`.
-fn take_turns(title: &str, proxies: &[Proxy], run: impl Fn(&Proxy) -> Vec<Figure>) -> Vec<Row> {
+fn take_turns(title: &str, chains: &[Chain], run: impl Fn(&Proxy) -> Vec<Figure>) -> Vec<Row> {
     eprintln!("measuring {title}");
-    let mut order = Vec::from_iter(proxies);
+    let mut order = Vec::from_iter(chains);
     let mut rows = Vec::new();
 
     for _ in 0..ROUNDS {
         fastrand::shuffle(&mut order);
-        for proxy in &order {
-            for (index, Figure { unit, value }) in run(proxy).into_iter().enumerate() {
+        for Chain { first, second } in &order {
+            for (index, Figure { unit, value }) in run(first).into_iter().enumerate() {
                 if index == rows.len() {
                     rows.push(Row { title: format!("{title}: {unit}"), samples: Samples::new() });
                 }
-                rows[index].samples.entry(proxy.program).or_default().push(value);
+                rows[index].samples.entry(first.program).or_default().push(value);
             }
-            proxy.wait_idle();
+            first.wait_idle();
+            second.wait_idle();
         }
     }
     rows
@@ -63,14 +93,16 @@ fn run_iperf(proxy: &Proxy) -> Vec<Figure> {
     server.args(["--server", "--port", &TCP_PORT.to_string()]);
     let _backend = start_backend(server);
 
-    let output = sh(&format!("iperf3 --json --reverse -t1 -p {TCP_PORT} -c {}", proxy.vip));
+    let output =
+        sh(&format!("iperf3 --json --reverse -n {DOWNLOAD_SIZE} -p {TCP_PORT} -c {}", proxy.vip));
     let result: serde_json::Value = serde_json::from_str(&output).expect("iperf3 prints JSON");
     let bits = result["end"]["sum_received"]["bits_per_second"].as_f64().expect(&output);
     vec![Figure { unit: "Gbit/s", value: bits / 1e9 }]
 }
 
 fn run_wrk(proxy: &Proxy, options: &str) -> Vec<Figure> {
-    let output = sh(&format!("wrk -t1 -d1s --latency {options} http://{}:{TCP_PORT}/", proxy.vip));
+    let url = format!("http://{}:{TCP_PORT}/", proxy.vip);
+    let output = sh(&format!("{INTERRUPT_WRK} wrk -t1 -d60s --latency {options} {url}"));
     let has_failed = output.contains("errors") || output.contains("Non-2xx");
     assert!(!has_failed, "{}: {output}", proxy.program.title());
 
