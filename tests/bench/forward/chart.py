@@ -15,7 +15,7 @@ TITLES = {
 
 
 def read_row(title):
-    """Returns the figure of each program. A cell looks like `12.3 (1.05)`."""
+    """Returns the figure of each program. A cell looks like `12.3 (1.05 ±0.02)`."""
     header = []
     for line in Path("docs/benchmarks.md").read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
@@ -28,7 +28,7 @@ def read_row(title):
 
 plt.rcParams["svg.hashsalt"] = "kube-vip"  # the same figures give the same file
 figure, panels = plt.subplots(ncols=len(TITLES), sharey=True, figsize=(10, 2.6), layout="constrained")
-figure.suptitle("Forwarding with one thread (longer is better)", fontweight="bold")
+figure.suptitle("Forwarding through two proxies in a row, on one core (longer is better)", fontweight="bold")
 
 for panel, (row, title) in zip(panels, TITLES.items()):
     bars = panel.barh(PROGRAMS, read_row(row), color=COLORS)
