@@ -38,13 +38,6 @@ fn a_pair() {
     healthy_cluster_is_quiet(2);
 }
 
-/// Returns the warnings that contain one of these texts. A busy machine may cause others.
-fn find_warnings(node: &Node, texts: &[&str]) -> Vec<String> {
-    let log = node.log();
-    let warnings = log.lines().filter(|line| line.contains("WARN"));
-    warnings.filter(|line| texts.iter().any(|text| line.contains(text))).map(Into::into).collect()
-}
-
 /// Without the third node, the first two wait for a whole lease before they vote.
 #[test]
 #[needs(Namespaces)]
@@ -56,23 +49,28 @@ fn timed_a_first_start_of_two_nodes_of_three() {
 
     for node in &nodes {
         node.wait_for_log("first start", secs(30));
-        assert_eq!(find_warnings(node, &["no node holds"]), [""; 0]);
+        let log = node.log();
+        assert!(!log.contains("no node holds"), "{log}");
     }
 }
 
 #[test]
 #[needs(Namespaces)]
 fn a_restart_of_a_peer() {
-    let cluster = Cluster::start(&Lab::new(), 3);
-    cluster.wait_settled();
-    let observer = &cluster.nodes[0];
-    let count_attempts = || observer.log().matches("Connection refused").count();
-    let earlier_attempts = count_attempts();
+    let lab = Lab::new();
+    let hosts = ["n1", "n2"].map(|name| lab.host(name));
+    let start = |host| Node::start(host, &NodeConfig::member(host, &hosts, false));
 
-    cluster.nodes[1].stop(Signal::SIGTERM);
-    wait_until("n1 finds the port closed", secs(30), || count_attempts() > earlier_attempts);
+    // A node logs each error only once, so the observer must not find the port closed at its start.
+    let peer = start(&hosts[0]);
+    wait_until("the peer listens", secs(30), || peer.host.sh("ss -lnt").contains(":10000 "));
+    let observer = start(&hosts[1]);
+    observer.wait_for_log("first start", secs(30));
 
-    assert_eq!(find_warnings(observer, &["Connection refused"]), [""; 0]);
+    peer.stop(Signal::SIGTERM);
+    let line = observer.wait_for_log("Connection refused", secs(30));
+
+    assert!(line.contains("INFO"), "{line}");
 }
 
 #[test]
