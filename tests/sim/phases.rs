@@ -456,9 +456,11 @@ impl World {
         if name == COLD_START {
             return self.setup.recovery();
         }
-        if let "handover" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT | SERVICE_FAILS =
-            name
-        {
+        if name == CABLE_CUT {
+            // The holder waits a lease for its link, on a clock that may be 10 % slow.
+            return self.setup.lease() * 10 / 9 + 100 * MS;
+        }
+        if let "handover" | "daemon killed" | "stopped" | "cordoned" | SERVICE_FAILS = name {
             return self.setup.lease() + 100 * MS; // the keeper proves that the address is gone
         }
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
