@@ -33,6 +33,9 @@ fn a_limit_ends_the_sleep_before_a_later_timer_of_a_task() {
     let mut timer = Box::pin(sleep_until(timer_end));
     assert!(timer.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
 
+    // The reactor doesn't sleep while a wake-up is pending, as it is at first.
+    reactor.waker.take_notification();
+
     let limit = start + MS * 20;
     let mut now = start;
     while now < limit {
