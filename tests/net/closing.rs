@@ -155,8 +155,7 @@ fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
     let cluster = start_with_balancers();
     let before = cluster.wait_settled();
     let connections = open_both(&cluster, before);
-    let CommandOutput { success: good, stderr: why, .. } =
-        cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } = cluster.nodes[before].hand_over(&[]);
     assert!(good, "{why}");
     connections.into_iter().for_each(NewsConnection::wait_end);
 }

@@ -410,7 +410,9 @@ fn handover_moves_the_vip_to_the_given_or_the_best_node() {
     let watch = watch(&cluster);
     let old = cluster.wait_settled();
     let named = (old + 1) % 3;
-    let words = run_ok(&cluster.nodes[old], &["handover", "--to", cluster.nodes[named].id()]);
+    let CommandOutput { success: is_moved, stdout: words, stderr: error } =
+        cluster.nodes[old].hand_over(&["--to", cluster.nodes[named].id()]);
+    assert!(is_moved, "{error}");
     assert!(words.starts_with(cluster.nodes[named].id()) && words.contains(" ms"), "{words}");
     assert_eq!(cluster.wait_holder_other_than(old), named);
     watch.wait_answer_by(&cluster.nodes[named].host, MOVE);

@@ -100,8 +100,7 @@ fn a_standby_with_a_full_disk_obeys_decisions_and_takes_over() {
     let (holder, standby) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
     fill_disk(standby);
     for to in [standby, holder] {
-        let CommandOutput { success: done, stderr: why, .. } =
-            holder.run_command(&["handover", "--to", to.id()]);
+        let CommandOutput { success: done, stderr: why, .. } = holder.hand_over(&["--to", to.id()]);
         assert!(done && to.has_vip(), "{why}");
     }
     holder.host.unplug();

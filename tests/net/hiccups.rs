@@ -140,6 +140,6 @@ fn timed_a_move_after_an_outage_is_saved_at_once() {
 
     holder.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
     wait_silence(holder, Silence::Removed);
-    assert!(holder.run_command(&["handover"]).success);
+    assert!(holder.hand_over(&[]).success);
     wait_until("the move is saved", secs(3), || saved_moves() >= 2);
 }

@@ -58,7 +58,7 @@ fn hooks_run_in_order_in_every_move() {
 
         let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
         let CommandOutput { success: good, stderr: why, .. } =
-            cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
+            cluster.nodes[from].hand_over(&["--to", cluster.nodes[to].id()]);
         assert!(good, "move {n}: {why}");
         assert_eq!(cluster.wait_holder_other_than(from), to, "move {n}");
         order.push(to);
@@ -130,7 +130,7 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
     let from = cluster.wait_settled();
     let to = (from + 1) % 3;
     let CommandOutput { success: good, stdout: text, stderr: why } =
-        cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
+        cluster.nodes[from].hand_over(&["--to", cluster.nodes[to].id()]);
     assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
 
     let serves = || {
@@ -267,7 +267,7 @@ fn gained_is_stopped_when_the_address_leaves() {
     let first = &cluster.nodes[cluster.wait_settled()];
     first.wait_status_says("is still running");
     let pid = std::fs::read_to_string(format!("{LAB_DIR}/{}.pid", first.id())).expect("a file");
-    assert!(first.run_command(&["handover"]).success);
+    assert!(first.hand_over(&[]).success);
     wait_until("it has ended", secs(20), || !alive(pid.trim().parse().expect("a number")));
 }
 
@@ -335,8 +335,7 @@ fn lost_runs_at_the_start_and_no_move_waits_for_it() {
 
     lab::sh("touch /run/lab/block-lost");
     for to in [second, first, second, first] {
-        let CommandOutput { success: is_done, stderr: why, .. } =
-            to.run_command(&["handover", "--to", to.id()]);
+        let CommandOutput { success: is_done, stderr: why, .. } = to.hand_over(&["--to", to.id()]);
         assert!(is_done && to.has_vip(), "{why}");
     }
 

@@ -44,7 +44,7 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
     answers(old);
 
     let CommandOutput { success: good, stderr: why, .. } =
-        cluster.nodes[first].run_command(&["handover", "--to", next.id()]);
+        cluster.nodes[first].hand_over(&["--to", next.id()]);
     assert!(good, "{why}");
     answers(&next.host);
     old.sh(&format!("nft -f {held}"));

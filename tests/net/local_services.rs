@@ -30,8 +30,7 @@ fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
     let mut client = cluster.client.enter(|| TcpStream::connect(to).expect("the service answers"));
     client.set_read_timeout(Some(secs(20))).expect("a socket");
     client.read_exact(&mut [0; 4]).expect("news");
-    let CommandOutput { success: good, stderr: why, .. } =
-        cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } = cluster.nodes[before].hand_over(&[]);
     assert!(good, "{why}");
     let end = client.read(&mut [0; 9]).map_err(|e| e.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset), "the client");
@@ -83,8 +82,7 @@ fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
         });
     };
     answered_by(before);
-    let CommandOutput { success: good, stderr: why, .. } =
-        cluster.nodes[before].run_command(&["handover"]);
+    let CommandOutput { success: good, stderr: why, .. } = cluster.nodes[before].hand_over(&[]);
     assert!(good, "{why}");
     answered_by(cluster.wait_holder_other_than(before));
 }

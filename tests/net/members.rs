@@ -236,11 +236,8 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
     let cluster = Cluster::start(&Lab::new(), 3);
     cluster.wait_settled();
     let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
-    let run = |words: &[&str]| {
-        let CommandOutput { success: done, stdout: out, stderr: why } = first.run_command(words);
-        assert!(done, "{words:?}: {out}{why}");
-    };
-    run(&["cordon", "n3"]);
+    let cordon = first.run_command(&["cordon", "n3"]);
+    assert!(cordon.success, "{}", cordon.stderr);
     edit_all(&cluster.nodes[..2], |text| without_node(text, "n3"));
     wait_for_voters(&cluster.nodes[..2]);
     third.stop(Signal::SIGTERM);
@@ -250,7 +247,8 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
     third.restart();
     wait_for_voters(&cluster.nodes);
     if cluster.wait_settled() != 2 {
-        run(&["handover", "--to", "n3"]);
+        let handover = first.hand_over(&["--to", "n3"]);
+        assert!(handover.success, "{}", handover.stderr);
     }
 }
 

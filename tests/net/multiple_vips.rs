@@ -210,12 +210,11 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
         cluster.nodes[0].run_command(&["handover"]);
     assert!(!ok && error.contains("which address?"), "{error}");
     let to = (before[1] + 1) % 3;
-    let words =
-        run_ok(&cluster.nodes[0], &["handover", "10.99.0.102", "--to", cluster.nodes[to].id()]);
-    assert!(
-        words.contains(&format!("{} now holds 10.99.0.102", cluster.nodes[to].id())),
-        "{words}"
-    );
+    let successor = cluster.nodes[to].id();
+    let output = cluster.nodes[0].hand_over(&["10.99.0.102", "--to", successor]);
+    assert!(output.success, "{}", output.stderr);
+    let confirmation = format!("{successor} now holds 10.99.0.102");
+    assert!(output.stdout.contains(&confirmation), "{}", output.stdout);
     let after = wait_holders(&cluster);
     assert_eq!(after, [before[0], to, before[2]]);
     for node in &cluster.nodes {

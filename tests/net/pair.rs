@@ -724,7 +724,8 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
     old.host.power_on();
     old.restart();
     assert_eq!(wait_vote(&cluster, |vote| vote.router.is_none()), 1 - holder);
-    run(old, &["handover"]);
+    let handover = old.hand_over(&[]);
+    assert!(handover.success, "{}", handover.stderr);
     watch.assert_one_holder();
 }
 

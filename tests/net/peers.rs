@@ -181,7 +181,7 @@ fn a_node_with_another_lease_takes_part() {
     let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
     cluster.wait_settled();
     let CommandOutput { success: done, stderr: why, .. } =
-        cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+        cluster.nodes[0].hand_over(&["--to", "n3"]);
     assert!(done, "{why}");
     watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
     cluster.nodes[2].kill_both();

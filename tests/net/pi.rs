@@ -276,7 +276,7 @@ fn timed_link_flaps_move_nothing_with_three_nodes() {
 fn timed_a_switch_that_reboots_moves_nothing() {
     let mut home = Home::start(3);
     // Now the VIP is not where the hash would put it.
-    assert!(home.nodes[0].run_command(&["handover", "--to", home.nodes[1].id()]).success);
+    assert!(home.nodes[0].hand_over(&["--to", home.nodes[1].id()]).success);
     home.nodes.swap(0, 1);
     let connection = home.connect();
 

@@ -329,8 +329,7 @@ fn old_flows_do_not_keep_a_client_from_the_new_holder() {
         });
     };
     answered_by(from);
-    let CommandOutput { success: good, stderr: why, .. } =
-        from.run_command(&["handover", "--to", to.id()]);
+    let CommandOutput { success: good, stderr: why, .. } = from.hand_over(&["--to", to.id()]);
     assert!(good, "{why}");
     answered_by(to);
 }

@@ -107,8 +107,7 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     let first = cluster.wait_settled();
     let pings = Prober::start(&cluster.client, cluster.vip);
     pings.wait_answer(LONG);
-    let CommandOutput { success: done, stderr: why, .. } =
-        all[(first + 1) % 3].run_command(&["handover"]);
+    let CommandOutput { success: done, stderr: why, .. } = all[(first + 1) % 3].hand_over(&[]);
     assert!(done, "{why}");
     let second = cluster.wait_settled();
     let moved = agreed_move(&all, all[second]);

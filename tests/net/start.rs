@@ -36,7 +36,7 @@ fn an_interface_can_have_an_alternative_name() {
         assert_eq!(is_fenced, lab::fence::has_nf_tables(), "{}", node.log());
         let next = cluster.nodes[(holder + 1) % 3].id();
         let CommandOutput { success: is_moved, stderr: error, .. } =
-            node.run_command(&["handover", "--to", next]);
+            node.hand_over(&["--to", next]);
         assert!(is_moved, "{error}");
         holder = cluster.wait_holder_other_than(holder);
     }

@@ -215,7 +215,7 @@ fn a_restarted_standby_learns_the_clients_and_resets_them_after_a_handover() {
     standby.stop(Signal::SIGTERM);
     standby.restart();
     wait_holder(&cluster);
-    assert!(holder.run_command(&["handover", "--to", standby.id(), &VIP4.to_string()]).success);
+    assert!(holder.hand_over(&["--to", standby.id(), &VIP4.to_string()]).success);
     connection.wait_reset();
 }
 

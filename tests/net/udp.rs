@@ -44,7 +44,7 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
     }
 
     let CommandOutput { success: moved, stdout: said, stderr: errors } =
-        cluster.nodes[holder].run_command(&["handover"]);
+        cluster.nodes[holder].hand_over(&[]);
     assert!(moved, "{said}{errors}");
     let other = cluster.wait_holder_other_than(holder);
     wait_until("the next holder answers", secs(10), || {
@@ -135,7 +135,7 @@ fn sessions_survive_a_move_of_their_address() {
     assert!(used > 1, "they are spread");
     for _ in 0..3 {
         let CommandOutput { success: moved, stdout: said, stderr: errors } =
-            cluster.nodes[holder].run_command(&["handover"]);
+            cluster.nodes[holder].hand_over(&[]);
         assert!(moved, "{said}{errors}");
         let longest = clients.iter_mut().map(Client::ask).max();
         println!("the longest wait of a client over the move: {longest:?}");

@@ -133,7 +133,8 @@ fn share_warning(cluster: &Cluster, index: usize) {
 fn move_address(cluster: &Cluster, to: usize) {
     let node = &cluster.nodes[to];
     if cluster.wait_settled() != to {
-        run(node, &["handover", "--to", node.id()]);
+        let handover = node.hand_over(&["--to", node.id()]);
+        assert!(handover.success, "{}", handover.stderr);
     }
     assert_eq!(cluster.wait_settled(), to);
 }

@@ -237,8 +237,7 @@ fn with_strict_a_failing_standby_is_normal() {
 fn prefer_counts_again_after_a_handover() {
     let cluster = follow_with(&["prefer: [n1, n2]"]);
     wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
-    let CommandOutput { stdout: text, .. } =
-        cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+    let CommandOutput { stdout: text, .. } = cluster.nodes[0].hand_over(&["--to", "n3"]);
     assert!(text.contains("kube-vip cordon n1"), "{text}");
     never_within("it returns at once", secs(3), || (cluster.holders() != [2]).then_some(()));
     assert_eq!(cluster.wait_holder_other_than(2), 0);

@@ -270,7 +270,7 @@ fn the_threads_of_heartbeats_and_clients_wait_for_no_file_and_start_nothing() {
     }
     let holder = &cluster.nodes[cluster.wait_settled()];
     let hooks_before = read_lines("hooks").len();
-    assert!(holder.run_command(&["handover"]).success);
+    assert!(holder.hand_over(&[]).success);
     wait_until("both hooks have run", secs(20), || read_lines("hooks").len() >= hooks_before + 2);
     wait_until("a client is served", secs(20), || is_served(&cluster.client));
     for node in &cluster.nodes {

@@ -430,7 +430,7 @@ impl Node {
         self.keeper.borrow().output()
     }
 
-    /// Runs a command for this node, e.g. `["handover", "--to", "n2"]`.
+    /// Runs a command for this node, e.g. `["cordon", "n2"]`.
     pub fn run_command(&self, words: &[&str]) -> CommandOutput {
         let output = self.host.run(self.kube_vip().args(words).arg("-c").arg(&self.file));
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -442,6 +442,21 @@ impl Node {
             stdout,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
+    }
+
+    /// Runs `kube-vip handover` with these arguments, as soon as this node counts a successor's bid.
+    ///
+    /// A voter that has just started ignores heartbeats until it has the list of members, and counts
+    /// a bid only after the next one. No status shows that wait, only the command's refusal.
+    #[track_caller]
+    pub fn hand_over(&self, arguments: &[&str]) -> CommandOutput {
+        let words = [&["handover"], arguments].concat();
+        wait_for(&format!("{} counts a successor's bid", self.id()), secs(10), || {
+            let output = self.run_command(&words);
+            let lacks_bid = output.stderr.contains("or has just started")
+                || output.stderr.contains("no other node can take");
+            (!lacks_bid).then_some(output)
+        })
     }
 
     /// Returns what `kube-vip status --json` prints, or `None` if the node doesn't respond.
