@@ -1,13 +1,15 @@
 //! Commands that concern all nodes and work on any of them, and `drill`, which moves addresses
 //! around as a test.
 
-use lab::net::{VIP4, mac_text};
-use lab::node::kube_vip;
+use lab::net::{VIP4, VIP6, mac_text};
+use lab::node::{kube_vip, write_config};
+use lab::packet::{ARP_REPLY, ARP_REQUEST, Arp, BROADCAST, PacketSocket, unsolicited_na};
 use lab::{
-    ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, secs, wait_until,
+    ArpWatch, Backend, Cluster, CommandOutput, Host, Kind, Lab, Node, NodeConfig, secs, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
+use std::time::{Duration, Instant};
 
 #[track_caller]
 fn run_ok(node: &Node, words: &[&str]) -> String {
@@ -66,6 +68,131 @@ fn an_address_in_use_on_another_machine_is_left_alone_until_it_is_free() {
     let checked = other.host.run(kube_vip().args(["check", "--here", "-c"]).arg(other.file()));
     let warned = String::from_utf8_lossy(&checked.stderr).into_owned();
     assert!(!warned.contains("in use: the host"), "the holder is one of them: {warned}");
+}
+
+/// Two nodes that don't run yet, and a stranger that has their VIP.
+struct Conflict {
+    nodes: [Host; 2],
+    stranger: Host,
+    is_ipv6: bool,
+}
+
+impl Conflict {
+    fn new(lab: &Lab, is_ipv6: bool) -> Conflict {
+        // The bridge floods its oldest port last, so the stranger is the last to answer.
+        let stranger = lab.host("stranger");
+        let nodes = [lab.host("n1"), lab.host("n2")];
+        let address = if is_ipv6 { format!("{VIP6}/64 nodad") } else { format!("{VIP4}/24") };
+        stranger.sh(&format!("ip address add {address} dev eth0"));
+        Conflict { nodes, stranger, is_ipv6 }
+    }
+
+    /// Runs `check --here` on the first node, and calls `meanwhile` until that has ended.
+    #[track_caller]
+    fn assert_warning(&self, mut meanwhile: impl FnMut()) {
+        let here = &self.nodes[0];
+        let config = NodeConfig::member(here, &self.nodes, self.is_ipv6);
+        let file = write_config(here.name(), &config.yaml());
+
+        let output = std::thread::scope(|scope| {
+            let check =
+                scope.spawn(|| here.run(kube_vip().args(["check", "--here", "-c"]).arg(file)));
+            while !check.is_finished() {
+                meanwhile();
+            }
+            check.join().expect("the command can be started")
+        });
+
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        let wanted = format!("is in use: the host with the MAC {}", mac_text(self.stranger.mac()));
+        assert!(warnings.contains(&wanted), "{warnings}");
+    }
+}
+
+/// The time between the frames of a busy host.
+const FRAME_INTERVAL: Duration = Duration::from_millis(10);
+
+#[test]
+#[needs(Namespaces)]
+fn check_finds_a_stranger_while_a_peer_asks_and_announces() {
+    let conflict = Conflict::new(&Lab::new(), false);
+    let [here, peer] = &conflict.nodes;
+    let socket = peer.enter(PacketSocket::open);
+    let request =
+        Arp { op: ARP_REQUEST, sha: peer.mac(), spa: peer.ip4(), tha: [0; 6], tpa: here.ip4() };
+    let announcement = Arp { op: ARP_REPLY, tpa: peer.ip4(), ..request };
+
+    conflict.assert_warning(|| {
+        socket.send(&request.frame(BROADCAST, peer.mac()));
+        socket.send(&request.frame(here.mac(), peer.mac()));
+        socket.send(&announcement.frame(BROADCAST, peer.mac()));
+        std::thread::sleep(FRAME_INTERVAL);
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_finds_a_stranger_while_a_peer_announces_over_ipv6() {
+    let conflict = Conflict::new(&Lab::new(), true);
+    let peer = &conflict.nodes[1];
+    let socket = peer.enter(PacketSocket::open);
+
+    conflict.assert_warning(|| {
+        socket.send(&unsolicited_na(peer.mac(), peer.ip6(), peer.ip6()));
+        std::thread::sleep(FRAME_INTERVAL);
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_finds_a_stranger_although_a_peer_replies_to_the_kernel() {
+    let conflict = Conflict::new(&Lab::new(), false);
+    let [here, peer] = &conflict.nodes;
+    let at_stranger = conflict.stranger.enter(PacketSocket::open);
+    let at_peer = peer.enter(PacketSocket::open);
+    let reply =
+        Arp { op: ARP_REPLY, sha: peer.mac(), spa: peer.ip4(), tha: here.mac(), tpa: here.ip4() };
+
+    // The reply comes at the worst moment: just when the stranger is asked for the peer's address.
+    let mut has_replied = false;
+    conflict.assert_warning(|| {
+        let mut frame = [0; 128];
+        at_stranger.receive(&mut frame, Instant::now() + FRAME_INTERVAL);
+        let is_asked = Arp::parse(&frame).is_some_and(|request| request.tpa == peer.ip4());
+        if is_asked && !has_replied {
+            has_replied = true;
+            at_peer.send(&reply.frame(here.mac(), peer.mac()));
+        }
+    });
+    assert!(has_replied);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_finds_a_stranger_that_answers_beside_the_holder() {
+    let conflict = Conflict::new(&Lab::new(), false);
+    let holder = &conflict.nodes[1];
+    holder.sh(&format!("ip address add {VIP4}/24 dev eth0"));
+
+    conflict.assert_warning(|| std::thread::sleep(FRAME_INTERVAL));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn check_takes_the_wifi_of_the_holder_for_no_stranger() {
+    let lab = Lab::new();
+    let hosts = [lab.pi("n1"), lab.pi("n2"), lab.pi("n3")];
+    for host in &hosts {
+        host.sh("echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter");
+    }
+    let start = |host| Node::start(host, &NodeConfig::member(host, &hosts, false));
+    let nodes: Vec<_> = hosts.iter().map(start).collect();
+    wait_until("a node has the VIP", secs(60), || nodes.iter().any(Node::has_vip));
+
+    for node in &nodes {
+        let warnings = node.run_command(&["check", "--here"]).stderr;
+        assert!(!warnings.contains("is in use"), "{warnings}");
+    }
 }
 
 #[test]
