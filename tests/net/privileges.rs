@@ -54,6 +54,36 @@ fn a_script_that_anybody_can_change_is_found_in_the_directory_of_its_own_user() 
     assert!(find().is_some_and(|place| place.path == Path::new(script)));
 }
 
+#[test]
+#[needs(Namespaces, Root)]
+fn no_advice_gives_a_home_directory_to_root() {
+    let (host, config) = machine();
+    sh("cd /run/lab
+        { cat /etc/passwd; echo db:x:4321:4321::/run/lab/db:/bin/sh; } >passwd
+        mount --bind passwd /etc/passwd
+        install -d -o 4321 db other");
+    let check = |file: &str| {
+        let out = host.run(kube_vip().args(["check", "--here", "-c", file]).env_remove("SUDO_UID"));
+        String::from_utf8_lossy(&out.stderr).into_owned()
+    };
+
+    for (directory, is_home) in [("/run/lab/db", true), ("/run/lab/other", false)] {
+        let hook = format!("user: nobody\nhooks: {{gained: {directory}/up, user: root}}");
+        let yaml = config.yaml() + &hook;
+        let open_file = format!("{directory}/config.yaml");
+        let safe_file = "/run/lab/config.yaml";
+        std::fs::write(&open_file, &yaml).expect("writable");
+        std::fs::write(safe_file, &yaml).expect("writable");
+
+        for (file, place) in [(&*open_file, "/etc/kube-vip"), (safe_file, "/usr/local/bin")] {
+            let error = check(file);
+            assert!(error.contains(&format!("other users can change {directory},")), "{error}");
+            assert_eq!(error.contains("chown"), !is_home, "{error}");
+            assert_eq!(error.contains(&format!("copy the file to {place}")), is_home, "{error}");
+        }
+    }
+}
+
 /// As in a Pod, the limit can't be removed. The keeper's worker has dropped CAP_IPC_LOCK by then.
 /// The emulator runs in a user namespace, where that capability has no effect.
 #[test]

@@ -27,9 +27,9 @@ pub enum UntrustedFile {
     Missing(PathBuf),
     /// Another user can change the file, or a part of its path.
     #[error(
-        "other users can change {}, and so could run any program as root. To prevent that, run {}",
+        "other users can change {}, and so could run any program as root. To prevent that, {}",
         quote_path(&.0.path),
-        .0.advice()
+        .0.advice("/etc/kube-vip")
     )]
     Open(OpenPlace),
 }

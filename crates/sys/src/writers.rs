@@ -2,7 +2,7 @@
 
 use libc::{S_ISVTX, S_IWGRP, S_IWOTH};
 use nix::sys::statvfs::{FsFlags, statvfs};
-use nix::unistd::{Gid, Uid};
+use nix::unistd::{Gid, Uid, User};
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -32,10 +32,27 @@ pub struct OpenPlace {
 }
 
 impl OpenPlace {
-    /// Returns the commands after which only root can change this place.
-    pub fn advice(&self) -> String {
-        format!("`sudo chown root {0} && sudo chmod go-w {0}`", quote_path(&self.path))
+    /// Says what to do so that only root can change the checked file, e.g. "run `sudo chown …`".
+    /// `usual_directory` is where such a file belongs.
+    pub fn advice(&self, usual_directory: &str) -> String {
+        // Giving a home directory to root would take it away from its user.
+        if self.path.ancestors().any(is_home_directory) {
+            return format!("copy the file to {usual_directory} with `sudo`, and use that copy");
+        }
+        format!("run `sudo chown root {0} && sudo chmod go-w {0}`", quote_path(&self.path))
     }
+}
+
+/// Returns true for a directory in /home, and for the home of any other user but root, such as
+/// /var/lib/postgresql.
+fn is_home_directory(path: &Path) -> bool {
+    if path.parent() == Some(Path::new("/home")) {
+        return true;
+    }
+
+    let Ok(meta) = path.metadata() else { return false };
+    let Ok(Some(owner)) = User::from_uid(Uid::from_raw(meta.uid())) else { return false };
+    !owner.uid.is_root() && owner.dir.canonicalize().ok() == path.canonicalize().ok()
 }
 
 /// Returns a path as one word that is safe to print, and to paste into a shell.
