@@ -80,6 +80,7 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     let replaced: Vec<_> = old.iter().filter(|old| old.is_replaced(&config)).collect();
     keepalived::read_vip_settings(&instances, &replaced, &mut config);
     config.finish_vip_settings();
+    config.report_programs();
     for old in &old {
         config.notes.extend(old.explain(&config));
     }

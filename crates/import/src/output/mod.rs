@@ -5,6 +5,7 @@
 
 mod finish; // corrects the configuration
 mod limits; // limits of single values
+mod programs; // what keeps hooks and health checks from running
 mod yaml; // writes it
 
 pub use yaml::format_value;
@@ -198,6 +199,10 @@ pub struct Check {
     pub user: Option<String>,
     /// With command: the name of a process, if the command only asks whether that is alive.
     pub process: Option<String>,
+    /// With command: true if it is known to work for any user, also in systemd's sandbox.
+    pub is_harmless: bool,
+    /// If the check was read from a script file: the check that runs this file instead.
+    pub script: Option<Box<Check>>,
     pub pace: Pace,
     /// Sentences for the report, about how the check differs from the command that it replaces.
     pub differences: Vec<&'static str>,

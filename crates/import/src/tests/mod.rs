@@ -239,7 +239,7 @@ fn load_balancers_keep_servers_and_checks() {
         ),
         (
             "MISC_CHECK {\nmisc_path \"/bin/ask 10.0.1.1 -x\"\nmisc_timeout 3\nuser nobody\n}",
-            "command: [/bin/sh, -c, \"/bin/ask \\\"$KUBE_VIP_BACKEND\\\" -x\"], user: nobody, interval: 15s, timeout: 3s",
+            "command: [/bin/sh, -c, \"\\\"$0\\\" \\\"$KUBE_VIP_BACKEND\\\" -x\", /bin/ask], user: nobody, interval: 15s, timeout: 3s",
         ),
     ] {
         let (config, summary) = server(check);
@@ -271,6 +271,14 @@ fn other_files_get_one_sentence() {
     for (text, advice) in [
         ("net.ipv4.ip_nonlocal_bind=1", "neither"),
         ("vrrp_instance A {\ninterface {{ interface }}\n}", "template"),
+        ("vrrp_instance A {\ninterface {{ .Interface }}\n}", "template"),
+        ("vrrp_instance A {\npriority {{ 1 if first\nelse 2 }}\n}", "template"),
+        ("# {{ ansible_managed }}\nvrrp_instance A {\n}", "template"),
+        ("vrrp_script s {\nscript \"curl -f {{ .Values.url }}\"\n}", "template"),
+        ("vrrp_script s {\nscript \"docker exec {{ name }} true\"\n}", "template"),
+        ("vrrp_script s {\nscript \"docker inspect -f {{.Id}} {{ web.name }}\"\n}", "template"),
+        ("vrrp_script s {\nscript \"docker inspect -f {{ a if b else c }}\"\n}", "template"),
+        ("vrrp_script s {\nscript \"docker inspect -f {{ '{{.Id}}' }}\"\n}", "template"),
     ] {
         let file = SourceFile { name: "f".into(), text: text.to_owned() };
         let error = convert(&[file]).err().expect(text);

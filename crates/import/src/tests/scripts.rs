@@ -1,6 +1,10 @@
 //! What becomes of the scripts and programs of keepalived, and that the messages agree with the file.
 
 use super::{assert_has, import, import_all, machine, section};
+use kube_vip_config::{ConfigOverrides, check_text};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The file of machine `own`, with more lines in its instance. It tracks all `scripts`.
 fn file(own: u8, scripts: &[&str], lines: &str) -> String {
@@ -423,4 +427,238 @@ fn weights_of_several_scripts_are_reported() {
     assert!(is_reported(&["script /bin/a", "script \"curl -f localhost\"\nweight -10"]));
     assert!(!is_reported(&["script /bin/a\nweight 5"]));
     assert!(!is_reported(&["script /bin/a", "script /bin/b\nweight 0"]));
+}
+
+/// A script in the directory for temporary files, which is removed afterwards.
+struct Script(PathBuf);
+
+impl Script {
+    fn write(name: &str, line: &str) -> Self {
+        let path = std::env::temp_dir().join(format!("kube-vip-{name}-{}", std::process::id()));
+        std::fs::write(&path, format!("#!/bin/sh\n{line}\n")).expect("writable");
+        Self(path)
+    }
+
+    /// Returns the line of a `vrrp_script` that runs it.
+    fn statement(&self) -> String {
+        format!("script {}", self.0.display())
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// A `virtual_server` that checks each of `hosts` by `command`, with its address for `HOST`.
+fn virtual_server(hosts: [&str; 2], command: &str) -> String {
+    let servers = hosts.map(|host| {
+        let command = command.replace("HOST", host);
+        format!("real_server {host} 80 {{\nMISC_CHECK {{\nmisc_path \"{command}\"\n}}\n}}\n")
+    });
+    format!("\nvirtual_server 10.0.0.100 80 {{\n{}}}\n", servers.concat())
+}
+
+/// Returns the one program of a configuration, as the daemon reads it.
+fn only_program(config: &str) -> Vec<String> {
+    let file = check_text(Path::new("made"), config, &ConfigOverrides::default()).expect("valid");
+    let resolved = file.resolve(&[[10, 0, 0, 1].into()], None).expect("it has this node");
+    let programs: Vec<_> = resolved.config.programs().collect();
+    assert_eq!(programs.len(), 1, "{config}");
+    programs[0].command.to_vec()
+}
+
+#[test]
+fn a_script_in_a_home_directory_is_named() {
+    let named = "/home/pi/a.sh is in a home directory";
+    for text in [
+        file(1, &["script /home/pi/a.sh"], ""),
+        file(1, &["script /home/pi/a.sh\nuser pi"], ""),
+        file(1, &["script \"/bin/bash /home/pi/a.sh\""], ""),
+        file(1, &["script /bin/b", "script /home/pi/a.sh"], ""),
+        file(1, &[], "notify_master /home/pi/a.sh\nnotify_backup \"/home/pi/a.sh off\""),
+        file(1, &[], "") + &virtual_server(["10.0.1.1", "10.0.1.2"], "/home/pi/a.sh HOST"),
+    ] {
+        let (_, summary) = import(&text);
+        assert_eq!(summary.matches(named).count(), 1, "{text}\n{summary}");
+    }
+
+    for text in [
+        file(1, &["script /root/a.sh"], ""),
+        file(1, &["script \"docker exec web /home/app/a.sh\""], ""),
+        file(1, &["script \"/bin/a --config=/home/pi/a.conf\""], ""),
+        file(1, &["script /srv/home/pi/a.sh"], ""),
+        file(1, &["script \"/bin/a >> /home/pi/log\""], ""),
+        file(1, &["script /home/pi/a.sh\nuser pi"], "notify_master /bin/as-root"),
+    ] {
+        let (_, summary) = import(&text);
+        assert!(!summary.contains("home director"), "{text}\n{summary}");
+    }
+}
+
+#[test]
+fn a_script_that_others_can_change_is_named() {
+    let script = Script::write("open", "/bin/ask");
+    std::fs::set_permissions(&script.0, PermissionsExt::from_mode(0o777)).expect("it is ours");
+
+    let path = script.0.display();
+    let for_servers = |command: String| virtual_server(["10.0.1.1", "10.0.1.2"], &command);
+
+    for text in [
+        file(1, &[&script.statement()], ""),
+        for_servers(format!("{path} http://HOST/up?a=1")),
+        for_servers(format!("/bin/bash {path} HOST")),
+    ] {
+        let (_, summary) = import(&text);
+        assert_has(&summary, &[&format!("as root, because other users can change {path}.")]);
+    }
+    assert!(!report_of("/bin/sh -c /bin/ask").contains("refuses"));
+}
+
+#[test]
+fn the_sandbox_is_reported_once_if_a_script_runs_in_it() {
+    let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
+    let ping = "script \"ping -c 1 10.0.0.254\"\nuser nobody";
+    let servers = virtual_server(["10.0.1.1", "10.0.1.2"], "/bin/ask HOST");
+
+    for (text, count) in [
+        (file(1, &[ping], "notify_master /bin/up nobody"), 1),
+        (secure.clone() + &file(1, &["script /bin/ask"], ""), 1),
+        (secure.clone() + &file(1, &[], "notify /bin/any"), 1),
+        (secure.clone() + &file(1, &[], "") + &servers, 1),
+        (file(1, &[ping], "notify_master /bin/up"), 0),
+        (file(1, &[ping], "notify_master /bin/up 0"), 0),
+        (file(1, &[ping], "") + &servers, 0),
+        (file(1, &[ping, "script \"pidof nginx\"\nuser nobody"], ""), 0),
+        (secure + &file(1, &["script \"nc -z localhost 80\""], ""), 0),
+        (file(1, &["script \"curl -f 10.0.9.9\""], "track_interface {\neth7\n}"), 0),
+    ] {
+        let (_, summary) = import(&text);
+        assert_eq!(summary.matches("all run in systemd's sandbox").count(), count, "{text}");
+    }
+}
+
+#[test]
+fn sudo_stays_if_it_has_options() {
+    for (command, wanted) in [
+        ("sudo -u postgres pg_isready", "command: [sudo, -u, postgres, pg_isready]"),
+        ("sudo  -n /bin/ask", "command: [sudo, -n, /bin/ask]"),
+        ("sudo LANG=C /bin/ask", "command: [sudo, \"LANG=C\", /bin/ask]"),
+        ("sudo -u db /bin/ask && nc -z localhost 80", "command: [sudo, -u, db, /bin/ask]"),
+        ("sudo /bin/ask a=b", "command: [/bin/ask, \"a=b\"]"),
+    ] {
+        assert_has(&checks(command), &[wanted]);
+    }
+}
+
+#[test]
+fn a_script_that_loses_sudo_is_reported() {
+    let is_reported = |script| {
+        let (_, summary) = import(&file(1, &[script], "notify_master /bin/as-root"));
+        summary.contains("without `sudo`")
+    };
+
+    assert!(is_reported("script \"sudo /bin/ask\"\nuser nobody"));
+    assert!(!is_reported("script \"sudo /bin/ask\""));
+    assert!(!is_reported("script \"sudo -n /bin/ask\"\nuser nobody"));
+    assert!(!is_reported("script \"sudo systemctl is-active nginx\"\nuser nobody"));
+}
+
+#[test]
+fn each_server_is_asked_by_the_shared_command() {
+    for (command, arguments) in [
+        ("/bin/echo http://HOST/up?a=1", "http://HOST/up?a=1"),
+        ("/bin/echo http://HOST/up?a=1&b=2", "http://HOST/up?a=1&b=2"),
+        ("/usr/bin/printf %s, 'a  b' '' 'at HOST'", "a  b,,at HOST,"),
+        ("/bin/echo -hHOST 10.0.1.12 110.0.1.1 fd00::1:2", "-hHOST 10.0.1.12 110.0.1.1 fd00::1:2"),
+        ("/bin/echo HOST | cat", "HOST"),
+        ("/bin/echo 'at  HOST' | grep 'at'", "at  HOST"),
+        ("/bin/bash -c 'echo {a,HOST}'", "a HOST"),
+    ] {
+        for hosts in [["10.0.1.1", "10.0.1.2"], ["fd00::1", "fd00::2"]] {
+            let (config, summary) = import(&(file(1, &[], "") + &virtual_server(hosts, command)));
+            assert!(!summary.contains("real_server"), "{summary}");
+
+            let program = only_program(&config);
+            let mut check = Command::new(&program[0]);
+            check.args(&program[1..]).env("KUBE_VIP_BACKEND", hosts[1]);
+            let printed = check.output().expect("it can be started").stdout;
+            let wanted = arguments.replace("HOST", hosts[1]);
+            assert_eq!(String::from_utf8_lossy(&printed).trim_end(), wanted, "{program:?}");
+        }
+    }
+}
+
+#[test]
+fn a_command_that_asks_one_server_for_all_is_reported_with_the_address() {
+    let servers = virtual_server(["10.0.1.1", "10.0.1.2"], "/bin/ask other-HOST");
+    let (_, summary) = import(&servers.replace("other-10.0.1", "192.0.2"));
+    assert_has(&summary, &["10.0.1.2 80: All servers share the command of 10.0.1.1 80"]);
+    assert_has(&summary, &["It names 192.0.2.1."]);
+}
+
+#[test]
+fn a_script_is_kept_if_its_pgrep_would_find_a_shared_shell() {
+    for (line, others) in [
+        ("pgrep -f web && pgrep -f dns", &[][..]),
+        ("pgrep -f web && nc -z localhost 80 && nc -z localhost 81", &[]),
+        ("pgrep -f web", &["script /bin/ask"]),
+    ] {
+        let script = Script::write("shared", line);
+        let (config, summary) = import(&file(1, &[&[&*script.statement()], others].concat(), ""));
+
+        assert_has(&config, &[&script.0.to_string_lossy()]);
+        assert!(!config.contains("pgrep") && !summary.contains("never fails"), "{config}{summary}");
+    }
+}
+
+#[test]
+fn a_script_is_not_kept_to_run_as_root_or_to_find_another_program() {
+    let script = Script::write("beside", "pgrep -f redis");
+    let of_nobody = script.statement() + "\nuser nobody";
+
+    for scripts in [[&*of_nobody, "script \"pidof x\""], [&script.statement(), "script redis-cli"]]
+    {
+        let (config, summary) = import(&file(1, &scripts, ""));
+        assert_has(&config, &["pgrep -f redis && "]);
+        assert_has(&summary, &["the check never fails"]);
+    }
+}
+
+#[test]
+fn a_pgrep_that_needs_no_shell_stays_split() {
+    let line = "pgrep -f web && nc -z localhost 80";
+    let script = Script::write("split", line);
+    for command in [format!("sh -c '{line}'"), script.0.display().to_string()] {
+        assert_has(&checks(&command), &["tcp: 80, command: [pgrep, -f, web]"]);
+    }
+
+    // As a whole, this script would fail once HAProxy is gone.
+    let script = Script::write("replaced", "pgrep -f haproxy && pgrep -f web");
+    let haproxy = ("haproxy.cfg", "listen a\nbind :80\nserver s 10.0.1.1");
+    let import_with = |others: &[&str]| {
+        let keepalived = file(1, &[&[&*script.statement()], others].concat(), "");
+        import_all(&[("keepalived.conf", &keepalived), haproxy]).0
+    };
+    assert_has(&import_with(&[]), &["command: [pgrep, -f, web]"]);
+    assert_has(&import_with(&["script /bin/ask"]), &["pgrep -f web && /bin/ask"]);
+}
+
+#[test]
+fn the_format_of_docker_arrives_whole() {
+    for (script, format) in [
+        (r#""docker inspect -f '{{.State.Running}}' web""#, "{{.State.Running}}"),
+        (r#""docker inspect -f \"{{.State.Running}}\" web""#, "{{.State.Running}}"),
+        (r#"'docker inspect -f {{.State.Running}} web'"#, "{{.State.Running}}"),
+        (r#"docker inspect --format '{{ json .State }}' web"#, "{{ json .State }}"),
+        (r#""podman inspect -f '{{index .Labels \"a\"}}' web""#, r#"{{index .Labels "a"}}"#),
+        (r#""docker inspect -f '{{index .Labels "a"}}' web""#, r#"{{index .Labels "a"}}"#),
+        (r#""docker inspect -f '{{if .Id}}a{{else}}b{{end}}' web""#, "{{if .Id}}a{{else}}b{{end}}"),
+        (r#""docker inspect -f \"{{$a := .Id | len}}\" web""#, "{{$a := .Id | len}}"),
+    ] {
+        let lines = format!("# It prints {{{{.State}}}}.\nscript {script}");
+        let program = only_program(&import(&file(1, &[&lines], "")).0);
+        assert_eq!(program[3..], [format, "web"], "{script}");
+    }
 }
