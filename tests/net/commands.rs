@@ -155,7 +155,7 @@ fn check_finds_a_stranger_although_a_peer_replies_to_the_kernel() {
 
     // The reply comes at the worst moment: just when the stranger is asked for the peer's address.
     let mut has_replied = false;
-    conflict.assert_warning(|| {
+    let mut reply_once = || {
         let mut frame = [0; 128];
         at_stranger.receive(&mut frame, Instant::now() + FRAME_INTERVAL);
         let is_asked = Arp::parse(&frame).is_some_and(|request| request.tpa == peer.ip4());
@@ -163,8 +163,13 @@ fn check_finds_a_stranger_although_a_peer_replies_to_the_kernel() {
             has_replied = true;
             at_peer.send(&reply.frame(here.mac(), peer.mac()));
         }
+        has_replied
+    };
+
+    conflict.assert_warning(|| {
+        reply_once();
     });
-    assert!(has_replied);
+    wait_until("the stranger was asked", secs(10), reply_once);
 }
 
 #[test]
