@@ -78,7 +78,7 @@ impl NameLookup {
         let mut was_failing = false;
 
         loop {
-            let result = self.look_up_host(&host).await;
+            let result = self.refresh(&host, &known).await;
             let is_failing = result.is_err();
             match result {
                 Ok(addresses) if addresses != known => {
@@ -116,6 +116,22 @@ impl NameLookup {
         };
         log::warn!("can't resolve {host}: {error}; {fallback}");
         (self.on_change)(host, Err(error));
+    }
+
+    /// Looks up a host that had the addresses `known`.
+    ///
+    /// A lookup asks for IPv6 after the query for IPv4 has failed. If the name server returns from a
+    /// pause between the two, the host seems to have lost its IPv4 addresses, so a second lookup
+    /// decides. The error of the first query doesn't tell: some sources turn it into "no such name".
+    async fn refresh(&self, host: &str, known: &[IpAddr]) -> io::Result<Vec<IpAddr>> {
+        let addresses = self.look_up_host(host).await?;
+
+        let had_ipv4 = known.iter().any(IpAddr::is_ipv4);
+        let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
+        if had_ipv4 && !has_ipv4 {
+            return self.look_up_host(host).await;
+        }
+        Ok(addresses)
     }
 
     async fn look_up_host(&self, host: &str) -> io::Result<Vec<IpAddr>> {
@@ -215,6 +231,35 @@ mod tests {
             resolver.set_names(&set(&["x"]));
             for addresses in [vec![ip(5)], vec![ip(6), ip(8)], vec![ip(7)]] {
                 assert_eq!(next(&changes).await, ("x".into(), addresses));
+            }
+        });
+    }
+
+    #[test]
+    fn ipv6_replaces_ipv4_only_if_a_second_lookup_agrees() {
+        let ipv6 = |last: u16| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, last]);
+        let answers = [
+            vec![ip(1)],
+            // The name server misses one query for IPv4.
+            vec![ipv6(1)],
+            vec![ip(1)],
+            // It misses another one, and then pauses again.
+            vec![ipv6(1)],
+            vec![],
+            // The host moves to IPv6. From then on, one lookup is enough.
+            vec![ipv6(2)],
+            vec![ipv6(2)],
+            vec![ipv6(3)],
+        ];
+        let answers = Mutex::new(answers.into_iter());
+        let look_up = move |_: &str| {
+            answers.lock().expect("not poisoned").next().ok_or(io::Error::other("gone"))
+        };
+
+        with_resolver(Arc::new(look_up), async |resolver, changes| {
+            resolver.set_names(&set(&["x"]));
+            for address in [ip(1), ipv6(2), ipv6(3)] {
+                assert_eq!(next(&changes).await, ("x".into(), vec![address]));
             }
         });
     }
