@@ -26,8 +26,8 @@ pub(crate) struct ProxiedAddresses {
 
 /// Returns the header for a connection with these source and destination addresses.
 ///
-/// Health checks have no client and pass None. If one address is IPv6 and the other IPv4, the IPv4
-/// address is written in its mapped form (`::ffff:192.0.2.1`).
+/// None stands for a connection without a client. If one address is IPv6 and the other IPv4, the
+/// IPv4 address is written in its mapped form (`::ffff:192.0.2.1`).
 pub(crate) fn proxy_header(version: ProxyVersion, addresses: Option<ProxiedAddresses>) -> Vec<u8> {
     match version {
         ProxyVersion::V1 => text_header(addresses).into_bytes(),

@@ -1,7 +1,7 @@
 //! A single check: connects to a server, sends a request and waits for the response.
 
 use super::protocol::{self, CheckVerdict, PASSED};
-use crate::proxy_protocol;
+use crate::proxy_protocol::{self, ProxiedAddresses};
 use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_spread::SpreadPort;
@@ -307,10 +307,6 @@ impl HealthProbe {
         to: SocketAddr,
         response: &ResponseBuffer,
     ) -> io::Result<CheckVerdict> {
-        let header = match self.proxy_version {
-            Some(version) if !self.is_dns() => proxy_protocol::proxy_header(version, None),
-            _ => Vec::new(),
-        };
         let request = protocol::build_request(&self.check.kind);
 
         response.take(); // discards what another address has sent
@@ -318,6 +314,7 @@ impl HealthProbe {
         // For DNS, the socket is a UDP socket. `TcpStream` works for it too: each write sends one
         // datagram, and each read receives one.
         let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
+        let header = self.proxy_header(&stream, to);
 
         #[cfg(feature = "https")]
         if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
@@ -327,6 +324,23 @@ impl HealthProbe {
             return self.exchange(stream, &request, response).await;
         }
         self.exchange(&stream, &[header, request].concat(), response).await
+    }
+
+    /// Returns the PROXY protocol header for the check's connection to `to`. It is empty if the
+    /// server expects none.
+    fn proxy_header(&self, stream: &AsyncFd<TcpStream>, to: SocketAddr) -> Vec<u8> {
+        let Some(version) = self.proxy_version else { return Vec::new() };
+        if self.is_dns() {
+            return Vec::new();
+        }
+
+        let addresses = match version {
+            // Apache, Postfix and gunicorn refuse `PROXY UNKNOWN`, so the check is its own client.
+            ProxyVersion::V1 => tcp::local_address(stream)
+                .map(|source| ProxiedAddresses { source, destination: to }),
+            ProxyVersion::V2 => None,
+        };
+        proxy_protocol::proxy_header(version, addresses)
     }
 
     /// Returns an unconnected socket from which to send `request`: UDP for DNS, and otherwise TCP.

@@ -240,9 +240,7 @@ fn build_http_request(path: &str, host: &str) -> String {
 
 /// Judges an HTTP response.
 ///
-/// It is good if its status is in `expected_status` and its body contains
-/// `expected_texts`. Chunks of the body aren't joined, so a text that the server splits isn't
-/// found.
+/// It is good if its status is in `expected_status` and its body contains `expected_texts`.
 fn judge_http_response(
     response: &[u8],
     is_complete: bool,
@@ -251,7 +249,11 @@ fn judge_http_response(
 ) -> Option<CheckVerdict> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_RESPONSE_HEADERS];
     let mut head = httparse::Response::new(&mut headers);
-    let body = match head.parse(response) {
+    // Like a browser, skip the lines that aren't `name: value`. Most are the second line of a long
+    // header (RFC 9112 §5.2).
+    let mut parser = httparse::ParserConfig::default();
+    parser.ignore_invalid_headers_in_responses(true);
+    let body = match parser.parse_response(&mut head, response) {
         Ok(httparse::Status::Complete(head_len)) => &response[head_len..],
         Ok(httparse::Status::Partial) => &[],
         Err(_) => return Some(Err(unexpected_protocol("HTTP", response))),
@@ -261,7 +263,38 @@ fn judge_http_response(
     if !expected_status.contains(&status) {
         return Some(Err(format!("status {status}")));
     }
-    find_texts("body", body, expected_texts, is_complete)
+
+    let is_chunked = head.headers.iter().any(|header| {
+        header.name.eq_ignore_ascii_case("transfer-encoding")
+            && header.value.eq_ignore_ascii_case(b"chunked")
+    });
+    let content = if is_chunked { &join_chunks(body) } else { body };
+    find_texts("body", content, expected_texts, is_complete)
+}
+
+/// Returns the content of a chunked body (RFC 9112 §7.1), as far as it has arrived.
+fn join_chunks(mut body: &[u8]) -> Vec<u8> {
+    let mut content = Vec::new();
+    while let Some(size) = take_chunk_size(&mut body)
+        && size > 0
+    {
+        let (chunk, rest) = body.split_at(size.min(body.len()));
+        content.extend_from_slice(chunk);
+        body = rest.trim_ascii_start(); // the line end after the chunk
+    }
+    content
+}
+
+/// Removes the line with a chunk's size from the start of `body`. Returns `None` if that line is
+/// incomplete or invalid.
+///
+/// Unlike `httparse`, and like curl and HAProxy, this accepts a line that ends without a CR.
+fn take_chunk_size(body: &mut &[u8]) -> Option<usize> {
+    let line_end = body.iter().position(|byte| *byte == b'\n')?;
+    let line = body.split_off(..=line_end)?;
+
+    let digits = line.split(|byte| !byte.is_ascii_hexdigit()).next()?;
+    usize::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }
 
 /// Returns a DNS query for the IPv4 address of `name` (RFC 1035 §4.1). The configuration ensures
@@ -335,6 +368,41 @@ mod tests {
         }
         let endless = [&b"HTTP/1.1 200 OK\r\n\r\n"[..], &[b'x'; MAX_RESPONSE_BYTES]].concat();
         assert_eq!(judge_response(&http(Some("ok")), &endless, false), bad("body lacks \"ok\""));
+    }
+
+    #[test]
+    fn a_header_may_continue_in_the_next_line() {
+        for gap in ["\r\n ", "\n    ", "\n\t", "\n"] {
+            let response = format!("HTTP/1.1 200 OK\r\nPolicy: a 'b';{gap}c *\r\nX: y\r\n\r\nok");
+            let judge = |text| judge_response(&http(Some(text)), response.as_bytes(), true);
+
+            assert_eq!(judge("ok"), Some(PASSED), "{gap:?}");
+            assert_eq!(judge("c *"), bad("body lacks \"c *\""), "{gap:?}");
+        }
+    }
+
+    #[test]
+    fn a_text_is_searched_in_the_joined_chunks() {
+        let judge = |body: &str, text: &str, is_complete: bool| {
+            let response = format!("HTTP/1.1 200 OK\r\ntransfer-encoding: Chunked\r\n\r\n{body}");
+            judge_response(&http(Some(text)), response.as_bytes(), is_complete)
+        };
+
+        for body in [
+            "A\r\nthe state \r\n2\r\nis\r\n3\r\n up",
+            "a\nthe state \n2\r\nis\n3\n up",
+            "0a;name=value\r\nthe state \r\n5 \r\nis up",
+        ] {
+            assert_eq!(judge(body, "state is up", false), Some(PASSED), "{body:?}");
+            for len in 0..body.len() {
+                assert_eq!(judge(&body[..len], "state is up", false), None, "{body:?}, {len}");
+            }
+        }
+
+        // The sizes aren't content, and may be anything.
+        for body in ["1\r\n1\r\n0\r\n\r\n", "ffffffff\r\n1", "fffffffffffffffff\r\n0", "\r\n0"] {
+            assert_eq!(judge(body, "0", true), bad("body lacks \"0\""), "{body:?}");
+        }
     }
 
     #[test]

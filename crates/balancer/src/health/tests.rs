@@ -5,7 +5,7 @@ use super::probe::{HealthProbe, ProbeOutcome};
 use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, MAX_PARALLEL_CHECKS};
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
-use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind};
+use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::reactor;
 use smol::LocalExecutor;
@@ -270,6 +270,31 @@ fn a_server_must_send_all_texts_in_their_order() {
     assert_eq!(run("", &["+HELLO"]), ProbeOutcome::Good);
     assert_eq!(run(send, &["master", "+PONG"]), declined("response lacks \"+PONG\""));
     assert_eq!(run(send, &["slave"]), declined("response lacks \"slave\""));
+}
+
+#[test]
+fn a_check_names_its_own_addresses_only_in_a_proxy_header_of_version_1() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("address");
+    let plain = HealthProbe::new(&http(None), address, &BackendTarget::Address(address));
+
+    for version in [ProxyVersion::V1, ProxyVersion::V2] {
+        let probe = HealthProbe { proxy_version: Some(version), ..plain.clone() };
+        let running = thread::spawn(move || reactor::block_on(probe.run_probe()));
+
+        let (mut stream, source) = listener.accept().expect("the probe connects");
+        stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").expect("write");
+        let mut request = String::new();
+        stream.read_to_string(&mut request).expect("read");
+
+        let ports = format!("{} {}", source.port(), address.port());
+        let expected = match version {
+            ProxyVersion::V1 => format!("PROXY TCP4 127.0.0.1 127.0.0.1 {ports}\r\nGET /"),
+            ProxyVersion::V2 => "\r\n\r\n\0\r\nQUIT\n\x20\0\0\0GET /".to_owned(),
+        };
+        assert!(request.starts_with(&expected), "{request:?}");
+        assert_eq!(running.join().expect("no panic").expect("epoll works"), ProbeOutcome::Good);
+    }
 }
 
 #[test]
