@@ -11,6 +11,7 @@ mod proxy_peers;
 mod queue;
 mod reload;
 mod rig;
+mod slow_readers;
 mod turns;
 mod udp;
 mod vip;

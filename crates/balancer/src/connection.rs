@@ -28,6 +28,11 @@ pub(crate) enum ConnectionStage {
     /// No backend has accepted the connection in time. All are tried again at the next sweep.
     AwaitingRetry,
     Open,
+    /// One side is gone, and the other side's socket has all its data. That side is reset when it
+    /// has acknowledged the data, because a RST discards the kernel's send queue.
+    ///
+    /// Nothing is read any more: the broken socket would now return 0, as after a FIN.
+    Resetting,
 }
 
 /// The connection is in the queue for its next turn.
@@ -46,6 +51,12 @@ const CONN_TUNED: u8 = 1 << 4;
 /// clients wait through a restart.
 pub(crate) const CONNECT_RETRIES: u8 = 3;
 
+/// When a connection that has begun [`ConnectionStage::Resetting`] looks for the last ACK, for which
+/// the kernel has no event. Linux delays an ACK by 40 ms, and Windows by up to 200 ms. After these
+/// times, each sweep looks.
+const ACK_POLL_TIMES: [Duration; 3] =
+    [Duration::from_millis(5), Duration::from_millis(50), Duration::from_millis(250)];
+
 /// A client's connection and its connection to a backend.
 ///
 /// Kept small, because there can be very many idle connections. A test checks the size.
@@ -57,6 +68,9 @@ pub(crate) struct ForwardedConnection {
     pub backend: ConnectionHalf,
     pub tried: TriedBackends,
     pub last_active: Instant,
+    /// The bytes that the peers hadn't acknowledged when a sweep last counted them. 0 if no sweep
+    /// has counted since data was last forwarded.
+    pub unacknowledged: u32,
     pub client_address: SocketAddr,
     /// The address that the client connected to. If that is a VIP, the connection is reset when
     /// this node loses it.
@@ -79,7 +93,7 @@ pub(crate) enum TurnOutcome {
     Again,
     /// Both sides have sent everything, including their FIN: close the sockets.
     Complete,
-    /// Reset both sides.
+    /// Reset both sides, after the data that is on its way.
     Reset,
 }
 
@@ -114,7 +128,23 @@ impl ForwardedConnection {
 
     /// Returns true if a backend has accepted the connection.
     const fn is_open(&self) -> bool {
-        matches!(self.stage, ConnectionStage::Open)
+        matches!(self.stage, ConnectionStage::Open | ConnectionStage::Resetting)
+    }
+
+    /// Returns true if one side of an open connection is gone, so that the other side only gets
+    /// the remaining data and a reset.
+    const fn is_broken(&self) -> bool {
+        match self.stage {
+            ConnectionStage::Connecting | ConnectionStage::AwaitingRetry => false,
+            ConnectionStage::Open => self.client.has_flag(DEAD) || self.backend.has_flag(DEAD),
+            ConnectionStage::Resetting => true,
+        }
+    }
+
+    /// Returns the number of bytes that the kernel still has to deliver, in both directions.
+    fn count_unacknowledged(&self) -> u32 {
+        let sockets = [self.client.fd(), self.backend.fd()];
+        sockets.into_iter().flatten().map(tcp::count_unacknowledged).sum()
     }
 
     pub(crate) const fn side(&mut self, side: ConnectionSide) -> &mut ConnectionHalf {
@@ -178,13 +208,37 @@ impl ForwardedConnection {
         if is_sent { otherwise } else { TurnOutcome::Again }
     }
 
+    /// Counts it as activity if the kernel's send queues have changed. They hold megabytes, so a
+    /// slow peer can receive for minutes without causing an event.
+    fn track_delivery(&mut self, now: Instant) {
+        let unacknowledged = self.count_unacknowledged();
+        if unacknowledged != self.unacknowledged {
+            self.unacknowledged = unacknowledged;
+            self.last_active = now;
+        }
+    }
+
     /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
-    /// the connection needs a turn for them.
-    fn mark_due_work(&mut self, now: Instant, timeouts: &BalancerTimeouts) -> bool {
+    /// the connection needs a turn for them, or for its reset.
+    fn mark_due_work(
+        &mut self,
+        now: Instant,
+        timeouts: &BalancerTimeouts,
+        user_timeout: Duration,
+    ) -> bool {
+        // Counting takes system calls, which an idle connection must not cause in each sweep.
+        let seems_idle = self.is_open() && now >= self.last_active + timeouts.idle;
+        if seems_idle || self.is_broken() {
+            self.track_delivery(now);
+        }
+
+        // A peer that takes none of the remaining data may be waiting to send, and needs its reset.
+        let is_reset_held_back = self.is_broken() && self.unacknowledged > 0;
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
             ConnectionStage::AwaitingRetry => Duration::ZERO,
-            ConnectionStage::Open => timeouts.idle,
+            _ if is_reset_held_back => user_timeout,
+            ConnectionStage::Open | ConnectionStage::Resetting => timeouts.idle,
         };
         if now >= self.last_active + timeout {
             self.flags |= CONN_EXPIRED;
@@ -196,7 +250,8 @@ impl ForwardedConnection {
             self.flags |= CONN_MUST_TUNE;
         }
 
-        self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
+        let is_reset_due = self.stage == ConnectionStage::Resetting && !is_reset_held_back;
+        is_reset_due || self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
     }
 }
 
@@ -334,8 +389,10 @@ impl ForwardingEngine {
                 self.connect_next_backend(key)
             }
             ConnectionStage::AwaitingRetry => {}
-            ConnectionStage::Open if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
+            _ if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
             ConnectionStage::Open => return self.run_open(key),
+            ConnectionStage::Resetting if conn.count_unacknowledged() > 0 => {}
+            ConnectionStage::Resetting => self.reset_connection(key),
         }
         0
     }
@@ -433,6 +490,7 @@ impl ForwardingEngine {
         let has_passed_fin = conn.is_half_closed() != was_half_closed;
         if bytes_read > 0 || self.scratch.bytes_flushed > 0 || has_passed_fin {
             conn.last_active = self.now;
+            conn.unacknowledged = 0;
         }
 
         let counters = &mut self.listeners[conn.listener].counters;
@@ -443,12 +501,26 @@ impl ForwardingEngine {
             TurnOutcome::Idle => {}
             TurnOutcome::Again => self.enqueue_connection(key),
             TurnOutcome::Complete => self.end_connection(key, CloseWith::Fin),
-            TurnOutcome::Reset => self.reset_connection(key),
+            TurnOutcome::Reset => self.reset_after_delivery(key),
         }
         bytes_read
     }
 
-    /// Ends a connection, and sends a RST to both sides.
+    /// Resets a broken connection as soon as the side that is left has all its data.
+    fn reset_after_delivery(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        if conn.count_unacknowledged() == 0 {
+            self.reset_connection(key);
+            return;
+        }
+
+        conn.stage = ConnectionStage::Resetting;
+        for delay in ACK_POLL_TIMES {
+            self.enqueue_connection_at(self.now + delay, key);
+        }
+    }
+
+    /// Ends a connection at once, and sends a RST to both sides.
     pub(super) fn reset_connection(&mut self, key: SlabKey) {
         self.end_connection(key, CloseWith::Reset);
     }
@@ -480,7 +552,7 @@ impl ForwardingEngine {
         let mut due = Vec::new();
         for (key, conn) in self.connections.iter_mut() {
             let timeouts = &self.listeners[conn.listener].config.timeouts;
-            if conn.mark_due_work(self.now, timeouts) {
+            if conn.mark_due_work(self.now, timeouts, self.limits.user_timeout) {
                 due.push(key);
             }
         }

@@ -8,7 +8,7 @@ const KEPT_CAPACITY: usize = 64;
 ///
 /// Each new entry gets another `generation`, so a late event for a closed connection can't reach
 /// the connection that uses the same slot now. Generations repeat after 2^32 entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlabKey {
     pub index: u32,
     /// Never 0.

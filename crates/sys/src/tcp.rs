@@ -224,6 +224,18 @@ pub fn close_with_reset(fd: OwnedFd) {
     let _ = SockRef::from(&fd).set_linger(Some(Duration::ZERO));
 }
 
+/// Returns the number of bytes in the send queue, which the peer hasn't acknowledged yet (SIOCOUTQ
+/// in tcp(7)). A FIN counts as one. Returns 0 if the number can't be read.
+pub fn count_unacknowledged(fd: BorrowedFd<'_>) -> u32 {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the request, which is SIOCOUTQ by another name, writes one int.
+    let ret = unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+
+    // After a reset, the kernel still counts the bytes that it has discarded.
+    let has_queue = ret == 0 && bytes > 0 && !is_closed(fd);
+    if has_queue { bytes.unsigned_abs() } else { 0 }
+}
+
 /// Returns true if the connection has ended (TCP_CLOSE), even if another call has cleared its
 /// error. Returns false if the state can't be read.
 pub fn is_closed(fd: impl AsFd) -> bool {

@@ -1,0 +1,229 @@
+//! Clients and backends that read later than the forwarder sends, so that their data waits in the
+//! kernel. Neither a reset nor `idleTimeout` may discard it.
+use super::rig::*;
+use kube_vip_balancer::{BackendHealth, ForwarderOptions};
+use kube_vip_sys::tcp;
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
+use std::io::{ErrorKind, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::os::fd::AsFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The receive buffer of clients and backends.
+const READER_BUFFER_BYTES: usize = 8 << 10;
+/// So much fits into the forwarder's send queue.
+const FITS_SEND_QUEUE: u64 = 150_000;
+/// Of so much, a part stays in the socket at which the forwarder has received it.
+const EXCEEDS_SEND_QUEUE: u64 = 800_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Direction {
+    Download,
+    Upload,
+}
+
+/// A connection through a forwarder of its own.
+struct Transfer {
+    rig: Rig,
+    backend: SocketAddr,
+    sender: TcpStream,
+    reader: TcpStream,
+}
+
+/// Runs `test` for both directions at once, in a network whose buffers have fixed sizes.
+fn in_both_directions(test: impl Fn(Direction) + Sync) {
+    lab::sh("ip link set lo up mtu 1500");
+    lab::sh("echo '4096 2097152 2097152' > /proc/sys/net/ipv4/tcp_rmem");
+    lab::sh("echo '4096 524288 524288' > /proc/sys/net/ipv4/tcp_wmem");
+
+    thread::scope(|scope| {
+        scope.spawn(|| test(Direction::Download));
+        scope.spawn(|| test(Direction::Upload));
+    });
+}
+
+fn connect(direction: Direction, configure: impl FnOnce(&mut ForwarderOptions)) -> Transfer {
+    let (backend, listener) = reserved_address();
+    listener.set_recv_buffer_size(READER_BUFFER_BYTES).expect("option");
+    listener.listen(1).expect("listen");
+
+    let mut options = spec(vec![balancer(0, true, &[backend])]);
+    configure(&mut options);
+    let rig = Rig::with(options);
+    rig.hold(true);
+
+    let client = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
+    client.set_recv_buffer_size(READER_BUFFER_BYTES).expect("option");
+    client.connect(&SocketAddr::new(VIP, rig.ports[0]).into()).expect("the forwarder listens");
+    let client = with_timeouts(client.into());
+    let server = with_timeouts(listener.accept().expect("the forwarder connects").0.into());
+    rig.until("the backend's connect was seen", |status| status.backends[0].connected == 1);
+
+    match direction {
+        Direction::Download => Transfer { rig, backend, sender: server, reader: client },
+        Direction::Upload => Transfer { rig, backend, sender: client, reader: server },
+    }
+}
+
+fn pattern() -> Pattern {
+    Pattern::new(9)
+}
+
+/// Sends `len` bytes, and waits until the forwarder's kernel has acknowledged them.
+fn send(sender: &mut TcpStream, len: u64) {
+    pattern().write(sender, 0, len).expect("write");
+    lab::wait_until("all is acknowledged", LONG, || tcp::count_unacknowledged(sender.as_fd()) == 0);
+}
+
+/// Resets the sender's connection, and waits until the forwarder has had a turn for that.
+fn reset(sender: TcpStream, rig: &Rig) {
+    rst(sender);
+
+    // The first call may be served in the same turn as the reset, and before it.
+    rig.counters();
+    rig.counters();
+}
+
+/// Makes the kernel drop all packets for this socket, as in an outage of its network, or ends that.
+fn set_outage(stream: &TcpStream, is_out: bool) {
+    let kept_bytes = if is_out { 0 } else { u32::MAX };
+    let verdict = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, kept_bytes);
+    SockRef::from(stream).attach_filter(&[verdict]).expect("option");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reset_comes_after_all_data_that_the_forwarder_has_accepted() {
+    in_both_directions(|direction| {
+        for len in [FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
+            send(&mut sender, len);
+            reset(sender, &rig);
+
+            assert_eq!(pattern().check(&mut reader, 0, len), len, "{direction:?}");
+            assert_eq!(read_out(&mut reader), (vec![], Err(ErrorKind::ConnectionReset)));
+            rig.until("closed", |status| status.open == 0);
+        }
+    });
+}
+
+/// Like a browser, whose window update reaches a server that has finished and closed.
+#[test]
+#[needs(Namespaces)]
+fn a_reader_that_writes_to_a_closed_sender_still_gets_everything() {
+    in_both_directions(|direction| {
+        let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
+        send(&mut sender, FITS_SEND_QUEUE);
+        drop(sender);
+
+        reader.write_all(b"more, please").expect("write");
+        rig.until("it is forwarded", |status| status.bytes_in > 0 && status.bytes_out > 0);
+        rig.counters(); // a turn for the sender's reset
+
+        assert_eq!(pattern().check(&mut reader, 0, FITS_SEND_QUEUE), FITS_SEND_QUEUE);
+        rig.until("closed", |status| status.open == 0);
+    });
+}
+
+/// The data was sent once, but is lost. The outage lasts longer than `idleTimeout`.
+#[test]
+#[needs(Namespaces)]
+fn a_reset_waits_for_a_reader_whose_network_is_out() {
+    in_both_directions(|direction| {
+        let idle = Duration::from_secs(5);
+        let Transfer { rig, mut sender, mut reader, .. } =
+            connect(direction, |options| options.config.balancers[0].timeouts.idle = idle);
+        set_outage(&reader, true);
+        send(&mut sender, 100);
+        reset(sender, &rig);
+        lab::never_within("a reset", 2 * idle, || (rig.counters().open == 0).then_some(direction));
+
+        set_outage(&reader, false);
+        assert_eq!(pattern().check(&mut reader, 0, 100), 100);
+        assert_eq!(read_out(&mut reader), (vec![], Err(ErrorKind::ConnectionReset)));
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reset_does_not_wait_forever_for_a_peer_that_does_not_read() {
+    in_both_directions(|direction| {
+        for len in [FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let Transfer { rig, mut sender, reader, .. } =
+                connect(direction, |options| options.limits.user_timeout = Duration::from_secs(5));
+            send(&mut sender, len);
+            reset(sender, &rig);
+
+            rig.until("closed", |status| status.open == 0);
+            drop(reader);
+        }
+    });
+}
+
+/// The kernel has no event for an ACK. A reset must not wait for the next sweep because of that.
+#[test]
+#[needs(Namespaces)]
+fn timed_a_reset_follows_a_delayed_ack_at_once() {
+    in_both_directions(|direction| {
+        for _ in 0..5 {
+            let Transfer { mut sender, mut reader, rig: _rig, .. } = connect(direction, |_| {});
+            SockRef::from(&reader).set_tcp_quickack(false).expect("option");
+
+            let began = Instant::now();
+            sender.write_all(b"no").expect("write");
+            rst(sender);
+
+            assert_eq!(read_out(&mut reader), (b"no".to_vec(), Err(ErrorKind::ConnectionReset)));
+            assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+        }
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_lost_vip_and_close_when_down_do_not_wait_for_a_reader() {
+    let lose_vip = |rig: &Rig, _| rig.hold(false);
+    let fail_backend = |rig: &Rig, backend| {
+        let id = member("b0", backend);
+        rig.ask(move |forwarder| forwarder.engine().on_health_result(&id, BackendHealth::Down("")));
+    };
+
+    in_both_directions(|direction| {
+        for end in [lose_vip, fail_backend] {
+            let Transfer { rig, backend, mut sender, mut reader } = connect(direction, |options| {
+                options.config.balancers[0].health_checks = vec![check()];
+                options.config.balancers[0].close_when_down = true;
+            });
+            send(&mut sender, FITS_SEND_QUEUE);
+            reset(sender, &rig);
+
+            end(&rig, backend);
+            rig.until("closed", |status| status.open == 0);
+            assert_eq!(read_out(&mut reader).1, Err(ErrorKind::ConnectionReset));
+        }
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_connection_is_idle_only_when_its_reader_has_stopped() {
+    in_both_directions(|direction| {
+        let idle = Duration::from_secs(5);
+        let Transfer { rig, mut sender, mut reader, .. } =
+            connect(direction, |options| options.config.balancers[0].timeouts.idle = idle);
+        send(&mut sender, FITS_SEND_QUEUE);
+        sender.shutdown(Shutdown::Write).expect("shutdown");
+
+        // This takes three times `idle`, in which the forwarder has nothing to send.
+        let pattern = pattern();
+        let mut position = 0;
+        while position < FITS_SEND_QUEUE / 2 {
+            position = pattern.check(&mut reader, position, position + 500);
+            thread::sleep(Duration::from_millis(100));
+        }
+        assert_eq!(rig.counters().open, 1, "{direction:?}");
+
+        rig.until("closed", |status| status.open == 0);
+    });
+}
