@@ -4,6 +4,7 @@
 
 mod addresses; // the VIPs
 mod balancers; // the keys of a load balancer and its backends
+mod check_lists; // a list in the `healthCheck` of a VIP
 mod command_line; // help, version and error messages
 mod files; // whole files: valid ones, invalid ones, those of 2020
 mod here; // `check --here`

@@ -2,8 +2,8 @@
 
 use lab::net::VIP4;
 use lab::{
-    ArpWatch, Backend, Cluster, CommandOutput, Dns, Host, Kind, Lab, Node, NodeConfig, Process,
-    never_within, secs, wait_for, wait_until,
+    ArpWatch, Backend, Cluster, CommandOutput, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig,
+    Process, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -171,6 +171,41 @@ fn a_check_command_runs_without_privileges() {
         "the command check fails on this node: exit code 3: 0 1 2 3 CapEff: 0000000000000000"
     );
     wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
+}
+
+/// Each entry of a list runs as its own user, and can move the VIP alone.
+#[test]
+#[needs(Namespaces, Root)]
+fn a_vip_needs_all_entries_of_a_list() {
+    let users = [("disk", 0), ("database", 65534)];
+    for (name, uid) in users {
+        // The second argument names the node.
+        let script =
+            format!("#!/bin/sh\ntest $(id -u) = {uid} -a ! -e {LAB_DIR}/$2-{name}-fails\n");
+        std::fs::write(format!("{LAB_DIR}/{name}"), script)
+            .expect("the lab's directory is writable");
+        lab::sh(&format!("chmod 755 {LAB_DIR}/{name}"));
+    }
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.push("user: \"65533\"\nhealthCheck:".into());
+        for (name, uid) in users {
+            let command = format!("{LAB_DIR}/{name} sesame {}", config.id);
+            config.extra.push(format!("- {{command: {command}, user: \"{uid}\", fall: 1}}"));
+        }
+    });
+    wait_until("all checks pass", MOVE, || (0..3).all(|node| problem(&cluster, node).is_none()));
+
+    for (name, _) in users {
+        let holder = cluster.wait_settled();
+        let node = &cluster.nodes[holder];
+        lab::sh(&format!("touch {LAB_DIR}/{}-{name}-fails", node.id()));
+
+        cluster.wait_holder_other_than(holder);
+        let failure = format!("the {name} check fails on this node: exit code 1");
+        node.wait_for_log(&failure, MOVE);
+        assert_eq!(problem(&cluster, holder), Some(failure));
+        assert!(!node.log().contains("sesame"), "{}", node.log());
+    }
 }
 
 fn exit_code(node: &Node) -> i32 {

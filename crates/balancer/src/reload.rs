@@ -3,13 +3,13 @@
 
 use super::connection::{CONN_EXPIRED, CONN_MUST_RESET};
 use super::engine::ForwardingEngine;
-use super::health::{self, CheckedBackendId};
+use super::health::CheckedBackendId;
 use super::listener::{
     self, BalancerListener, ClosedSocket, ListenError, ListenSocket, ListenerState,
 };
 use super::pool::{BackendHealth, PoolBackend, PoolChanges};
 use super::{CheckedBackend, ForwarderConfig, udp_sessions};
-use kube_vip_config::{BalancerConfig, BindAddress};
+use kube_vip_config::{BalancerConfig, BindAddress, MAX_PARALLEL_CHECKS};
 use kube_vip_sys::{host, tcp};
 use std::io;
 use std::net::IpAddr;
@@ -249,7 +249,7 @@ impl ForwardingEngine {
         let has_checks = balancers.iter().any(|balancer| !balancer.health_checks.is_empty());
         let has_udp = balancers.iter().any(|balancer| balancer.udp);
 
-        let check_fds = if has_checks { health::MAX_PARALLEL_CHECKS } else { 0 };
+        let check_fds = if has_checks { MAX_PARALLEL_CHECKS } else { 0 };
         let udp_fds = if has_udp { 2 * udp_sessions::max_sessions(self.max_fds) } else { 0 };
         let pipe_fds = 2 * self.limits.max_pipes;
         let other_fds = RESERVED_FDS + check_fds + udp_fds + pipe_fds + listen_sockets;

@@ -26,7 +26,7 @@ mod yaml; // parses YAML
 
 pub use address_range::{AddressRange, InvalidRange, Pool, parse_pools};
 pub use checked_file::{CheckedFile, FlaggedVip, ResolvedConfig, check_text, read_flagged_vips};
-pub use checks::vips::MAX_VIPS;
+pub use checks::vips::{MAX_PARALLEL_CHECKS, MAX_VIPS};
 pub use diagnostics::{ConfigError, ConfigProblem, ConfigWarning, Diagnostics, InvalidValue};
 pub use file::text_fingerprint;
 pub use kubernetes_keys::{

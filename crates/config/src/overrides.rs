@@ -54,11 +54,19 @@ pub(crate) fn apply(root: &mut Value, overrides: &[KeyOverride], diagnostics: &m
 }
 
 /// Returns the value of a key like `loadBalancers.name`, and its path. A list stands for its first
-/// entry. Anything else in the place of a section is replaced.
+/// entry, but a list of health checks gets a new one, so that none is lost. Anything else in the
+/// place of a section is replaced.
 fn find_or_add<'a>(mut value: &'a mut Value, key: &str) -> (&'a mut Value, String) {
     let mut path = String::new();
     for name in key.split('.') {
-        if value[0].is_object() {
+        if path.ends_with("healthCheck")
+            && let Some(checks) = value.as_array_mut()
+        {
+            let index = checks.len();
+            checks.push(json!({}));
+            value = &mut value[index];
+            path = item_path(&path, index);
+        } else if value[0].is_object() {
             value = &mut value[0];
             path = item_path(&path, 0);
         } else if !value.is_object() {

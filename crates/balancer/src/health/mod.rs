@@ -21,7 +21,6 @@ mod tests;
 mod tls;
 mod vip;
 
-pub(crate) use checker::MAX_PARALLEL_CHECKS;
 pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };

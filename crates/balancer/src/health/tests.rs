@@ -2,10 +2,12 @@
 
 use super::checker::RequestedCheck;
 use super::probe::{HealthProbe, ProbeOutcome};
-use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, MAX_PARALLEL_CHECKS};
+use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding};
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
-use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
+use kube_vip_config::{
+    BackendTarget, HealthCheck, HealthCheckKind, MAX_PARALLEL_CHECKS, ProxyVersion,
+};
 use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::reactor;
 use smol::LocalExecutor;

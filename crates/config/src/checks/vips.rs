@@ -15,6 +15,11 @@ use std::time::Duration;
 
 /// The keeper's table of VIPs has a fixed size.
 pub const MAX_VIPS: usize = 256;
+/// Maximum number of checks of VIPs that run at once, and of checks of backends. Each needs a file
+/// descriptor. Others wait.
+///
+/// With a thousand dead backends, checking all of them once takes 16 × `timeout`.
+pub const MAX_PARALLEL_CHECKS: usize = 64;
 /// Maximum number of ports in `redirect` of one VIP.
 const MAX_REDIRECT_PORTS: usize = 16;
 
@@ -45,13 +50,14 @@ pub(crate) fn check_vips(
     }
 
     let check_of_file =
-        file.health_check.as_ref().map(|entry| build_vip_check(entry, "healthCheck", diagnostics));
+        file.health_check.as_ref().map(|list| build_vip_check(list, "healthCheck", diagnostics));
     let mut checked = Vec::new();
     for index in 0..vips.len() {
         let mut vip = check_vip(index, file, diagnostics);
         finish_health_check(&mut vip, check_of_file.as_ref(), common);
         checked.push(vip);
     }
+    check_number_of_checks(file, &checked, diagnostics);
 
     let count = checked.iter().filter(|vip| !vip.spread.is_empty()).count();
     if count > MAX_SPREAD_VIPS {
@@ -124,6 +130,27 @@ fn check_ports_of_vip(
     {
         diagnostics.add_problem(&key_path(path, "redirect"), text);
     }
+}
+
+/// Refuses a list of health checks if the checks of `vips` can't all run at once. Slow ones would
+/// then delay the others.
+fn check_number_of_checks(file: &FileKeys, vips: &[VipConfig], diagnostics: &mut Diagnostics) {
+    let health_checks = vips.iter().flat_map(|vip| &vip.health_check);
+    let count: usize = health_checks.map(|health_check| health_check.checks.len()).sum();
+    if count <= MAX_PARALLEL_CHECKS {
+        return;
+    }
+
+    let is_list = |entries: &Option<Vec<_>>| entries.as_ref().is_some_and(|list| list.len() > 1);
+    let section = match file.vip.iter().position(|vip| is_list(&vip.health_check)) {
+        Some(index) => item_path("vip", index),
+        None if is_list(&file.health_check) => String::new(),
+        None => return,
+    };
+    let text = format!(
+        "is too long: the VIPs have {count} checks in all, but only {MAX_PARALLEL_CHECKS} can run at once. Remove entries, or give them only to the first VIP of a `group`"
+    );
+    diagnostics.add_problem(&key_path(&section, "healthCheck"), text);
 }
 
 /// Gives a VIP without a health check the default one, and adapts the check to the other keys.
@@ -200,7 +227,7 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
 
     let check_path = key_path(&path, "healthCheck");
     let health_check =
-        vip.health_check.as_ref().map(|entry| build_vip_check(entry, &check_path, diagnostics));
+        vip.health_check.as_ref().map(|list| build_vip_check(list, &check_path, diagnostics));
     let has_network = !is_single_address(vip.address);
     let first_of_group = group_members(vip, file).next();
 
