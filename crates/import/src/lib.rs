@@ -52,10 +52,14 @@ pub fn convert_files(names: &[String]) -> Result<Conversion, String> {
     for name in names {
         files.push(SourceFile::read(name)?);
     }
-    convert(&files)
+
+    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let mut names = users.lines().filter_map(|line| line.split(':').next());
+    convert(&files, names.any(|name| name == keepalived::USUAL_SCRIPT_USER))
 }
 
-fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
+/// `has_script_user` is true if this machine has keepalived's usual user for scripts.
+fn convert(files: &[SourceFile], has_script_user: bool) -> Result<Conversion, String> {
     let mut keepalived_files = Vec::new();
     let mut haproxy_files = Vec::new();
     let mut nginx_files = Vec::new();
@@ -68,7 +72,7 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     }
 
     let mut config = Config::default();
-    let machines = keepalived::read_machines(&keepalived_files);
+    let machines = keepalived::read_machines(&keepalived_files, has_script_user);
     let instances = keepalived::read(&machines, &mut config);
     let (sections, haproxy) = haproxy::read(&haproxy_files, &mut config);
     let (blocks, nginx) = nginx::read(&nginx_files, &mut config);
