@@ -76,13 +76,16 @@ fn send(sender: &mut TcpStream, len: u64) {
     lab::wait_until("all is acknowledged", LONG, || tcp::count_unacknowledged(sender.as_fd()) == 0);
 }
 
-/// Resets the sender's connection, and waits until the forwarder has had a turn for that.
+/// Waits until the forwarder has handled the events that its sockets have now.
+fn wait_for_turn(rig: &Rig) {
+    // The first call may be served in the same turn as those events, and before them.
+    rig.counters();
+    rig.counters();
+}
+
 fn reset(sender: TcpStream, rig: &Rig) {
     rst(sender);
-
-    // The first call may be served in the same turn as the reset, and before it.
-    rig.counters();
-    rig.counters();
+    wait_for_turn(rig);
 }
 
 /// Makes the kernel drop all packets for this socket, as in an outage of its network, or ends that.
@@ -108,21 +111,25 @@ fn a_reset_comes_after_all_data_that_the_forwarder_has_accepted() {
     });
 }
 
-/// Like a browser, whose window update reaches a server that has finished and closed.
+/// Like a browser, whose window update reaches a server that has finished and closed. The stream was
+/// complete before that server's reset.
 #[test]
 #[needs(Namespaces)]
-fn a_reader_that_writes_to_a_closed_sender_still_gets_everything() {
+fn a_reader_that_writes_to_a_closed_sender_gets_everything_and_a_fin() {
     in_both_directions(|direction| {
-        let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
-        send(&mut sender, FITS_SEND_QUEUE);
-        drop(sender);
+        for len in [FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
+            send(&mut sender, len);
+            drop(sender);
+            wait_for_turn(&rig);
 
-        reader.write_all(b"more, please").expect("write");
-        rig.until("it is forwarded", |status| status.bytes_in > 0 && status.bytes_out > 0);
-        rig.counters(); // a turn for the sender's reset
+            reader.write_all(b"more, please").expect("write");
+            rig.until("it is forwarded", |status| status.bytes_in > 0 && status.bytes_out > 0);
+            wait_for_turn(&rig);
 
-        assert_eq!(pattern().check(&mut reader, 0, FITS_SEND_QUEUE), FITS_SEND_QUEUE);
-        rig.until("closed", |status| status.open == 0);
+            assert_eq!(pattern().check(&mut reader, 0, u64::MAX), len, "{direction:?}");
+            rig.until("closed", |status| status.open == 0);
+        }
     });
 }
 
@@ -150,13 +157,17 @@ fn a_reset_waits_for_a_reader_whose_network_is_out() {
 fn a_reset_does_not_wait_forever_for_a_peer_that_does_not_read() {
     in_both_directions(|direction| {
         for len in [FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let limit = Duration::from_secs(10);
             let Transfer { rig, mut sender, reader, .. } =
-                connect(direction, |options| options.limits.user_timeout = Duration::from_secs(5));
+                connect(direction, |options| options.limits.user_timeout = limit);
             send(&mut sender, len);
+
+            // The kernel's own timeout for the backend, which sends no RST, gets a head start.
+            thread::sleep(limit / 3);
             reset(sender, &rig);
 
-            rig.until("closed", |status| status.open == 0);
-            drop(reader);
+            let error = lab::wait_for("a reset", LONG, || reader.take_error().expect("option"));
+            assert_eq!(error.kind(), ErrorKind::ConnectionReset);
         }
     });
 }
@@ -225,5 +236,23 @@ fn a_connection_is_idle_only_when_its_reader_has_stopped() {
         assert_eq!(rig.counters().open, 1, "{direction:?}");
 
         rig.until("closed", |status| status.open == 0);
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn idle_time_counts_from_the_end_of_the_delivery() {
+    in_both_directions(|direction| {
+        let idle = Duration::from_secs(10);
+        let Transfer { rig, mut sender, mut reader, .. } =
+            connect(direction, |options| options.config.balancers[0].timeouts.idle = idle);
+        send(&mut sender, FITS_SEND_QUEUE);
+
+        thread::sleep(idle * 6 / 10);
+        pattern().check(&mut reader, 0, FITS_SEND_QUEUE);
+
+        lab::never_within("closed", idle * 7 / 10, || {
+            (rig.counters().open == 0).then_some(direction)
+        });
     });
 }

@@ -133,7 +133,7 @@ impl ForwardingEngine {
             backend: ConnectionHalf::new(None),
             tried: TriedBackends::default(),
             last_active: self.now,
-            unacknowledged: 0,
+            unacknowledged: Some(0),
             client_address: peer,
             listener: listener_index,
             local_address,

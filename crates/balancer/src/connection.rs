@@ -46,6 +46,8 @@ pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
 const CONN_MUST_TUNE: u8 = 1 << 3;
 /// The socket options for long connections are set.
 const CONN_TUNED: u8 = 1 << 4;
+/// The socket options for a broken connection are set.
+const CONN_TUNED_AS_BROKEN: u8 = 1 << 5;
 
 /// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
@@ -68,9 +70,9 @@ pub(crate) struct ForwardedConnection {
     pub backend: ConnectionHalf,
     pub tried: TriedBackends,
     pub last_active: Instant,
-    /// The bytes that the peers hadn't acknowledged when a sweep last counted them. 0 if no sweep
-    /// has counted since data was last forwarded.
-    pub unacknowledged: u32,
+    /// The bytes that the peers hadn't acknowledged when a sweep last counted them. `None` if no
+    /// sweep has counted since data was last forwarded.
+    pub unacknowledged: Option<u32>,
     pub client_address: SocketAddr,
     /// The address that the client connected to. If that is a VIP, the connection is reset when
     /// this node loses it.
@@ -185,10 +187,14 @@ impl ForwardedConnection {
         let Self { client, backend, .. } = self;
 
         // Look for a side that has reset the connection after its FIN. Such a side isn't read any
-        // more, so no read would notice the reset.
+        // more, so no read would notice the reset. Its stream is complete, so its FIN comes first.
         let is_client_gone = client.has_flag(DEAD) && client.is_finished();
         let is_backend_gone = backend.has_flag(DEAD) && backend.is_finished();
         if is_client_gone || is_backend_gone {
+            let receiver = if is_client_gone { backend } else { client };
+            if !receiver.has_flag(FIN_SENT) {
+                receiver.send_fin();
+            }
             return TurnOutcome::Reset;
         }
 
@@ -212,9 +218,21 @@ impl ForwardedConnection {
     /// slow peer can receive for minutes without causing an event.
     fn track_delivery(&mut self, now: Instant) {
         let unacknowledged = self.count_unacknowledged();
-        if unacknowledged != self.unacknowledged {
-            self.unacknowledged = unacknowledged;
+        if unacknowledged != self.unacknowledged.unwrap_or(0) {
             self.last_active = now;
+        }
+        self.unacknowledged = Some(unacknowledged);
+    }
+
+    /// Sets the options of the backend's socket. A broken connection has its own timeout instead of
+    /// the `user_timeout`, after which the kernel would close the socket without a RST.
+    fn tune(&mut self, user_timeout: Duration) {
+        let is_broken = self.is_broken();
+        self.flags &= !CONN_MUST_TUNE;
+        self.flags |= if is_broken { CONN_TUNED_AS_BROKEN } else { CONN_TUNED };
+
+        if let Some(fd) = self.backend.fd() {
+            tcp::set_keepalive(fd, if is_broken { None } else { Some(user_timeout) });
         }
     }
 
@@ -226,14 +244,16 @@ impl ForwardedConnection {
         timeouts: &BalancerTimeouts,
         user_timeout: Duration,
     ) -> bool {
-        // Counting takes system calls, which an idle connection must not cause in each sweep.
-        let seems_idle = self.is_open() && now >= self.last_active + timeouts.idle;
-        if seems_idle || self.is_broken() {
+        // Counting takes system calls, which no working connection should cause in each sweep. So
+        // it is counted once when it falls silent, and again before it would expire.
+        let wait = if self.unacknowledged.is_none() { SWEEP_INTERVAL } else { timeouts.idle };
+        let is_count_due = self.is_open() && now >= self.last_active + wait;
+        if is_count_due || self.is_broken() {
             self.track_delivery(now);
         }
 
         // A peer that takes none of the remaining data may be waiting to send, and needs its reset.
-        let is_reset_held_back = self.is_broken() && self.unacknowledged > 0;
+        let is_reset_held_back = self.is_broken() && self.unacknowledged != Some(0);
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
             ConnectionStage::AwaitingRetry => Duration::ZERO,
@@ -246,7 +266,8 @@ impl ForwardedConnection {
 
         // The socket options for long connections are requested here, and not at the connect. Most
         // short connections end before this periodic check, which saves their system calls.
-        if self.is_open() && !self.has_flag(CONN_TUNED) {
+        let tuned = if self.is_broken() { CONN_TUNED_AS_BROKEN } else { CONN_TUNED };
+        if self.is_open() && !self.has_flag(tuned) {
             self.flags |= CONN_MUST_TUNE;
         }
 
@@ -374,11 +395,7 @@ impl ForwardingEngine {
         }
 
         if conn.has_flag(CONN_MUST_TUNE) {
-            conn.flags &= !CONN_MUST_TUNE;
-            conn.flags |= CONN_TUNED;
-            if let Some(fd) = conn.backend.fd() {
-                tcp::set_keepalive(fd, Some(self.limits.user_timeout));
-            }
+            conn.tune(self.limits.user_timeout);
         }
 
         match conn.stage {
@@ -490,7 +507,7 @@ impl ForwardingEngine {
         let has_passed_fin = conn.is_half_closed() != was_half_closed;
         if bytes_read > 0 || self.scratch.bytes_flushed > 0 || has_passed_fin {
             conn.last_active = self.now;
-            conn.unacknowledged = 0;
+            conn.unacknowledged = None;
         }
 
         let counters = &mut self.listeners[conn.listener].counters;

@@ -120,15 +120,16 @@ impl NameLookup {
 
     /// Looks up a host that had the addresses `known`.
     ///
-    /// A lookup asks for IPv6 after the query for IPv4 has failed. If the name server returns from a
-    /// pause between the two, the host seems to have lost its IPv4 addresses, so a second lookup
-    /// decides. The error of the first query doesn't tell: some sources turn it into "no such name".
+    /// A lookup asks for IPv6 after the query for IPv4 has failed. If the name server only misses
+    /// the first of the two, the host seems to have lost its IPv4 addresses, so the next lookup
+    /// decides. The error doesn't tell: a host that has moved to IPv6 can cause the same one.
     async fn refresh(&self, host: &str, known: &[IpAddr]) -> io::Result<Vec<IpAddr>> {
         let addresses = self.look_up_host(host).await?;
 
         let had_ipv4 = known.iter().any(IpAddr::is_ipv4);
         let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
         if had_ipv4 && !has_ipv4 {
+            sleep(self.interval).await;
             return self.look_up_host(host).await;
         }
         Ok(addresses)

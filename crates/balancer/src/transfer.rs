@@ -36,7 +36,8 @@ pub(crate) const WRITABLE: u16 = 1 << 1;
 const RDHUP: u16 = 1 << 2;
 /// Both directions are shut down.
 const HUP: u16 = 1 << 3;
-/// The connection is broken: sending fails, and the data that can still be read is incomplete.
+/// The connection is broken: sending fails, and the data that can still be read is incomplete,
+/// unless [`FIN_RECEIVED`] is set.
 pub(crate) const DEAD: u16 = 1 << 4;
 /// All data up to the peer's FIN was read.
 const EOF: u16 = 1 << 5;
@@ -51,6 +52,8 @@ const DESTINATION_SLOW: u16 = 1 << 9;
 /// Urgent data arrived. From then on a short read doesn't mean that the socket is empty, and
 /// splice(2) never gets past the urgent mark.
 const URGENT: u16 = 1 << 10;
+/// The peer's FIN has arrived before any reset, so the data that can still be read is complete.
+const FIN_RECEIVED: u16 = 1 << 11;
 
 /// Buffers that all connections share.
 #[derive(Debug)]
@@ -158,6 +161,7 @@ impl ConnectionHalf {
         // Mark the socket as readable when its stream has ended, so that the next read finds the
         // end and handles it.
         let has_ended = event.is_read_closed() || event.is_hung_up() || is_dead;
+        let is_fin = event.is_read_closed() && !event.is_hung_up() && !is_dead;
 
         for (is_set, flag) in [
             (event.is_readable() || has_ended, READABLE),
@@ -166,6 +170,7 @@ impl ConnectionHalf {
             (event.is_hung_up(), HUP),
             (event.has_urgent_data(), URGENT),
             (is_dead, DEAD),
+            (is_fin, FIN_RECEIVED),
         ] {
             if is_set {
                 self.set_flags(flag);
@@ -418,7 +423,9 @@ impl ConnectionHalf {
             && !self.has_flag(FIN_SENT)
             && self.fd().is_some_and(tcp::is_closed);
 
-        if self.has_flag(DEAD) || has_missed_reset {
+        // A peer that has closed answers even our keepalive with a reset, a minute later.
+        let was_reset = self.has_flag(DEAD) || has_missed_reset;
+        if was_reset && !self.has_flag(FIN_RECEIVED) {
             return TransferStep::Broken;
         }
         self.set_flags(EOF);
