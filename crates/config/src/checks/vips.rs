@@ -148,7 +148,7 @@ fn check_number_of_checks(file: &FileKeys, vips: &[VipConfig], diagnostics: &mut
         None => return,
     };
     let text = format!(
-        "is too long: the VIPs have {count} checks in all, but only {MAX_PARALLEL_CHECKS} can run at once. Remove entries, or give them only to the first VIP of a `group`"
+        "is too long: the VIPs have {count} checks in all, but only {MAX_PARALLEL_CHECKS} can run at once. Remove entries. Without `strict`, it is enough if the first VIP of a `group` has them"
     );
     diagnostics.add_problem(&key_path(&section, "healthCheck"), text);
 }
