@@ -45,11 +45,6 @@ fn checks_of_one_kind_are_told_apart_without_their_arguments() {
 }
 
 #[test]
-fn a_list_of_one_entry_is_the_same_as_that_entry() {
-    assert_eq!(load_list("[dns]").expect("valid").digest, load_list("dns").expect("valid").digest);
-}
-
-#[test]
 fn an_error_names_its_entry() {
     for (list, problem) in [
         ("[]", "f:4: healthCheck: is empty"),
