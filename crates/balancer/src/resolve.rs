@@ -120,7 +120,7 @@ impl NameLookup {
 
     /// Looks up a host that had the addresses `known`.
     ///
-    /// A lookup asks for IPv6 after the query for IPv4 has failed. If the name server only misses
+    /// A lookup asks for IPv6 after the query for IPv4 has failed. If the DNS server only misses
     /// the first of the two, the host seems to have lost its IPv4 addresses, so the next lookup
     /// decides. The error doesn't tell: a host that has moved to IPv6 can cause the same one.
     async fn refresh(&self, host: &str, known: &[IpAddr]) -> io::Result<Vec<IpAddr>> {
@@ -168,6 +168,8 @@ mod tests {
     use smol::future::or;
     use std::sync::{Mutex, mpsc};
 
+    const INTERVAL: Duration = Duration::from_millis(5);
+
     type ResolvedName = (String, Vec<IpAddr>);
 
     /// Runs `test` with a resolver and the changes that it reports.
@@ -180,8 +182,7 @@ mod tests {
         let on_change: ResolveCallback = Rc::new(move |host, addresses| {
             drop(addresses.map(|addresses| sender.try_send((host.into(), addresses))))
         });
-        let interval = Duration::from_millis(5);
-        let resolver = Resolver::new(TaskSpawner::new(&executor), interval, look_up, on_change);
+        let resolver = Resolver::new(TaskSpawner::new(&executor), INTERVAL, look_up, on_change);
         kube_vip_sys::reactor::block_on(executor.run(test(resolver, changes)))
             .expect("epoll works");
     }
@@ -241,7 +242,7 @@ mod tests {
         let ipv6 = |last: u16| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, last]);
         let answers = [
             vec![ip(1)],
-            // The name server misses one query for IPv4.
+            // The DNS server misses one query for IPv4.
             vec![ipv6(1)],
             vec![ip(1)],
             // It misses another one, and then pauses again.
@@ -253,7 +254,9 @@ mod tests {
             vec![ipv6(3)],
         ];
         let answers = Mutex::new(answers.into_iter());
+        let (tell_time, times) = mpsc::channel();
         let look_up = move |_: &str| {
+            let _ = tell_time.send(std::time::Instant::now());
             answers.lock().expect("not poisoned").next().ok_or(io::Error::other("gone"))
         };
 
@@ -263,6 +266,10 @@ mod tests {
                 assert_eq!(next(&changes).await, ("x".into(), vec![address]));
             }
         });
+
+        // A lookup that followed at once would meet the same fault.
+        let times: Vec<_> = times.try_iter().collect();
+        assert!(times[2] - times[1] >= INTERVAL);
     }
 
     #[test]
