@@ -6,8 +6,12 @@ use lab::{
     Process, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread;
 use std::time::Duration;
 
 const MOVE: Duration = secs(30);
@@ -118,13 +122,13 @@ fn timed_an_address_stays_while_all_dns_servers_are_slow() {
         cluster.nodes.iter().map(|node| Dns::start(&node.host, &[node.host.ip4()])).collect();
     wait_until("all are known to work", MOVE, || (0..3).all(|i| problem(&cluster, i).is_none()));
     let first = cluster.wait_settled();
-    std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
+    thread::sleep(secs(9)); // every failure is followed by a period of doubt
     let failures = || cluster.nodes[first].log().matches("check fails on this node").count();
     let (before, gains) = (failures(), cluster.nodes[first].wait_status().vips[0].gains);
     for slow in [3000, 9000] {
         // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
         let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
-        std::thread::sleep(Duration::from_millis(slow));
+        thread::sleep(Duration::from_millis(slow));
         drop(looked_up);
         never_within("it moves", secs(4), || (cluster.holders() != [first]).then_some(()));
         assert_eq!(cluster.nodes[first].wait_status().vips[0].gains, gains, "it has stayed");
@@ -256,6 +260,70 @@ fn an_address_does_not_circle_among_services_that_ignore_it() {
     wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
     let last = cluster.wait_settled();
     never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
+}
+
+/// Starts nodes that follow this HTTP `check`, and waits until n1 holds the VIP and is healthy. Its
+/// server listens at `ip`. From then on, `serve_badly` gets the requests.
+fn break_server_of_holder(check: &str, ip: Ipv4Addr, serve_badly: fn(TcpStream)) -> Cluster {
+    let cluster = follow_with(&[&format!("healthCheck: {check}"), "prefer: n1"]);
+    let is_broken = Arc::new(AtomicBool::new(false));
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let listener = listen(node, ip);
+        let is_broken = is_broken.clone();
+        thread::spawn(move || {
+            for stream in listener.incoming().map_while(Result::ok) {
+                let is_bad = index == 0 && is_broken.load(SeqCst);
+                let serve = if is_bad { serve_badly } else { answer_ok };
+                thread::spawn(move || serve(stream));
+            }
+        });
+    }
+
+    wait_until("all checks pass", MOVE, || (0..3).all(|node| problem(&cluster, node).is_none()));
+    wait_until("n1 has the VIP", MOVE, || cluster.settled() == Some(0));
+    is_broken.store(true, SeqCst);
+    cluster
+}
+
+fn answer_ok(mut stream: TcpStream) {
+    let _ = stream.read(&mut [0; 1024]);
+    let _ = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n");
+}
+
+/// Asserts that n1 loses the VIP, and remembers why although its checks pass as a standby.
+fn assert_failure_at_vip_is_kept(cluster: &Cluster) {
+    cluster.wait_holder_other_than(0);
+    never_within("n1 forgets its failure", secs(10), || {
+        let problem = problem(cluster, 0).unwrap_or_default();
+        (!problem.contains("at the VIP")).then_some(problem)
+    });
+}
+
+/// The timeout is longer than the interval, so a check is under way when the VIP leaves.
+#[test]
+#[needs(Namespaces)]
+fn a_server_that_hangs_at_the_vip_does_not_get_it_back_at_once() {
+    let check = "{http: /, interval: 100ms, timeout: 3s, fall: 2}";
+    let hang = |mut stream: TcpStream| drop(stream.read_to_end(&mut Vec::new()));
+    assert_failure_at_vip_is_kept(&break_server_of_holder(check, VIP4, hang));
+}
+
+/// Here the VIP leaves while the holder asks at its node address.
+#[test]
+#[needs(Namespaces)]
+fn timed_a_server_that_only_answers_at_the_node_address_does_not_get_the_vip_back_at_once() {
+    let ignore_vip = |stream: TcpStream| {
+        if stream.local_addr().expect("a socket").ip() != VIP4 {
+            thread::sleep(Duration::from_millis(500));
+            answer_ok(stream);
+        }
+    };
+    let check = "{http: /, interval: 100ms}";
+    assert_failure_at_vip_is_kept(&break_server_of_holder(
+        check,
+        Ipv4Addr::UNSPECIFIED,
+        ignore_vip,
+    ));
 }
 
 #[test]

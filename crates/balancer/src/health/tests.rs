@@ -2,7 +2,7 @@
 
 use super::checker::RequestedCheck;
 use super::probe::{HealthProbe, ProbeOutcome};
-use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding};
+use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, build_vip_probe};
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
 use kube_vip_config::{
@@ -167,6 +167,21 @@ fn reserve_address() -> (SocketAddr, socket2::Socket) {
         socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("bind");
     (socket.local_addr().expect("address").as_socket().expect("inet"), socket)
+}
+
+#[test]
+fn a_server_that_recovers_during_a_failed_check_does_not_fail_only_at_the_vip() {
+    let requests = AtomicUsize::new(0);
+    let vip = server(move |mut stream| {
+        let status = if requests.fetch_add(1, Ordering::SeqCst) == 0 { 503 } else { 200 };
+        drop(stream.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()));
+    });
+
+    // 127.0.0.1 is both the VIP, which this machine holds, and the node address.
+    let check = HealthCheck { port: Some(vip.port()), ..http(None) };
+    let probe = build_vip_probe(vip.ip(), &check, vip.ip());
+    let outcome = reactor::block_on(probe.run_probe()).expect("epoll works");
+    assert_eq!(outcome, declined("status 503"));
 }
 
 #[test]
