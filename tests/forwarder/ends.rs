@@ -188,6 +188,23 @@ fn data_and_a_reset_at_once_never_look_like_a_whole_stream() {
     }
 }
 
+/// Like a sensor that sends one message.
+#[test]
+fn data_arrives_if_its_client_resets_before_the_backend_is_connected() {
+    let (address, taken) = manual_backend();
+    let rig = Rig::new(&[address]);
+
+    let stopped = rig.stop();
+    let mut client = rig.connect();
+    client.write_all(b"21 degrees").expect("write");
+    rst(client);
+    drop(stopped);
+
+    let mut server = taken.recv_timeout(LONG).expect("connected");
+    assert_eq!(read_out(&mut server), (b"21 degrees".to_vec(), Err(ErrorKind::ConnectionReset)));
+    rig.until("closed", |status| status.open == 0);
+}
+
 #[test]
 fn data_and_a_fin_at_once_are_a_whole_stream() {
     let (address, taken) = manual_backend();

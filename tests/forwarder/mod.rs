@@ -10,7 +10,7 @@ mod proxy_header;
 mod proxy_peers;
 mod queue;
 mod reload;
-mod rig;
+pub mod rig;
 mod slow_readers;
 mod turns;
 mod udp;

@@ -8,7 +8,7 @@ use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::reactor;
-use socket2::{Domain, SockRef, Socket, Type};
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
@@ -266,6 +266,13 @@ pub fn silent_address() -> (SocketAddr, impl Sized) {
 
 pub fn rst(s: TcpStream) {
     SockRef::from(&s).set_linger(Some(Duration::ZERO)).expect("option");
+}
+
+/// Makes the kernel drop all packets for this socket, as in an outage of its network, or ends that.
+pub fn set_outage(stream: &TcpStream, is_out: bool) {
+    let kept_bytes = if is_out { 0 } else { u32::MAX };
+    let verdict = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, kept_bytes);
+    SockRef::from(stream).attach_filter(&[verdict]).expect("option");
 }
 
 /// Reads to the end. Returns the bytes, and an error if the stream ended with a reset instead of a

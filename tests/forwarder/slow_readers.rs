@@ -3,7 +3,7 @@
 use super::rig::*;
 use kube_vip_balancer::{BackendHealth, ForwarderOptions};
 use kube_vip_sys::tcp;
-use socket2::{Domain, SockFilter, SockRef, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{ErrorKind, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
@@ -88,11 +88,19 @@ fn reset(sender: TcpStream, rig: &Rig) {
     wait_for_turn(rig);
 }
 
-/// Makes the kernel drop all packets for this socket, as in an outage of its network, or ends that.
-fn set_outage(stream: &TcpStream, is_out: bool) {
-    let kept_bytes = if is_out { 0 } else { u32::MAX };
-    let verdict = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, kept_bytes);
-    SockRef::from(stream).attach_filter(&[verdict]).expect("option");
+/// Ends the stream with a FIN. Then the sender's kernel answers with a reset, as it does when the
+/// forwarder's keepalive comes a minute after a normal close.
+fn close_and_refuse_keepalive(sender: TcpStream, rig: &Rig) {
+    sender.shutdown(Shutdown::Write).expect("shutdown");
+    lab::wait_until("the FIN is acknowledged", LONG, || {
+        tcp::count_unacknowledged(sender.as_fd()) == 0
+    });
+    wait_for_turn(rig);
+    reset(sender, rig);
+}
+
+fn wait_for_error(stream: &TcpStream) -> ErrorKind {
+    lab::wait_for("a reset", LONG, || stream.take_error().expect("option")).kind()
 }
 
 #[test]
@@ -166,9 +174,106 @@ fn a_reset_does_not_wait_forever_for_a_peer_that_does_not_read() {
             thread::sleep(limit / 3);
             reset(sender, &rig);
 
-            let error = lab::wait_for("a reset", LONG, || reader.take_error().expect("option"));
-            assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+            assert_eq!(wait_for_error(&reader), ErrorKind::ConnectionReset);
         }
+    });
+}
+
+/// After a reset, `nc` discards what it hasn't read yet.
+#[test]
+#[needs(Namespaces)]
+fn a_reset_after_a_normal_close_does_not_reach_the_reader() {
+    in_both_directions(|direction| {
+        for len in [100, FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
+            send(&mut sender, len);
+            close_and_refuse_keepalive(sender, &rig);
+
+            assert_eq!(pattern().check(&mut reader, 0, u64::MAX), len, "{direction:?}");
+            rig.until("closed", |status| status.open == 0);
+            assert!(!tcp::is_closed(&reader), "{direction:?}: a reset after {len} bytes");
+        }
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn after_a_normal_close_a_reader_may_pause_until_idle_timeout() {
+    in_both_directions(|direction| {
+        let limit = Duration::from_secs(10);
+        let Transfer { rig, mut sender, reader, .. } = connect(direction, |options| {
+            options.limits.user_timeout = limit;
+            options.config.balancers[0].timeouts.idle = 2 * limit;
+        });
+        let began = Instant::now();
+        send(&mut sender, FITS_SEND_QUEUE);
+        close_and_refuse_keepalive(sender, &rig);
+
+        assert_eq!(wait_for_error(&reader), ErrorKind::ConnectionReset);
+        assert!(began.elapsed() > limit * 3 / 2, "{direction:?}: {:?}", began.elapsed());
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn after_a_normal_close_a_reader_that_has_vanished_loses_its_place() {
+    in_both_directions(|direction| {
+        let limit = Duration::from_secs(10);
+        let Transfer { rig, mut sender, reader, .. } =
+            connect(direction, |options| options.limits.user_timeout = limit);
+        set_outage(&reader, true);
+        send(&mut sender, 100);
+        close_and_refuse_keepalive(sender, &rig);
+
+        rig.until("closed", |status| status.open == 0);
+    });
+}
+
+/// Like a logger that never reads. Without the reset, it would lose its next line too.
+#[test]
+#[needs(Namespaces)]
+fn data_for_a_peer_that_has_closed_is_answered_with_a_reset() {
+    in_both_directions(|direction| {
+        let Transfer { sender, mut reader, rig: _rig, .. } = connect(direction, |_| {});
+        drop(sender);
+        assert_eq!(read_out(&mut reader), (vec![], Ok(())));
+
+        reader.write_all(b"a line").expect("write");
+        assert_eq!(wait_for_error(&reader), ErrorKind::BrokenPipe);
+    });
+}
+
+/// Like a client that sends all its requests before it reads an answer.
+#[test]
+#[needs(Namespaces)]
+fn a_reset_does_not_wait_for_a_peer_that_is_stuck_in_a_write() {
+    in_both_directions(|direction| {
+        for len in [FITS_SEND_QUEUE, EXCEEDS_SEND_QUEUE] {
+            let Transfer { rig, mut sender, mut reader, .. } =
+                connect(direction, |options| options.limits.user_timeout = 100 * LONG);
+            send(&mut sender, len);
+            reset(sender, &rig);
+
+            let error = pattern().write(&mut reader, 0, u64::MAX).expect_err("nobody reads");
+            assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{direction:?}");
+        }
+    });
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_writer_whose_network_is_out_still_gets_its_data() {
+    in_both_directions(|direction| {
+        let Transfer { rig, mut sender, mut reader, .. } = connect(direction, |_| {});
+        send(&mut reader, EXCEEDS_SEND_QUEUE);
+        set_outage(&reader, true);
+        send(&mut sender, 100);
+        reset(sender, &rig);
+
+        let outage = Duration::from_secs(6);
+        lab::never_within("a reset", outage, || (rig.counters().open == 0).then_some(direction));
+        set_outage(&reader, false);
+        assert_eq!(pattern().check(&mut reader, 0, 100), 100);
     });
 }
 
