@@ -9,6 +9,7 @@ mod paths;
 mod proxy_header;
 mod proxy_peers;
 mod queue;
+mod random_endings;
 mod reload;
 pub mod rig;
 mod slow_readers;
