@@ -1,5 +1,6 @@
 //! Addresses that all nodes serve at the same time.
 
+use crate::forwarder::rig::{read_out, set_outage, with_timeouts};
 use crate::net::redirect::{ask, echo};
 use kube_vip_keeper::frames::{build_packet, build_ping};
 use kube_vip_status::ServerStatus;
@@ -17,8 +18,10 @@ use lab::{
 use nix::sys::signal::Signal;
 use socket2::Type;
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::io::{ErrorKind, Write};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket,
+};
 use std::time::Duration;
 
 const PORT: u16 = 80;
@@ -598,6 +601,90 @@ fn a_node_that_stops_waits_for_its_client() {
     drop(session);
     assert!(node.wait_exit(secs(30)).success());
     assert!(!node.log().contains("connections are still open"));
+}
+
+/// A connection whose client has sent its FIN, and waits for the answer.
+struct HalfClosed {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+/// Opens connections until one reaches the `listener`, on `node` or behind it. Its client then sends
+/// a FIN and gets no ACK, because an outage begins. Connection tracking takes the repeated FIN for
+/// that of the server.
+fn repeat_fin(cluster: &Cluster, node: &Node, listener: &TcpListener) -> HalfClosed {
+    let to = SocketAddr::from((VIP4, OTHER_PORT));
+    listener.set_nonblocking(true).expect("an option");
+    let mut clients = Vec::new();
+    let (server, from) = wait_for("the node has a client", secs(20), || {
+        let socket = cluster.client.enter(|| crowd_socket(to, Type::STREAM)).expect("a socket");
+        if socket.connect_timeout(&to.into(), secs(1)).is_ok() {
+            clients.push(TcpStream::from(socket));
+        }
+        listener.accept().ok()
+    });
+    let is_its_client = |client: &TcpStream| client.local_addr().expect("a socket") == from;
+    let client = clients.into_iter().find(is_its_client).expect("it is connected");
+
+    node.host.sh(&format!(
+        "nft 'add table count; add counter count fins
+         add chain count in {{ type filter hook prerouting priority 0; }}
+         add rule count in ip saddr {} tcp flags & fin != 0 counter name fins'",
+        from.ip()
+    ));
+    set_outage(&client, true);
+    client.shutdown(Shutdown::Write).expect("it is connected");
+    wait_until("the FIN is repeated twice", secs(20), || {
+        let counter = node.host.sh("nft list counter count fins");
+        !(0..3).any(|few| counter.contains(&format!("packets {few} ")))
+    });
+    HalfClosed { client: with_timeouts(client), server }
+}
+
+#[track_caller]
+fn assert_drain_times_out(node: &Node) {
+    let CommandOutput { stdout, stderr, .. } = node.run_command(&["node", "drain"]);
+    assert!(stderr.contains("still has connections"), "{stdout}{stderr}");
+}
+
+#[test]
+#[needs(Namespaces, Root, NfTables, Processor)]
+fn a_drain_waits_for_the_answer_to_a_client_that_has_repeated_its_fin() {
+    let (cluster, _services) = start_servers(&Lab::new());
+    let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
+    let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, OTHER_PORT)).expect("a free port");
+    let HalfClosed { mut client, mut server } = repeat_fin(&cluster, node, &node.host.enter(bind));
+    set_outage(&client, false);
+
+    assert_drain_times_out(node);
+    server.write_all(b"the answer").expect("it is connected");
+    drop(server);
+    assert_eq!(read_out(&mut client), (b"the answer".to_vec(), Ok(())));
+}
+
+/// The node has no socket for such a connection.
+#[test]
+#[needs(Namespaces, Root, NfTables, Processor)]
+fn a_drain_waits_for_the_last_byte_of_a_container() {
+    let (cluster, _services) = start_servers(&Lab::new());
+    let node = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
+    let container = Lab::separate_host("container");
+    node.host.sh(&format!(
+        "ip link add docker0 type veth peer name eth0 netns container
+         ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
+         nft 'add table docker; add chain docker in {{ type nat hook prerouting priority -100; }}
+              add rule docker in fib daddr type local tcp dport {OTHER_PORT} dnat to 172.17.0.2:8080'"
+    ));
+    container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
+
+    let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).expect("a free port");
+    let HalfClosed { mut client, mut server } = repeat_fin(&cluster, node, &container.enter(bind));
+    server.write_all(b"the end").expect("it is connected");
+    drop(server);
+
+    assert_drain_times_out(node);
+    set_outage(&client, false);
+    assert_eq!(read_out(&mut client), (b"the end".to_vec(), Ok(())));
 }
 
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
