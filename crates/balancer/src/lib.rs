@@ -117,7 +117,7 @@ pub struct ForwarderLimits {
     /// (TCP_USER_TIMEOUT). The default of 120 s is the time that keepalive needs to detect a dead
     /// peer (60 s + 6 × 10 s).
     ///
-    /// Also how long a reset usually waits for a client or backend that takes none of its remaining data.
+    /// Also how long a reset usually waits for a peer that takes none of its remaining data.
     pub user_timeout: Duration,
     /// Maximum number of pipes for splice(2). Each can hold 1 MiB of kernel memory. Connections
     /// that get no pipe copy their data instead. Default: 64.
