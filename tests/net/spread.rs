@@ -618,7 +618,7 @@ fn repeat_fin(cluster: &Cluster, node: &Node, listener: &TcpListener) -> HalfClo
     let mut clients = Vec::new();
     let (server, from) = wait_for("the node has a client", secs(20), || {
         let socket = cluster.client.enter(|| crowd_socket(to, Type::STREAM)).expect("a socket");
-        if socket.connect_timeout(&to.into(), secs(1)).is_ok() {
+        if socket.connect_timeout(&to.into(), secs(60)).is_ok() {
             clients.push(TcpStream::from(socket));
         }
         listener.accept().ok()

@@ -1,13 +1,14 @@
 //! Tests of health checks with real sockets.
 
 use super::checker::RequestedCheck;
-use super::probe::{HealthProbe, ProbeOutcome};
+use super::probe::{HealthProbe, MAX_REPEAT_TIMEOUT, ProbeOutcome};
 use super::{CheckSubject, CheckedBackendId, HealthChecker, HealthFinding, build_vip_probe};
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
 use kube_vip_config::{
     BackendTarget, HealthCheck, HealthCheckKind, MAX_PARALLEL_CHECKS, ProxyVersion,
 };
+use kube_vip_sys::clock::now;
 use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::reactor;
 use smol::LocalExecutor;
@@ -180,8 +181,13 @@ fn a_server_that_recovers_during_a_failed_check_does_not_fail_only_at_the_vip() 
     // 127.0.0.1 is both the VIP, which this machine holds, and the node address.
     let check = HealthCheck { port: Some(vip.port()), ..http(None) };
     let probe = build_vip_probe(vip.ip(), &check, vip.ip());
+    let began = now();
     let outcome = reactor::block_on(probe.run_probe()).expect("epoll works");
-    assert_eq!(outcome, declined("status 503"));
+
+    // On a busy machine, the server may really be too slow for the last question.
+    let was_too_slow =
+        now() - began >= MAX_REPEAT_TIMEOUT && matches!(outcome, ProbeOutcome::BadAtVip(_));
+    assert!(outcome == declined("status 503") || was_too_slow, "{outcome:?}");
 }
 
 #[test]
