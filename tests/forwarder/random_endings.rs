@@ -19,8 +19,8 @@ use std::thread;
 use std::time::Duration;
 
 const PARALLEL_CONNECTIONS: usize = 40;
-/// The forwarder takes a peer for a blocked writer if it has sent so much to a side that is gone, and
-/// reads nothing for [`BLOCKED_WRITER_TIMEOUT`]. No plan pauses so long, but a busy machine may.
+/// The forwarder takes a peer for a blocked writer if it has sent so much to a side that is gone,
+/// and reads nothing for [`BLOCKED_WRITER_TIMEOUT`]. No plan pauses so long, but a busy machine may.
 const BLOCKED_WRITER_BYTES: usize = 32 << 10;
 const BLOCKED_WRITER_TIMEOUT: Duration = secs(3);
 
