@@ -1,0 +1,144 @@
+//! Decides how a connection ends: how long its remaining data may wait, and how it is closed. Pure:
+//! has no clock and no sockets.
+//!
+//! A connection is *broken* when one side is gone. The other side, the *survivor*, still gets the
+//! data that has arrived for it. docs/load-balancing.md has these rules under "When one side is
+//! gone".
+
+use std::time::Duration;
+
+/// A peer that has sent this much to a side that is gone, and takes none of its own data for
+/// [`BLOCKED_WRITER_TIMEOUT`], is probably stuck in a write. It would never read.
+const BLOCKED_WRITER_BYTES: u32 = 32 << 10;
+const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How the peers learn that their connection has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CloseWith {
+    Fin,
+    Reset,
+}
+
+/// The facts about the two sockets of a broken connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Breakage {
+    /// The side that is gone had sent its FIN before, so its stream is whole.
+    pub gone_sent_fin: bool,
+    /// The survivor has sent data that the other side didn't get.
+    pub survivor_sent_more: bool,
+    /// The survivor's socket has the other side's whole stream, and a FIN after it.
+    pub is_fin_passed_on: bool,
+}
+
+/// The facts about a survivor that hasn't taken all its data. They cost system calls, which most
+/// broken connections don't need.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stall {
+    /// The survivor doesn't answer at all. It may have vanished, or have an outage.
+    pub is_silent: bool,
+    /// What the survivor has sent to the side that is gone.
+    pub undeliverable_bytes: u32,
+}
+
+/// The times that a survivor can get.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeliveryTimeouts {
+    /// [`ForwarderLimits::user_timeout`](crate::ForwarderLimits::user_timeout).
+    pub usual: Duration,
+    /// The load balancer's `idleTimeout`.
+    pub idle: Duration,
+}
+
+impl Breakage {
+    /// Returns true if the side that is gone had closed in the normal way, and has missed no data.
+    /// Then its reset probably answers our keepalive, which a direct connection wouldn't have.
+    const fn is_normal_close(self) -> bool {
+        self.gone_sent_fin && !self.survivor_sent_more
+    }
+
+    /// Returns how long to wait while the survivor takes none of its remaining data.
+    pub(super) fn delivery_timeout(self, stall: Stall, timeouts: DeliveryTimeouts) -> Duration {
+        // A silent peer is neither a slow reader nor a blocked writer.
+        if stall.is_silent {
+            return timeouts.usual;
+        }
+        if self.is_normal_close() {
+            return timeouts.idle.max(timeouts.usual);
+        }
+
+        let may_be_blocked = stall.undeliverable_bytes >= BLOCKED_WRITER_BYTES;
+        if may_be_blocked { BLOCKED_WRITER_TIMEOUT } else { timeouts.usual }
+    }
+
+    /// Returns how to close when the survivor has all its data. After a whole stream, a RST would
+    /// make some programs discard what they haven't read yet.
+    pub(super) const fn close_with(self) -> CloseWith {
+        let is_whole = self.is_fin_passed_on && self.is_normal_close();
+        if is_whole { CloseWith::Fin } else { CloseWith::Reset }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TWO_MINUTES: Duration = Duration::from_secs(120);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+    const TIMEOUTS: DeliveryTimeouts = DeliveryTimeouts { usual: TWO_MINUTES, idle: IDLE_TIMEOUT };
+
+    const RESET: Breakage =
+        Breakage { gone_sent_fin: false, survivor_sent_more: false, is_fin_passed_on: false };
+    const NORMAL_CLOSE: Breakage = Breakage { gone_sent_fin: true, ..RESET };
+    const MISSED_DATA: Breakage = Breakage { survivor_sent_more: true, ..NORMAL_CLOSE };
+
+    const PAUSE: Stall = Stall { is_silent: false, undeliverable_bytes: 0 };
+
+    const fn after_sending(bytes: u32) -> Stall {
+        Stall { undeliverable_bytes: bytes, ..PAUSE }
+    }
+
+    #[test]
+    fn a_silent_peer_gets_two_minutes_whatever_has_happened() {
+        for breakage in [RESET, NORMAL_CLOSE, MISSED_DATA] {
+            for bytes in [0, 1 << 20] {
+                let stall = Stall { is_silent: true, ..after_sending(bytes) };
+                assert_eq!(breakage.delivery_timeout(stall, TIMEOUTS), TWO_MINUTES);
+            }
+        }
+    }
+
+    #[test]
+    fn a_peer_that_is_stuck_in_a_write_gets_three_seconds() {
+        for breakage in [RESET, MISSED_DATA] {
+            let timeout = breakage.delivery_timeout(after_sending(32 << 10), TIMEOUTS);
+            assert_eq!(timeout, Duration::from_secs(3));
+        }
+    }
+
+    #[test]
+    fn after_a_normal_close_a_peer_may_pause_until_idle_timeout() {
+        assert_eq!(NORMAL_CLOSE.delivery_timeout(PAUSE, TIMEOUTS), IDLE_TIMEOUT);
+
+        let short_idle = DeliveryTimeouts { idle: Duration::from_secs(5), ..TIMEOUTS };
+        assert_eq!(NORMAL_CLOSE.delivery_timeout(PAUSE, short_idle), TWO_MINUTES);
+    }
+
+    #[test]
+    fn any_other_peer_gets_two_minutes() {
+        for breakage in [RESET, MISSED_DATA] {
+            for bytes in [0, 1, (32 << 10) - 1] {
+                assert_eq!(breakage.delivery_timeout(after_sending(bytes), TIMEOUTS), TWO_MINUTES);
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_whole_stream_after_a_normal_close_ends_without_a_reset() {
+        let passed_on = |breakage| Breakage { is_fin_passed_on: true, ..breakage };
+        assert_eq!(passed_on(NORMAL_CLOSE).close_with(), CloseWith::Fin);
+
+        for breakage in [RESET, NORMAL_CLOSE, passed_on(RESET), passed_on(MISSED_DATA)] {
+            assert_eq!(breakage.close_with(), CloseWith::Reset, "{breakage:?}");
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Forwards the data and the FINs of an open connection, in both directions.
+
+use super::ForwardedConnection;
+use super::ending_rules::CloseWith;
+use crate::engine::ForwardingEngine;
+use crate::slab::SlabKey;
+use crate::transfer::{DEAD, FIN_SENT, ScratchBuffers, TransferStep};
+
+/// What to do with a connection after its turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TurnOutcome {
+    /// Wait for the next event.
+    Idle,
+    /// Queue it for another turn.
+    Again,
+    /// Both sides have sent everything, including their FIN: close the sockets.
+    Complete,
+    /// One side is gone: end the connection after the data that is on its way.
+    Reset,
+}
+
+/// What a turn of an open connection has done.
+struct Transfer {
+    outcome: TurnOutcome,
+    bytes_from_client: usize,
+    bytes_from_backend: usize,
+}
+
+impl ForwardedConnection {
+    /// Returns true if a FIN was passed on in at least one direction.
+    const fn is_half_closed(&self) -> bool {
+        self.client.has_flag(FIN_SENT) || self.backend.has_flag(FIN_SENT)
+    }
+
+    /// Reads once from each side and sends the data to the other.
+    fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> Transfer {
+        buffers.bytes_flushed = 0;
+
+        buffers.bytes_read = 0;
+        let client_step = self.client.transfer_to(&mut self.backend, buffers);
+        let bytes_from_client = buffers.bytes_read;
+
+        buffers.bytes_read = 0;
+        let backend_step = self.backend.transfer_to(&mut self.client, buffers);
+        let bytes_from_backend = buffers.bytes_read;
+
+        let outcome = match (client_step, backend_step) {
+            (TransferStep::Broken, _) | (_, TransferStep::Broken) => TurnOutcome::Reset,
+            (TransferStep::Idle, TransferStep::Idle) => self.pass_fins(TurnOutcome::Idle),
+            _ => self.pass_fins(TurnOutcome::Again),
+        };
+        Transfer { outcome, bytes_from_client, bytes_from_backend }
+    }
+
+    /// Sends a FIN to one side if the other side has finished sending. Returns the outcome of the
+    /// turn, which is `otherwise` unless the connection is complete or broken.
+    fn pass_fins(&mut self, otherwise: TurnOutcome) -> TurnOutcome {
+        let Self { client, backend, .. } = self;
+
+        // Look for a side that has reset the connection after its FIN. Such a side isn't read any
+        // more, so no read would notice the reset. Its stream is complete, so its FIN comes first.
+        let is_client_gone = client.has_flag(DEAD) && client.is_finished();
+        let is_backend_gone = backend.has_flag(DEAD) && backend.is_finished();
+        if is_client_gone || is_backend_gone {
+            let receiver = if is_client_gone { backend } else { client };
+            if !receiver.has_flag(FIN_SENT) {
+                receiver.send_fin();
+            }
+            return TurnOutcome::Reset;
+        }
+
+        let receiver = match (client.is_finished(), backend.is_finished()) {
+            (false, false) => return otherwise,
+            (true, true) => return TurnOutcome::Complete, // close(2) sends the missing FINs
+            (true, false) => backend,
+            (false, true) => client,
+        };
+        if receiver.has_flag(FIN_SENT) {
+            return otherwise;
+        }
+
+        // If the FIN can't be sent, the receiver's socket is broken. Ask for another turn then, to
+        // pass on the data that can still be read from that socket.
+        let is_sent = receiver.send_fin();
+        if is_sent { otherwise } else { TurnOutcome::Again }
+    }
+}
+
+impl ForwardingEngine {
+    /// Forwards data in both directions once. Returns the number of bytes read.
+    pub(super) fn run_open(&mut self, key: SlabKey) -> usize {
+        let Some(conn) = self.connections.get_mut(key) else { return 0 };
+        debug_assert!(conn.is_open(), "data flows only after a backend has accepted");
+
+        let was_half_closed = conn.is_half_closed();
+        let transfer = conn.transfer_once(&mut self.scratch);
+        let bytes_read = transfer.bytes_from_client + transfer.bytes_from_backend;
+
+        let has_passed_fin = conn.is_half_closed() != was_half_closed;
+        if bytes_read > 0 || self.scratch.bytes_flushed > 0 || has_passed_fin {
+            conn.last_active = self.now;
+            conn.unacknowledged = None;
+        }
+
+        let counters = &mut self.listeners[conn.listener].counters;
+        counters.bytes_in += transfer.bytes_from_client as u64;
+        counters.bytes_out += transfer.bytes_from_backend as u64;
+
+        match transfer.outcome {
+            TurnOutcome::Idle => {}
+            TurnOutcome::Again => self.enqueue_connection(key),
+            TurnOutcome::Complete => self.end_connection(key, CloseWith::Fin),
+            TurnOutcome::Reset => self.end_after_delivery(key),
+        }
+        bytes_read
+    }
+}

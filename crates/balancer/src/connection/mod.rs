@@ -1,0 +1,172 @@
+//! A TCP connection from a client to a backend: its state, and what it does in its turn.
+//!
+//! ```text
+//!   connecting ─▶ forwarding ─▶ ending ◀─ ending_rules: pure decisions
+//!   sweep: timeouts and socket options, once a second
+//! ```
+
+mod connecting;
+mod ending;
+mod ending_rules;
+mod forwarding;
+mod sweep;
+
+pub(crate) use sweep::Tuning;
+
+use super::engine::ForwardingEngine;
+use super::pool::TriedBackends;
+use super::slab::SlabKey;
+use super::transfer::{ConnectionHalf, DEAD};
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::tcp;
+use std::net::{IpAddr, SocketAddr};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectionSide {
+    Client = 0,
+    Backend = 1,
+}
+
+impl ConnectionSide {
+    const fn other(self) -> Self {
+        match self {
+            Self::Client => Self::Backend,
+            Self::Backend => Self::Client,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectionStage {
+    /// Waiting for a backend to accept the connection.
+    Connecting,
+    /// No backend has accepted the connection in time. All are tried again at the next sweep.
+    AwaitingRetry,
+    Open,
+    /// One side is gone, and the other side's socket has all its data. The connection ends when
+    /// that side has acknowledged the data, because a RST discards the kernel's send queue.
+    ///
+    /// Nothing is read any more: the broken socket would now return 0, as after a FIN.
+    Resetting,
+}
+
+/// The connection is in the queue for its next turn.
+pub(crate) const CONN_QUEUED: u8 = 1;
+/// The client's VIP is gone, or its backend stands by: reset the connection in its next turn.
+pub(crate) const CONN_MUST_RESET: u8 = 1 << 1;
+/// A timeout has passed, or the backend shouldn't be used any more: in its next turn, an open
+/// connection is reset, and one that is still connecting tries the next backend.
+pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
+/// The [`Tuning`] has changed: set the socket options in the next turn.
+const CONN_MUST_TUNE: u8 = 1 << 3;
+
+/// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
+/// clients wait through a restart.
+pub(crate) const CONNECT_RETRIES: u8 = 3;
+
+/// A client's connection and its connection to a backend.
+///
+/// Kept small, because there can be very many idle connections. A test checks the size.
+#[derive(Debug)]
+pub(crate) struct ForwardedConnection {
+    /// The client's socket and the data received from it.
+    pub client: ConnectionHalf,
+    /// The backend's socket and the data received from it.
+    pub backend: ConnectionHalf,
+    pub tried: TriedBackends,
+    pub last_active: Instant,
+    /// The bytes that the peers hadn't acknowledged when a sweep last counted them. `None` if no
+    /// sweep has counted since data was last forwarded.
+    pub unacknowledged: Option<u32>,
+    pub client_address: SocketAddr,
+    /// The address that the client connected to. If that is a VIP, the connection is reset when
+    /// this node loses it.
+    pub local_address: Option<IpAddr>,
+    /// Index of the listener.
+    pub listener: usize,
+    /// The backend whose connection count includes this connection, or
+    /// [`NO_BACKEND_SLOT`](super::pool::NO_BACKEND_SLOT).
+    pub backend_slot: u16,
+    pub stage: ConnectionStage,
+    pub tuning: Tuning,
+    pub flags: u8,
+    pub retries_left: u8,
+}
+
+impl ForwardedConnection {
+    /// Returns true if any of `flags` is set.
+    pub(crate) const fn has_flag(&self, flags: u8) -> bool {
+        self.flags & flags != 0
+    }
+
+    /// Returns true if a backend has accepted the connection.
+    const fn is_open(&self) -> bool {
+        matches!(self.stage, ConnectionStage::Open | ConnectionStage::Resetting)
+    }
+
+    /// Returns true if one side of an open connection is gone, so that the other side only gets
+    /// the remaining data, and usually a reset.
+    const fn is_broken(&self) -> bool {
+        match self.stage {
+            ConnectionStage::Connecting | ConnectionStage::AwaitingRetry => false,
+            ConnectionStage::Open => self.client.has_flag(DEAD) || self.backend.has_flag(DEAD),
+            ConnectionStage::Resetting => true,
+        }
+    }
+
+    /// Returns the number of bytes that the kernel still has to deliver, in both directions.
+    fn count_unacknowledged(&self) -> u32 {
+        let sockets = [self.client.fd(), self.backend.fd()];
+        sockets.into_iter().flatten().map(tcp::count_unacknowledged).sum()
+    }
+
+    pub(crate) const fn side(&mut self, side: ConnectionSide) -> &mut ConnectionHalf {
+        match side {
+            ConnectionSide::Client => &mut self.client,
+            ConnectionSide::Backend => &mut self.backend,
+        }
+    }
+}
+
+impl ForwardingEngine {
+    /// Gives a connection its turn, and returns the number of bytes it read.
+    pub(super) fn run_connection(&mut self, key: SlabKey) -> usize {
+        let Some(conn) = self.connections.get_mut(key) else { return 0 };
+        conn.flags &= !CONN_QUEUED;
+
+        if conn.has_flag(CONN_MUST_RESET) {
+            self.reset_connection(key);
+            return 0;
+        }
+
+        if conn.has_flag(CONN_MUST_TUNE) {
+            conn.tune(self.limits.user_timeout);
+        }
+
+        match conn.stage {
+            ConnectionStage::Connecting => return self.run_connecting(key),
+            ConnectionStage::AwaitingRetry if conn.has_flag(CONN_EXPIRED) => {
+                conn.stage = ConnectionStage::Connecting;
+                conn.flags &= !CONN_EXPIRED;
+                self.connect_next_backend(key)
+            }
+            ConnectionStage::AwaitingRetry => {}
+            _ if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
+            ConnectionStage::Open => return self.run_open(key),
+            ConnectionStage::Resetting if conn.count_unacknowledged() > 0 => {}
+            ConnectionStage::Resetting => self.end_broken_connection(key),
+        }
+        0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_connection_is_small() {
+        let size = size_of::<ForwardedConnection>();
+        assert!(size <= 160, "{size} bytes");
+    }
+}

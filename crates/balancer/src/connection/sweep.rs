@@ -1,0 +1,110 @@
+//! What is done for the connections once a second: timeouts, and the socket options for long ones.
+
+use super::ending_rules::DeliveryTimeouts;
+use super::{CONN_EXPIRED, CONN_MUST_TUNE, ConnectionStage, ForwardedConnection};
+use crate::engine::{ForwardingEngine, SWEEP_INTERVAL};
+use kube_vip_config::BalancerTimeouts;
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::tcp;
+use std::time::Duration;
+
+/// The options of a backend's socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tuning {
+    /// Most connections end before the first sweep, which saves their system calls.
+    Untuned,
+    /// Keepalive, and the kernel's timeout for data that waits.
+    Open,
+    /// A broken connection has its own timeout, because the kernel's would close the socket
+    /// without a RST.
+    Broken,
+}
+
+impl ForwardedConnection {
+    /// Counts it as activity if the kernel's send queues have changed. They hold megabytes, so a
+    /// slow peer can receive for minutes without causing an event.
+    fn track_delivery(&mut self, now: Instant) {
+        let unacknowledged = self.count_unacknowledged();
+        if unacknowledged != self.unacknowledged.unwrap_or(0) {
+            self.last_active = now;
+        }
+        self.unacknowledged = Some(unacknowledged);
+    }
+
+    /// Sets the options that the last sweep has chosen.
+    pub(super) fn tune(&mut self, user_timeout: Duration) {
+        self.flags &= !CONN_MUST_TUNE;
+
+        let Some(fd) = self.backend.fd() else { return };
+        tcp::set_keepalive(fd, (self.tuning == Tuning::Open).then_some(user_timeout));
+    }
+
+    /// Returns the options that the backend's socket should have now.
+    const fn choose_tuning(&self) -> Tuning {
+        if !self.is_open() {
+            return Tuning::Untuned;
+        }
+        if self.is_broken() { Tuning::Broken } else { Tuning::Open }
+    }
+
+    /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
+    /// the connection needs a turn for them, or for its reset.
+    fn mark_due_work(
+        &mut self,
+        now: Instant,
+        timeouts: &BalancerTimeouts,
+        user_timeout: Duration,
+    ) -> bool {
+        // Counting takes system calls, which no working connection should cause in each sweep. So
+        // it is counted once when it falls silent, and again before it would expire.
+        let wait = if self.unacknowledged.is_none() { SWEEP_INTERVAL } else { timeouts.idle };
+        let is_count_due = self.is_open() && now >= self.last_active + wait;
+        if is_count_due || self.is_broken() {
+            self.track_delivery(now);
+        }
+
+        let is_reset_held_back = self.is_broken() && self.unacknowledged != Some(0);
+        let timeout = match self.stage {
+            ConnectionStage::Connecting => timeouts.connect,
+            ConnectionStage::AwaitingRetry => Duration::ZERO,
+            _ if is_reset_held_back => {
+                let limits = DeliveryTimeouts { usual: user_timeout, idle: timeouts.idle };
+                self.breakage().delivery_timeout(self.stall(), limits)
+            }
+            ConnectionStage::Open | ConnectionStage::Resetting => timeouts.idle,
+        };
+        if now >= self.last_active + timeout {
+            self.flags |= CONN_EXPIRED;
+        }
+
+        let tuning = self.choose_tuning();
+        if tuning != self.tuning {
+            self.tuning = tuning;
+            self.flags |= CONN_MUST_TUNE;
+        }
+
+        let is_reset_due = self.stage == ConnectionStage::Resetting && !is_reset_held_back;
+        is_reset_due || self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
+    }
+}
+
+impl ForwardingEngine {
+    /// Runs once a second: finds expired connections, resumes accepting and closes unused pipes.
+    pub(crate) fn sweep_timeouts(&mut self) {
+        self.next_sweep = self.now + SWEEP_INTERVAL;
+        self.accept_paused = false;
+        self.scratch.pipes.trim();
+        self.sweep_sessions();
+
+        let mut due = Vec::new();
+        for (key, conn) in self.connections.iter_mut() {
+            let timeouts = &self.listeners[conn.listener].config.timeouts;
+            if conn.mark_due_work(self.now, timeouts, self.limits.user_timeout) {
+                due.push(key);
+            }
+        }
+        for key in due {
+            self.enqueue_connection(key);
+        }
+    }
+}
