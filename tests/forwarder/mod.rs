@@ -13,6 +13,7 @@ mod random_endings;
 mod reload;
 pub mod rig;
 mod slow_readers;
+pub mod slow_transfer;
 mod turns;
 mod udp;
 mod vip;
