@@ -37,6 +37,7 @@ impl ForwardedConnection {
         let has_refused_data =
             gone_sent_fin && gone.fd().is_some_and(|fd| tcp::count_undelivered(fd) > 0);
         Breakage {
+            survivor: self.survivor(),
             gone_sent_fin,
             survivor_sent_more: has_refused_data || survivor.has_flag(READABLE),
             is_fin_passed_on: survivor.has_flag(FIN_SENT),

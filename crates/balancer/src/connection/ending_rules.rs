@@ -5,6 +5,7 @@
 //! data that has arrived for it. docs/load-balancing.md has these rules under "When one side is
 //! gone".
 
+use super::ConnectionSide;
 use std::time::Duration;
 
 /// A peer that has sent this much to a side that is gone, and takes none of its own data for
@@ -22,6 +23,7 @@ pub(super) enum CloseWith {
 /// The facts about the two sockets of a broken connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Breakage {
+    pub survivor: ConnectionSide,
     /// The side that is gone had sent its FIN before, so its stream is whole.
     pub gone_sent_fin: bool,
     /// The survivor has sent data that the other side didn't get.
@@ -56,18 +58,24 @@ impl Breakage {
         self.gone_sent_fin && !self.survivor_sent_more
     }
 
+    /// Returns true if the survivor is a backend whose client hasn't given its upload up, and may
+    /// never learn of a loss.
+    fn is_upload_wanted(self) -> bool {
+        self.survivor == ConnectionSide::Backend && self.gone_sent_fin
+    }
+
     /// Returns how long to wait while the survivor takes none of its remaining data.
     pub(super) fn delivery_timeout(self, stall: Stall, timeouts: DeliveryTimeouts) -> Duration {
         // A silent peer is neither a slow reader nor a blocked writer.
         if stall.is_silent {
             return timeouts.usual;
         }
-        if self.is_normal_close() {
-            return timeouts.idle.max(timeouts.usual);
+        if stall.undeliverable_bytes >= BLOCKED_WRITER_BYTES {
+            return BLOCKED_WRITER_TIMEOUT;
         }
 
-        let may_be_blocked = stall.undeliverable_bytes >= BLOCKED_WRITER_BYTES;
-        if may_be_blocked { BLOCKED_WRITER_TIMEOUT } else { timeouts.usual }
+        let may_pause = self.is_upload_wanted() || self.is_normal_close();
+        if may_pause { timeouts.idle.max(timeouts.usual) } else { timeouts.usual }
     }
 
     /// Returns how to close when the survivor has all its data. After a whole stream, a RST would
@@ -86,10 +94,17 @@ mod tests {
     const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
     const TIMEOUTS: DeliveryTimeouts = DeliveryTimeouts { usual: TWO_MINUTES, idle: IDLE_TIMEOUT };
 
-    const RESET: Breakage =
-        Breakage { gone_sent_fin: false, survivor_sent_more: false, is_fin_passed_on: false };
+    const RESET: Breakage = Breakage {
+        survivor: ConnectionSide::Client,
+        gone_sent_fin: false,
+        survivor_sent_more: false,
+        is_fin_passed_on: false,
+    };
     const NORMAL_CLOSE: Breakage = Breakage { gone_sent_fin: true, ..RESET };
     const MISSED_DATA: Breakage = Breakage { survivor_sent_more: true, ..NORMAL_CLOSE };
+
+    const GIVEN_UP_UPLOAD: Breakage = Breakage { survivor: ConnectionSide::Backend, ..RESET };
+    const FINISHED_UPLOAD: Breakage = Breakage { survivor: ConnectionSide::Backend, ..MISSED_DATA };
 
     const PAUSE: Stall = Stall { is_silent: false, undeliverable_bytes: 0 };
 
@@ -99,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_silent_peer_gets_two_minutes_whatever_has_happened() {
-        for breakage in [RESET, NORMAL_CLOSE, MISSED_DATA] {
+        for breakage in [RESET, NORMAL_CLOSE, MISSED_DATA, FINISHED_UPLOAD] {
             for bytes in [0, 1 << 20] {
                 let stall = Stall { is_silent: true, ..after_sending(bytes) };
                 assert_eq!(breakage.delivery_timeout(stall, TIMEOUTS), TWO_MINUTES);
@@ -109,10 +124,15 @@ mod tests {
 
     #[test]
     fn a_peer_that_is_stuck_in_a_write_gets_three_seconds() {
-        for breakage in [RESET, MISSED_DATA] {
+        for breakage in [RESET, MISSED_DATA, FINISHED_UPLOAD] {
             let timeout = breakage.delivery_timeout(after_sending(32 << 10), TIMEOUTS);
             assert_eq!(timeout, Duration::from_secs(3));
         }
+    }
+
+    #[test]
+    fn a_backend_keeps_an_upload_until_idle_timeout_although_it_has_answered() {
+        assert_eq!(FINISHED_UPLOAD.delivery_timeout(after_sending(100), TIMEOUTS), IDLE_TIMEOUT);
     }
 
     #[test]
@@ -125,7 +145,7 @@ mod tests {
 
     #[test]
     fn any_other_peer_gets_two_minutes() {
-        for breakage in [RESET, MISSED_DATA] {
+        for breakage in [RESET, MISSED_DATA, GIVEN_UP_UPLOAD] {
             for bytes in [0, 1, (32 << 10) - 1] {
                 assert_eq!(breakage.delivery_timeout(after_sending(bytes), TIMEOUTS), TWO_MINUTES);
             }

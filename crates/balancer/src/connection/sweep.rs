@@ -8,13 +8,19 @@ use kube_vip_sys::clock::Instant;
 use kube_vip_sys::tcp;
 use std::time::Duration;
 
+/// How often a backend's silence is looked for within one `user_timeout`.
+const SILENCE_CHECKS_PER_TIMEOUT: u32 = 8;
+
 /// The options of a backend's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tuning {
     /// Most connections end before the first sweep, which saves their system calls.
     Untuned,
-    /// Keepalive, and the kernel's timeout for data that waits.
+    /// Keepalive, which only finds a silent backend while no data waits for it.
     Open,
+    /// Also the kernel's timeout for data that waits. That is only for a silent backend, because it
+    /// would hit one that just doesn't read, too.
+    Silent,
     /// A broken connection has its own timeout, because the kernel's would close the socket
     /// without a RST.
     Broken,
@@ -36,19 +42,34 @@ impl ForwardedConnection {
         self.flags &= !CONN_MUST_TUNE;
 
         let Some(fd) = self.backend.fd() else { return };
-        tcp::set_keepalive(fd, (self.tuning == Tuning::Open).then_some(user_timeout));
+        tcp::set_keepalive(fd, (self.tuning == Tuning::Silent).then_some(user_timeout));
     }
 
-    /// Returns the options that the backend's socket should have now.
-    const fn choose_tuning(&self) -> Tuning {
+    /// Chooses the options that the backend's socket should have now. The next turn sets them.
+    fn choose_tuning(&mut self, is_silence_check_due: bool) {
         if !self.is_open() {
-            return Tuning::Untuned;
+            return;
         }
-        if self.is_broken() { Tuning::Broken } else { Tuning::Open }
+
+        let may_have_waiting_data = self.unacknowledged != Some(0);
+        let tuning = if self.is_broken() {
+            Tuning::Broken
+        } else if self.tuning == Tuning::Untuned {
+            Tuning::Open
+        } else if is_silence_check_due && may_have_waiting_data {
+            if self.backend.is_silent() { Tuning::Silent } else { Tuning::Open }
+        } else {
+            self.tuning
+        };
+
+        if tuning != self.tuning {
+            self.tuning = tuning;
+            self.flags |= CONN_MUST_TUNE;
+        }
     }
 
-    /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
-    /// the connection needs a turn for them, or for its reset.
+    /// Sets the flag for an expired timeout. Returns true if the connection needs a turn for that,
+    /// for its socket options, or for its reset.
     fn mark_due_work(
         &mut self,
         now: Instant,
@@ -77,12 +98,6 @@ impl ForwardedConnection {
             self.flags |= CONN_EXPIRED;
         }
 
-        let tuning = self.choose_tuning();
-        if tuning != self.tuning {
-            self.tuning = tuning;
-            self.flags |= CONN_MUST_TUNE;
-        }
-
         let is_reset_due = self.stage == ConnectionStage::Resetting && !is_reset_held_back;
         is_reset_due || self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
     }
@@ -96,8 +111,16 @@ impl ForwardingEngine {
         self.scratch.pipes.trim();
         self.sweep_sessions();
 
+        let is_silence_check_due = self.now >= self.next_silence_check;
+        if is_silence_check_due {
+            let interval = self.limits.user_timeout / SILENCE_CHECKS_PER_TIMEOUT;
+            self.next_silence_check = self.now + interval;
+        }
+
         let mut due = Vec::new();
         for (key, conn) in self.connections.iter_mut() {
+            conn.choose_tuning(is_silence_check_due);
+
             let timeouts = &self.listeners[conn.listener].config.timeouts;
             if conn.mark_due_work(self.now, timeouts, self.limits.user_timeout) {
                 due.push(key);
