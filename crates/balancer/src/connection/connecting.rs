@@ -5,7 +5,7 @@ use crate::engine::{ForwardingEngine, event_token};
 use crate::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
 use crate::proxy_protocol::{self, ProxiedAddresses};
 use crate::slab::SlabKey;
-use crate::transfer::{ConnectionHalf, DEAD, READABLE, WRITABLE};
+use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, READABLE, WRITABLE};
 use kube_vip_sys::tcp;
 use std::io;
 use std::net::SocketAddr;
@@ -25,6 +25,13 @@ impl ForwardingEngine {
     /// none, the client waits for a retry, or is reset.
     pub(crate) fn connect_next_backend(&mut self, key: SlabKey) {
         while let Some(conn) = self.connections.get_mut(key) {
+            // A client that has reset may have repeated its request, and sent newer ones since.
+            let has_given_up = conn.client.has_flag(DEAD) && !conn.client.has_flag(FIN_RECEIVED);
+            if has_given_up {
+                self.reset_connection(key);
+                return;
+            }
+
             let pool = &mut self.listeners[conn.listener].pool;
             let mut request = PickRequest {
                 now: self.now,

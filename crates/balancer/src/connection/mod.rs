@@ -134,6 +134,10 @@ impl ForwardingEngine {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         conn.flags &= !CONN_QUEUED;
 
+        if !conn.is_open() {
+            conn.client.find_hidden_fin();
+        }
+
         if conn.has_flag(CONN_MUST_RESET) {
             self.reset_connection(key);
             return 0;
