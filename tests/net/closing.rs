@@ -4,6 +4,7 @@
 use kube_vip_keeper::kernel::nft::Nft;
 use kube_vip_keeper::rules::resets::EndingConnections;
 use kube_vip_keeper::worker::closing::{ClosingMethod, ConnectionCloser};
+use kube_vip_sys::tcp;
 use lab::net::{VIP4, VIP6};
 use lab::{Cluster, CommandOutput, Host, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -127,6 +128,42 @@ fn both_ends_notice_that_the_kernel_closed_their_connection() {
 #[needs(Namespaces, Root, NfTables)]
 fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
     both_ends_notice(ClosingMethod::Reset);
+}
+
+/// After a reset, `nc` would discard what it hasn't read yet.
+#[test]
+#[needs(Namespaces, Root, NfTables)]
+fn a_client_that_has_its_whole_download_is_not_reset() {
+    let lab = Lab::new();
+    let (host, client) = (lab.host("n1"), lab.host("client"));
+    host.sh(&format!("ip addr add {VIP4}/32 dev eth0"));
+
+    for (port, method) in (PORT..).zip([ClosingMethod::Destroy, ClosingMethod::Reset]) {
+        let address = SocketAddr::from((VIP4, port));
+        let listener = host.enter(|| TcpListener::bind(address).expect("a free port"));
+        let open = NewsConnection::open_through(&listener, &client, address);
+        let NewsConnection { server, client: finished, .. } =
+            NewsConnection::open_through(&listener, &client, address);
+        drop(server);
+        wait_until("the FIN is acknowledged", secs(20), || {
+            !host.sh(&format!("ss -Htn state fin-wait-2 sport = {port}")).trim().is_empty()
+        });
+
+        host.enter(|| {
+            let mut nft = Nft::open();
+            let mut closer = ConnectionCloser::open(Some(method), &mut nft).expect("supported");
+            let ending = EndingConnections {
+                vip: VIP4.into(),
+                is_present: true,
+                redirected_to: None,
+                lasting_ports: Vec::new(),
+            };
+            closer.close_all(&[ending], &mut nft, secs(10));
+        });
+
+        open.wait_end();
+        assert!(!tcp::is_closed(&finished), "{method:?}");
+    }
 }
 
 /// Opens a connection to each node's service, and one through its load balancer.
