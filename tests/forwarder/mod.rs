@@ -5,6 +5,7 @@ mod bytes;
 mod choice;
 mod ends;
 mod limits;
+mod moves;
 mod paths;
 mod proxy_header;
 mod proxy_peers;

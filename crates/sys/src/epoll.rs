@@ -210,7 +210,7 @@ pub fn wait_ready<const N: usize>(
             libc::pollfd { fd: fd.as_raw_fd(), events: interest as i16, revents: 0 }
         }
     });
-    poll(&mut polled)?;
+    poll(&mut polled, FOREVER)?;
     Ok(polled.map(|entry| entry.revents != 0))
 }
 
@@ -221,14 +221,27 @@ pub fn wait_readable(fds: &[BorrowedFd<'_>]) -> io::Result<Vec<bool>> {
         .iter()
         .map(|fd| libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 })
         .collect();
-    poll(&mut polled)?;
+    poll(&mut polled, FOREVER)?;
     Ok(polled.iter().map(|entry| entry.revents != 0).collect())
 }
 
-/// Waits without a timeout. If a signal interrupts that, no entry is ready.
-fn poll(entries: &mut [libc::pollfd]) -> io::Result<()> {
+/// Returns what epoll would report now about the end of a connection. The event's token is 0.
+pub fn peek_at_end(fd: BorrowedFd<'_>) -> io::Result<ReadyEvent> {
+    let mut polled = [libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 }];
+    poll(&mut polled, 0)?;
+
+    // poll(2) and epoll have the same bits.
+    Ok(ReadyEvent { token: 0, flags: EpollFlags::from_bits_truncate(polled[0].revents.into()) })
+}
+
+/// The timeout of a [`poll`] that has none.
+const FOREVER: libc::c_int = -1;
+
+/// If a signal interrupts the wait, no entry is ready.
+fn poll(entries: &mut [libc::pollfd], timeout_ms: libc::c_int) -> io::Result<()> {
+    let count = entries.len() as libc::nfds_t;
     // SAFETY: the pointer and the length describe a valid slice, which outlives the call.
-    let result = unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, -1) };
+    let result = unsafe { libc::poll(entries.as_mut_ptr(), count, timeout_ms) };
     match super::check(result) {
         Err(e) if e.kind() != io::ErrorKind::Interrupted => Err(e),
         _ => Ok(()),

@@ -1,8 +1,10 @@
 //! Ends a connection: asks the sockets for the facts, and carries out what the
 //! [rules](super::ending_rules) decide.
 
-use super::ending_rules::{Breakage, CloseWith, Stall};
-use super::{ConnectionSide, ConnectionStage, ForwardedConnection};
+use super::ending_rules::{
+    AbandonedDownload, AbandonedRequest, BackendRole, Breakage, CloseWith, Stall,
+};
+use super::{CONN_ABANDONED, ConnectionSide, ConnectionStage, ForwardedConnection};
 use crate::engine::ForwardingEngine;
 use crate::slab::SlabKey;
 use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, FIN_SENT, READABLE};
@@ -38,6 +40,7 @@ impl ForwardedConnection {
             gone_sent_fin && gone.fd().is_some_and(|fd| tcp::count_undelivered(fd) > 0);
         Breakage {
             survivor: self.survivor(),
+            is_abandoned: self.has_flag(CONN_ABANDONED),
             gone_sent_fin,
             survivor_sent_more: has_refused_data || survivor.has_flag(READABLE),
             is_fin_passed_on: survivor.has_flag(FIN_SENT),
@@ -49,12 +52,58 @@ impl ForwardedConnection {
         let survivor = self.half(self.survivor());
         Stall { is_silent: survivor.is_silent(), undeliverable_bytes: survivor.count_unread() }
     }
+
+    /// Returns true if the client is abandoned, and has left nothing that a backend should get.
+    pub(super) fn is_obsolete(&self) -> bool {
+        if !self.has_flag(CONN_ABANDONED) {
+            return false;
+        }
+
+        let is_finished = self.client.has_flag(FIN_RECEIVED);
+        AbandonedRequest { is_finished, backend: self.backend_role() }.is_obsolete()
+    }
+
+    fn backend_role(&self) -> BackendRole {
+        let has_sent_fin = self.backend.has_flag(FIN_RECEIVED) || self.client.has_flag(FIN_SENT);
+        if !self.is_open() {
+            BackendRole::Unconnected
+        } else if self.backend.is_silent() {
+            BackendRole::Silent
+        } else if !has_sent_fin && self.backend.has_sent_data() {
+            BackendRole::InDialogue
+        } else {
+            BackendRole::Receiver
+        }
+    }
+
+    /// Returns true if the client is abandoned, and its socket is still open.
+    pub(super) fn has_abandoned_socket(&self) -> bool {
+        self.has_flag(CONN_ABANDONED) && self.client.fd().is_some()
+    }
+
+    /// Closes the socket of an abandoned client.
+    fn close_client(&mut self) {
+        let Some(fd) = self.client.fd() else { return };
+        let download = AbandonedDownload {
+            is_fin_passed_on: self.client.has_flag(FIN_SENT),
+            is_acknowledged: tcp::count_undelivered(fd) == 0,
+        };
+
+        self.client.set_reset_on_close(download.close_with() == CloseWith::Reset);
+        self.client.close_socket();
+    }
 }
 
 impl ForwardingEngine {
     /// Ends a broken connection as soon as the side that is left has all its data.
     pub(super) fn end_after_delivery(&mut self, key: SlabKey) {
         let Some(conn) = self.connections.get_mut(key) else { return };
+
+        // Nothing is read any more, so the kernel must not acknowledge more.
+        if conn.has_abandoned_socket() {
+            conn.close_client();
+        }
+
         if conn.count_unacknowledged() == 0 {
             self.end_broken_connection(key);
             return;

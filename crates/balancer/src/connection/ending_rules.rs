@@ -4,6 +4,9 @@
 //! A connection is *broken* when one side is gone. The other side, the *survivor*, still gets the
 //! data that has arrived for it. docs/load-balancing.md has these rules under "When one side is
 //! gone".
+//!
+//! A client is *abandoned* when its VIP has left this node. It then counts as gone. "When the VIP
+//! moves" on that page has those rules.
 
 use super::ConnectionSide;
 use std::time::Duration;
@@ -24,6 +27,8 @@ pub(super) enum CloseWith {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Breakage {
     pub survivor: ConnectionSide,
+    /// The client is abandoned. It hasn't chosen to go.
+    pub is_abandoned: bool,
     /// The side that is gone had sent its FIN before, so its stream is whole.
     pub gone_sent_fin: bool,
     /// The survivor has sent data that the other side didn't get.
@@ -61,7 +66,7 @@ impl Breakage {
     /// Returns true if the survivor is a backend whose client hasn't given its upload up, and may
     /// never learn of a loss.
     fn is_upload_wanted(self) -> bool {
-        self.survivor == ConnectionSide::Backend && self.gone_sent_fin
+        self.survivor == ConnectionSide::Backend && (self.gone_sent_fin || self.is_abandoned)
     }
 
     /// Returns how long to wait while the survivor takes none of its remaining data.
@@ -86,6 +91,61 @@ impl Breakage {
     }
 }
 
+/// The facts about the data that an abandoned client has left for its backend.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AbandonedRequest {
+    /// The client has sent its FIN. It may never learn of a loss.
+    pub is_finished: bool,
+    pub backend: BackendRole,
+}
+
+/// What the backend of an abandoned client does. The first that applies counts.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BackendRole {
+    /// No backend has accepted the connection yet.
+    Unconnected,
+    /// It doesn't answer at all.
+    Silent,
+    /// It has sent data, but no FIN.
+    InDialogue,
+    /// It has sent nothing, or has finished sending.
+    Receiver,
+}
+
+impl AbandonedRequest {
+    /// Returns true if both sides are reset at once, because the data could do harm. The client may
+    /// repeat its request at the next holder, and go on.
+    pub(super) const fn is_obsolete(self) -> bool {
+        match self.backend {
+            // Nobody would read the answers to a whole queue of requests.
+            BackendRole::Unconnected => !self.is_finished,
+            // After the outage, an old command would overwrite a newer one.
+            BackendRole::Silent => true,
+            // A database would keep its locks, and commit after the client's error.
+            BackendRole::InDialogue => !self.is_finished,
+            BackendRole::Receiver => false,
+        }
+    }
+}
+
+/// The facts about the data that was sent to an abandoned client.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AbandonedDownload {
+    /// The client's socket has got the backend's whole stream, and a FIN after it.
+    pub is_fin_passed_on: bool,
+    /// The client has acknowledged all that its socket has got.
+    pub is_acknowledged: bool,
+}
+
+impl AbandonedDownload {
+    /// Returns how to close the client's socket. After a whole stream, a RST would make some
+    /// programs discard what they haven't read yet.
+    pub(super) const fn close_with(self) -> CloseWith {
+        let is_whole = self.is_fin_passed_on && self.is_acknowledged;
+        if is_whole { CloseWith::Fin } else { CloseWith::Reset }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,6 +156,7 @@ mod tests {
 
     const RESET: Breakage = Breakage {
         survivor: ConnectionSide::Client,
+        is_abandoned: false,
         gone_sent_fin: false,
         survivor_sent_more: false,
         is_fin_passed_on: false,
@@ -105,6 +166,7 @@ mod tests {
 
     const GIVEN_UP_UPLOAD: Breakage = Breakage { survivor: ConnectionSide::Backend, ..RESET };
     const FINISHED_UPLOAD: Breakage = Breakage { survivor: ConnectionSide::Backend, ..MISSED_DATA };
+    const CUT_UPLOAD: Breakage = Breakage { is_abandoned: true, ..GIVEN_UP_UPLOAD };
 
     const PAUSE: Stall = Stall { is_silent: false, undeliverable_bytes: 0 };
 
@@ -114,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_silent_peer_gets_two_minutes_whatever_has_happened() {
-        for breakage in [RESET, NORMAL_CLOSE, MISSED_DATA, FINISHED_UPLOAD] {
+        for breakage in [RESET, NORMAL_CLOSE, MISSED_DATA, FINISHED_UPLOAD, CUT_UPLOAD] {
             for bytes in [0, 1 << 20] {
                 let stall = Stall { is_silent: true, ..after_sending(bytes) };
                 assert_eq!(breakage.delivery_timeout(stall, TIMEOUTS), TWO_MINUTES);
@@ -124,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_is_stuck_in_a_write_gets_three_seconds() {
-        for breakage in [RESET, MISSED_DATA, FINISHED_UPLOAD] {
+        for breakage in [RESET, MISSED_DATA, FINISHED_UPLOAD, CUT_UPLOAD] {
             let timeout = breakage.delivery_timeout(after_sending(32 << 10), TIMEOUTS);
             assert_eq!(timeout, Duration::from_secs(3));
         }
@@ -160,5 +222,34 @@ mod tests {
         for breakage in [RESET, NORMAL_CLOSE, passed_on(RESET), passed_on(MISSED_DATA)] {
             assert_eq!(breakage.close_with(), CloseWith::Reset, "{breakage:?}");
         }
+    }
+
+    #[test]
+    fn a_backend_keeps_the_upload_of_an_abandoned_client_until_idle_timeout() {
+        assert_eq!(CUT_UPLOAD.delivery_timeout(PAUSE, TIMEOUTS), IDLE_TIMEOUT);
+    }
+
+    #[test]
+    fn an_abandoned_request_is_only_delivered_where_it_can_do_no_harm() {
+        for (backend, if_finished, if_cut) in [
+            (BackendRole::Unconnected, true, false),
+            (BackendRole::Silent, false, false),
+            (BackendRole::InDialogue, true, false),
+            (BackendRole::Receiver, true, true),
+        ] {
+            let is_delivered =
+                |is_finished| !AbandonedRequest { is_finished, backend }.is_obsolete();
+            assert_eq!([true, false].map(is_delivered), [if_finished, if_cut], "{backend:?}");
+        }
+    }
+
+    #[test]
+    fn an_abandoned_client_is_reset_unless_it_has_its_whole_download() {
+        let whole = AbandonedDownload { is_fin_passed_on: true, is_acknowledged: true };
+        assert_eq!(whole.close_with(), CloseWith::Fin);
+
+        let cut = AbandonedDownload { is_fin_passed_on: false, ..whole };
+        let on_its_way = AbandonedDownload { is_acknowledged: false, ..whole };
+        assert_eq!([cut.close_with(), on_its_way.close_with()], [CloseWith::Reset; 2]);
     }
 }

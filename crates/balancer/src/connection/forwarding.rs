@@ -63,7 +63,7 @@ impl ForwardedConnection {
         let is_backend_gone = backend.has_flag(DEAD) && backend.is_finished();
         if is_client_gone || is_backend_gone {
             let receiver = if is_client_gone { backend } else { client };
-            if !receiver.has_flag(FIN_SENT) {
+            if !receiver.has_flag(FIN_SENT | DEAD) {
                 receiver.send_fin();
             }
             return TurnOutcome::Reset;
@@ -75,7 +75,8 @@ impl ForwardedConnection {
             (true, false) => backend,
             (false, true) => client,
         };
-        if receiver.has_flag(FIN_SENT) {
+        // An abandoned client could still receive a FIN, although data for it was dropped.
+        if receiver.has_flag(FIN_SENT | DEAD) {
             return otherwise;
         }
 

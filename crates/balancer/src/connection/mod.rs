@@ -52,13 +52,20 @@ pub(crate) enum ConnectionStage {
 
 /// The connection is in the queue for its next turn.
 pub(crate) const CONN_QUEUED: u8 = 1;
-/// The client's VIP is gone, or its backend stands by: reset the connection in its next turn.
+/// The backend stands by, or the forwarder ends: reset the connection in its next turn.
 pub(crate) const CONN_MUST_RESET: u8 = 1 << 1;
 /// A timeout has passed, or the backend shouldn't be used any more: in its next turn, an open
 /// connection is reset, and one that is still connecting tries the next backend.
 pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
 /// The [`Tuning`] has changed: set the socket options in the next turn.
 const CONN_MUST_TUNE: u8 = 1 << 3;
+/// The client's VIP is gone. The client counts as if it had reset the connection: it gets nothing
+/// more, but the backend still gets what the kernel has acknowledged, unless that is
+/// [obsolete](ending_rules::AbandonedRequest::is_obsolete).
+///
+/// Closing the client's socket would discard that data, so it stays open until it is empty. The
+/// keeper resets the client meanwhile, which keeps the data.
+pub(crate) const CONN_ABANDONED: u8 = 1 << 4;
 
 /// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
@@ -79,7 +86,7 @@ pub(crate) struct ForwardedConnection {
     /// sweep has counted since data was last forwarded.
     pub unacknowledged: Option<u32>,
     pub client_address: SocketAddr,
-    /// The address that the client connected to. If that is a VIP, the connection is reset when
+    /// The address that the client connected to. If that is a VIP, the client is abandoned when
     /// this node loses it.
     pub local_address: Option<IpAddr>,
     /// Index of the listener.
@@ -134,11 +141,14 @@ impl ForwardingEngine {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         conn.flags &= !CONN_QUEUED;
 
+        if conn.has_flag(CONN_ABANDONED) {
+            conn.client.abandon();
+        }
         if !conn.is_open() {
             conn.client.find_hidden_fin();
         }
 
-        if conn.has_flag(CONN_MUST_RESET) {
+        if conn.has_flag(CONN_MUST_RESET) || conn.is_obsolete() {
             self.reset_connection(key);
             return 0;
         }
@@ -157,6 +167,9 @@ impl ForwardingEngine {
             ConnectionStage::AwaitingRetry => {}
             _ if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
             ConnectionStage::Open => return self.run_open(key),
+            ConnectionStage::Resetting if conn.has_abandoned_socket() => {
+                self.end_after_delivery(key)
+            }
             ConnectionStage::Resetting if conn.count_unacknowledged() > 0 => {}
             ConnectionStage::Resetting => self.end_broken_connection(key),
         }

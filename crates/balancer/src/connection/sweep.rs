@@ -1,7 +1,7 @@
 //! What is done for the connections once a second: timeouts, and the socket options for long ones.
 
 use super::ending_rules::DeliveryTimeouts;
-use super::{CONN_EXPIRED, CONN_MUST_TUNE, ConnectionStage, ForwardedConnection};
+use super::{CONN_ABANDONED, CONN_EXPIRED, CONN_MUST_TUNE, ConnectionStage, ForwardedConnection};
 use crate::engine::{ForwardingEngine, SWEEP_INTERVAL};
 use kube_vip_config::BalancerTimeouts;
 use kube_vip_sys::clock::Instant;
@@ -69,7 +69,7 @@ impl ForwardedConnection {
     }
 
     /// Sets the flag for an expired timeout. Returns true if the connection needs a turn for that,
-    /// for its socket options, or for its reset.
+    /// for its socket options, for its reset, or because it may have become obsolete.
     fn mark_due_work(
         &mut self,
         now: Instant,
@@ -99,7 +99,7 @@ impl ForwardedConnection {
         }
 
         let is_reset_due = self.stage == ConnectionStage::Resetting && !is_reset_held_back;
-        is_reset_due || self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE)
+        is_reset_due || self.has_flag(CONN_EXPIRED | CONN_MUST_TUNE | CONN_ABANDONED)
     }
 }
 
