@@ -15,6 +15,7 @@ mod reload;
 pub mod rig;
 mod slow_readers;
 pub mod slow_transfer;
+mod stops;
 mod turns;
 mod udp;
 mod vip;

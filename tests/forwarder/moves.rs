@@ -5,19 +5,12 @@ use super::slow_transfer::*;
 use kube_vip_balancer::BackendHealth;
 use kube_vip_sys::{reactor, tcp};
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 /// Sends a few bytes from the backend to the client, which makes their connection a dialogue.
 fn greet(Transfer { sender: client, reader: server, .. }: &mut Transfer) {
     server.write_all(b"hello").expect("write");
     client.read_exact(&mut [0; 5]).expect("read");
-}
-
-#[track_caller]
-fn assert_receives(reader: &mut TcpStream, len: u64, end: Result<(), ErrorKind>) {
-    assert_eq!(pattern().check(reader, 0, len), len);
-    assert_eq!(read_out(reader), (vec![], end));
 }
 
 #[test]
@@ -177,11 +170,7 @@ fn a_download_that_the_client_has_acknowledged_stays_whole() {
     let Transfer { rig, mut sender, mut reader, .. } = connect(Direction::Download, |_| {});
     send(&mut sender, 100);
     send_fin(&sender);
-    let port = rig.ports[0];
-    lab::wait_until("the client has acknowledged the FIN", LONG, || {
-        let acknowledged = format!("0100007F:{port:04X} 0100007F:[0-9A-F]* 05 ");
-        lab::sh(&format!("grep -c '{acknowledged}' /proc/net/tcp || true")).trim() == "1"
-    });
+    wait_for_peer_state(&reader, "fin-wait-2");
 
     rig.hold(false);
     rig.until("closed", |status| status.open == 0);

@@ -114,3 +114,18 @@ pub fn close_and_refuse_keepalive(sender: TcpStream, rig: &Rig) {
 pub fn wait_for_error(stream: &TcpStream) -> ErrorKind {
     lab::wait_for("a reset", LONG, || stream.take_error().expect("option")).kind()
 }
+
+/// Reads to the end, which has to come after exactly `len` bytes of the [`pattern`].
+#[track_caller]
+pub fn assert_receives(reader: &mut TcpStream, len: u64, end: Result<(), ErrorKind>) {
+    assert_eq!(pattern().check(reader, 0, len), len);
+    assert_eq!(read_out(reader), (vec![], end));
+}
+
+/// Waits until the forwarder's end of `stream` has this state, in the words of ss(8).
+pub fn wait_for_peer_state(stream: &TcpStream, state: &str) {
+    let own = stream.local_addr().expect("an address");
+    let peer = stream.peer_addr().expect("an address");
+    let command = format!("ss -Htn state {state} src {peer} dst {own}");
+    lab::wait_until(state, LONG, || !lab::sh(&command).trim().is_empty());
+}

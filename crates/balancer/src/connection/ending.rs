@@ -81,12 +81,18 @@ impl ForwardedConnection {
         self.has_flag(CONN_ABANDONED) && self.client.fd().is_some()
     }
 
-    /// Closes the socket of an abandoned client.
-    fn close_client(&mut self) {
+    /// Returns true if the client has finished its upload, and a backend is connected to take it.
+    pub(crate) const fn has_finished_upload(&self) -> bool {
+        self.is_open() && self.client.has_flag(FIN_RECEIVED)
+    }
+
+    /// Closes the socket of an abandoned client. See [`AbandonedDownload::can_linger`].
+    fn close_client(&mut self, can_linger: bool) {
         let Some(fd) = self.client.fd() else { return };
         let download = AbandonedDownload {
             is_fin_passed_on: self.client.has_flag(FIN_SENT),
             is_acknowledged: tcp::count_undelivered(fd) == 0,
+            can_linger,
         };
 
         self.client.set_reset_on_close(download.close_with() == CloseWith::Reset);
@@ -101,7 +107,8 @@ impl ForwardingEngine {
 
         // Nothing is read any more, so the kernel must not acknowledge more.
         if conn.has_abandoned_socket() {
-            conn.close_client();
+            // A stop abandons the clients of node addresses. Those of VIPs are reset by then.
+            conn.close_client(self.stopped);
         }
 
         if conn.count_unacknowledged() == 0 {
@@ -125,6 +132,17 @@ impl ForwardingEngine {
     /// Ends a connection at once, and sends a RST to both sides.
     pub(crate) fn reset_connection(&mut self, key: SlabKey) {
         self.end_connection(key, CloseWith::Reset);
+    }
+
+    /// Ends a connection because the forwarder ends. If the backend's socket has the client's whole
+    /// stream, the kernel goes on delivering it. Not with `closeWhenDown`: nobody could stop that.
+    pub(crate) fn end_for_exit(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        let may_deliver = !self.listeners[conn.listener].config.close_when_down;
+        if may_deliver && conn.backend.has_flag(FIN_SENT) {
+            conn.backend.close_socket();
+        }
+        self.reset_connection(key);
     }
 
     pub(super) fn end_connection(&mut self, key: SlabKey, close_with: CloseWith) {

@@ -5,8 +5,8 @@
 //! data that has arrived for it. docs/load-balancing.md has these rules under "When one side is
 //! gone".
 //!
-//! A client is *abandoned* when its VIP has left this node. It then counts as gone. "When the VIP
-//! moves" on that page has those rules.
+//! A client is *abandoned* when its VIP has left this node, or the daemon stops. It then counts as
+//! gone. "When the VIP moves" on that page has those rules.
 
 use super::ConnectionSide;
 use std::time::Duration;
@@ -135,13 +135,15 @@ pub(super) struct AbandonedDownload {
     pub is_fin_passed_on: bool,
     /// The client has acknowledged all that its socket has got.
     pub is_acknowledged: bool,
+    /// The client's address stays on this node, so the kernel can deliver the rest by itself.
+    pub can_linger: bool,
 }
 
 impl AbandonedDownload {
     /// Returns how to close the client's socket. After a whole stream, a RST would make some
     /// programs discard what they haven't read yet.
     pub(super) const fn close_with(self) -> CloseWith {
-        let is_whole = self.is_fin_passed_on && self.is_acknowledged;
+        let is_whole = self.is_fin_passed_on && (self.is_acknowledged || self.can_linger);
         if is_whole { CloseWith::Fin } else { CloseWith::Reset }
     }
 }
@@ -245,11 +247,15 @@ mod tests {
 
     #[test]
     fn an_abandoned_client_is_reset_unless_it_has_its_whole_download() {
-        let whole = AbandonedDownload { is_fin_passed_on: true, is_acknowledged: true };
+        let whole =
+            AbandonedDownload { is_fin_passed_on: true, is_acknowledged: true, can_linger: false };
         assert_eq!(whole.close_with(), CloseWith::Fin);
 
         let cut = AbandonedDownload { is_fin_passed_on: false, ..whole };
         let on_its_way = AbandonedDownload { is_acknowledged: false, ..whole };
         assert_eq!([cut.close_with(), on_its_way.close_with()], [CloseWith::Reset; 2]);
+
+        let lingering = |download| AbandonedDownload { can_linger: true, ..download }.close_with();
+        assert_eq!([cut, on_its_way].map(lingering), [CloseWith::Reset, CloseWith::Fin]);
     }
 }

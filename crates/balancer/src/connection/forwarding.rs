@@ -64,6 +64,8 @@ impl ForwardedConnection {
         if is_client_gone || is_backend_gone {
             let receiver = if is_client_gone { backend } else { client };
             if !receiver.has_flag(FIN_SENT | DEAD) {
+                // The stream is whole, so the kernel may deliver it even if this process ends.
+                receiver.set_reset_on_close(false);
                 receiver.send_fin();
             }
             return TurnOutcome::Reset;

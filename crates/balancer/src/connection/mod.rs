@@ -59,9 +59,9 @@ pub(crate) const CONN_MUST_RESET: u8 = 1 << 1;
 pub(crate) const CONN_EXPIRED: u8 = 1 << 2;
 /// The [`Tuning`] has changed: set the socket options in the next turn.
 const CONN_MUST_TUNE: u8 = 1 << 3;
-/// The client's VIP is gone. The client counts as if it had reset the connection: it gets nothing
-/// more, but the backend still gets what the kernel has acknowledged, unless that is
-/// [obsolete](ending_rules::AbandonedRequest::is_obsolete).
+/// The client's VIP is gone, or the daemon stops. The client counts as if it had reset the
+/// connection: it gets nothing more, but the backend still gets what the kernel has acknowledged,
+/// unless that is [obsolete](ending_rules::AbandonedRequest::is_obsolete).
 ///
 /// Closing the client's socket would discard that data, so it stays open until it is empty. The
 /// keeper resets the client meanwhile, which keeps the data.

@@ -3,6 +3,7 @@
 use super::ending_rules::DeliveryTimeouts;
 use super::{CONN_ABANDONED, CONN_EXPIRED, CONN_MUST_TUNE, ConnectionStage, ForwardedConnection};
 use crate::engine::{ForwardingEngine, SWEEP_INTERVAL};
+use crate::transfer::FIN_SENT;
 use kube_vip_config::BalancerTimeouts;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::tcp;
@@ -43,6 +44,11 @@ impl ForwardedConnection {
 
         let Some(fd) = self.backend.fd() else { return };
         tcp::set_keepalive(fd, (self.tuning == Tuning::Silent).then_some(user_timeout));
+
+        // If a stop ends with SIGKILL, the kernel must not end a part of the stream with a FIN.
+        if self.tuning == Tuning::Broken && !self.backend.has_flag(FIN_SENT) {
+            tcp::set_reset_on_close(fd, true);
+        }
     }
 
     /// Chooses the options that the backend's socket should have now. The next turn sets them.
