@@ -3,6 +3,7 @@ use super::rig::*;
 use kube_vip_balancer::BackendHealth;
 use kube_vip_config::{BalancePolicy, BalancerConfig, BindAddress, HealthCheck, HealthCheckKind};
 use kube_vip_status::BackendState;
+use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
@@ -342,4 +343,53 @@ fn junk_takes_no_session_from_other_clients() {
         let counters = rig.counters();
         assert!(counters.accepted == 202 && counters.open <= 64, "{counters:?}");
     }
+}
+
+/// Like a key frame of a video. The kernel's default buffer takes about 90 such datagrams, and the
+/// lowest usual `net.core.rmem_max` allows twice that.
+#[test]
+fn a_burst_from_a_backend_arrives() {
+    const BURST: u8 = 150;
+
+    let server = UdpSocket::bind("127.0.0.1:0").expect("bind");
+    let rig = Rig::with(spec(vec![udp(BindAddress::All, &[server.local_addr().expect("bound")])]));
+    let viewer = client(VIP, rig.ports[0]);
+    SockRef::from(&viewer).set_recv_buffer_size(1 << 20).expect("option");
+    viewer.send(b"play").expect("send");
+    let (_, session) = server.recv_from(&mut [0; 4]).expect("the request");
+
+    let stopped = rig.stop();
+    for number in 0..BURST {
+        server.send_to(&[number; 1200], session).expect("send");
+    }
+    drop(stopped);
+
+    let arrived: BTreeSet<char> = (0..BURST).map(|_| receive(&viewer).0).collect();
+    assert_eq!(arrived.len(), usize::from(BURST));
+}
+
+/// Datagrams that wait for ARP count against the send buffer that all clients share.
+#[test]
+#[needs(Namespaces)]
+fn a_vanished_client_does_not_stop_the_answers_to_others() {
+    let lab = lab::Lab::new();
+    let (node, gone) = (lab.host("n1"), lab.host("gone"));
+    node.join_namespace();
+    node.sh("sysctl -qw net.ipv4.neigh.eth0.mcast_solicit=1000"); // ARP doesn't give up
+
+    let server = UdpSocket::bind("127.0.0.1:0").expect("bind");
+    let rig = Rig::with(spec(vec![udp(BindAddress::All, &[server.local_addr().expect("bound")])]));
+    let viewer = gone.enter(|| UdpSocket::bind((gone.ip4(), 0)).expect("bind"));
+    viewer.send_to(b"play", (node.ip4(), rig.ports[0])).expect("send");
+    let (_, session) = server.recv_from(&mut [0; 4]).expect("the request");
+
+    gone.sh("ip addr flush dev eth0");
+    node.sh("ip neigh flush dev eth0");
+    for sent in 1..=300 {
+        server.send_to(&[0; 1200], session).expect("send");
+        rig.until("it is forwarded", |status| status.bytes_out == sent * 1200);
+    }
+
+    serve(server, 'a');
+    assert_eq!(ask(&client(VIP, rig.ports[0]), b"x"), ('a', b"x".to_vec()));
 }
