@@ -393,3 +393,65 @@ fn a_vanished_client_does_not_stop_the_answers_to_others() {
     serve(server, 'a');
     assert_eq!(ask(&client(VIP, rig.ports[0]), b"x"), ('a', b"x".to_vec()));
 }
+
+/// Two clients in dialogues with the backend `a`, beside a backend `b`.
+struct Dialogues {
+    rig: Rig,
+    /// The test answers for `a`.
+    server: UdpSocket,
+    clients: [UdpSocket; 2],
+    /// Where `a` sees the clients come from.
+    sessions: [SocketAddr; 2],
+}
+
+impl Dialogues {
+    fn start() -> Self {
+        lab::sh("ip link set lo up");
+        let server = UdpSocket::bind("127.0.0.1:5000").expect("bind");
+        server.set_read_timeout(Some(LONG)).expect("option");
+        let backends = [server.local_addr().expect("bound"), letter_backend('b')];
+        let rig = Rig::with(spec(vec![udp(BindAddress::All, &backends)]));
+
+        let clients = [0; 2].map(|_| client(VIP, rig.ports[0]));
+        let sessions = clients.each_ref().map(|own| {
+            own.send(b"hello").expect("send");
+            let (_, session) = server.recv_from(&mut [0; 5]).expect("the greeting");
+            server.send_to(b"a", session).expect("send");
+            assert_eq!(receive(own).0, 'a');
+            assert_eq!(ask(&client(VIP, rig.ports[0]), b"x").0, 'b');
+            session
+        });
+        Self { rig, server, clients, sessions }
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_stranger_whom_a_backend_refuses_moves_no_other_session() {
+    let Dialogues { rig, server, clients, sessions } = Dialogues::start();
+
+    // From now on, the kernel refuses all others, as a firewall would.
+    server.connect(sessions[0]).expect("connect");
+    assert_eq!(ask(&client(VIP, rig.ports[0]), b"stranger").0, 'b');
+    assert_eq!(rig.counters().backends[0].failed, 1);
+
+    for command in [b"first", b"other"] {
+        clients[0].send(command).expect("send");
+        let mut received = [0; 5];
+        server.recv(&mut received).expect("the dialogue goes on");
+        assert_eq!(&received, command, "each arrives once");
+    }
+}
+
+/// They can't wait for a refusal each, because Linux sends only one a second.
+#[test]
+#[needs(Namespaces)]
+fn a_backend_that_refuses_one_of_its_dialogues_loses_the_others() {
+    let Dialogues { rig, server, clients, .. } = Dialogues::start();
+
+    drop(server);
+    clients[0].send(b"lost").expect("send");
+    rig.until("it is refused", |status| status.backends[0].failed == 1);
+
+    assert_eq!(ask(&clients[1], b"x").0, 'b');
+}
